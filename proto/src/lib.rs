@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![deny(missing_docs)]
 
+mod constructors;
 pub mod event;
 pub mod id;
 pub mod key;
@@ -26,5 +27,3 @@ pub use state::{
     Applied, Command, Compare, Entry, FeatureLevel, Op, Outcome, Put, Record, Rejected, RequestId, Txn, command,
     compare, op, outcome,
 };
-
-mod build;

@@ -113,7 +113,7 @@ pub use status::{FeatureLevels, Floor, History, Load, Member, Role, Status};
 pub use stopwatch::{Stage, StageGuard, Stopwatch};
 pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
-pub use transport::{Probe, crypto_provider, peer_name, reachable, replica_of, tls_client};
+pub use transport::{Probe, peer_name, reachable, replica_of};
 pub use view::{Consistency, HistoryRows, Limit, Page, View};
 
 /// For the simulation only: the modelled host and network, and access to what this crate stores.

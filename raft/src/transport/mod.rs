@@ -49,7 +49,7 @@ pub use modelled::{Listener, Net, PeerIdentity, Weather};
 #[cfg(not(simulated))]
 use sockets as wire;
 #[cfg(not(simulated))]
-pub use sockets::{Listener, PeerIdentity, crypto_provider, peer_name, replica_of, tls_client};
+pub use sockets::{Listener, PeerIdentity, peer_name, replica_of};
 pub(crate) use wire::{Tls, listen, make_ready};
 
 use crate::election::Promise;

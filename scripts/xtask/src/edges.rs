@@ -17,23 +17,36 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-state", &["quilt-proto"]),
     ("quilt-durable", &[]),
     ("quilt-storage", &["quilt-proto", "quilt-durable", "quilt-state"]),
-    ("quilt-raft", &["quilt-proto", "quilt-state", "quilt-storage"]),
+    ("quilt-raft", &["quilt-tls", "quilt-proto", "quilt-state", "quilt-storage"]),
     ("quilt-values", &["quilt-proto"]),
     ("quilt-objects", &["quilt-proto", "quilt-values"]),
     ("quilt-streams", &[]),
+    ("quilt-tls", &[]),
     ("quilt-api-types", &[]),
     (
         "quilt-kube-api",
-        &["quilt-proto", "quilt-values", "quilt-objects", "quilt-streams", "quilt-api-types", "quilt-raft"],
+        &[
+            "quilt-tls",
+            "quilt-proto",
+            "quilt-values",
+            "quilt-objects",
+            "quilt-streams",
+            "quilt-api-types",
+            "quilt-raft",
+        ],
     ),
     ("quilt-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-api-types", "quilt-raft", "quilt-kube-api"]),
     ("quilt-controllers", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-raft"]),
     ("quilt-scheduler", &["quilt-proto", "quilt-values", "quilt-raft"]),
     ("quilt-network", &["quilt-durable", "quilt-api-types"]),
-    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-api-types"]),
+    (
+        "quilt-agent",
+        &["quilt-tls", "quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-api-types"],
+    ),
     (
         "quilt-host",
         &[
+            "quilt-tls",
             "quilt-proto",
             "quilt-durable",
             "quilt-state",
@@ -67,6 +80,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     (
         "quilt-cli",
         &[
+            "quilt-tls",
             "quilt-proto",
             "quilt-durable",
             "quilt-state",

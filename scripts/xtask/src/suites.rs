@@ -44,7 +44,7 @@ const SUITES: &[Suite] = &[
         name: "containers",
         budget: 320,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
-        paths: "src/agent/* src/network/* src/streams/* cluster-tests/src/hosts/*",
+        paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "browser",

@@ -180,7 +180,7 @@ fn acceptor(
     for root in authority {
         roots.add(root.clone()).map_err(|error| failed(&error))?;
     }
-    let provider = Arc::new(crate::crypto_provider());
+    let provider = Arc::new(quilt_tls::crypto_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()

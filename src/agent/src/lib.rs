@@ -80,6 +80,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use futures::future::OptionFuture;
+use quilt_tls::crypto_provider;
 use tokio::net::TcpListener;
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
@@ -284,14 +285,4 @@ async fn serve(
         (_, OnShutdown::LeavePods) => sync.leave_all(),
     }
     result
-}
-
-/// The cryptography of all TLS connections.
-#[must_use]
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
-pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    use rustls::crypto::ring::{default_provider, kx_group};
-    // The client's order decides. rustls would choose P-384, which takes a replica milliseconds for each handshake.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

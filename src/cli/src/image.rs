@@ -11,6 +11,7 @@ use quilt_agent::AgentError;
 use quilt_agent::images::{self, ImageStore, StoredImage};
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
+use quilt_values::size::format_size;
 use serde::Serialize;
 
 use crate::format::Output;
@@ -146,7 +147,7 @@ fn print_table(list: &ImageList, has_several_agents: bool) {
     let yes = |is_true| if is_true { "yes" } else { "no" }.to_owned();
     let row = |ListedImage { image, data_dir }: &ListedImage| {
         let id = image.id.trim_start_matches("sha256:").chars().take(12).collect();
-        let size = format!("{} MiB", image.size_bytes.div_ceil(1 << 20));
+        let size = format_size(image.size_bytes);
         [image.name.clone(), id, size, yes(image.imported), yes(image.in_use), data_dir.clone()][..columns].to_vec()
     };
     output::table(&header[..columns], &list.images.iter().map(row).collect::<Vec<_>>());

@@ -4,7 +4,6 @@
 
 mod agent;
 mod arguments;
-mod audit;
 mod backup_status;
 mod client;
 mod cluster;
@@ -24,7 +23,6 @@ mod init;
 mod kubeconfig;
 mod listing;
 mod login;
-mod logins;
 mod man_pages;
 mod manifest;
 mod node;
@@ -134,7 +132,7 @@ pub fn run(servers: Servers) -> ExitCode {
         return quilt_agent::keeper::run(arguments);
     }
     // One TLS backend for the whole process. It fails only if one is installed already.
-    let _ = quilt_raft::crypto_provider().install_default();
+    let _ = quilt_tls::crypto_provider().install_default();
     let result = envtest::StandIn::called().map_or_else(|| run_command(servers), |stand_in| stand_in.run(servers));
     let result = result.and_then(|()| restart::program::execute_if_requested());
     let result = result.and_then(|()| match output::write_error() {

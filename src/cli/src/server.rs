@@ -1,5 +1,8 @@
 //! `quiltd server`: one replica.
 
+mod audit;
+pub(crate) mod authentication;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -15,10 +18,11 @@ use quilt_host::options::{Options, PeerAddress, Servers, Start};
 use quilt_host::ui_port::UiFlags;
 use quilt_kube_api::WebhookAllow;
 use quilt_proto::ReplicaId;
+use quilt_values::size::parse_size;
 
-use crate::audit::AuditFlags;
 use crate::client::{API_PORT, tls_address};
-use crate::logins::LoginFlags;
+use crate::server::audit::AuditFlags;
+use crate::server::authentication::LoginFlags;
 
 pub(super) const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), API_PORT);
 pub(super) const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7443);
@@ -106,22 +110,9 @@ pub(crate) struct Server {
     audit: AuditFlags,
 }
 
-/// Parses a size such as `64KiB`, `64 Ki` or `1GB`.
+/// A size needs its unit.
 fn bytes(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 7] = [
-        ("ki", 1 << 10),
-        ("mi", 1 << 20),
-        ("gi", 1 << 30),
-        ("k", 1_000),
-        ("m", 1_000_000),
-        ("g", 1_000_000_000),
-        ("", 1),
-    ];
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = unit.trim().to_lowercase();
-    let prefix = unit.strip_suffix('b').unwrap_or(&unit);
-    let factor = UNITS.iter().find(|(name, _)| !unit.is_empty() && *name == prefix).map(|(_, factor)| *factor);
-    let size = factor.and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor));
+    let size = parse_size(text).filter(|_| text.trim_end().ends_with(char::is_alphabetic)).map(i64::unsigned_abs);
     let expected = || "expected a size greater than zero, such as 64KiB, 256MiB or 1GiB".to_owned();
     size.filter(|size| *size > 0).ok_or_else(expected)
 }
@@ -275,12 +266,12 @@ mod tests {
         for wrong in ["cp-2:7443", "0=cp:1", "1=cp", "1=:7443", "x=cp:1"] {
             assert!(member(wrong).is_err(), "{wrong}");
         }
-        assert_eq!((bytes("64KiB"), bytes("1GiB")), (Ok(64 << 10), Ok(1 << 30)));
+        assert_eq!((bytes("64KiB"), bytes("1.5GiB \n")), (Ok(64 << 10), Ok(3 << 29)));
         assert_eq!(
             ["2 GiB", "2Gi", "2gib", "2GB", "2B"].map(bytes),
             [2 << 30, 2 << 30, 2 << 30, 2_000_000_000, 2].map(Ok)
         );
-        assert!(["0B", "64", "KiB", "1.5GiB", "99999999999GiB"].iter().all(|wrong| bytes(wrong).is_err()));
+        assert!(["0B", "64", "KiB", "99999999999GiB"].iter().all(|wrong| bytes(wrong).is_err()));
         assert!(loopback("10.0.0.1:8080").is_err());
         assert!(reachable("0.0.0.0:6443").is_err() && reachable("10.0.0.1:6443").is_ok());
     }

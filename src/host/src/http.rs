@@ -70,10 +70,7 @@ fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls
 
 /// A client that does not verify certificates. What it receives must be verified by other means.
 pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    let config = quilt_raft::tls_client()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptedLeaf::Any))
-        .with_no_client_auth();
+    let config = quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth();
     Ok(reqwest::Client::builder().use_preconfigured_tls(config).timeout(timeout).build()?)
 }
 
@@ -84,7 +81,7 @@ fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {
             roots.add(certificate).context("invalid CA certificate")?;
         }
     }
-    Ok(quilt_raft::tls_client()?.with_root_certificates(roots).with_no_client_auth())
+    Ok(quilt_tls::tls_client()?.with_root_certificates(roots).with_no_client_auth())
 }
 
 pub fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {

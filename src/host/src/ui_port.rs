@@ -56,7 +56,7 @@ impl UiFlags {
             origins = list_origins(&validity::names(&pair.certificate).context("--ui-cert")?, listen.port());
         }
         anyhow::ensure!(!origins.is_empty(), "--ui-cert names no single host: set --ui-url https://HOST:PORT");
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_raft::crypto_provider()));
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
         let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
         let mut config = config.with_cert_resolver(Arc::<LiveCertificate>::clone(&certificate));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -141,7 +141,7 @@ mod tests {
         assert!(!layout.is_reserved(Protocol::Udp, 22) && !layout.is_reserved(Protocol::Tcp, VXLAN_PORT));
     }
 
-    /// The name is part of the input of `ip` and `nft`.
+    /// The name is part of the input of `nft`.
     #[test]
     fn only_plain_names_are_accepted_for_the_bridge() {
         let (pod_cidr, service_cidr) = ("10.42.0.0/16".to_owned(), "10.96.0.0/12".to_owned());

@@ -158,17 +158,6 @@ pub struct Usage {
     pub clusters: i64,
 }
 
-/// A number of bytes for people, such as `1.5GiB`. It is rounded down.
-#[must_use]
-pub fn size_text(bytes: i64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let (unit, shift) = units.into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("B", 0));
-    match (i128::from(bytes) * 10) >> shift {
-        tenths if tenths % 10 == 0 => format!("{}{unit}", tenths / 10),
-        tenths => format!("{}.{}{unit}", tenths / 10, tenths % 10),
-    }
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"enforced": true}]))]
 pub struct Enforcement {

@@ -227,4 +227,17 @@ mod tests {
             json!({"limits": {"cpu": "8", "hugepages-2Mi": "4Mi"}, "requests": {"example.com/gpu": "1"}});
         check(&spec, "cpu=2100m,hugepages-2Mi=4Mi,memory=2058Mi");
     }
+
+    /// The console has the same rule in JavaScript, and the same cases.
+    #[test]
+    fn requests_are_those_that_the_console_shows() {
+        let cases: Vec<Value> =
+            serde_json::from_str(include_str!("../../../cluster-tests/browser/unit/requests.json")).expect("a list");
+        assert!(!cases.is_empty());
+        for case in cases {
+            let requested = List::Requests.with_overhead(&case["spec"]).get(field::text_or_empty(&case, &["resource"]));
+            let expected = Quantity::from_value(&case["expected"]).expect("a quantity");
+            assert_eq!(requested.unwrap_or(Quantity::ZERO), expected, "{}", case["name"]);
+        }
+    }
 }

@@ -29,6 +29,7 @@ pub mod references;
 pub mod scan;
 pub mod schedule;
 pub mod shorten;
+pub mod size;
 pub mod status;
 pub mod stored;
 pub mod summary;

@@ -55,7 +55,7 @@ const CHECKS: [(&str, &str); 7] = [
         "Imported docker.io/library/demo:1\nImported docker.io/library/app:1",
     ),
     (
-        "image list | mawk '/library.(app|demo)/ {print $1, $5, $6}'",
+        "image list | mawk '/library.(app|demo)/ {print $1, $4, $5}'",
         "docker.io/library/app:1 yes yes\ndocker.io/library/demo:1 yes yes\ndocker.io/library/demo:2 yes yes",
     ),
     (

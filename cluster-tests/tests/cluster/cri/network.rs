@@ -26,6 +26,9 @@ const FUNCTIONS: &str = r#"
 const RESTART: &str = "sed -i 's/--runtime cri/& --force-vxlan --egress-limit-mbit 1000/' \
     /etc/systemd/system/quiltd-agent.service; systemctl restart quiltd-agent";
 
+/// A packet that is too large for a Pod leaves its MTU among the host's routes. That is no conflict with the Pods' range.
+const LEARN_MTU: &str = "busybox ping -c 2 -i 0.1 -W 1 -s 1470 $two || true; ip route show cache | grep -F $two";
+
 const STEPS: [(&str, &str); 8] = [
     (
         "Pods reach each other with their own addresses, one way by VXLAN",
@@ -130,6 +133,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         echo one=$(get pod/one .status.podIP) two=$(get pod/two .status.podIP)"
     );
     let addresses = hosts.run(&create).await?;
+    hosts.run_on(1, &format!("{addresses}{LEARN_MTU}")).await?;
     hosts.run_on(1, RESTART).await?;
     for (claim, script) in STEPS {
         hosts.run(&format!("{FUNCTIONS}{addresses}{script}")).await.context(claim)?;

@@ -16,7 +16,7 @@ pub(crate) use accept::listen;
 pub(super) use dial::{Channel, control, data, snapshots};
 pub(super) use stream::{PeerId, PeerStream};
 pub(crate) use tls::Tls;
-pub use tls::{PeerIdentity, crypto_provider, peer_name, replica_of, tls_client};
+pub use tls::{PeerIdentity, peer_name, replica_of};
 
 /// A socket that accepts peers.
 pub type Listener = std::net::TcpListener;

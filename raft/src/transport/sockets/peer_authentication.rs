@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::stream;
 use openraft::type_config::TypeConfigExt;
 use quilt_proto::ReplicaId;
+use quilt_tls::crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::AsyncWriteExt;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use quilt_proto::ReplicaId;
+use quilt_tls::crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -136,22 +137,4 @@ pub fn replica_of(certificate: &CertificateDer<'_>) -> Option<u64> {
         GeneralName::DNSName(name) => name.strip_prefix(NAME_PREFIX)?.parse().ok(),
         _ => None,
     })
-}
-
-/// The cryptography of all TLS connections.
-#[must_use]
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
-pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    use rustls::crypto::ring::{default_provider, kx_group};
-    // X25519 comes first, as in Go and OpenSSL. rustls would choose P-384, which takes milliseconds for a handshake.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
-}
-
-/// Begins the configuration of a TLS client.
-///
-/// # Errors
-/// The provider supports no safe version of TLS.
-pub fn tls_client() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, rustls::Error> {
-    ClientConfig::builder_with_provider(Arc::new(crypto_provider())).with_safe_default_protocol_versions()
 }

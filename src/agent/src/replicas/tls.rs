@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quilt_tls::ServerTrust;
 use reqwest::{Client, Url};
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::{ClientConfig, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::error::AgentError;
@@ -27,16 +28,15 @@ pub fn tls_config(authority: &[CertificateDer<'static>], given: &[String]) -> Re
     for certificate in authority {
         roots.add(certificate.clone())?;
     }
-    let provider = Arc::new(crate::crypto_provider());
-    let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+    let provider = Arc::new(quilt_tls::crypto_provider());
+    let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
     let inner = inner.build().map_err(|error| Error::General(error.to_string()))?;
     let host = |url: &String| {
         let host = Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).to_owned();
         ServerName::try_from(host).ok()
     };
     let verifier = Arc::new(Verifier { inner, given: given.iter().filter_map(host).collect() });
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    Ok(quilt_tls::tls_client_with(verifier)?.with_no_client_auth())
 }
 
 /// A client for a program that keeps running, with the trust of [`tls_config`]. It ignores HTTP proxies.
@@ -63,41 +63,19 @@ struct Verifier {
     given: Vec<ServerName<'static>>,
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl ServerTrust for Verifier {
+    fn check(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let verify = |name: &ServerName<'_>| self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now);
+    ) -> Result<(), Error> {
+        let verify =
+            |name: &ServerName<'_>| self.inner.verify_server_cert(leaf, intermediates, name, &[], now).map(drop);
         verify(name).or_else(|error| match ServerName::try_from(COMMON_NAME) {
             Ok(common) if !self.given.contains(&name.to_owned()) => verify(&common).map_err(|_| error),
             _ => Err(error),
         })
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
     }
 }

@@ -97,7 +97,7 @@ async fn the_gateway_ends_when_it_is_idle() {
 async fn a_request_without_tls_reaches_no_replica() {
     let plane = FakeControlPlane::start(1).await;
     let (gateway, _task) = start(&plane, None).await;
-    let _already_installed = quilt_agent::crypto_provider().install_default();
+    let _already_installed = quilt_tls::crypto_provider().install_default();
     let client = reqwest::Client::builder().no_proxy().build().expect("a client");
     let response = client.post(format!("http://{gateway}/api")).body("{}").send().await.expect("a response");
     assert_eq!((response.status().as_u16(), response.headers()["x-quilt-gateway"].as_bytes()), (400, &b"test"[..]));

@@ -104,7 +104,7 @@ impl Server {
 }
 
 fn tls_of(certificate: &rcgen::Certificate, key: &KeyPair) -> ServerConfig {
-    let provider = Arc::new(quilt_agent::crypto_provider());
+    let provider = Arc::new(quilt_tls::crypto_provider());
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let mut tls = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

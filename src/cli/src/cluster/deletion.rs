@@ -2,9 +2,10 @@
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{self, DeletedCluster, DeletedClusters};
-use quilt_api_types::tenants::{DeletedTenant, DeletedTenants, size_text};
+use quilt_api_types::tenants::{DeletedTenant, DeletedTenants};
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
+use quilt_values::size::format_size;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,7 +75,7 @@ pub(crate) fn list<D: Deleted>(connection: &Connection, output: &Output) -> anyh
         output::note(&format!("warning: {NOT_KEPT}"));
     }
     let rows = clusters.into_iter().map(|DeletedCluster { id, name, bytes, deleted_at, kept_until }| {
-        vec![id, name, size_text(bytes), cell(timestamp(deleted_at)), cell(timestamp(kept_until))]
+        vec![id, name, format_size(bytes), cell(timestamp(deleted_at)), cell(timestamp(kept_until))]
     });
     let kind = D::KIND.to_uppercase();
     output.show(&list, |_| output::table(&[&kind, "NAME", "SIZE", "DELETED", "KEPT UNTIL"], &rows.collect::<Vec<_>>()))
@@ -129,7 +130,7 @@ impl Deletion {
         let (kind, before) = (D::KIND, fetch::<D>(connection)?.common());
         let id = self.choose(kind, word, existing, &find(&before, word))?;
         let plan = match before.clusters.iter().find(|deleted| deleted.id == id) {
-            Some(deleted) => format!("delete what is kept of {kind} '{word}' ({})", size_text(deleted.bytes)),
+            Some(deleted) => format!("delete what is kept of {kind} '{word}' ({})", format_size(deleted.bytes)),
             None => plan(&id)?,
         };
         if before.kept_secs == 0 && !self.now {

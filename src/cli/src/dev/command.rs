@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use quilt_host::{log, signals};
 
 use crate::dev::{self, Options, RuntimeChoice};
-use crate::logins::LoginFlags;
+use crate::server::authentication::LoginFlags;
 
 /// Run a development control plane on this host: several replicas and agents, with real TLS and Raft on loopback.
 ///

@@ -98,7 +98,7 @@ fn read_client_ca(file: &Path) -> anyhow::Result<Arc<dyn ClientCertVerifier>> {
     for certificate in certificates(&files::read(file)?).with_context(invalid)? {
         roots.add(certificate).with_context(invalid)?;
     }
-    let provider = Arc::new(quilt_raft::crypto_provider());
+    let provider = Arc::new(quilt_tls::crypto_provider());
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().with_context(invalid)
 }
 

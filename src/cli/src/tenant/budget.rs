@@ -1,9 +1,9 @@
 //! `quiltd tenant budget`: what tenants may use, and what they do use.
 
 use clap::Subcommand;
-use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED, size_text};
+use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED};
 use quilt_host::output;
-use quilt_values::quantity::Quantity;
+use quilt_values::size::{format_size, parse_size};
 use reqwest::Method;
 
 use super::TENANTS;
@@ -77,13 +77,10 @@ fn count(text: &str) -> Result<i64, String> {
     limit(text, text.parse().ok(), "a whole number that is not negative")
 }
 
-/// A quantity of Kubernetes, with or without a `B`.
 fn size(text: &str) -> Result<i64, String> {
-    let quantity = text.strip_suffix('B').unwrap_or(text).replace(' ', "");
-    // Kubernetes writes kilo as k, and would read 500m as half a byte.
-    let quantity = quantity.strip_suffix('K').map_or_else(|| quantity.clone(), |number| format!("{number}k"));
-    let bytes = quantity.parse::<Quantity>().ok().filter(|_| !quantity.ends_with(['m', 'u', 'n']));
-    limit(text, bytes.map(Quantity::value), "a size such as 2GiB, 500Mi or 1.5GB")
+    // Kubernetes would read 500m as half a byte.
+    let bytes = parse_size(text).filter(|_| !text.trim_end().trim_end_matches(['B', 'b']).ends_with('m'));
+    limit(text, bytes, "a size such as 2GiB, 500Mi or 1.5GB")
 }
 
 /// One limit of a tenant.
@@ -108,7 +105,7 @@ impl Row {
     fn text(&self, amount: Option<i64>) -> String {
         cell(amount.map(|amount| match amount {
             UNLIMITED => "unlimited".to_owned(),
-            bytes if self.name == "bytes" => size_text(bytes),
+            bytes if self.name == "bytes" => format_size(bytes),
             count => count.to_string(),
         }))
     }
@@ -216,7 +213,7 @@ mod tests {
         ] {
             assert_eq!(size(text), Ok(bytes), "{text}");
         }
-        for wrong in ["", "B", "GiB", "-1", "-1Gi", "500m", "500mB", "2 gigs", "1Ei", "none"] {
+        for wrong in ["", "B", "GiB", "-1", "-1Gi", "500m", "500m ", "500mB", "5mb", "2 gigs", "1Ei", "none"] {
             assert!(size(wrong).is_err_and(|error| error.contains("unlimited")), "{wrong}");
         }
         assert_eq!(["0", "5000", "unlimited"].map(count), [Ok(0), Ok(5000), Ok(UNLIMITED)]);

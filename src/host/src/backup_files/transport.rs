@@ -28,7 +28,7 @@ impl Transport {
     pub(super) fn new(target: &Target, keys: &Credentials, region: &str) -> anyhow::Result<Self> {
         let tls = if target.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
             anyhow::ensure!(target.ca.is_none(), "a CA is given, but the endpoint does not begin with https://");
-            quilt_raft::tls_client()?.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
+            quilt_tls::tls_client()?.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
         } else {
             service_tls(target.ca.as_deref()).map_err(|why| anyhow::anyhow!("no CA to verify the store with: {why}"))?
         };

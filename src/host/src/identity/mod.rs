@@ -223,7 +223,7 @@ fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::
 
 /// TLS for the API listener. Clients may show a certificate.
 pub fn acceptor(certificate: Arc<LiveCertificate>) -> TlsAcceptor {
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_raft::crypto_provider()));
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().expect("ring supports TLS 1.2 and 1.3");
     let mut config = config.with_client_cert_verifier(Arc::new(AnyClient)).with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

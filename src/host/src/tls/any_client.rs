@@ -15,7 +15,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 pub(crate) struct AnyClient;
 
 fn algorithms() -> WebPkiSupportedAlgorithms {
-    quilt_raft::crypto_provider().signature_verification_algorithms
+    quilt_tls::crypto_provider().signature_verification_algorithms
 }
 
 fn public_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfo<'_>, Error> {

@@ -32,7 +32,7 @@ impl LiveCertificate {
 }
 
 fn certified(pair: &PemPair) -> anyhow::Result<Arc<CertifiedKey>> {
-    let provider = quilt_raft::crypto_provider();
+    let provider = quilt_tls::crypto_provider();
     let key = CertifiedKey::from_der(certificates(&pair.certificate)?, private_key(&pair.key)?, &provider);
     key.map(Arc::new).context("the certificate and its key do not match")
 }

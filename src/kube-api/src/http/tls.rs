@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use quilt_tls::ServerTrust;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
@@ -14,12 +15,11 @@ use x509_parser::parse_x509_certificate;
 /// `authorities` are DER-encoded certificates.
 pub(crate) fn config(authorities: &[Vec<u8>]) -> Result<ClientConfig, String> {
     let bundle = Arc::new(read_bundle(authorities)?);
-    let config = quilt_raft::tls_client().map_err(|error| error.to_string())?;
-    Ok(config.dangerous().with_custom_certificate_verifier(bundle).with_no_client_auth())
+    Ok(quilt_tls::tls_client_with(bundle).map_err(|error| error.to_string())?.with_no_client_auth())
 }
 
 fn read_bundle(authorities: &[Vec<u8>]) -> Result<Bundle, String> {
-    let provider = Arc::new(quilt_raft::crypto_provider());
+    let provider = Arc::new(quilt_tls::crypto_provider());
     let own: Vec<_> = authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
     let mut roots = RootCertStore::empty();
     if roots.add_parsable_certificates(own.clone()).0 == 0 {
@@ -66,44 +66,20 @@ fn is_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
         && purposes.is_ok_and(|purposes| purposes.is_none_or(|it| it.value.server_auth || it.value.any))
 }
 
-impl ServerCertVerifier for Bundle {
-    fn verify_server_cert(
+impl ServerTrust for Bundle {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        match self.signed.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+    ) -> Result<(), Error> {
+        match self.signed.verify_server_cert(end_entity, intermediates, server_name, &[], now).map(drop) {
             Err(Error::InvalidCertificate(_)) if self.vouches_for(end_entity, now) => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-                Ok(ServerCertVerified::assertion())
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)
             }
             verified => verified,
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.signed.supported_verify_schemes()
     }
 }
 
@@ -143,11 +119,7 @@ mod tests {
             let bundle = read_bundle(std::slice::from_ref(trusted)).expect("a bundle");
             let name = ServerName::try_from(name).expect("a name");
             let server = CertificateDer::from(server.as_slice());
-            assert_eq!(
-                bundle.verify_server_cert(&server, &[], &name, &[], UnixTime::now()).is_ok(),
-                is_accepted,
-                "{what}"
-            );
+            assert_eq!(bundle.check(&server, &[], &name, UnixTime::now()).is_ok(), is_accepted, "{what}");
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::outbound::Outbound;
 /// serving certificate of another CA, nodes trust that CA, and the serving certificate is all that the replica can show.
 pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
     let serving = outbound.reach.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
-    let provider = quilt_raft::crypto_provider();
+    let provider = quilt_tls::crypto_provider();
     let own = serving.resolve(&[], &provider.signature_verification_algorithms.supported_schemes());
     let authorities = Roster::authorities(&outbound.store.replica.own_view(), &outbound.store.root_key)?;
     let (Some(own), Some(ca)) = (own, authorities.map(|both| both.serving)) else { return Ok(Arc::clone(serving)) };

@@ -52,15 +52,12 @@ impl Tls {
     fn connector(&self) -> Result<(TlsConnector, ServerName<'static>), Box<dyn Error>> {
         let mut config = match &self.authorities {
             Some(authorities) => tls::config(authorities)?,
-            None => {
-                let unverified = quilt_raft::tls_client()?.dangerous();
-                unverified.with_custom_certificate_verifier(Arc::new(AcceptedLeaf::Any)).with_no_client_auth()
-            }
+            None => quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth(),
         };
         if let Some(identity) = &self.identity {
             let chain = vec![CertificateDer::from_pem_slice(identity.as_bytes())?];
             let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
-            let certified = CertifiedKey::from_der(chain, key, &quilt_raft::crypto_provider())?;
+            let certified = CertifiedKey::from_der(chain, key, &quilt_tls::crypto_provider())?;
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
         }
         Ok((TlsConnector::from(Arc::new(config)), ServerName::try_from(self.name.clone())?))

@@ -22,9 +22,8 @@ use quilt_raft::View;
 use quilt_values::field;
 use quilt_values::status::{Reason, Status};
 use quilt_values::well_known::{AGENT, KUBELET_CERT_SHA256};
-use rustls::client::danger::ServerCertVerifier;
+use rustls::AlertDescription;
 use rustls::pki_types::ServerName;
-use rustls::{AlertDescription, ClientConfig};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -171,12 +170,8 @@ impl KubeletEndpoint {
     async fn connect(&self, outbound: &Outbound) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
         let credential =
             client_certificate::issue(outbound, self.cluster.as_str()).map_err(|error| error.to_string())?;
-        let provider = Arc::new(quilt_raft::crypto_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
+        let config = quilt_tls::tls_client_with(Arc::<AcceptedLeaf>::clone(&self.certificate))
             .map_err(|error| error.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::clone(&self.certificate) as Arc<dyn ServerCertVerifier>)
             .with_client_cert_resolver(credential);
         let found =
             tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;

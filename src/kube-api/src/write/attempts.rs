@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_objects::admission::review::Unanswered;
+use quilt_objects::admission::warning::{Topic, Warning};
 use quilt_objects::codec::convert::Unconverted;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Key, Txn};
@@ -41,7 +42,7 @@ pub struct Attempts {
     audit_event: PendingEvent,
     author: OnceLock<String>,
     /// What admission has said about the object that was planned last.
-    warnings: Mutex<Vec<String>>,
+    warnings: Mutex<Vec<Warning>>,
 }
 
 impl Attempts {
@@ -89,13 +90,17 @@ impl Attempts {
         &self.audit_event
     }
 
-    pub(super) fn warn(&self, warning: String) {
-        self.warnings.lock().push(warning);
+    pub(super) fn warn(&self, topic: Topic, text: String) {
+        self.warnings.lock().push(Warning { topic, text });
     }
 
     /// The warnings of admission about the object that was planned last.
-    pub fn take_warnings(&self) -> Vec<String> {
+    pub fn take_warnings_with_topics(&self) -> Vec<Warning> {
         std::mem::take(&mut self.warnings.lock())
+    }
+
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
+        self.take_warnings_with_topics().into_iter().map(|warning| warning.text).collect()
     }
 
     pub(super) const fn writer(&self) -> &Arc<Writer> {

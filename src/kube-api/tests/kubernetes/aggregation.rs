@@ -61,7 +61,7 @@ impl Setup {
     async fn start() -> Self {
         let generated = rcgen::generate_simple_self_signed(vec!["server".to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_raft::crypto_provider()))
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .expect("versions")
             .with_no_client_auth()

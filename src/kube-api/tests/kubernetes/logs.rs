@@ -76,7 +76,7 @@ impl Pair {
     }
 
     pub(crate) fn credential(&self) -> Arc<dyn ResolvesClientCert> {
-        let provider = quilt_raft::crypto_provider();
+        let provider = quilt_tls::crypto_provider();
         let key = CertifiedKey::from_der(vec![self.certificate.clone()], self.key.clone_key(), &provider);
         Arc::new(SingleCertAndKey::from(key.expect("the key fits")))
     }
@@ -110,7 +110,7 @@ pub(crate) async fn serve(
     client: &Pair,
     answer: impl Fn(Request<Incoming>) -> Response<Body> + Clone + Send + 'static,
 ) -> SocketAddr {
-    let provider = Arc::new(quilt_raft::crypto_provider());
+    let provider = Arc::new(quilt_tls::crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add(client.certificate.clone()).expect("a root");
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));

@@ -1,49 +1,66 @@
 //! The links of a node: the bridge that has its address, the VXLAN link, and the queue of the egress limit.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use futures::TryStreamExt;
 use ipnet::Ipv4Net;
-use serde::Deserialize;
-use serde_json::Value;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVxlan};
 
-use super::{Missing, routes, run_batch, run_json, set_sysctl, sysctl};
+use super::netlink::{Netlink, cannot};
+use super::{Missing, routes, run_tc, set_sysctl, sysctl};
 use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT};
 
 /// The link group by which an agent knows its links.
-const GROUP: &str = "29045";
+const GROUP: u32 = 29_045;
 /// The headers of VXLAN. Pods always leave room for them, so that the way to a node can change while they run.
 const VXLAN_BYTES: u32 = 50;
 const ETHERNET_MTU: u32 = 1500;
 
-/// As `ip -json -details address` prints it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Link {
-    ifname: String,
-    ifalias: Option<String>,
-    group: String,
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    pub(super) index: u32,
+    pub(super) name: String,
+    alias: Option<String>,
+    is_ours: bool,
     mtu: u32,
-    address: String,
-    linkinfo: Value,
-    addr_info: Vec<LinkAddress>,
+    mac: Vec<u8>,
+    /// Where a VXLAN link sends from.
+    local: Option<Ipv4Addr>,
+    addresses: Vec<Ipv4Net>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct LinkAddress {
-    local: String,
-    prefixlen: u8,
+impl From<LinkMessage> for Link {
+    fn from(message: LinkMessage) -> Self {
+        let mut link = Self { index: message.header.index, ..Self::default() };
+        for attribute in message.attributes {
+            match attribute {
+                LinkAttribute::IfName(name) => link.name = name,
+                LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
+                LinkAttribute::Group(group) => link.is_ours = group == GROUP,
+                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+                LinkAttribute::Address(mac) => link.mac = mac,
+                LinkAttribute::LinkInfo(infos) => link.local = infos.iter().find_map(find_local),
+                _ => {}
+            }
+        }
+        link
+    }
 }
 
-impl Link {
-    fn addresses(&self) -> impl Iterator<Item = Ipv4Net> {
-        self.addr_info.iter().filter_map(|it| Ipv4Net::new(it.local.parse().ok()?, it.prefixlen).ok())
-    }
+fn find_local(info: &LinkInfo) -> Option<Ipv4Addr> {
+    let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
+    settings.iter().find_map(|setting| if let InfoVxlan::Local(local) = setting { Some(*local) } else { None })
+}
 
-    fn is_ours(&self) -> bool {
-        self.group == GROUP
-    }
+fn find_address(message: &AddressMessage) -> Option<Ipv4Net> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(IpAddr::V4(address)) => Ipv4Net::new(*address, message.header.prefix_len).ok(),
+        _ => None,
+    })
 }
 
 /// The link that has the node's address.
@@ -55,8 +72,23 @@ pub(crate) struct Uplink {
     pub(crate) pod_mtu: u32,
 }
 
-pub(crate) async fn list() -> Result<Vec<Link>, String> {
-    run_json("ip", &["-json", "-details", "address"]).await
+pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
+    let links = netlink.link().get().execute().map_ok(|message| (message.header.index, Link::from(message)));
+    let mut links: BTreeMap<u32, Link> = links.try_collect().await.map_err(cannot("list the links"))?;
+    let addresses: Vec<_> =
+        netlink.address().get().execute().try_collect().await.map_err(cannot("list the addresses"))?;
+    for message in addresses {
+        if let Some(link) = links.get_mut(&message.header.index) {
+            link.addresses.extend(find_address(&message));
+        }
+    }
+    Ok(links.into_values().collect())
+}
+
+pub(super) async fn find_index(netlink: &Netlink, name: &str) -> Result<u32, String> {
+    let found = netlink.link().get().match_name(name).execute().try_next().await;
+    let found = found.map_err(cannot(format!("find the link {name}")))?;
+    found.map(|link| link.header.index).ok_or_else(|| format!("there is no link {name}"))
 }
 
 /// The bridge has this alias, which tells its agent from others.
@@ -69,13 +101,13 @@ pub(super) fn alias(directory: &Path) -> String {
 
 /// The alias of the agent that has made the links.
 pub(super) fn owner(links: &[Link]) -> Option<&str> {
-    links.iter().filter(|link| link.is_ours()).find_map(|link| link.ifalias.as_deref())
+    links.iter().filter(|link| link.is_ours).find_map(|link| link.alias.as_deref())
 }
 
 /// The address of a node's VXLAN link follows from its subnet, so nodes have nothing to exchange.
-pub(super) fn mac_address(subnet: Ipv4Net) -> String {
+pub(super) fn mac_address(subnet: Ipv4Net) -> [u8; 6] {
     let [a, b, c, d] = subnet.network().octets();
-    format!("02:71:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+    [0x02, 0x71, a, b, c, d]
 }
 
 /// Creates the links that are missing, and replaces those of other settings.
@@ -85,51 +117,59 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
                     sch_tbf (on Ubuntu some are in linux-modules-extra)";
         Missing::new(format!("cannot create the links of the node: {error}"), cure)
     };
-    let (links, node) = (list().await.map_err(failed)?, &layout.node);
+    let netlink = Netlink::open().map_err(failed)?;
+    let (links, node) = (list(&netlink).await.map_err(failed)?, &layout.node);
     let bridge = node.bridge_name.as_str();
-    if links.iter().any(|link| link.ifname == bridge && !link.is_ours()) {
+    if links.iter().any(|link| link.name == bridge && !link.is_ours) {
         let what = format!("the host has a link {bridge} that the agent has not made");
         return Err(Missing::new(what, "choose another --bridge-name"));
     }
     let uplink = find_uplink(&links, node.address)?;
     let (own, mac) = (Ipv4Net::from(layout.bridge_address()), mac_address(node.subnet));
-    let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours()).partition(|link| {
-        let is_wanted = match link.ifname.as_str() {
-            VXLAN_LINK => link.address == mac && link.linkinfo["info_data"]["local"] == node.address.to_string(),
+    let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
+        let is_wanted = match link.name.as_str() {
+            VXLAN_LINK => link.mac == mac && link.local == Some(node.address),
             EGRESS_LINK => node.egress_limit_mbit > 0,
             name => name == bridge,
         };
-        is_wanted && link.addresses().all(|address| address == own)
+        is_wanted && link.addresses.iter().copied().all(|address| address == own)
     });
-    if outdated.iter().any(|link| link.ifname == EGRESS_LINK) {
+    if outdated.iter().any(|link| link.name == EGRESS_LINK) {
         // Packets for a link that is gone would be dropped.
         let commands: Vec<_> = routes::pod_links().values().flat_map(|link| remove_limit(link)).collect();
-        run_batch("tc", &commands).await.map_err(failed)?;
+        run_tc(&commands).await.map_err(failed)?;
     }
 
-    let vxlan = format!("type vxlan id {VXLAN_ID} dstport {VXLAN_PORT} local {} nolearning", node.address);
+    remove(&netlink, outdated.into_iter()).await.map_err(failed)?;
+    let of_kind = |name: &str, kind| {
+        LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind).name(name).link_group(GROUP).build()
+    };
+    let vxlan = LinkVxlan::new(VXLAN_LINK, VXLAN_ID).port(VXLAN_PORT).local(node.address).learning(false);
+    let up = |name| LinkUnspec::new_with_name(name).up();
     let mut wanted = vec![
-        (bridge, "type bridge".to_owned(), format!("alias {}", alias(directory))),
-        (VXLAN_LINK, format!("address {mac} {vxlan}"), format!("mtu {}", uplink.pod_mtu)),
+        (bridge, of_kind(bridge, InfoKind::Bridge), up(bridge).alias(alias(directory)).build()),
+        (VXLAN_LINK, vxlan.address(mac.into()).link_group(GROUP).build(), up(VXLAN_LINK).mtu(uplink.pod_mtu).build()),
     ];
-    wanted.extend((node.egress_limit_mbit > 0).then(|| (EGRESS_LINK, "type ifb".to_owned(), String::new())));
-    let mut commands: Vec<_> = outdated.iter().map(|link| format!("link delete dev {}", link.ifname)).collect();
-    for (name, kind, settings) in wanted {
-        if !kept.iter().any(|link| link.ifname == name) {
-            commands.push(format!("link add name {name} group {GROUP} {kind}"));
+    if node.egress_limit_mbit > 0 {
+        wanted.push((EGRESS_LINK, of_kind(EGRESS_LINK, InfoKind::Ifb), up(EGRESS_LINK).build()));
+    }
+    for (name, new, settings) in wanted {
+        if !kept.iter().any(|link| link.name == name) {
+            netlink.link().add(new).execute().await.map_err(cannot(format!("add {name}"))).map_err(failed)?;
         }
-        commands.push(format!("link set dev {name} {settings} up"));
+        netlink.link().set(settings).execute().await.map_err(cannot(format!("set {name} up"))).map_err(failed)?;
     }
     // Masquerading takes the address of the link that a packet leaves by.
-    commands.extend([bridge, VXLAN_LINK].map(|name| format!("address replace {own} dev {name}")));
-    run_batch("ip", &commands).await.map_err(failed)?;
+    for name in [bridge, VXLAN_LINK] {
+        add_address(&netlink, name, own).await.map_err(failed)?;
+    }
 
     if node.egress_limit_mbit > 0 {
         // Room for the largest packet before segmentation, and for 10 ms.
         let (rate, burst) =
             (node.egress_limit_mbit, (u64::from(node.egress_limit_mbit) * 1250).clamp(1 << 17, 1 << 26));
         let queue = format!("qdisc replace dev {EGRESS_LINK} root tbf rate {rate}mbit burst {burst} latency 50ms");
-        run_batch("tc", &[queue]).await.map_err(failed)?;
+        run_tc(&[queue]).await.map_err(failed)?;
     }
 
     // If only one of two nodes uses VXLAN, packets arrive on another link than the one that responses leave by.
@@ -145,16 +185,29 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
 fn find_uplink(links: &[Link], address: Ipv4Addr) -> Result<Uplink, Missing> {
     let found = links.iter().find_map(|link| {
         let has = |it: &Ipv4Net| it.addr() == address || (address.is_loopback() && it.contains(&address));
-        let network = link.addresses().find(has)?.trunc();
-        let mtu = if link.ifname == "lo" { ETHERNET_MTU } else { link.mtu };
-        Some(Uplink { name: link.ifname.clone(), network, pod_mtu: mtu.saturating_sub(VXLAN_BYTES) })
+        let network = link.addresses.iter().copied().find(has)?.trunc();
+        let mtu = if link.name == "lo" { ETHERNET_MTU } else { link.mtu };
+        Some(Uplink { name: link.name.clone(), network, pod_mtu: mtu.saturating_sub(VXLAN_BYTES) })
     });
     found.ok_or_else(|| Missing::new(format!("no link has the address {address}"), "give --address one of the host's"))
 }
 
-pub(super) async fn remove(links: &[Link]) -> Result<(), String> {
-    let ours = links.iter().filter(|link| link.is_ours());
-    run_batch("ip", &ours.map(|link| format!("link delete dev {}", link.ifname)).collect::<Vec<_>>()).await
+async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<(), String> {
+    let index = find_index(netlink, link).await?;
+    let mut request = netlink.address().add(index, address.addr().into(), address.prefix_len()).replace();
+    // It would be the address itself, which could then take no connections.
+    request.message_mut().attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+    request.execute().await.map_err(cannot(format!("give {link} the address {address}")))
+}
+
+/// Deletes those of the links that an agent has made, also after one that fails.
+pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>) -> Result<(), String> {
+    let mut result = Ok(());
+    for link in links.filter(|link| link.is_ours) {
+        let deleted = netlink.link().del(link.index).execute().await.map_err(cannot(format!("delete {}", link.name)));
+        result = result.and(deleted);
+    }
+    result
 }
 
 /// Prepares the host's end of the link of a Pod.
@@ -171,7 +224,7 @@ pub(crate) async fn attach(layout: &Layout, link: &str) -> Result<(), String> {
         commands.push(format!("{filter} prio 1 u32 match ip dst {local} flowid 1:1"));
     }
     commands.push(format!("{filter} prio 2 u32 match u32 0 0 action mirred egress redirect dev {EGRESS_LINK}"));
-    run_batch("tc", &commands).await
+    run_tc(&commands).await
 }
 
 /// Succeeds whether the link has a limit or not.

@@ -4,6 +4,7 @@ pub(crate) mod firewall;
 pub(crate) mod links;
 pub(crate) mod listeners;
 pub(crate) mod netfilter;
+mod netlink;
 pub(crate) mod routes;
 
 use std::env::{split_paths, var_os};
@@ -56,8 +57,7 @@ impl Missing {
 /// The programs that this host lacks. It changes nothing, and needs no privileges.
 #[must_use]
 pub fn check_host() -> Vec<Missing> {
-    let packages: [(&'static [&'static str], &[&str]); 2] =
-        [(&["nftables"], &["nft"]), (&["iproute2"], &["ip", "bridge", "tc"])];
+    let packages: [(&'static [&'static str], &[&str]); 2] = [(&["nftables"], &["nft"]), (&["iproute2"], &["tc"])];
     let missing = packages.into_iter().filter_map(|(packages, programs)| {
         let program = programs.iter().find(|program| find_program(program).is_none())?;
         let cure = format!("install it: apt-get install {}", packages.join(" "));
@@ -76,15 +76,16 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
         return Ok(());
     }
     let remove = async {
-        let links = links::list().await?;
+        let netlink = netlink::Netlink::open()?;
+        let links = links::list(&netlink).await?;
         let owner = links::owner(&links);
         if owner.is_none_or(|owner| owner == links::alias(directory)) {
             let _lock = wait_for_lock().await?;
             if owner.is_some() && directory.join(ROUTE_LOCALNET_FILE).exists() {
                 set_sysctl(ROUTE_LOCALNET, "0")?;
             }
-            routes::remove().await?;
-            links::remove(&links).await?;
+            routes::remove(&netlink).await?;
+            links::remove(&netlink, links.iter()).await?;
             run("nft", &["-f", "-"], DELETE_TABLE).await?;
         }
         durable::remove_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))
@@ -182,13 +183,13 @@ async fn run_json<T: DeserializeOwned>(program: &str, arguments: &[&str]) -> Res
         .map_err(|error| format!("{program} {} printed invalid JSON: {error}", arguments.join(" ")))
 }
 
-/// Runs commands of `ip`, `bridge` or `tc`, also those after one that fails.
-async fn run_batch(program: &str, commands: &[String]) -> Result<(), String> {
+/// Runs commands of `tc`, also those after one that fails.
+async fn run_tc(commands: &[String]) -> Result<(), String> {
     if commands.is_empty() {
         return Ok(());
     }
     let input = commands.join("\n") + "\n";
-    let Err(error) = run(program, &["-force", "-batch", "-"], &input).await else { return Ok(()) };
+    let Err(error) = run("tc", &["-force", "-batch", "-"], &input).await else { return Ok(()) };
     let failed = error.split_once("Command failed -:").and_then(|(reason, rest)| {
         let line: usize = rest.split(' ').next()?.parse().ok()?;
         Some(format!("{reason}({})", commands.get(line.checked_sub(1)?)?))

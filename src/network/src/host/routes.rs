@@ -3,36 +3,56 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use futures::TryStreamExt;
 use ipnet::Ipv4Net;
 use quilt_api_types::network::ClusterNetwork;
-use serde::Deserialize;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::neighbour::NeighbourFlags;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use tracing::warn;
 
-use super::links::{Uplink, mac_address};
-use super::{FORWARDING, Missing, run_batch, run_json, sysctl};
+use super::links::{self, Uplink, mac_address};
+use super::netlink::{Netlink, cannot};
+use super::{FORWARDING, Missing, sysctl};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, parse_cidr};
 
 /// The routing protocol by which an agent knows its routes. No daemon has this number.
-const PROTOCOL: &str = "113";
+const PROTOCOL: RouteProtocol = RouteProtocol::Other(113);
 
-/// As `ip -json route` prints it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+/// A route of the main table.
+#[derive(Debug)]
 struct Route {
-    dst: String,
-    dev: String,
-    protocol: String,
+    to: Ipv4Net,
+    /// Empty unless it has exactly one.
+    link: String,
+    is_ours: bool,
 }
 
-impl Route {
-    /// `None` for the default route.
-    fn destination(&self) -> Option<Ipv4Net> {
-        parse_cidr(&self.dst).or_else(|| Some(self.dst.parse::<Ipv4Addr>().ok()?.into()))
-    }
-}
-
-async fn list() -> Result<Vec<Route>, String> {
-    run_json("ip", &["-4", "-json", "route"]).await
+/// All but the default route.
+async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
+    let any = RouteMessageBuilder::<Ipv4Addr>::new().protocol(RouteProtocol::Unspec).kind(RouteType::Unspec);
+    let all = netlink.route().get(any.build()).execute();
+    let all: Vec<RouteMessage> = all.try_collect().await.map_err(cannot("list the routes"))?;
+    let names: BTreeMap<u32, String> =
+        links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
+    let read = |RouteMessage { header, attributes, .. }| {
+        let (mut to, mut link) = (None, String::new());
+        for attribute in attributes {
+            match attribute {
+                RouteAttribute::Destination(RouteAddress::Inet(address)) => to = Some(address),
+                // A link that was deleted meanwhile has taken its routes along.
+                RouteAttribute::Oif(index) => link.clone_from(names.get(&index)?),
+                _ => {}
+            }
+        }
+        let to = Ipv4Net::new(to?, header.destination_prefix_length).ok()?;
+        // The kernel keeps the path MTU of an address as a cloned route.
+        let is_wanted = header.table == RouteHeader::RT_TABLE_MAIN && !header.flags.contains(RouteFlags::Cloned);
+        is_wanted.then_some(Route { to, link, is_ours: header.protocol == PROTOCOL })
+    };
+    Ok(all.into_iter().filter_map(read).collect())
 }
 
 /// The addresses of the other nodes, by their subnets.
@@ -45,74 +65,126 @@ pub(crate) fn peers(layout: &Layout, cluster: &ClusterNetwork) -> BTreeMap<Ipv4N
     nodes.filter(is_peer).collect()
 }
 
-/// Makes the routes of the agent those that `peers` need.
+/// Makes the routes of the agent those that `peers` need. It goes on after a change that fails, and returns the first error.
 pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), String> {
-    let Commands { ip, bridge, bridge_deletions } = plan(layout, uplink, peers, &list().await?);
-    let _may_be_gone = run_batch("bridge", &bridge_deletions).await;
-    let tunnels = run_batch("bridge", &bridge).await;
-    run_batch("ip", &ip).await.and(tunnels)
-}
-
-#[derive(Debug, Default)]
-struct Commands {
-    ip: Vec<String>,
-    bridge: Vec<String>,
-    bridge_deletions: Vec<String>,
-}
-
-fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, existing: &[Route]) -> Commands {
-    let (node, own) = (&layout.node, layout.bridge_address());
-    let uses_vxlan = |address: &Ipv4Addr| node.force_vxlan || !uplink.network.contains(address);
-    let mut commands = Commands::default();
-    commands.ip.push(format!("route replace unreachable {} proto {PROTOCOL}", node.subnet));
-    // With it the host reaches Services without a default route, and from an address that every Pod can answer.
-    commands
-        .ip
-        .push(format!("route replace {} dev {} src {own} proto {PROTOCOL}", layout.service_cidr, node.bridge_name));
-    for (subnet, address) in peers {
-        let way = if uses_vxlan(address) {
-            let (hop, mac) = (subnet.network(), mac_address(*subnet));
-            commands.bridge.push(format!("fdb replace {mac} dev {VXLAN_LINK} dst {address} self permanent"));
-            commands.ip.push(format!("neighbour replace {hop} lladdr {mac} dev {VXLAN_LINK} nud permanent"));
-            format!("via {hop} dev {VXLAN_LINK} onlink src {own}")
-        } else {
-            format!("via {address}")
+    let netlink = Netlink::open()?;
+    let bridge = links::find_index(&netlink, &layout.node.bridge_name).await?;
+    let vxlan = links::find_index(&netlink, VXLAN_LINK).await?;
+    let own = layout.bridge_address();
+    let mut result = Ok(());
+    for change in plan(layout, uplink, peers, &list(&netlink).await?) {
+        let replace = |route: RouteMessageBuilder<Ipv4Addr>| netlink.route().add(route.build()).replace().execute();
+        let done = match change {
+            Change::Unreachable(to) => replace(route_to(to).kind(RouteType::Unreachable)).await,
+            Change::ToBridge(to) => {
+                replace(route_to(to).output_interface(bridge).scope(RouteScope::Link).pref_source(own)).await
+            }
+            Change::ViaPeer(to, peer) => replace(route_to(to).gateway(peer)).await,
+            Change::ViaTunnel(to, peer) => {
+                let route = route_to(to).gateway(to.network()).output_interface(vxlan).onlink().pref_source(own);
+                add_tunnel(&netlink, vxlan, to, peer).await.and(replace(route).await)
+            }
+            Change::DeleteRoute(to) => delete(&netlink, to).await,
+            Change::DeleteTunnel(to) => {
+                delete_tunnel(&netlink, vxlan, to).await;
+                Ok(())
+            }
         };
-        commands.ip.push(format!("route replace {subnet} {way} proto {PROTOCOL}"));
+        let done = done.map_err(cannot(format!("change the route to {}", change.destination())));
+        result = result.and(done);
     }
-    for route in existing.iter().filter(|route| route.protocol == PROTOCOL) {
-        let Some(subnet) = route.destination() else { continue };
-        if !peers.contains_key(&subnet) && ![node.subnet, layout.service_cidr].contains(&subnet) {
-            commands.ip.push(format!("route delete {subnet} proto {PROTOCOL}"));
-        }
-        if route.dev == VXLAN_LINK && !peers.get(&subnet).is_some_and(uses_vxlan) {
-            commands.ip.push(format!("neighbour flush to {} dev {VXLAN_LINK} nud permanent", subnet.network()));
-            commands.bridge_deletions.push(format!("fdb delete {} dev {VXLAN_LINK} self", mac_address(subnet)));
-        }
-    }
-    commands
+    // A change on a connection that has ended looks like a success, but a query does not.
+    result.and(links::find_index(&netlink, VXLAN_LINK).await.map(drop))
 }
 
-pub(super) async fn remove() -> Result<(), String> {
-    let ours = list().await?.into_iter().filter(|route| route.protocol == PROTOCOL);
-    run_batch("ip", &ours.map(|route| format!("route delete {} proto {PROTOCOL}", route.dst)).collect::<Vec<_>>()).await
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Unreachable(Ipv4Net),
+    ToBridge(Ipv4Net),
+    /// With the address of the node that has the subnet.
+    ViaPeer(Ipv4Net, Ipv4Addr),
+    ViaTunnel(Ipv4Net, Ipv4Addr),
+    DeleteRoute(Ipv4Net),
+    DeleteTunnel(Ipv4Net),
+}
+
+impl Change {
+    const fn destination(self) -> Ipv4Net {
+        let (Self::Unreachable(to)
+        | Self::ToBridge(to)
+        | Self::ViaPeer(to, _)
+        | Self::ViaTunnel(to, _)
+        | Self::DeleteRoute(to)
+        | Self::DeleteTunnel(to)) = self;
+        to
+    }
+}
+
+fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, existing: &[Route]) -> Vec<Change> {
+    let node = &layout.node;
+    let uses_vxlan = |address: &Ipv4Addr| node.force_vxlan || !uplink.network.contains(address);
+    // With the second the host reaches Services without a default route, and from an address that every Pod can answer.
+    let mut changes = vec![Change::Unreachable(node.subnet), Change::ToBridge(layout.service_cidr)];
+    for (subnet, address) in peers {
+        changes.push(if uses_vxlan(address) { Change::ViaTunnel } else { Change::ViaPeer }(*subnet, *address));
+    }
+    for Route { to, link, .. } in existing.iter().filter(|route| route.is_ours) {
+        if !peers.contains_key(to) && ![node.subnet, layout.service_cidr].contains(to) {
+            changes.push(Change::DeleteRoute(*to));
+        }
+        if link == VXLAN_LINK && !peers.get(to).is_some_and(uses_vxlan) {
+            changes.push(Change::DeleteTunnel(*to));
+        }
+    }
+    changes
+}
+
+fn route_to(to: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
+    RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to.network(), to.prefix_len()).protocol(PROTOCOL)
+}
+
+async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> {
+    // These match every scope and type.
+    netlink.route().del(route_to(to).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build()).execute().await
+}
+
+/// The first address of a subnet stands for its node's VXLAN link, whose frames are sent to `peer`.
+async fn add_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net, peer: Ipv4Addr) -> Result<(), rtnetlink::Error> {
+    let (neighbours, mac) = (netlink.neighbours(), mac_address(subnet));
+    neighbours.add_bridge(vxlan, &mac).flags(NeighbourFlags::Own).destination(peer.into()).replace().execute().await?;
+    neighbours.add(vxlan, subnet.network().into()).link_layer_address(&mac).replace().execute().await
+}
+
+async fn delete_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net) {
+    let neighbours = netlink.neighbours();
+    let forwarding = neighbours.add_bridge(vxlan, &mac_address(subnet)).flags(NeighbourFlags::Own);
+    for mut entry in [neighbours.add(vxlan, subnet.network().into()), forwarding] {
+        let _may_be_gone = neighbours.del(entry.message_mut().clone()).execute().await;
+    }
+}
+
+pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {
+    let mut result = Ok(());
+    for Route { to, .. } in list(netlink).await?.into_iter().filter(|route| route.is_ours) {
+        result = result.and(delete(netlink, to).await.map_err(cannot(format!("delete the route to {to}"))));
+    }
+    result
 }
 
 /// Fails if the host reaches addresses of the cluster in another way.
 pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), Missing> {
-    find_overlap(layout, peers, &list().await.map_err(|error| Missing::new(error, "install a newer iproute2"))?)
+    let failed = |error| Missing::new(error, "allow the agent sockets of the family AF_NETLINK");
+    find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
 }
 
 fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[Route]) -> Result<(), Missing> {
-    for route in routes.iter().filter(|route| route.protocol != PROTOCOL) {
-        let Some(to) = route.destination().filter(|to| !peers.contains_key(to)) else { continue };
-        // `ip` calls a link `ifN` that is deleted while it lists the routes.
-        let is_gone = route.dev.strip_prefix("if").is_some_and(|index| index.parse::<u32>().is_ok());
-        if is_gone || (route.dev.starts_with(POD_LINK_PREFIX) && to.prefix_len() == 32) {
+    for Route { to, link, .. } in routes.iter().filter(|route| !route.is_ours) {
+        let to = *to;
+        if peers.contains_key(&to) || (link.starts_with(POD_LINK_PREFIX) && to.prefix_len() == 32) {
             continue;
         }
         for (field, range) in [("pod_cidr", layout.pod_cidr), ("service_cidr", layout.service_cidr)] {
-            let what = format!("the cluster's {field} {range} overlaps the host's route to {to} on {}", route.dev);
+            let what = format!("the cluster's {field} {range} overlaps the host's route to {to} on {link}");
             if to == range || (range == layout.pod_cidr && range.contains(&to)) {
                 let cure =
                     format!("remove that route or link, or join a cluster that was created with another {field}");
@@ -161,8 +233,8 @@ mod tests {
         parse_cidr(text).expect("a range")
     }
 
-    fn route(dst: &str, dev: &str, protocol: &str) -> Route {
-        Route { dst: dst.to_owned(), dev: dev.to_owned(), protocol: protocol.to_owned() }
+    fn route(to: &str, link: &str, is_ours: bool) -> Route {
+        Route { to: cidr(to), link: link.to_owned(), is_ours }
     }
 
     #[test]
@@ -170,39 +242,34 @@ mod tests {
         let mut layout = Layout::example();
         let uplink = Uplink { name: "eth0".to_owned(), network: cidr("10.0.0.0/24"), pod_mtu: 1450 };
         let peers = [(cidr("10.42.1.0/24"), [10, 0, 0, 2].into()), (cidr("10.42.2.0/24"), [10, 0, 1, 2].into())].into();
-        let existing = [route("10.42.3.0/24", VXLAN_LINK, PROTOCOL), route("10.42.4.0/24", "eth0", "static")];
-        let commands = plan(&layout, &uplink, &peers, &existing);
+        let existing = [route("10.42.3.0/24", VXLAN_LINK, true), route("10.42.4.0/24", "eth0", false)];
         let expected = [
-            "route replace 10.42.1.0/24 via 10.0.0.2 proto 113",
-            "neighbour replace 10.42.2.0 lladdr 02:71:0a:2a:02:00 dev quiltvx nud permanent",
-            "route replace 10.42.2.0/24 via 10.42.2.0 dev quiltvx onlink src 10.42.0.1 proto 113",
-            "route delete 10.42.3.0/24 proto 113",
-            "neighbour flush to 10.42.3.0 dev quiltvx nud permanent",
+            Change::ViaPeer(cidr("10.42.1.0/24"), [10, 0, 0, 2].into()),
+            Change::ViaTunnel(cidr("10.42.2.0/24"), [10, 0, 1, 2].into()),
+            Change::DeleteRoute(cidr("10.42.3.0/24")),
+            Change::DeleteTunnel(cidr("10.42.3.0/24")),
         ];
-        assert_eq!(commands.ip[2..], expected);
-        assert_eq!(commands.bridge, ["fdb replace 02:71:0a:2a:02:00 dev quiltvx dst 10.0.1.2 self permanent"]);
-        assert_eq!(commands.bridge_deletions, ["fdb delete 02:71:0a:2a:03:00 dev quiltvx self"]);
+        assert_eq!(plan(&layout, &uplink, &peers, &existing)[2..], expected);
+        assert_eq!(mac_address(cidr("10.42.2.0/24")), [0x02, 0x71, 0x0a, 0x2a, 0x02, 0x00]);
         layout.node.force_vxlan = true;
-        assert_eq!(plan(&layout, &uplink, &peers, &[]).bridge.len(), 2);
+        assert!(matches!(plan(&layout, &uplink, &peers, &[])[2..], [Change::ViaTunnel(..), Change::ViaTunnel(..)]));
     }
 
     #[test]
     fn routes_into_the_range_of_pods_are_refused() {
         let peers = [(cidr("10.42.1.0/24"), [10, 0, 0, 2].into())].into();
-        for (dst, dev, protocol, is_refused) in [
-            ("10.42.7.0/24", "docker0", "kernel", true),
-            ("10.42.0.0/16", "wg0", "", true),
-            ("10.42.9.9", "tun0", "", true),
-            ("10.96.0.0/12", "tun0", "", true),
-            ("default", "eth0", "dhcp", false),
-            ("10.0.0.0/8", "tun0", "", false),
-            ("10.100.0.0/24", "eth1", "kernel", false),
-            ("10.42.0.5", "veth1234", "", false),
-            ("10.42.0.5", "if31", "", false),
-            ("10.42.1.0/24", "eth0", "static", false),
-            ("10.42.5.0/24", "eth0", PROTOCOL, false),
+        for (dst, dev, is_ours, is_refused) in [
+            ("10.42.7.0/24", "docker0", false, true),
+            ("10.42.0.0/16", "wg0", false, true),
+            ("10.42.9.9/32", "tun0", false, true),
+            ("10.96.0.0/12", "tun0", false, true),
+            ("10.0.0.0/8", "tun0", false, false),
+            ("10.100.0.0/24", "eth1", false, false),
+            ("10.42.0.5/32", "veth1234", false, false),
+            ("10.42.1.0/24", "eth0", false, false),
+            ("10.42.5.0/24", "eth0", true, false),
         ] {
-            let found = find_overlap(&Layout::example(), &peers, &[route(dst, dev, protocol)]);
+            let found = find_overlap(&Layout::example(), &peers, &[route(dst, dev, is_ours)]);
             assert_eq!(found.is_err(), is_refused, "{dst}");
             assert!(found.err().is_none_or(|missing| missing.what.contains(dst) && missing.what.contains(dev)));
         }

@@ -14,6 +14,7 @@ use super::priority::Class;
 use super::quota::{self, Effect};
 use super::review::{Phase, Reviews, Unanswered};
 use super::unowned::Unowned;
+use super::warning::Topic;
 use super::{Resource, limits, plugins, pod, usage};
 use crate::apply;
 use crate::codec::go_form;
@@ -33,7 +34,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     if request.settings.rules >= Rules::LEVEL_2
         && let Some(warning) = validate::drop_repeated_owners(object)
     {
-        host.warn(warning);
+        host.warn(Topic::Other, warning);
     }
     let is_sent = request.old.is_none() && request.author.is_unchecked(request.part);
     let unowned = if is_sent { Unowned::find(request.kind, object) } else { Unowned::default() };
@@ -59,8 +60,11 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
         let is_client = request.author.is_unchecked(request.part);
         // The template of a controller may be older than a rule.
         let rules = if is_client { request.settings.rules } else { Rules::LEVEL_1 };
-        let warnings = validate(request.kind, request.part, old, object, rules)?;
-        warnings.into_iter().filter(|_| is_client).for_each(|warning| host.warn(warning));
+        let findings = validate(request.kind, request.part, old, object, rules)?;
+        if is_client {
+            findings.warnings.into_iter().for_each(|warning| host.warn(Topic::Other, warning));
+            findings.without_effect.into_iter().for_each(|warning| host.warn(Topic::NoEffect, warning));
+        }
     }
 
     // Check.
@@ -219,7 +223,7 @@ pub trait Host {
     fn record_owners(&self, _object: &mut Value) {}
 
     /// Tells the author something that does not stop the write.
-    fn warn(&self, _warning: String) {}
+    fn warn(&self, _topic: Topic, _warning: String) {}
 
     /// Adds an annotation to the request's event in the audit log.
     fn annotate(&self, _key: &'static str, _value: &str) {}
@@ -370,7 +374,7 @@ fn ask_reviewer<H: Host>(
         let found = host.get(Resource::new("", "namespaces"), "", request.namespace);
         found.map(|found| found.map(|stored| stored.value))
     };
-    reviews.ask(phase, &reviews.subject(request, object), object, namespace, |warning| host.warn(warning))
+    reviews.ask(phase, &reviews.subject(request, object), object, namespace, |warning| host.warn(Topic::Other, warning))
 }
 
 /// Returns whether the reviewer has changed the object. It cannot make it another one, or change more than the author may.
@@ -385,7 +389,13 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
 }
 
 /// Returns the warnings about a valid object.
-fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
+fn validate(
+    kind: &Kind,
+    part: Part,
+    old: Option<&Value>,
+    object: &Value,
+    rules: Rules,
+) -> Result<validate::Findings, Status> {
     if quilt_values::document::has_reserved_key(object) {
         return Err(Status::bad_request(format!(
             "the key {:?} is reserved: use another",
@@ -411,7 +421,7 @@ fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules:
         findings.errors.extend(pod::validate_new(kind, object));
     }
     if findings.errors.is_empty() {
-        return Ok(findings.warnings);
+        return Ok(findings);
     }
     // Events of both groups are one kind to Kubernetes.
     let resource = quilt_values::status::Resource { group: &kind.storage_group, ..kind.into() };

@@ -14,6 +14,7 @@ pub mod review;
 pub mod scopes;
 mod unowned;
 pub mod usage;
+pub mod warning;
 
 pub use self::chain::{Author, Host, Outcome, Part, Request, Settings, admit, check_alone};
 use crate::kinds::Kind;

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use self::checks::{APP_ARMOR, violations, with_app_armor_fields};
 use self::policy::Standard;
 pub use self::policy::{Level, PREFIX, Policy};
+use super::warning::Topic;
 use quilt_values::field;
 use quilt_values::status::Status;
 
@@ -65,7 +66,7 @@ fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Va
         return Err(request.forbid(pod, &format!("violates {why}")).into());
     }
     if let Some(why) = describe(policy.warn, pod).filter(|_| policy.warn != policy.enforce) {
-        host.warn(format!("would violate {why}"));
+        host.warn(Topic::PodSecurity, format!("would violate {why}"));
     }
     Ok(())
 }
@@ -84,7 +85,7 @@ fn check_template<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod
     let policy = host.pod_security_policy(request.namespace)?;
     audit(host, &policy, pod);
     if let Some(why) = describe_stricter(policy.warn, floor, pod) {
-        host.warn(format!("would violate {why}"));
+        host.warn(Topic::PodSecurity, format!("would violate {why}"));
     }
     Ok(())
 }
@@ -142,7 +143,10 @@ fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, ne
     }
     let label = |namespace| field::get(namespace, &["metadata", "labels", "pod-security.kubernetes.io/enforce"]);
     if policy.enforce.level < floor.level && label(new).is_some() && label(new) != request.old.and_then(label) {
-        host.warn(format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"));
+        host.warn(
+            Topic::PodSecurity,
+            format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"),
+        );
     }
     let (enforce, before) = (policy.enforce, before.enforce);
     let is_relaxed =
@@ -157,9 +161,10 @@ fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standar
     let (pods, total) = host.list_first(Resource::new("", "pods"), namespace, EXISTING_PODS_MAX)?;
     if pods.len() < total {
         let checked = pods.len();
-        host.warn(format!(
-            "new PodSecurity enforce level only checked against the first {checked} of {total} existing pods"
-        ));
+        host.warn(
+            Topic::PodSecurity,
+            format!("new PodSecurity enforce level only checked against the first {checked} of {total} existing pods"),
+        );
     }
     let mut by_reasons: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in &pods {
@@ -170,9 +175,10 @@ fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standar
         }
     }
     if !by_reasons.is_empty() {
-        host.warn(format!(
-            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{enforce}\""
-        ));
+        host.warn(
+            Topic::PodSecurity,
+            format!("existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{enforce}\""),
+        );
     }
     let line = |(reasons, names): (&String, &Vec<&str>)| {
         let first = names.iter().min().unwrap_or(&"");
@@ -185,7 +191,7 @@ fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standar
     let mut lines: Vec<String> = by_reasons.iter().map(line).collect();
     lines.sort_unstable();
     for line in lines {
-        host.warn(line);
+        host.warn(Topic::PodSecurity, line);
     }
     Ok(())
 }

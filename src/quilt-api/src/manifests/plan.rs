@@ -23,6 +23,7 @@ use quilt_kube_api::write::delete::{self, DeleteOptions};
 use quilt_kube_api::write::field_changes::{changes, only_renames_string_data};
 use quilt_kube_api::write::field_manager::FieldManager;
 use quilt_kube_api::write::{Attempts, ObjectWrite, apply, definitions, metadata, object_key};
+use quilt_objects::admission::warning::Topic;
 use quilt_objects::apply::Force;
 use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_proto::{Compare, Key, Op};
@@ -297,11 +298,14 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
-        // The warnings about a Namespace list the Pods that its labels would refuse.
-        let other = if kind.plural == "namespaces" { "POD_SECURITY" } else { "ADMISSION" };
-        let codes = [(" has no effect ", "NO_EFFECT"), ("PodSecurity", "POD_SECURITY")];
-        let code = |text: &str| codes.iter().find(|(mark, _)| text.contains(mark)).map_or(other, |(_, code)| *code);
-        warnings.extend(self.attempts.take_warnings().iter().map(|text| subject.issue(code(text), "", text)));
+        warnings.extend(self.attempts.take_warnings_with_topics().iter().map(|warning| {
+            let code = match warning.topic {
+                Topic::NoEffect => "NO_EFFECT",
+                Topic::PodSecurity => "POD_SECURITY",
+                Topic::Other => "ADMISSION",
+            };
+            subject.issue(code, "", &warning.text)
+        }));
         let mut change = match planned {
             WritePlan::Commit(change)
                 if !old.as_ref().is_some_and(|old| only_renames_string_data(&kind, old, &change.answer)) =>

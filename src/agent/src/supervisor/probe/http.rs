@@ -90,7 +90,7 @@ mod tests {
     /// Redirects on the same host are followed. A redirect to another host counts as a success.
     #[tokio::test]
     async fn redirects() {
-        let _already_installed = crate::crypto_provider().install_default();
+        let _already_installed = quilt_tls::crypto_provider().install_default();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("an address");
         let server = tokio::spawn(async move {

@@ -8,6 +8,7 @@ use quilt_api_types::backups::{BackupList, Prune, StoredBackup};
 use quilt_host::backup_files::directory;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::output;
+use quilt_values::size::format_size;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -95,7 +96,7 @@ fn show(list: &BackupList, output: &Output) -> anyhow::Result<()> {
     let row = |backup: &StoredBackup| {
         let replica = list.replica.filter(|_| backup.name.starts_with('/'));
         let replica = replica.map_or_else(|| "-".to_owned(), |id| id.to_string());
-        vec![age(backup.taken_at, now()), describe_size(backup.bytes), replica, backup.name.clone()]
+        vec![age(backup.taken_at, now()), format_size(backup.bytes), replica, backup.name.clone()]
     };
     output.show(list, |list| {
         if !list.backups.is_empty() {
@@ -107,10 +108,6 @@ fn show(list: &BackupList, output: &Output) -> anyhow::Result<()> {
 }
 
 fn describe_amount(backups: &[StoredBackup]) -> String {
-    let size = describe_size(backups.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add));
+    let size = format_size(backups.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add));
     format!("{} ({size})", output::counted(backups.len() as u64, "backup", "backups"))
-}
-
-fn describe_size(bytes: u64) -> String {
-    if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1 << 10)) } else { format!("{} MiB", bytes >> 20) }
 }

@@ -26,7 +26,7 @@ fn accepts(roots: &str, chain: &str, name: &str, now: u64) -> Result<(), rustls:
     for root in certificates(roots).expect("certificates") {
         store.add(root)?;
     }
-    let (store, provider) = (Arc::new(store), Arc::new(quilt_raft::crypto_provider()));
+    let (store, provider) = (Arc::new(store), Arc::new(quilt_tls::crypto_provider()));
     let chain = certificates(chain).expect("certificates");
     let (leaf, rest) = chain.split_first().expect("a leaf");
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now));

@@ -82,7 +82,7 @@ impl ClientCertificate {
             return known == authority;
         }
         let mut roots = RootCertStore::empty();
-        let provider = Arc::new(quilt_raft::crypto_provider());
+        let provider = Arc::new(quilt_tls::crypto_provider());
         let is_valid = roots.add(authority.clone()).is_ok()
             && WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().is_ok_and(|verifier| {
                 let now = UnixTime::since_unix_epoch(Duration::from_secs(now_secs));

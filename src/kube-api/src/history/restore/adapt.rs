@@ -221,14 +221,13 @@ pub(super) fn with_free_addresses<T>(
 }
 
 fn drop_address(service: &mut Value, problem: &Problem) -> Option<String> {
-    let cause = problem.status().details.as_ref()?.causes.first()?;
-    if cause.message.contains("failed to allocate IP") {
+    let cause = problem.status().details.as_ref()?.causes.first().filter(|_| problem.is_not_free)?;
+    if cause.field == "spec.clusterIPs" {
         let listed = field::remove(service, &["spec", "clusterIPs"]);
         let address = field::remove(service, &["spec", "clusterIP"]).or_else(|| listed?.get(0).cloned())?;
         return Some(format!("address {} is not free: it gets another one", address.as_str()?));
     }
     let port = match cause.field.strip_prefix("spec.ports[").and_then(|rest| rest.strip_suffix("].nodePort")) {
-        _ if !cause.message.contains("provided port") => None,
         Some(at) => field::remove(
             field::items_mut(service, &["spec", "ports"]).get_mut(at.parse::<usize>().ok()?)?,
             &["nodePort"],

@@ -33,6 +33,8 @@ pub struct Problem {
     answerable: Answerable,
     /// Only where it says more than can be derived from the Status.
     envelope: Option<Box<Envelope>>,
+    /// The field of its first cause is valid, but names an address or a port that is not free.
+    pub(crate) is_not_free: bool,
 }
 
 /// Whether the client may get a response.
@@ -60,7 +62,7 @@ impl std::error::Error for Problem {}
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
-        Self { status: Box::new(status), answerable: Answerable::Yes, envelope: None }
+        Self { status: Box::new(status), answerable: Answerable::Yes, envelope: None, is_not_free: false }
     }
 }
 
@@ -240,7 +242,7 @@ impl Problem {
     /// A write that may or may not take effect, so that there is no response.
     pub fn unknown_outcome() -> Self {
         let status = Status::new(Reason::ServiceUnavailable, "the outcome of the write is unknown");
-        Self { status: Box::new(status), answerable: Answerable::No, envelope: None }
+        Self { status: Box::new(status), answerable: Answerable::No, envelope: None, is_not_free: false }
     }
 
     /// The `metav1.Status`.

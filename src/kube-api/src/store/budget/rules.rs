@@ -5,8 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use quilt_api_types::tenants::{Budget, size_text};
+use quilt_api_types::tenants::Budget;
 use quilt_raft::OverBudget;
+use quilt_values::size::format_size;
 
 use super::demand::{Demand, SMALL_BYTES};
 use super::ledger::{Amounts, TenantAccount};
@@ -131,7 +132,7 @@ pub(super) struct BudgetRefusal {
 impl BudgetRefusal {
     pub(super) fn explain(&self, tenant_id: &str, tenant_name: &str) -> OverBudget {
         let Self { limit, cause, requested, used, allowed } = *self;
-        let show = |amount: i64| if limit == Limit::Bytes { size_text(amount) } else { amount.to_string() };
+        let show = |amount: i64| if limit == Limit::Bytes { format_size(amount) } else { amount.to_string() };
         let (name, used_amount) = (limit.name(), limit.amount(used));
         let history =
             if limit == Limit::Bytes { format!(" ({} of history)", show(used.history)) } else { String::new() };

@@ -15,12 +15,13 @@ pub use quilt_objects::admission::Part;
 use quilt_objects::admission::pod_security::{self, Level, Policy};
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::Reviews;
-use quilt_objects::admission::{Author, Host, Outcome, Request, Resource, Settings, dynamic};
+use quilt_objects::admission::warning::Topic;
+use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings, dynamic};
+use quilt_objects::apply;
 use quilt_objects::codec::record::put_back;
 use quilt_objects::kinds::Kind;
 use quilt_objects::rules::hooks::default_service_account;
 use quilt_objects::rules::validate::Rules;
-use quilt_objects::{admission as chain, apply};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
 use quilt_raft::{Feature, Limit, View};
 use quilt_values::field;
@@ -105,7 +106,10 @@ pub(super) fn plan(
             compares.extend(parameters::check_access(write, view, request.old, &object)?);
             ops.extend(configured::mark_change(&write.cluster.id));
         } else {
-            write.attempts.warn(format!("{} has no effect here until all replicas are upgraded", write.kind.kind));
+            write.attempts.warn(
+                Topic::NoEffect,
+                format!("{} has no effect here until all replicas are upgraded", write.kind.kind),
+            );
         }
     }
     if !charged.is_empty() {
@@ -181,8 +185,8 @@ impl Host for ApiHost<'_> {
         Ok(Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])))
     }
 
-    fn warn(&self, warning: String) {
-        self.write.attempts.warn(warning);
+    fn warn(&self, topic: Topic, warning: String) {
+        self.write.attempts.warn(topic, warning);
     }
 
     fn annotate(&self, key: &'static str, value: &str) {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use quilt_objects::admission::dynamic::Configuration;
 use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
+use quilt_objects::admission::warning::Topic;
 use quilt_proto::Compare;
 use quilt_raft::View;
 use quilt_values::status::Status;
@@ -197,5 +198,5 @@ fn ask(
     let namespace = || -> Result<Option<Value>, Problem> {
         Ok(NAMESPACES.get(view, &write.cluster.id, "", write.namespace)?.map(|stored| stored.value))
     };
-    reviews.ask_about_body(subject, body, namespace, |warning| write.attempts.warn(warning))
+    reviews.ask_about_body(subject, body, namespace, |warning| write.attempts.warn(Topic::Other, warning))
 }

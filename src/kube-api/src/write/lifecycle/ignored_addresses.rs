@@ -1,6 +1,7 @@
 //! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents leaves out. Earlier
 //! releases accept them, and nodes of kubelets may use some of them.
 
+use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
@@ -26,7 +27,7 @@ pub(super) fn admit(
         && let Some(warning) = warning(new)
         && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
     {
-        write.attempts.warn(warning);
+        write.attempts.warn(Topic::NoEffect, warning);
     }
     Ok(Claims::default())
 }

@@ -1,5 +1,6 @@
 //! Tells the author of a NetworkPolicy about nodes that do not enforce it.
 
+use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;
 use serde_json::Value;
 
@@ -19,13 +20,15 @@ pub(super) fn admit(
 ) -> Result<Claims, Problem> {
     match agent_networks::count(write.store(), view, &write.cluster.id)? {
         (0, _) => write.attempts.warn(
+            Topic::NoEffect,
             "NetworkPolicy has no effect here yet: it needs agents with --runtime cri, or a network plugin of kubelets"
                 .to_owned(),
         ),
         (_, 0) => {}
-        (_, others) => write
-            .attempts
-            .warn(format!("NetworkPolicy has no effect on {others} node(s) whose agents run without --runtime cri")),
+        (_, others) => write.attempts.warn(
+            Topic::NoEffect,
+            format!("NetworkPolicy has no effect on {others} node(s) whose agents run without --runtime cri"),
+        ),
     }
     Ok(Claims::default())
 }

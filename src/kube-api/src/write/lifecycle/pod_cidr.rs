@@ -1,6 +1,7 @@
 //! The subnet of a Node that no agent has registered, such as a kubelet's. It is taken from the same records as those of
 //! agents, in the transaction that writes `spec.podCIDR`, and released in the one that removes the Node.
 
+use quilt_objects::admission::warning::Topic;
 use quilt_proto::{Compare, Key, Op};
 use quilt_raft::{Feature, View};
 use quilt_values::field;
@@ -64,7 +65,7 @@ pub(super) fn admit(
                 && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
             {
                 let range = &write.cluster.pod_cidr;
-                write.attempts.warn(format!("spec.podCIDR: nodes of agents reach only Pods in {range}"));
+                write.attempts.warn(Topic::Other, format!("spec.podCIDR: nodes of agents reach only Pods in {range}"));
             }
             return Ok(Claims::default());
         }

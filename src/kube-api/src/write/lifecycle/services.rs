@@ -369,7 +369,10 @@ fn exhausted(why: &str) -> Problem {
 
 fn refuse(service: &Value, field: &str, value: &Value, why: &str) -> Problem {
     let name = field::text_or_empty(service, &["metadata", "name"]);
-    Status::invalid(RESOURCE, name, &[FieldError::invalid(&Path::new(field), value, why)]).into()
+    let mut problem =
+        Problem::from(Status::invalid(RESOURCE, name, &[FieldError::invalid(&Path::new(field), value, why)]));
+    problem.is_not_free = true;
+    problem
 }
 
 fn network(cidr: &str) -> Result<Ipv4Block, Problem> {

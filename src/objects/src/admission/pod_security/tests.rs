@@ -105,7 +105,7 @@ impl Host for Namespace {
         Ok(Vec::new())
     }
 
-    fn warn(&self, warning: String) {
+    fn warn(&self, _: Topic, warning: String) {
         self.warnings.borrow_mut().push(warning);
     }
 

@@ -51,7 +51,7 @@ impl AccessCheck {
 
     pub(super) fn call<'a>(&self, evaluation: &mut Evaluation<'a>, call: Call, arguments: &[Val<'a>]) -> Outcome<'a> {
         let text =
-            |number: usize| arguments.get(number).and_then(Val::text).map(str::to_owned).ok_or(Failure::NO_OVERLOAD);
+            |number: usize| arguments.get(number).and_then(Val::text).map(str::to_owned).ok_or(Failure::NoOverload);
         evaluation.meter.charge(if call == Call::Check { CHECK_COST } else { 1 })?;
         // Each call copies what the earlier ones have set.
         let account = self.service_account.iter().flat_map(|(namespace, name)| [namespace, name]);
@@ -81,10 +81,10 @@ impl AccessCheck {
             Call::LabelSelector => next.label_selector = first,
             Call::Check => {
                 next.verb = first;
-                let authorize = evaluation.authorize.ok_or(Failure::NO_OVERLOAD)?;
+                let authorize = evaluation.authorize.ok_or(Failure::NoOverload)?;
                 return Ok(Special::Decision(authorize(&next)).into());
             }
-            _ => return Err(Failure::NO_OVERLOAD),
+            _ => return Err(Failure::NoOverload),
         }
         Ok(Special::AccessCheck(Box::new(next)).into())
     }
@@ -97,7 +97,7 @@ impl Decision {
             Call::Errored => Val::Bool(self.error.is_some()),
             Call::Reason => Val::Made(self.reason.as_str().into()),
             Call::Error => Val::Made(self.error.as_deref().unwrap_or_default().into()),
-            _ => return Err(Failure::NO_OVERLOAD),
+            _ => return Err(Failure::NoOverload),
         })
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn call<'a>(
     let meter = &mut evaluation.meter;
     match (call, arguments) {
         (Call::EscapeKey, [key]) => {
-            let key = key.text().ok_or(Failure::NO_OVERLOAD)?;
+            let key = key.text().ok_or(Failure::NoOverload)?;
             meter.scan(key.len())?;
             meter.allocate(2 * key.len())?;
             Ok(Val::Made(key.replace('~', "~0").replace('/', "~1").into()))
@@ -46,7 +46,7 @@ pub(super) fn call<'a>(
             Ok(Val::Optional(None))
         }
         (Call::FormatText, [format, arguments]) => {
-            format::format(format.text().ok_or(Failure::NO_OVERLOAD)?, arguments, meter)
+            format::format(format.text().ok_or(Failure::NoOverload)?, arguments, meter)
         }
         (Call::IndexOf | Call::LastIndexOf, [first, ..]) if first.items().is_some() => {
             lists::call(call, arguments, meter)
@@ -115,7 +115,7 @@ pub(super) fn call<'a>(
         (_, [value, rest @ ..]) => {
             optional(call, value, meter).unwrap_or_else(|| special_call(call, value, rest, meter))
         }
-        _ => Err(Failure::NO_OVERLOAD),
+        _ => Err(Failure::NoOverload),
     }
 }
 
@@ -135,7 +135,7 @@ fn part<'a>(call: Call, time: &Val<'a>, zone: Option<&Val<'a>>) -> Outcome<'a> {
     match time {
         Val::Timestamp(time) => time.part(call, zone.and_then(Val::text)).map(Val::Int),
         Val::Duration(nanos) => Ok(Val::Int(duration_part(*nanos, call))),
-        _ => Err(Failure::NO_OVERLOAD),
+        _ => Err(Failure::NoOverload),
     }
 }
 
@@ -145,8 +145,8 @@ fn search<'a>(
     arguments: &[Val<'a>],
     known: Option<&'a CallPattern>,
 ) -> Outcome<'a> {
-    let [text, pattern, rest @ ..] = arguments else { return Err(Failure::NO_OVERLOAD) };
-    let (Some(text), Some(pattern)) = (text.text(), pattern.text()) else { return Err(Failure::NO_OVERLOAD) };
+    let [text, pattern, rest @ ..] = arguments else { return Err(Failure::NoOverload) };
+    let (Some(text), Some(pattern)) = (text.text(), pattern.text()) else { return Err(Failure::NoOverload) };
     let (meter, patterns) = (&mut evaluation.meter, &mut evaluation.searches);
     let part = |(start, end): (usize, usize)| text.get(start..end).unwrap_or_default();
     if call == Call::Matches {
@@ -226,7 +226,7 @@ fn convert<'a>(call: Call, value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
                 meter.allocate(text.len())?;
                 Ok(Val::Bytes(Arc::from(text.as_bytes())))
             }
-            _ => Err(Failure::NO_OVERLOAD),
+            _ => Err(Failure::NoOverload),
         },
         Call::ToDuration => match (value, text) {
             (Val::Duration(_), _) => Ok(value.clone()),
@@ -234,7 +234,7 @@ fn convert<'a>(call: Call, value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
             (_, Some(text)) => duration::parse(text)
                 .map(Val::Duration)
                 .ok_or(Failure::text("type conversion error from 'string' to 'google.protobuf.Duration'")),
-            _ => Err(Failure::NO_OVERLOAD),
+            _ => Err(Failure::NoOverload),
         },
         Call::ToTimestamp => match (value, text) {
             (Val::Timestamp(_), _) => Ok(value.clone()),
@@ -244,7 +244,7 @@ fn convert<'a>(call: Call, value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
             (_, Some(text)) => parse_timestamp(text)
                 .map(Val::Timestamp)
                 .ok_or(Failure::text("type conversion error from 'string' to 'google.protobuf.Timestamp'")),
-            _ => Err(Failure::NO_OVERLOAD),
+            _ => Err(Failure::NoOverload),
         },
         _ => to_text(value, meter),
     }
@@ -256,7 +256,7 @@ fn to_text<'a>(value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
         Val::Special(special) => match &**special {
             Special::Ip(address) => address.to_string(),
             Special::Cidr(cidr) => format!("{}/{}", cidr.address, cidr.prefix),
-            _ => return Err(Failure::NO_OVERLOAD),
+            _ => return Err(Failure::NoOverload),
         },
         Val::Bytes(bytes) => {
             meter.scan(bytes.len())?;
@@ -270,7 +270,7 @@ fn to_text<'a>(value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
             format::show(value, &mut shown, meter)?;
             shown
         }
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     };
     Ok(Val::Made(Rc::from(shown)))
 }
@@ -292,7 +292,7 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
     if let Some(text) = value.text() {
         return parse(call, text, rest.first(), meter);
     }
-    let Val::Special(value) = value else { return Err(Failure::NO_OVERLOAD) };
+    let Val::Special(value) = value else { return Err(Failure::NoOverload) };
     meter.charge(1)?;
     match &**value {
         Special::Quantity(quantity) => quantity_call(call, *quantity, rest),
@@ -300,10 +300,10 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
         Special::Url(url) => url_call(call, url, meter),
         Special::Ip(address) => ip_call(call, *address),
         Special::Cidr(cidr) => cidr_call(call, *cidr, rest, meter),
-        Special::AccessCheck(_) => Err(Failure::NO_OVERLOAD),
+        Special::AccessCheck(_) => Err(Failure::NoOverload),
         Special::Decision(decision) => decision.call(call),
         Special::Format(format) => {
-            let text = rest.first().and_then(Val::text).ok_or(Failure::NO_OVERLOAD)?;
+            let text = rest.first().and_then(Val::text).ok_or(Failure::NoOverload)?;
             meter.charge(search::cost(text.len(), format.pattern_length()))?;
             let errors = format.errors(text);
             if errors.is_empty() {
@@ -343,7 +343,7 @@ fn parse<'a>(call: Call, text: &str, option: Option<&Val<'a>>, meter: &mut Meter
         Call::ToCidr => Val::from(Special::Cidr(Cidr::parse(text)?)),
         Call::IsCidr => Val::Bool(Cidr::parse(text).is_ok()),
         Call::NamedFormat => Val::optional(Format::named(text).map(|format| Val::from(Special::Format(format)))),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -352,7 +352,7 @@ fn order<'a>(call: Call, order: std::cmp::Ordering) -> Outcome<'a> {
         Call::IsGreaterThan => Val::Bool(order.is_gt()),
         Call::IsLessThan => Val::Bool(order.is_lt()),
         Call::CompareTo => Val::Int(order as i64),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -374,7 +374,7 @@ fn quantity_call<'a>(call: Call, amount: Amount, rest: &[Val<'a>]) -> Outcome<'a
         (Call::AsInteger, _) => Val::Int(amount.integer().ok_or(Failure::text("cannot convert value to integer"))?),
         // Parsing rounds correctly, which division might not.
         (Call::AsApproximateFloat, _) => {
-            Val::Double(format!("{}e-9", quantity.nano()).parse().map_err(|_| Failure::NO_OVERLOAD)?)
+            Val::Double(format!("{}e-9", quantity.nano()).parse().map_err(|_| Failure::NoOverload)?)
         }
         (Call::AddQuantity | Call::SubtractQuantity, Some(other)) => {
             let combine = if call == Call::AddQuantity { Quantity::plus } else { Quantity::minus };
@@ -382,7 +382,7 @@ fn quantity_call<'a>(call: Call, amount: Amount, rest: &[Val<'a>]) -> Outcome<'a
             Special::Quantity(Amount { quantity: combine(quantity, other.quantity), is_integer }).into()
         }
         (_, Some(other)) => return order(call, quantity.cmp(&other.quantity)),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -393,8 +393,8 @@ fn semver_call<'a>(call: Call, version: &Semver, rest: &[Val<'a>]) -> Outcome<'a
         Call::Minor => minor,
         Call::Patch => patch,
         _ => {
-            let [Val::Special(other)] = rest else { return Err(Failure::NO_OVERLOAD) };
-            let Special::Semver(other) = &**other else { return Err(Failure::NO_OVERLOAD) };
+            let [Val::Special(other)] = rest else { return Err(Failure::NoOverload) };
+            let Special::Semver(other) = &**other else { return Err(Failure::NoOverload) };
             return order(call, version.cmp(other));
         }
     };
@@ -409,7 +409,7 @@ fn url_call<'a>(call: Call, url: &Url, meter: &mut Meter) -> Outcome<'a> {
         Call::Port => url.port(),
         Call::EscapedPath => &url.path,
         Call::Query => return query(url, meter),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     };
     meter.allocate(text.len())?;
     Ok(Val::Made(Rc::from(text)))
@@ -437,7 +437,7 @@ fn ip_call<'a>(call: Call, address: IpAddr) -> Outcome<'a> {
         Call::IsLinkLocalMulticast => special::is_link_local_multicast(address),
         Call::IsLinkLocalUnicast => special::is_link_local_unicast(address),
         Call::IsGlobalUnicast => special::is_global_unicast(address),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     }))
 }
 
@@ -457,6 +457,6 @@ fn cidr_call<'a>(call: Call, cidr: Cidr, rest: &[Val<'a>], meter: &mut Meter) ->
         (Call::ContainsIp, _, Some(text)) => Val::Bool(cidr.contains(special::parse_ip(text)?)),
         (Call::ContainsCidr, Some(Special::Cidr(other)), _) => Val::Bool(cidr.contains_cidr(*other)),
         (Call::ContainsCidr, _, Some(text)) => Val::Bool(cidr.contains_cidr(Cidr::parse(text)?)),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }

@@ -77,7 +77,7 @@ impl<'a> Evaluation<'a> {
                 if let Some(failure) = self.failed.get(number) {
                     return Err(failure.clone());
                 }
-                self.variables.get(*number).cloned().ok_or(Failure::NO_OVERLOAD)
+                self.variables.get(*number).cloned().ok_or(Failure::NoOverload)
             }
             NodeKind::Type(ty) => {
                 self.meter.work(1)?;
@@ -172,7 +172,7 @@ impl<'a> Evaluation<'a> {
     ) -> Result<bool, Failure> {
         let error = match outcome {
             Ok(Val::Bool(value)) => return Ok(value == decisive),
-            Ok(_) => Failure::NO_OVERLOAD,
+            Ok(_) => Failure::NoOverload,
             Err(Failure::Limit) => return Err(Failure::Limit),
             Err(error) => error,
         };
@@ -186,7 +186,7 @@ impl<'a> Evaluation<'a> {
         match self.run(condition)? {
             Val::Bool(true) => self.run(yes),
             Val::Bool(false) => self.run(no),
-            _ => Err(Failure::NO_OVERLOAD),
+            _ => Err(Failure::NoOverload),
         }
     }
 
@@ -219,10 +219,10 @@ impl<'a> Evaluation<'a> {
     }
 
     fn call(&mut self, node: &'a Node) -> Outcome<'a> {
-        let NodeKind::Call { call, arguments, pattern, .. } = &node.kind else { return Err(Failure::NO_OVERLOAD) };
+        let NodeKind::Call { call, arguments, pattern, .. } = &node.kind else { return Err(Failure::NoOverload) };
         // These do not need their second argument if the first has a value.
         if let (Call::OptionalOr | Call::OptionalOrValue, [first, second]) = (call, arguments.as_slice()) {
-            let Val::Optional(value) = self.run(first)? else { return Err(Failure::NO_OVERLOAD) };
+            let Val::Optional(value) = self.run(first)? else { return Err(Failure::NoOverload) };
             self.meter.charge(1)?;
             return match value {
                 Some(value) if *call == Call::OptionalOrValue => Ok((*value).clone()),
@@ -234,7 +234,7 @@ impl<'a> Evaluation<'a> {
         for (value, argument) in values.iter_mut().zip(arguments) {
             *value = self.run(argument)?;
         }
-        let values = values.get(..arguments.len()).ok_or(Failure::NO_OVERLOAD)?;
+        let values = values.get(..arguments.len()).ok_or(Failure::NoOverload)?;
         calls::call(self, *call, values, pattern.as_deref())
     }
 
@@ -242,7 +242,7 @@ impl<'a> Evaluation<'a> {
         let range = self.run(&fold.range)?;
         match fold.kind {
             Macro::OptionalMap | Macro::OptionalFlatMap => {
-                let Val::Optional(value) = range else { return Err(Failure::NO_OVERLOAD) };
+                let Val::Optional(value) = range else { return Err(Failure::NoOverload) };
                 self.meter.charge(LIST_COST + 2)?;
                 let Some(value) = value else { return Ok(Val::Optional(None)) };
                 self.bind(fold, (*value).clone(), None);
@@ -297,7 +297,7 @@ impl<'a> Evaluation<'a> {
         }
         self.meter.allocate_items(range.size())?;
         self.meter.work(range.size() as u64)?;
-        for key in range.keys().ok_or(Failure::NO_OVERLOAD)? {
+        for key in range.keys().ok_or(Failure::NoOverload)? {
             let value = if fold.variables == 2 { range.entry(&key)? } else { None };
             self.bind(fold, key.clone(), value);
             if each(self, &key)? {
@@ -326,7 +326,7 @@ impl<'a> Evaluation<'a> {
     fn exists_one(&mut self, fold: &'a Loop, range: &Val<'a>) -> Outcome<'a> {
         let mut count = 0_usize;
         self.iterate(fold, range, |this, _| {
-            let Val::Bool(found) = this.run(&fold.body)? else { return Err(Failure::NO_OVERLOAD) };
+            let Val::Bool(found) = this.run(&fold.body)? else { return Err(Failure::NoOverload) };
             count += usize::from(found);
             this.meter.charge(if found { 2 } else { 0 })?;
             Ok(false)
@@ -338,7 +338,7 @@ impl<'a> Evaluation<'a> {
     /// Whether the filter of a macro accepts the current item.
     fn is_kept(&mut self, fold: &'a Loop) -> Result<bool, Failure> {
         let Some(filter) = &fold.filter else { return Ok(true) };
-        let Val::Bool(kept) = self.run(filter)? else { return Err(Failure::NO_OVERLOAD) };
+        let Val::Bool(kept) = self.run(filter)? else { return Err(Failure::NoOverload) };
         Ok(kept)
     }
 
@@ -377,7 +377,7 @@ impl<'a> Evaluation<'a> {
             }
             this.meter.allocate_items(4 * value.size())?;
             this.meter.work(value.size() as u64)?;
-            for key in value.keys().ok_or(Failure::NO_OVERLOAD)? {
+            for key in value.keys().ok_or(Failure::NoOverload)? {
                 if let Some(value) = value.entry(&key)? {
                     entries.push((key, value));
                 }

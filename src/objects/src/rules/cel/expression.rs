@@ -100,13 +100,14 @@ impl Expression {
         }
         // Numbers in claims are doubles in Kubernetes, and were integers in earlier releases. Both kinds of rules work.
         let outcome = match self.run(values, Numbers::Integers) {
-            Err(Failure::Error(_)) => self.run(values, Numbers::Doubles),
+            Err(Failure::Error(_) | Failure::NoOverload) => self.run(values, Numbers::Doubles),
             outcome => outcome,
         };
         match outcome {
             Ok(value) => result(&value).ok_or_else(|| format!("it returned a {}", value.type_name())),
             Err(Failure::Limit) => Err("actual cost limit exceeded".to_owned()),
             Err(Failure::Error(error)) => Err(error.into_owned()),
+            Err(Failure::NoOverload) => Err(Failure::NO_OVERLOAD_TEXT.to_owned()),
         }
     }
 

@@ -17,7 +17,7 @@ fn scan(value: &Val<'_>, meter: &mut Meter) -> Result<(), Failure> {
 }
 
 pub(super) fn items<'a>(list: &Val<'a>) -> Result<Vec<Val<'a>>, Failure> {
-    let count = list.items().ok_or(Failure::NO_OVERLOAD)?;
+    let count = list.items().ok_or(Failure::NoOverload)?;
     (0..count).filter_map(|number| list.item(number)).collect()
 }
 
@@ -32,8 +32,8 @@ fn squared(count: usize) -> u64 {
 }
 
 pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> Outcome<'a> {
-    let [list, rest @ ..] = arguments else { return Err(Failure::NO_OVERLOAD) };
-    let count = list.items().ok_or(Failure::NO_OVERLOAD)?;
+    let [list, rest @ ..] = arguments else { return Err(Failure::NoOverload) };
+    let count = list.items().ok_or(Failure::NoOverload)?;
     match (call, rest) {
         (Call::IsSorted, []) => {
             scan(list, meter)?;
@@ -88,7 +88,7 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
             });
             Ok(Val::list(values.collect()))
         }
-        _ => Err(Failure::NO_OVERLOAD),
+        _ => Err(Failure::NoOverload),
     }
 }
 
@@ -118,7 +118,7 @@ fn extreme<'a>(call: Call, list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let mut best: Option<Val<'a>> = None;
     for item in items(list)? {
         match &best {
-            Some(known) if compare(&item, known).ok_or(Failure::NO_OVERLOAD)? != better => {}
+            Some(known) if compare(&item, known).ok_or(Failure::NoOverload)? != better => {}
             _ => best = Some(item),
         }
     }
@@ -168,7 +168,7 @@ fn flatten_into<'a>(list: &Val<'a>, depth: i64, flat: &mut Vec<Val<'a>>, meter: 
 
 /// Sorts a list by the keys of its items.
 pub(super) fn sort_by<'a>(list: &Val<'a>, keys: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
-    let count = list.items().ok_or(Failure::NO_OVERLOAD)?;
+    let count = list.items().ok_or(Failure::NoOverload)?;
     charge_list(2 * count, squared(count).saturating_mul(2), meter)?;
     let keys = items(keys)?;
     for pair in keys.windows(2) {
@@ -184,7 +184,7 @@ pub(super) fn sort_by<'a>(list: &Val<'a>, keys: &Val<'a>, meter: &mut Meter) -> 
 }
 
 fn sets<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
-    let pairs = (a.size() as u64).saturating_mul(b.items().ok_or(Failure::NO_OVERLOAD)? as u64);
+    let pairs = (a.size() as u64).saturating_mul(b.items().ok_or(Failure::NoOverload)? as u64);
     let ways = if call == Call::SetEquivalent { 2 } else { 1 };
     meter.charge(pairs.saturating_mul(ways).saturating_add(1))?;
     meter.allocate_items(a.size() + b.size())?;

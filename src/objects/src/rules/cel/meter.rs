@@ -20,10 +20,12 @@ pub(crate) enum Failure {
     Limit,
     /// An error of the expression. `&&` and `||` ignore it if another term decides.
     Error(Cow<'static, str>),
+    /// The same, for operands of types that the operator or the function does not take.
+    NoOverload,
 }
 
 impl Failure {
-    pub(crate) const NO_OVERLOAD: Self = Self::Error(Cow::Borrowed("no such overload"));
+    pub(crate) const NO_OVERLOAD_TEXT: &str = "no such overload";
 
     pub(crate) const fn text(text: &'static str) -> Self {
         Self::Error(Cow::Borrowed(text))

@@ -87,7 +87,7 @@ pub(super) fn to_int<'a>(value: &Val<'_>) -> Result<Val<'a>, Failure> {
         Val::Duration(value) => *value,
         Val::Timestamp(time) => time.seconds(),
         _ => {
-            let text = value.text().ok_or(Failure::NO_OVERLOAD)?;
+            let text = value.text().ok_or(Failure::NoOverload)?;
             text.parse().map_err(|_| Failure::text("type conversion error from 'string' to 'int'"))?
         }
     }))
@@ -100,7 +100,7 @@ pub(super) fn to_uint<'a>(value: &Val<'_>) -> Result<Val<'a>, Failure> {
         Val::Int(value) => u64::try_from(*value).map_err(|_| OVERFLOW)?,
         Val::Double(value) => truncated_unsigned(*value).ok_or(OVERFLOW)?,
         _ => {
-            let text = value.text().ok_or(Failure::NO_OVERLOAD)?;
+            let text = value.text().ok_or(Failure::NoOverload)?;
             text.parse().map_err(|_| Failure::text("type conversion error from 'string' to 'uint'"))?
         }
     }))
@@ -112,7 +112,7 @@ pub(super) fn to_double<'a>(value: &Val<'_>) -> Result<Val<'a>, Failure> {
         Val::Int(value) => *value as f64,
         Val::Uint(value) => *value as f64,
         _ => {
-            let text = value.text().ok_or(Failure::NO_OVERLOAD)?;
+            let text = value.text().ok_or(Failure::NoOverload)?;
             text.parse().map_err(|_| Failure::text("type conversion error from 'string' to 'double'"))?
         }
     }))

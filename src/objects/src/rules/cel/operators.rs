@@ -23,7 +23,7 @@ pub(super) fn unary<'a>(call: Call, value: &Val<'a>) -> Outcome<'a> {
         (Call::Not, Val::Bool(value)) => Val::Bool(!value),
         (Call::Negate, Val::Int(value)) => Val::Int(value.checked_neg().ok_or(INT_OVERFLOW)?),
         (Call::Negate, Val::Double(value)) => Val::Double(number::negate(*value)),
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -31,7 +31,7 @@ pub(super) fn binary<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter
     let smaller = || a.size().min(b.size());
     let ordering = |meter: &mut Meter| {
         meter.scan(smaller())?;
-        compare(a, b).ok_or(Failure::NO_OVERLOAD)
+        compare(a, b).ok_or(Failure::NoOverload)
     };
     Ok(match call {
         Call::Equal | Call::NotEqual => {
@@ -99,7 +99,7 @@ fn arithmetic<'a>(call: Call, a: &Val<'a>, b: &Val<'a>) -> Outcome<'a> {
         (Call::Subtract, Val::Timestamp(a), Val::Duration(b)) => {
             Val::Timestamp(b.checked_neg().and_then(|b| a.plus(b)).ok_or(TIMESTAMP_OVERFLOW)?)
         }
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -128,7 +128,7 @@ pub(super) fn add<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a
         (Val::Timestamp(time), Val::Duration(duration)) | (Val::Duration(duration), Val::Timestamp(time)) => {
             Val::Timestamp(time.plus(*duration).ok_or(TIMESTAMP_OVERFLOW)?)
         }
-        _ => return Err(Failure::NO_OVERLOAD),
+        _ => return Err(Failure::NoOverload),
     })
 }
 
@@ -214,7 +214,7 @@ fn index<'a>(container: &Val<'a>, key: &Val<'a>, optional: bool) -> Outcome<'a> 
             Val::Int(number) => Some(*number),
             Val::Uint(number) => i64::try_from(*number).ok(),
             Val::Double(number) => number::whole(*number),
-            _ => return Err(Failure::NO_OVERLOAD),
+            _ => return Err(Failure::NoOverload),
         };
         let item = number.and_then(|number| usize::try_from(number).ok()).and_then(|number| container.item(number));
         item.transpose()?.ok_or_else(|| format!("index out of bounds: {}", shown(key)))

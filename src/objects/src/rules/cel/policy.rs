@@ -259,6 +259,7 @@ fn describe(failure: &Failure) -> &str {
     match failure {
         Failure::Limit => "operation cancelled: actual cost limit exceeded",
         Failure::Error(why) => why,
+        Failure::NoOverload => Failure::NO_OVERLOAD_TEXT,
     }
 }
 

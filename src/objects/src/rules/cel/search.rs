@@ -36,7 +36,7 @@ impl<'a> Searches<'a> {
             Some(known) => self.known(known),
             None => self.made(pattern, meter)?,
         }
-        .ok_or(Failure::NO_OVERLOAD)?;
+        .ok_or(Failure::NoOverload)?;
         let before = scratch.bytes();
         let found = search(compiled, scratch).map_err(|TooComplex| Failure::Limit)?;
         meter.charge(scratch.bytes().saturating_sub(before) as u64 / 4)?;

@@ -19,11 +19,11 @@ pub(super) fn list<'a>(parts: Vec<&str>, meter: &mut Meter) -> Outcome<'a> {
 }
 
 pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> Outcome<'a> {
-    let [first, rest @ ..] = arguments else { return Err(Failure::NO_OVERLOAD) };
+    let [first, rest @ ..] = arguments else { return Err(Failure::NoOverload) };
     if call == Call::Join {
         return join(first, rest.first(), meter);
     }
-    let text = first.text().ok_or(Failure::NO_OVERLOAD)?;
+    let text = first.text().ok_or(Failure::NoOverload)?;
     let second = rest.first().and_then(Val::text);
     match (call, rest, second) {
         (Call::Contains, _, Some(part)) => {
@@ -64,7 +64,7 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
             made(text.trim(), meter)
         }
         (Call::Replace, [_, with, limit @ ..], Some(old)) => {
-            replace(text, old, with.text().ok_or(Failure::NO_OVERLOAD)?, limit.first(), meter)
+            replace(text, old, with.text().ok_or(Failure::NoOverload)?, limit.first(), meter)
         }
         (Call::Split, [_, limit @ ..], Some(separator)) => split(text, separator, limit.first(), meter),
         (Call::Substring, [Val::Int(start), end @ ..], _) => {
@@ -83,7 +83,7 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
             meter.allocate(text.len().saturating_mul(2))?;
             made(&quote(text), meter)
         }
-        _ => Err(Failure::NO_OVERLOAD),
+        _ => Err(Failure::NoOverload),
     }
 }
 
@@ -127,7 +127,7 @@ fn limit(value: Option<&Val<'_>>) -> Result<Option<usize>, Failure> {
     match value {
         None => Ok(None),
         Some(Val::Int(number)) => Ok(usize::try_from(*number).ok()),
-        Some(_) => Err(Failure::NO_OVERLOAD),
+        Some(_) => Err(Failure::NoOverload),
     }
 }
 
@@ -163,9 +163,9 @@ fn split<'a>(text: &str, separator: &str, count: Option<&Val<'_>>, meter: &mut M
 }
 
 fn join<'a>(parts: &Val<'a>, separator: Option<&Val<'a>>, meter: &mut Meter) -> Outcome<'a> {
-    let count = parts.items().ok_or(Failure::NO_OVERLOAD)?;
+    let count = parts.items().ok_or(Failure::NoOverload)?;
     let separator = match separator {
-        Some(separator) => separator.text().ok_or(Failure::NO_OVERLOAD)?,
+        Some(separator) => separator.text().ok_or(Failure::NoOverload)?,
         None => "",
     };
     let mut joined = String::new();

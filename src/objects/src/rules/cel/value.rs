@@ -144,7 +144,7 @@ impl<'a> Val<'a> {
     pub(crate) fn entry(&self, key: &Self) -> Result<Option<Self>, Failure> {
         match self {
             Self::Object(map, declared) => {
-                let Some(key) = key.text() else { return Err(Failure::NO_OVERLOAD) };
+                let Some(key) = key.text() else { return Err(Failure::NoOverload) };
                 match &declared.shape {
                     Shape::Map(values) => map.get(key).map(|value| read(value, values)).transpose(),
                     Shape::Object(_) => {
@@ -159,7 +159,7 @@ impl<'a> Val<'a> {
                 let found = entries.binary_search_by(|(other, _)| key_order(other, key));
                 Ok(found.ok().and_then(|number| entries.get(number)).map(|(_, value)| value.clone()))
             }
-            _ => Err(Failure::NO_OVERLOAD),
+            _ => Err(Failure::NoOverload),
         }
     }
 

@@ -245,7 +245,9 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
         }
     }
     if cidrs.iter().filter_map(Value::as_str).any(|cidr| cidr.contains(':')) {
-        findings.warnings.push("spec.cidrs: an IPv6 range has no effect here: Services get IPv4 addresses".into());
+        findings
+            .without_effect
+            .push("spec.cidrs: an IPv6 range has no effect here: Services get IPv4 addresses".into());
     }
     let is_ipv4 = |cidr: &Value| parse_lenient_cidr(cidr.as_str()?).map(|(ip, _)| ip.is_ipv4());
     match cidrs {

@@ -92,6 +92,8 @@ impl Subject<'_> {
 pub struct Findings {
     pub errors: Vec<FieldError>,
     pub warnings: Vec<String>,
+    /// Warnings about what is stored, but ignored.
+    pub without_effect: Vec<String>,
     /// Fields for which the tables replace what their type declares.
     pub(super) unchecked: Vec<String>,
 }

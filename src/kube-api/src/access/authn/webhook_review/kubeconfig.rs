@@ -174,7 +174,7 @@ fn login(reader: &mut Reader<'_>, user: &Setting<'_>) -> Result<Credential, Exte
 fn add_certificate(tls: &mut ClientConfig, certificate: &str, key: &str) -> Result<(), String> {
     let chain = http::certificates(certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| format!("client-key: {error}"))?;
-    let key = quilt_raft::crypto_provider().key_provider.load_private_key(key).map_err(|error| error.to_string())?;
+    let key = quilt_tls::crypto_provider().key_provider.load_private_key(key).map_err(|error| error.to_string())?;
     // rustls would compare them too, but reads no certificate of X.509 version 1.
     let first = chain.first().and_then(|first| x509_parser::parse_x509_certificate(first).ok());
     let certified = first.map(|(_, first)| first.public_key().raw.to_vec());

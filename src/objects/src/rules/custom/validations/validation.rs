@@ -380,7 +380,8 @@ impl Run<'_> {
                 self.invalid(site, place, &detail)?;
                 return Err(Exhausted);
             }
-            Err(Failure::Error(error)) if error.starts_with("no such overload") => {
+            Err(Failure::NoOverload) => {
+                let error = Failure::NO_OVERLOAD_TEXT;
                 let detail = format!(
                     "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {shown}"
                 );
@@ -431,7 +432,7 @@ impl Run<'_> {
             Err(Failure::Limit) => Err(format!(
                 "no further validation rules will be run due to call cost exceeds limit for messageExpression: {expression:?}"
             )),
-            Err(Failure::Error(_)) => Ok(None),
+            Err(Failure::Error(_) | Failure::NoOverload) => Ok(None),
             Ok(message) => {
                 let message = message.text().unwrap_or_default().trim();
                 let is_shown = !message.is_empty() && message.len() <= MESSAGE_BYTES_MAX && !message.contains('\n');

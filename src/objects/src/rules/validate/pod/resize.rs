@@ -2,12 +2,11 @@
 
 use quilt_values::amounts::quality_of_service;
 use quilt_values::field;
-use quilt_values::field_error::{FieldError, Path};
+use quilt_values::field_error::{FieldError, FieldErrorReason, Path};
 use quilt_values::well_known::MIRROR;
 use serde_json::Value;
 
 use super::Container;
-use super::update::UPDATE_FORBIDDEN;
 use crate::kinds::Kind;
 use crate::rules::validate::{Findings, Rules};
 
@@ -39,7 +38,8 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
     }
     if findings.errors.is_empty() {
         findings = crate::rules::validate::check(kind, new, Some(old), rules);
-        findings.errors.retain(|error| !error.body.contains(UPDATE_FORBIDDEN));
+        // An ordinary update may not change what a resize does.
+        findings.errors.retain(|error| error.field != "spec" || error.reason != FieldErrorReason::Forbidden);
         check_amounts(new, old, &mut findings.errors);
     }
     findings

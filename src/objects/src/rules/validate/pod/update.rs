@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::rules::validate::scheduling;
 use crate::rules::validate::tables::{Findings, Subject};
 
-pub(super) const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
+const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
     `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only \
     additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was \
     previously negative)";

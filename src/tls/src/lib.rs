@@ -1,0 +1,92 @@
+//! What all TLS connections have in common: the cryptography, and the part of a verifier that does not decide on trust.
+#![forbid(unsafe_code)]
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use rustls::client::WantsClientCert;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme, WantsVerifier};
+
+/// The cryptography of all TLS connections.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // X25519 comes first, as in Go and OpenSSL. rustls would choose P-384, which takes milliseconds for a handshake.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
+}
+
+/// Begins the configuration of a TLS client.
+///
+/// # Errors
+/// The provider supports no safe version of TLS.
+pub fn tls_client() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
+    ClientConfig::builder_with_provider(Arc::new(crypto_provider())).with_safe_default_protocol_versions()
+}
+
+/// Decides which certificates of servers a client accepts.
+pub trait ServerTrust: Debug + Send + Sync {
+    /// # Errors
+    /// Why the certificate is not accepted for the server `name`.
+    fn check(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error>;
+}
+
+/// Begins the configuration of a client that accepts what `trust` does. A server still has to prove that it has the private key.
+///
+/// # Errors
+/// The provider supports no safe version of TLS.
+pub fn tls_client_with(trust: Arc<dyn ServerTrust>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+    let verifier = Verifier { trust, algorithms: crypto_provider().signature_verification_algorithms };
+    Ok(tls_client()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+}
+
+#[derive(Debug)]
+struct Verifier {
+    trust: Arc<dyn ServerTrust>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.trust.check(leaf, intermediates, name, now).map(|()| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
