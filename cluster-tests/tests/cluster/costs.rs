@@ -407,7 +407,7 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
     let document = tenant.next().get("/openapi/quilt.json").await?.expect(200)?;
     for (template, operations) in document["paths"].as_object().context("paths")? {
         let path = template.replace("{cluster}", &tenant.id).replace("{node}", &node.id).replace("{tenant}", "default");
-        let path = path.replace(['{', '}'], "");
+        let path = path.replace("{id}", "2").replace(['{', '}'], "");
         let operations = operations.as_object().into_iter().flatten();
         for (method, operation) in operations.filter(|(_, operation)| operation.get("requestBody").is_some()) {
             let client = match operation["security"][0].as_object().and_then(|schemes| schemes.keys().next()) {
@@ -417,8 +417,12 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
                 _ => tenant.next().clone(),
             };
             let (method, body) = (method.to_uppercase().parse()?, small_values(4_000_000));
-            let request =
-                Request { method, path: path.clone(), header: ("content-type", JSON), body, expected: "status 400" };
+            let expected = match operation["tags"][0].as_str() {
+                _ if ["joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => "status 401",
+                Some("replicas" | "certificates" | "backups") => "status 413",
+                _ => "status 400",
+            };
+            let request = Request { method, path: path.clone(), header: ("content-type", JSON), body, expected };
             meter.measure(template, request.body.len(), ask(&client, &path, &request)).await?;
         }
     }

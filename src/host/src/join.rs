@@ -1,58 +1,23 @@
 //! How a new replica joins a control plane. It authenticates the control plane by the hash of its CA certificate, which
 //! is part of the token. It creates its own private keys, and receives an ID, certificates and the root key.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use quilt_api_types::operators::{JoinRequest, Joined};
 use rcgen::{CertificateParams, KeyPair};
 use reqwest::StatusCode;
-use serde::{Deserialize, Serialize};
 
 use crate::exit::{Failure, Hinted, hinted};
-use crate::identity::names;
 use crate::identity::token::{ReplicaToken, ca_hash};
-use crate::identity::{self, Membership};
+use crate::identity::{Membership, names};
 use crate::tls::files::{self, ReplicaFiles};
-use crate::{http, output};
+use crate::{http, identity, output};
 
 /// Header with the feature level that a new replica supports. It is no field of the body, because earlier releases
 /// refuse unknown fields.
 pub const FEATURE_LEVEL: &str = "quilt-feature-level";
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JoinRequest {
-    /// Certificate signing request for the certificate that clients see, PEM (RFC 2986).
-    pub serving_csr: String,
-    /// Certificate signing request for the certificate that other replicas see.
-    pub peer_csr: String,
-    /// Address at which other replicas reach this one, `HOST:PORT`.
-    pub address: String,
-    /// Names and IP addresses by which clients reach it.
-    pub names: Vec<String>,
-}
-
-/// The response to a [`JoinRequest`].
-#[derive(Serialize, Deserialize)]
-pub struct Joined {
-    pub id: u64,
-    /// ID of the control plane.
-    pub control_plane: String,
-    pub epoch: u64,
-    pub serving_certificate: String,
-    pub peer_certificate: String,
-    pub serving_ca: String,
-    pub peer_ca: String,
-    /// The text of `root.key`.
-    pub root_key: String,
-    /// For `bootstrap.json`, although a replica that has joined never bootstraps a control plane.
-    pub admin_key_sha256: String,
-    /// The names that the serving certificate has only because all replicas share them.
-    #[serde(default)]
-    pub shared_names: BTreeSet<String>,
-}
 
 #[derive(Debug)]
 pub struct Joining {

@@ -1,5 +1,6 @@
 //! Admin keys, login tokens and the root key. Times are in Unix seconds.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::words::words;
@@ -15,7 +16,7 @@ words! {
 }
 
 /// An admin key, without its secret.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AdminKey {
     pub id: String,
@@ -26,7 +27,7 @@ pub struct AdminKey {
 }
 
 /// The valid keys and unused login tokens, the oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AdminKeys {
     pub keys: Vec<AdminKey>,
@@ -36,7 +37,8 @@ pub struct AdminKeys {
     pub own_id: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// An admin key to create.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewAdminKey {
     /// For people, and for the audit log. It need not be unique.
@@ -46,7 +48,8 @@ pub struct NewAdminKey {
     pub ttl_secs: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// An admin key with its secret.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CreatedAdminKey {
     pub id: String,
@@ -57,7 +60,8 @@ pub struct CreatedAdminKey {
     pub expires_at: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// A login token to create.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewLoginToken {
     /// How long the token can be used: an hour by default, at most a day.
@@ -68,8 +72,8 @@ pub struct NewLoginToken {
     pub key_ttl_secs: Option<u64>,
 }
 
-/// Can be exchanged once for an admin key.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// A token that can be exchanged once for an admin key.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LoginToken {
     pub id: String,
@@ -77,14 +81,14 @@ pub struct LoginToken {
     pub expires_at: u64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
     /// That of the new key.
     pub name: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RootKeyStatus {
     /// Of the key in use.
@@ -93,7 +97,7 @@ pub struct RootKeyStatus {
 }
 
 /// A replacement of the root key that is under way.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Rotation {
     /// The fingerprint of the old key.
@@ -103,14 +107,14 @@ pub struct Rotation {
     pub progress: String,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ExportedRootKey {
     /// The text of `root.key`.
     pub root_key: String,
 }
 
 /// Confirms that an exported key is on the operator's disk.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SavedRootKey {
     pub fingerprint: String,

@@ -1,11 +1,12 @@
 //! Scheduled backups. Times are seconds since the Unix epoch.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::clusters::Cluster;
 
 /// What a replica tells the others about its backups.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupStatus {
     pub alarm: Option<String>,
@@ -21,8 +22,9 @@ pub struct BackupStatus {
 }
 
 /// How the attempts at one step have ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "BackupOutcome")]
 pub struct Outcome {
     /// When the newest backup for which it succeeded was taken.
     pub taken_at: Option<u64>,
@@ -33,7 +35,8 @@ pub struct Outcome {
     pub failures: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// When backups are taken, how many are kept, and where the leader uploads them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Schedule {
     /// 0 if it is off.
@@ -51,8 +54,9 @@ impl Default for Schedule {
 }
 
 /// A prefix in a bucket of an S3-compatible store.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "BackupTarget")]
 pub struct Target {
     /// `s3://BUCKET/PREFIX`
     pub url: String,
@@ -65,16 +69,17 @@ pub struct Target {
     pub ca: Option<String>,
 }
 
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "BucketCredentials")]
 pub struct Credentials {
     pub access_key_id: String,
     pub secret_access_key: String,
     pub session_token: Option<String>,
 }
 
-/// What is absent stays as it is.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A change of the schedule. What is absent stays as it is.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ScheduleChange {
     pub every_seconds: Option<u64>,
@@ -88,7 +93,8 @@ pub struct ScheduleChange {
     pub local_only: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A backup on a disk or in a bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StoredBackup {
     /// A path on a replica's host, or an `s3://` URL.
@@ -102,7 +108,7 @@ pub struct StoredBackup {
 }
 
 /// Backups that exist, were taken or are deleted. The oldest of each place comes first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupList {
     /// The replica that has the files.
@@ -112,7 +118,7 @@ pub struct BackupList {
     pub errors: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Prune {
     pub dry_run: bool,
@@ -122,7 +128,7 @@ pub struct Prune {
 
 /// The query of `GET /api/admin/backups/clusters`, and of `GET /api/admin/backups/export`, which responds as the export
 /// of a cluster does. A replica that cannot reach the backup responds with 404.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupQuery {
     /// The `name` of a [`StoredBackup`], or its last part.
@@ -134,7 +140,7 @@ pub struct BackupQuery {
 }
 
 /// The clusters of all tenants in a backup.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupClusters {
     pub clusters: Vec<Cluster>,

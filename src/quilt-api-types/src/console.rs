@@ -19,6 +19,7 @@
 //! - **Charts** are differences between two polls of `GET /api/admin/status?from=leader`: see [`Traffic`]. The lag is
 //!   `members[].lag_entries`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::words::words;
@@ -144,9 +145,9 @@ pub struct Cluster {
     pub tenant_name: String,
 }
 
-/// `members[].about.traffic` of the status: the requests that a replica has answered since its start, without watches,
-/// streams and those of operators' routes and of `/api/console`. It is renewed every second. A smaller count means a restart.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The requests that a replica has answered since its start, without watches, streams and those of operators' routes and of
+/// `/api/console`. It is renewed every second. A smaller count means a restart.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Traffic {
     /// When this was counted, in milliseconds since the start of the replica.
@@ -160,8 +161,8 @@ pub struct Traffic {
     pub latency: [u64; 16],
 }
 
-/// `members[].about.origins` of the status: where browsers reach a replica.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// Where browsers reach a replica.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Origins {
     /// Of the API, under each name in its certificate. Pages are sent to the first.

@@ -1,11 +1,14 @@
 //! `GET /clusters/{id}/quilt/history`: who changed which object, and when.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::words::words;
 
 pub use crate::manifests::FieldChange;
 
 /// The query parameters. Without any: what users changed in the cluster, as far back as the history goes.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct HistoryQuery {
     /// As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`.
     pub resource: Option<String>,
@@ -25,7 +28,7 @@ pub struct HistoryQuery {
 }
 
 /// One page of changes, the newest first. It has only kinds that the caller may list.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct History {
     pub changes: Vec<ObjectChange>,
     /// The revision at which the history was read. As `since`, it selects what has changed meanwhile.
@@ -38,7 +41,8 @@ pub struct History {
     pub next: Option<u64>,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+/// One change of one object.
+#[derive(Clone, Debug, Deserialize, Serialize, JsonSchema)]
 pub struct ObjectChange {
     /// The `resourceVersion` that the change gave the object.
     pub revision: u64,
@@ -61,13 +65,13 @@ pub struct ObjectChange {
     pub fields: Vec<FieldChange>,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-pub enum Action {
-    Create,
-    Update,
-    /// The object was deleted, or marked for deletion.
-    Delete,
-    /// An object that was marked for deletion is gone.
-    Finalize,
+words! {
+    Action {
+        Create = "create",
+        Update = "update",
+        /// The object was deleted, or marked for deletion.
+        Delete = "delete",
+        /// An object that was marked for deletion is gone.
+        Finalize = "finalize",
+    }
 }

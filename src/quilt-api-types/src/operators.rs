@@ -1,26 +1,26 @@
-//! The routes below `/api/admin` that manage the control plane itself. They are not in the OpenAPI document, and refuse
-//! unknown fields.
+//! The routes below `/api/admin` that manage the control plane itself. They refuse unknown fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewReplica {
     pub id: u64,
     pub address: String,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Promotion {
     pub timeout_secs: Option<u64>,
 }
 
 /// A replica that was added, promoted or demoted.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ChangedReplica {
     pub id: u64,
@@ -29,7 +29,7 @@ pub struct ChangedReplica {
     pub voter: bool,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Transfer {
     pub to: Option<u64>,
@@ -38,13 +38,13 @@ pub struct Transfer {
     pub force: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Transferred {
     pub leader: u64,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewReplicaToken {
     pub ttl_secs: Option<u64>,
@@ -52,7 +52,7 @@ pub struct NewReplicaToken {
 }
 
 /// A replica token as it is stored and listed, without its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenInfo {
     /// Identifies the token when it is revoked.
     pub token_id: String,
@@ -66,20 +66,21 @@ pub struct TokenInfo {
     pub expires_at_cluster_ms: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+/// A replica token with its secret, which is shown only here.
+#[derive(Serialize, Deserialize, JsonSchema)]
 pub struct CreatedReplicaToken {
     #[serde(flatten)]
     pub info: TokenInfo,
     pub token: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ReplicaTokens {
     pub tokens: Vec<TokenInfo>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Revoked {
     /// Whether the cluster has issued any client certificates.
@@ -87,7 +88,7 @@ pub struct Revoked {
 }
 
 /// A name for the certificates of all replicas.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewName {
     pub name: String,
@@ -99,8 +100,9 @@ pub struct NewName {
 }
 
 /// The names that all replicas share.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "SharedNames")]
 pub struct Endpoint {
     /// The server of new kubeconfigs.
     pub url: Option<String>,
@@ -111,24 +113,25 @@ pub struct Endpoint {
     pub vip: Option<Vip>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewVip {
     pub ip: String,
 }
 
 /// The floating address. Only administrators see more than `ip`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Vip {
     pub ip: String,
     pub holder: Option<u64>,
     /// Why replicas cannot hold it, by ID.
+    #[schemars(with = "crate::Strings")]
     pub problems: BTreeMap<u64, String>,
 }
 
 /// The limits that change; the others stay.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitChanges {
     pub enabled: Option<bool>,
@@ -143,12 +146,47 @@ pub struct LimitChanges {
     pub queue: Option<u32>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// A limit for requests of any class. It applies where each of its lists is empty or has the value of the request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewRule {
     pub users: BTreeSet<String>,
     pub groups: BTreeSet<String>,
     pub namespaces: BTreeSet<String>,
-    /// `None` for no limit.
+    /// Null for no limit.
     pub requests: Option<u32>,
+}
+
+/// What a new replica asks for.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JoinRequest {
+    /// Certificate signing request for the certificate that clients see, PEM (RFC 2986).
+    pub serving_csr: String,
+    /// Certificate signing request for the certificate that other replicas see.
+    pub peer_csr: String,
+    /// Address at which other replicas reach this one, `HOST:PORT`.
+    pub address: String,
+    /// Names and IP addresses by which clients reach it.
+    pub names: Vec<String>,
+}
+
+/// All that a new replica needs in its data directory.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Joined {
+    pub id: u64,
+    /// ID of the control plane.
+    pub control_plane: String,
+    pub epoch: u64,
+    pub serving_certificate: String,
+    pub peer_certificate: String,
+    pub serving_ca: String,
+    pub peer_ca: String,
+    /// The text of `root.key`.
+    pub root_key: String,
+    /// For `bootstrap.json`, although a replica that has joined never bootstraps a control plane.
+    pub admin_key_sha256: String,
+    /// The names that the serving certificate has only because all replicas share them.
+    #[serde(default)]
+    pub shared_names: BTreeSet<String>,
 }

@@ -1,5 +1,6 @@
 //! Rolling restarts, and the hold of the feature level.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// In the answer to a heartbeat: the [`Roll::request`] for which the agent shall restart. In a heartbeat: the last such
@@ -11,7 +12,7 @@ pub const NO_REQUEST: &str = "none";
 pub const ANNOTATION: &str = "quilt.sh/restart";
 
 /// What operators have asked for, and how far it has got. Each replica has a copy, and merges those of the others.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestartState {
     /// The latest one.
@@ -20,7 +21,7 @@ pub struct RestartState {
 }
 
 /// Whether the feature level stays as it is. The greater of two counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Hold {
     /// Cluster time of the change, or later.
@@ -29,7 +30,7 @@ pub struct Hold {
 }
 
 /// One rolling restart.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Roll {
     /// Cluster time of its start, or later.
@@ -42,7 +43,8 @@ pub struct Roll {
     /// In the order in which they restart.
     pub replicas: Vec<ReplicaStep>,
     pub agents: Option<AgentSteps>,
-    /// Why it does not go on.
+    /// Why it does not go on: `"cancelled"`, or an object whose field `failed` has the reason.
+    #[schemars(with = "serde_json::Value")]
     pub stopped: Option<Stop>,
 }
 
@@ -61,17 +63,18 @@ pub enum Stop {
     Cancelled,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// One replica of a rolling restart.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ReplicaStep {
     pub id: u64,
-    /// The [`RestartReport::instance`] to replace; `None` for a release that cannot restart on request.
+    /// The `instance` to replace; null for a release that cannot restart on request.
     pub instance: Option<String>,
     pub is_done: bool,
 }
 
-/// Only the leader changes it. The greater of two counts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How far the agents have restarted. Only the leader changes it, and the greater of two counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AgentSteps {
     /// The number of the batch.
@@ -91,7 +94,7 @@ pub struct AgentSteps {
 }
 
 /// What a replica tells the others.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestartReport {
     /// Different after each restart.
@@ -104,13 +107,14 @@ pub struct RestartReport {
     pub backup_error: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AgentList {
     pub agents: Vec<Agent>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// An agent, and whether it can restart on request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Agent {
     /// Of its node.
@@ -119,6 +123,6 @@ pub struct Agent {
     pub cluster: String,
     pub name: String,
     pub is_ready: bool,
-    /// Its last [`HEADER`]; `None` if it cannot restart on request.
+    /// Its last header `X-Quilt-Restart`; null if it cannot restart on request.
     pub report: Option<String>,
 }

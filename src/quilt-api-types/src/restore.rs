@@ -1,15 +1,16 @@
 //! `/clusters/{id}/quilt/restore` and `/clusters/{id}/quilt/export`: undo, restore from a backup, and clones.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::clusters::Cluster;
 use crate::manifests::FieldChange;
+use crate::words::words;
 
-/// The body of `POST …/quilt/restore`. It has either `at` or `objects`. Without `resource` and `namespace`, it is about the
-/// whole cluster.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+/// What to restore. It has either `at` or `objects`. Without `resource` and `namespace`, it is about the whole cluster.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
     /// As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`. A Namespace or a definition that is deleted comes
@@ -21,7 +22,8 @@ pub struct RestoreRequest {
     pub name: Option<String>,
     /// A point in this cluster's history: a revision, a time in RFC 3339, or a duration ago such as `10m`.
     pub at: Option<String>,
-    /// The `items` of an [`Export`].
+    /// The `items` of an export.
+    #[schemars(with = "Option<Vec<crate::Object>>")]
     pub objects: Option<Box<RawValue>>,
     /// Deletes the selected objects that the source does not have.
     pub prune: bool,
@@ -31,8 +33,8 @@ pub struct RestoreRequest {
     pub plan: Option<String>,
 }
 
-/// The answer to a restore, and to `GET …/quilt/restore?plan=ID`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+/// The plan or the result of a restore.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default)]
 pub struct Restore {
     pub id: String,
@@ -50,19 +52,8 @@ pub struct Restore {
     pub errors: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-pub enum State {
-    /// A dry run.
-    #[default]
-    Planned,
-    /// Status 202: the leader finishes it, even if the client leaves. Ask with `GET` until it is done.
-    Running,
-    Done,
-}
-
-/// Numbers of objects by [`Action`].
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
+/// Numbers of objects, by what is done with them.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq, JsonSchema)]
 #[serde(default)]
 pub struct Counts {
     pub create: usize,
@@ -82,7 +73,8 @@ impl Counts {
     }
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+/// What a restore does with one object.
+#[derive(Clone, Debug, Deserialize, Serialize, JsonSchema)]
 pub struct PlannedChange {
     pub action: Action,
     pub api_version: String,
@@ -98,23 +90,10 @@ pub struct PlannedChange {
     pub notes: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-pub enum Action {
-    Create,
-    Update,
-    /// Deleted and created again, because it is being deleted or an immutable field differs.
-    Replace,
-    Delete,
-    /// The source does not have it, and it stays. `prune` would delete it.
-    Keep,
-    /// It is left as it is. Its note says why.
-    Skip,
-}
-
-/// The answer to `GET …/quilt/export[?namespace=N][&at=POINT]`: a `List` of Kubernetes, with the values of Secrets.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+/// A `List` of Kubernetes, with the values of Secrets.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "ClusterExport")]
 pub struct Export {
     /// `v1`.
     #[serde(rename = "apiVersion")]
@@ -128,5 +107,30 @@ pub struct Export {
     pub revision: u64,
     /// Which kinds are missing because the caller may not list them.
     pub notes: Vec<String>,
+    #[schemars(with = "Vec<crate::Object>")]
     pub items: Vec<Value>,
+}
+
+words! {
+    Action {
+        Create = "create",
+        Update = "update",
+        /// Deleted and created again, because it is being deleted or an immutable field differs.
+        Replace = "replace",
+        Delete = "delete",
+        /// The source does not have it, and it stays. `prune` would delete it.
+        Keep = "keep",
+        /// It is left as it is. Its note says why.
+        Skip = "skip",
+    }
+}
+
+words! {
+    State {
+        /// A dry run.
+        Planned = "planned",
+        /// Status 202: the leader finishes it, even if the client leaves. Ask with `GET` until it is done.
+        Running = "running",
+        Done = "done",
+    }
 }

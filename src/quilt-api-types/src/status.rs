@@ -1,6 +1,7 @@
 //! The status of the control plane. Most of it is the status of a replica in `quilt-raft`: the fields that nothing here
 //! reads are in `other`, so that a follower passes on all that its leader sends.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupStatus;
@@ -8,8 +9,10 @@ use crate::console::{Origins, Traffic};
 use crate::restart::RestartReport;
 use crate::{Object, Verbatim};
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The control plane as one replica sees it. It has further fields about Raft and the storage, which may change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "ControlPlaneStatus")]
 pub struct Status {
     /// The replica whose view this is.
     pub id: u64,
@@ -40,7 +43,8 @@ pub struct Status {
     pub other: Object,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// A replica. Only the leader knows the progress of the others.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Member {
     pub id: u64,
@@ -60,7 +64,7 @@ pub struct Member {
 }
 
 /// What a replica tells the others about itself.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct About {
     pub version: String,
@@ -81,26 +85,27 @@ pub struct About {
     pub origins: Origins,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Certificate {
     pub name: String,
     /// In seconds since the Unix epoch.
     pub expires_at: u64,
-    /// From when on the replica renews it; `None` for CAs, and for a certificate of another CA.
+    /// From when on the replica renews it; null for CAs, and for a certificate of another CA.
     pub renewed_from: Option<u64>,
     /// The name of the CA that has issued it; for a CA, its own name.
     pub authority: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "HistoryFloor")]
 pub struct History {
     /// Every cluster can be read and watched since this revision.
     pub floor: u64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct FeatureLevels {
     pub in_force: u32,
@@ -108,7 +113,7 @@ pub struct FeatureLevels {
     pub held_back_by: Vec<u64>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Scanned {
     pub took_ms: u64,
@@ -119,7 +124,7 @@ pub struct Scanned {
 }
 
 /// The replica that has received the request.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AnsweredBy {
     pub id: u64,
@@ -127,7 +132,7 @@ pub struct AnsweredBy {
 }
 
 /// Objects that are stored, but have no effect.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Inactive {
     /// Only kinds with objects.
@@ -137,7 +142,7 @@ pub struct Inactive {
 }
 
 /// The objects of one kind in all clusters, without those that every cluster has.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InactiveKind {
     pub kind: String,

@@ -1,8 +1,9 @@
 //! The log level of a replica.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewLogLevel {
     /// A level, or levels of modules, as `--log` has them.
@@ -14,7 +15,8 @@ impl NewLogLevel {
     pub const TTL_SECS_MAX: u64 = 24 * 3_600;
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The log levels of one replica.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LogLevel {
     pub replica: u64,

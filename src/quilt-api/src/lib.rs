@@ -82,6 +82,7 @@ use self::sender::{
 };
 
 pub use self::deletion::sweep::sweep_clusters;
+pub use self::openapi::{OperatorRoute, operator_routes};
 
 /// Largest request body.
 const BODY_BYTES_MAX: usize = 4 << 20;

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use quilt_proto::KeyPrefix;
 use quilt_raft::{ReadError, View};
 use quilt_values::well_known;
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +16,7 @@ use crate::store::{TENANT_RANGE_GROUP, corrupt, visit};
 /// Agents that are named.
 const NAMED_MAX: usize = 100;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentsWithout {
     /// All agents.
     pub agents: usize,

@@ -6,14 +6,15 @@ use quilt_kube_api::http::problem::Code;
 use serde_json::{Map, Value, json};
 
 use super::errors::ERRORS;
-use super::operation::{Operation, Parameter, Path};
+use super::operation::{Operation, Parameter, Path, ids_of};
 use super::routes::GROUPS;
+use super::routes::control_plane::{self, Access};
 use super::schemas::{self, ERROR, REQUESTS, reference, referenced, required_fields};
 use crate::path::Credential;
 
 const ABOUT: &str = "Clusters, nodes, workloads and placements. Every replica serves every route.\n\n\
     Bodies are JSON, whatever `Content-Type` says. An empty body equals `{}`, `null` equals an absent field, and unknown \
-    fields are ignored. Ids are opaque strings.";
+    fields are ignored, except by the routes of replicas, certificates, backups and history. Ids are opaque strings.";
 
 /// Parameters of many routes, by the names of their components.
 const STALE: &str = "Consistency";
@@ -21,6 +22,9 @@ const IDEMPOTENCY_KEY: &str = "IdempotencyKey";
 const KNOWN: &str = "IfNoneMatch";
 const REQUEST_ID: &str = "RequestId";
 const AGENT_CA: &str = "AgentCa";
+/// Errors of the routes of [`control_plane`], by the names of their components.
+const OPERATOR_ERROR: &str = "OperatorError";
+const KUBERNETES_ERROR: &str = "KubernetesError";
 
 /// The operation whose requests and answers name a CA.
 const HEARTBEAT: &str = "sendHeartbeat";
@@ -81,7 +85,19 @@ pub(crate) fn document() -> Value {
             paths.insert(path.template.to_owned(), Value::Object(methods));
         }
     }
-    let tags: Vec<Value> = GROUPS.iter().map(|group| json!({"name": group.name, "description": group.about})).collect();
+    let mut paths = Value::Object(paths);
+    for group in control_plane::GROUPS {
+        for (template, access, operation) in group.routes {
+            let ids: Vec<Value> = ids_of(template).map(id).collect();
+            if !ids.is_empty() {
+                paths[template]["parameters"] = json!(ids);
+            }
+            paths[template][operation.method.to_ascii_lowercase()] = describe_other(group.name, *access, operation);
+        }
+    }
+    let tags = GROUPS.iter().map(|group| (group.name, group.about));
+    let tags = tags.chain(control_plane::GROUPS.iter().map(|group| (group.name, group.about)));
+    let tags: Vec<Value> = tags.map(|(name, about)| json!({"name": name, "description": about})).collect();
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -131,6 +147,10 @@ fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
     if credential == Credential::Tenant {
         described["x-quilt-role"] = json!(operation.role.name());
     }
+    with_request(described, operation)
+}
+
+fn with_request(mut described: Value, operation: &Operation) -> Value {
     if let Some(request) = operation.request.map(reference) {
         let schema = referenced(&request).and_then(|name| REQUESTS.get(name));
         described["requestBody"] = json!({
@@ -139,6 +159,40 @@ fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
         });
     }
     described
+}
+
+/// A route of [`control_plane`], which has neither the shared parameters nor their headers.
+fn describe_other(group: &str, access: Access, operation: &Operation) -> Value {
+    let (status, body) = operation.answer;
+    let content = match operation.media_type {
+        Some(media_type) => json!({media_type: {"schema": {"type": "string", "format": "binary"}}}),
+        None => json!({"application/json": {"schema": reference(body)}}),
+    };
+    let errors = if access == Access::User { KUBERNETES_ERROR } else { OPERATOR_ERROR };
+    let mut answers = json!({
+        status.to_string(): {"description": "success", "content": content},
+        "default": {"$ref": format!("#/components/responses/{errors}")},
+    });
+    // Generators of clients do not know this type, and some then fail.
+    if operation.media_type == Some("application/x-pem-file") {
+        answers[status.to_string()] = json!({"description": "success: the body has the type application/x-pem-file"});
+    }
+    if operation.may_continue {
+        answers["202"] = json!({"description": "it is still running", "content": content});
+    }
+    let security = match access {
+        Access::Anybody => security(Credential::None),
+        Access::Admin => security(Credential::AdminKey),
+        Access::ReplicaToken => json!([{"replicaToken": []}]),
+        Access::LoginToken => json!([{"loginToken": []}]),
+        Access::User => json!([{"tenant": []}, {"userBearer": []}]),
+    };
+    let parameters: Vec<Value> = operation.query.iter().map(query).collect();
+    let described = json!({
+        "operationId": operation.id, "summary": operation.summary, "tags": [group], "parameters": parameters,
+        "responses": answers, "security": security,
+    });
+    with_request(described, operation)
 }
 
 fn query(Parameter { name, about, is_required, schema }: &Parameter) -> Value {
@@ -217,7 +271,14 @@ fn responses() -> Value {
         by_status.entry(code.status().as_u16()).or_default().push(code);
     }
     by_status.remove(&409);
-    Value::Object(by_status.into_iter().map(|(status, codes)| (status.to_string(), refusal(status, &codes))).collect())
+    let mut all: Value =
+        by_status.into_iter().map(|(status, codes)| (status.to_string(), refusal(status, &codes))).collect();
+    let of =
+        |about: &str, schema: Value| json!({"description": about, "content": {"application/json": {"schema": schema}}});
+    all[OPERATOR_ERROR] =
+        of("an error; after 503 nothing was changed, and after 504 the outcome is unknown", reference(ERROR));
+    all[KUBERNETES_ERROR] = of("an error, as a Status of Kubernetes", json!({"type": "object"}));
+    all
 }
 
 fn headers() -> Value {
@@ -275,5 +336,8 @@ fn credentials() -> Value {
         "nodeToken": header("X-Quilt-Node-Token", "The token that the node got when it registered, `qn_...`."),
         "admin": header("X-Quilt-Admin-Key", "An admin key, `qa_...`."),
         "adminBearer": bearer("An admin key."),
+        "replicaToken": bearer("A replica token, `qr_...`."),
+        "loginToken": bearer("A login token, `ql_...`."),
+        "userBearer": bearer("Any token that the Kubernetes API of the cluster accepts."),
     })
 }

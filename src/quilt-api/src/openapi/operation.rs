@@ -1,6 +1,7 @@
 //! [`Path`] and [`Operation`]: the routes of the Quilt API as data. Requests are routed by this table, and the OpenAPI
 //! document describes it, so neither can have a route that the other lacks.
 
+use std::any::type_name;
 use std::collections::BTreeMap;
 
 use quilt_api_types::service::Success;
@@ -15,6 +16,8 @@ use crate::path::{Credential, Route};
 
 /// The ids in a path, in order. The rest is empty.
 pub(crate) type Ids<'a> = [&'a str; 3];
+
+type TypeName = fn() -> &'static str;
 
 pub(crate) struct Path {
     /// With the names of its ids in braces.
@@ -40,6 +43,12 @@ pub(crate) struct Operation {
     pub(crate) is_conditional: bool,
     /// The least role of a tenant's key that may use it.
     pub(crate) role: Role,
+    /// Whether the answer has the status 202 while the work goes on.
+    pub(crate) may_continue: bool,
+    /// The media type of an answer that is not JSON.
+    pub(crate) media_type: Option<&'static str>,
+    /// The names of the Rust types of request and answer.
+    pub(super) types: (TypeName, TypeName),
     /// Besides those that follow from the method and the path.
     errors: &'static [Code],
 }
@@ -56,6 +65,18 @@ pub(crate) struct Parameter {
 impl Parameter {
     pub(super) const fn text(name: &'static str, about: &'static str) -> Self {
         Self { name, about, is_required: false, schema: || json!({"type": "string"}) }
+    }
+
+    pub(super) const fn flag(name: &'static str, about: &'static str) -> Self {
+        Self { schema: || json!({"type": "boolean"}), ..Self::text(name, about) }
+    }
+
+    pub(super) const fn number(name: &'static str, about: &'static str) -> Self {
+        Self { schema: || json!({"type": "integer"}), ..Self::text(name, about) }
+    }
+
+    pub(super) const fn required(self) -> Self {
+        Self { is_required: true, ..self }
     }
 }
 
@@ -80,7 +101,7 @@ impl Path {
 
     /// The names of its ids.
     pub(crate) fn ids(&self) -> impl Iterator<Item = &'static str> {
-        self.template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+        ids_of(self.template)
     }
 
     pub(crate) fn credential(&self) -> Credential {
@@ -135,6 +156,10 @@ impl Path {
     }
 }
 
+pub(super) fn ids_of(template: &str) -> impl Iterator<Item = &str> {
+    template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+}
+
 const fn operation(method: &'static str, id: &'static str, summary: &'static str) -> Operation {
     Operation {
         method,
@@ -145,6 +170,9 @@ const fn operation(method: &'static str, id: &'static str, summary: &'static str
         answer: (200, SchemaGenerator::subschema_for::<Success>),
         is_conditional: false,
         role: Role::Edit,
+        may_continue: false,
+        media_type: None,
+        types: (type_name::<()>, type_name::<Success>),
         errors: &[],
     }
 }
@@ -152,6 +180,11 @@ const fn operation(method: &'static str, id: &'static str, summary: &'static str
 /// `T` is the answer here, and the request for the other methods.
 pub(super) const fn get<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
     operation("GET", id, summary).answers::<T>(200).needs(Role::View)
+}
+
+/// A GET whose answer is not JSON.
+pub(super) const fn download(id: &'static str, summary: &'static str, media_type: &'static str) -> Operation {
+    Operation { media_type: Some(media_type), ..get::<String>(id, summary) }
 }
 
 /// A POST without fields.
@@ -177,15 +210,19 @@ pub(super) const fn delete(id: &'static str, summary: &'static str) -> Operation
 
 impl Operation {
     const fn takes<T: JsonSchema>(self) -> Self {
-        Self { request: Some(SchemaGenerator::subschema_for::<T>), ..self }
+        Self { request: Some(SchemaGenerator::subschema_for::<T>), types: (type_name::<T>, self.types.1), ..self }
     }
 
     pub(super) const fn answers<T: JsonSchema>(self, status: u16) -> Self {
-        Self { answer: (status, SchemaGenerator::subschema_for::<T>), ..self }
+        Self { answer: (status, SchemaGenerator::subschema_for::<T>), types: (self.types.0, type_name::<T>), ..self }
     }
 
     pub(super) const fn query(self, query: &'static [Parameter]) -> Self {
         Self { query, ..self }
+    }
+
+    pub(super) const fn continuing(self) -> Self {
+        Self { may_continue: true, ..self }
     }
 
     pub(super) const fn conditional(self) -> Self {

@@ -9,9 +9,8 @@ use serde_json::Value;
 use super::document::document;
 use super::errors::ERRORS;
 use super::operation::Operation;
-use super::routes::{GROUPS, Group};
 use super::schemas::{self, REQUESTS, RESPONSES, is_nullable, reference, referenced, type_of};
-use super::{find, paths};
+use super::{find, paths, sections};
 
 const PAGE: &str = "docs/reference/quilt-api.md";
 
@@ -23,13 +22,13 @@ fn the_document_has_every_route() {
 #[test]
 fn the_page_has_every_route() {
     let text = page::read(PAGE);
-    for group in GROUPS {
-        assert!(text.contains(&format!("<!-- table: {} -->\n", group.name)), "no table for {}", group.name);
+    for (name, _) in sections() {
+        assert!(text.contains(&format!("<!-- table: {name} -->\n")), "no table for {name}");
     }
     page::check_tables(PAGE, table);
 }
 
-/// The commands of the page, which a test runs, use every route.
+/// The commands of the page, which a test runs, use every route that this crate serves.
 #[test]
 fn the_page_has_a_command_for_every_route() {
     let mut used = BTreeSet::new();
@@ -60,10 +59,7 @@ fn table(name: &str) -> String {
             format!("| status | `error_code` | cause |\n| --- | --- | --- |\n{rows}")
         }
         "headers" => headers(&document()["components"]),
-        _ => {
-            let group = GROUPS.iter().find(|group| group.name == name);
-            section(group.unwrap_or_else(|| panic!("there is no table {name}")))
-        }
+        _ => section(name),
     }
 }
 
@@ -85,25 +81,17 @@ fn headers(components: &Value) -> String {
 }
 
 /// The routes of a group, and the objects that no group before it has.
-fn section(group: &Group) -> String {
-    let mut text = "| route | what it does | request | answer |\n| --- | --- | --- | --- |\n".to_owned();
-    for path in group.paths {
-        for operation in path.operations {
-            text += &format!(
-                "| `{} {}` | {} | {} | {} |\n",
-                operation.method,
-                path.template,
-                operation.summary,
-                request(operation),
-                answer(operation)
-            );
-        }
-    }
+fn section(group: &str) -> String {
     let mut known = BTreeSet::new();
-    for earlier in GROUPS.iter().take_while(|earlier| earlier.name != group.name) {
-        objects(earlier, &mut known);
+    let routes =
+        sections().map(|(name, routes)| (name, objects(&routes, &mut known), routes)).find(|(name, ..)| *name == group);
+    let (_, objects, routes) = routes.unwrap_or_else(|| panic!("there is no table {group}"));
+    let mut text = "| route | what it does | request | answer |\n| --- | --- | --- | --- |\n".to_owned();
+    for (template, operation) in routes {
+        let Operation { method, summary, .. } = operation;
+        text += &format!("| `{method} {template}` | {summary} | {} | {} |\n", request(operation), answer(operation));
     }
-    for (name, schema) in objects(group, &mut known) {
+    for (name, schema) in objects {
         text += &fields(name, schema);
     }
     text
@@ -117,9 +105,9 @@ fn resolve(field: &Value) -> Option<(&'static str, &'static Value)> {
 }
 
 /// The objects of a group with a table of their own, without those that are `known`.
-fn objects(group: &Group, known: &mut BTreeSet<&'static str>) -> Vec<(&'static str, &'static Value)> {
+fn objects(routes: &[(&str, &Operation)], known: &mut BTreeSet<&'static str>) -> Vec<(&'static str, &'static Value)> {
     let mut found = Vec::new();
-    for operation in group.paths.iter().flat_map(|path| path.operations) {
+    for (_, operation) in routes {
         for body in operation.request.into_iter().chain([operation.answer.1]) {
             add(&reference(body), known, &mut found);
         }
@@ -145,6 +133,9 @@ fn request(operation: &Operation) -> String {
 }
 
 fn answer(operation: &Operation) -> String {
+    if let Some(media_type) = operation.media_type {
+        return format!("`{media_type}`");
+    }
     let (status, body) = (operation.answer.0, reference(operation.answer.1));
     let mut text = if referenced(&body) == Some("Success") { String::new() } else { format!("`{}`", kind(&body)) };
     if status != 200 {
@@ -182,13 +173,13 @@ fn kind(field: &Value) -> String {
 
 fn fields(name: &str, schema: &Value) -> String {
     let is_request = REQUESTS.contains_key(name);
-    let rows: String = schemas::fields(schema).map(|(name, field)| row(name, field, is_request)).collect();
+    let rows: String = schemas::fields(schema).map(|(name, field)| row(name, field, schema, is_request)).collect();
     let about = schema["description"].as_str().unwrap_or_default();
     format!("\n**{name}**: {about}\n\n| field | type | meaning |\n| --- | --- | --- |\n{rows}")
 }
 
-fn row(name: &str, field: &Value, is_request: bool) -> String {
-    let mark = if is_request && !is_nullable(field) { "\\*" } else { "" };
+fn row(name: &str, field: &Value, object: &Value, is_request: bool) -> String {
+    let mark = if is_request && schemas::required_fields(object).any(|required| required == name) { "\\*" } else { "" };
     let mut about = Vec::from_iter(field["description"].as_str().map(str::to_owned));
     if is_request {
         let (ends, unit) = match type_of(field) {

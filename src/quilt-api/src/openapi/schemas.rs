@@ -14,7 +14,7 @@ use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::operation::Operation;
-use super::paths;
+use super::{paths, sections};
 
 /// The type of a body: adds its schema to a generator, and returns the reference to it.
 pub(crate) type Body = fn(&mut SchemaGenerator) -> Schema;
@@ -22,12 +22,16 @@ pub(crate) type Body = fn(&mut SchemaGenerator) -> Schema;
 pub(super) const ERROR: Body = SchemaGenerator::subschema_for::<ErrorBody>;
 
 /// By name, with the objects in them.
-pub(crate) static REQUESTS: LazyLock<Object> = LazyLock::new(|| generate(operations().filter_map(|it| it.request)));
+pub(crate) static REQUESTS: LazyLock<Object> = LazyLock::new(|| {
+    let mut all = generate(generator_with_defaults(), operations().filter_map(|it| it.request));
+    all.extend(generate(generator(), paths().flat_map(|path| path.operations).filter_map(|it| it.request)));
+    all
+});
 pub(super) static RESPONSES: LazyLock<Object> =
-    LazyLock::new(|| generate(operations().map(|it| it.answer.1).chain([ERROR])));
+    LazyLock::new(|| generate(generator(), operations().map(|it| it.answer.1).chain([ERROR])));
 
 fn operations() -> impl Iterator<Item = &'static Operation> {
-    paths().flat_map(|path| path.operations)
+    sections().flat_map(|(_, routes)| routes).map(|(_, operation)| operation)
 }
 
 fn generator() -> SchemaGenerator {
@@ -35,8 +39,23 @@ fn generator() -> SchemaGenerator {
     settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator()
 }
 
-fn generate(bodies: impl Iterator<Item = Body>) -> Object {
-    let mut generator = generator();
+/// For the routes of the control plane, whose requests serde reads: there a field with a default is optional too.
+fn generator_with_defaults() -> SchemaGenerator {
+    let mut settings = generator().settings().clone();
+    settings.transforms.insert(
+        0,
+        Box::new(RecursiveTransform(|schema: &mut Schema| {
+            let fields = schema.get("properties").cloned().unwrap_or_default();
+            let has_default = |field: &Value| !is_nullable(field) && !field["default"].is_null();
+            if let Some(Value::Array(required)) = schema.get_mut("required") {
+                required.retain(|name| !has_default(&fields[name.as_str().unwrap_or_default()]));
+            }
+        })),
+    );
+    settings.into_generator()
+}
+
+fn generate(mut generator: SchemaGenerator, bodies: impl Iterator<Item = Body>) -> Object {
     for body in bodies {
         body(&mut generator);
     }
@@ -93,7 +112,8 @@ pub(crate) fn fields(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
 
 /// The fields that a request must have.
 pub(super) fn required_fields(request: &Value) -> impl Iterator<Item = &str> {
-    fields(request).filter(|(_, field)| !is_nullable(field)).map(|(name, _)| name)
+    let declared = request["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    declared.filter(|name| !is_nullable(&request["properties"][name]))
 }
 
 pub(crate) fn is_nullable(field: &Value) -> bool {

@@ -3,12 +3,11 @@
 use std::io::Read;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{RawQuery, State};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use quilt_api_types::backups::{BackupClusters, BackupList, BackupQuery, Prune, Schedule, ScheduleChange};
 use quilt_host::backup_files::catalog;
 use quilt_host::backup_files::content::{Content, split_chunks};
@@ -29,19 +28,9 @@ const CHUNKS_BUFFERED: usize = 16;
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_DELETION: &str = "299 - \"the store forbids deletion: let a lifecycle rule of the bucket delete old backups\"";
 
-pub(super) fn routes() -> Router<Operator> {
-    Router::new()
-        .route("/api/admin/snapshot", get(snapshot))
-        .route("/api/admin/backups", get(list).post(take))
-        .route("/api/admin/backups/clusters", get(list_clusters))
-        .route("/api/admin/backups/export", get(export))
-        .route("/api/admin/backups/prune", post(prune))
-        .route("/api/admin/backups/schedule", get(show_schedule).patch(change_schedule))
-}
-
 /// The backup contains every write that was acknowledged before the request. `?encrypt=true` has no effect while an
 /// earlier release, which could not read the result, can still be gone back to.
-async fn snapshot(
+pub(super) async fn snapshot(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
@@ -78,17 +67,17 @@ fn stream_backup(revision: u64, (length, bytes): (u64, Box<dyn Read + Send>)) ->
 }
 
 /// Needs no leader: backups are wanted most when there is none.
-async fn list(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<BackupList>, Refusal> {
+pub(super) async fn list(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<BackupList>, Refusal> {
     operator.check_observer(&headers).await?;
     respond(operator.workers.backups.list().await)
 }
 
-async fn take(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<BackupList>, Refusal> {
+pub(super) async fn take(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<BackupList>, Refusal> {
     operator.admin(&headers).await?;
     respond(operator.workers.backups.take_manual().await)
 }
 
-async fn prune(
+pub(super) async fn prune(
     State(operator): State<Operator>,
     AdminBody(body): AdminBody<Prune>,
 ) -> Result<Json<BackupList>, Refusal> {
@@ -99,7 +88,7 @@ fn respond(result: anyhow::Result<BackupList>) -> Result<Json<BackupList>, Refus
     result.map(Json).map_err(|error| Refusal::unavailable(&exit::first_line(&error)))
 }
 
-async fn list_clusters(
+pub(super) async fn list_clusters(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
@@ -112,7 +101,7 @@ async fn list_clusters(
     listed.map(Json).map_err(|error| explain_read_error(&error))
 }
 
-async fn export(
+pub(super) async fn export(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
@@ -144,14 +133,17 @@ fn explain_read_error(error: &anyhow::Error) -> Refusal {
     }
 }
 
-async fn show_schedule(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Schedule>, Refusal> {
+pub(super) async fn show_schedule(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<Schedule>, Refusal> {
     Ok(Json(Settings::read(&operator.viewer(&headers).await?.0)?.schedule))
 }
 
-async fn change_schedule(
+pub(super) async fn change_schedule(
     State(operator): State<Operator>,
     AdminBody(change): AdminBody<ScheduleChange>,
-) -> Result<Response, Refusal> {
+) -> Result<(Option<[(HeaderName, &'static str); 1]>, Json<Schedule>), Refusal> {
     let api = &operator.api;
     if tokio::time::timeout(ACTIVATION_TIMEOUT, api.replica.activation(Feature::BackupSettings)).await.is_err() {
         let hint = "finish the upgrade; quiltd status shows what holds the feature level back";
@@ -163,5 +155,5 @@ async fn change_schedule(
     })?;
     let apply = |stored: Option<Settings>| change.apply(stored.unwrap_or_default());
     let changed = operator.roster.change_setting(settings::RESOURCE, apply).await?;
-    Ok(((!change.may_delete).then_some([(header::WARNING, NO_DELETION)]), Json(changed.schedule)).into_response())
+    Ok(((!change.may_delete).then_some([(header::WARNING, NO_DELETION)]), Json(changed.schedule)))
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::HeaderMap;
-use quilt_host::join::JoinRequest;
+use quilt_api_types::operators::JoinRequest;
 use quilt_kube_api::authn::Digest;
 use quilt_kube_api::control_plane::{Roster, RosterError};
 use quilt_raft::Consistency;

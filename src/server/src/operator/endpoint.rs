@@ -3,10 +3,9 @@
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use axum::routing::{delete, get, post, put};
-use axum::{Json, Router};
 use quilt_api_types::operators::{Endpoint, NewName, NewVip, Vip};
 use quilt_host::identity::names;
 use quilt_host::tls::files::ReplicaFiles;
@@ -24,16 +23,8 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a replica that does not know its own address.
 const DEFAULT_PORT: u16 = 6443;
 
-pub(super) fn routes() -> Router<Operator> {
-    Router::new()
-        .route("/api/admin/endpoint", get(show))
-        .route("/api/admin/endpoint/names", post(add))
-        .route("/api/admin/endpoint/names/{name}", delete(remove))
-        .route("/api/admin/endpoint/vip", put(set_vip))
-}
-
 /// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
-async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
+pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
     // An administrator sees a change at once, on any replica.
     let replica = &operator.api.replica;
     let is_admin = operator.presented_keys(&headers).authenticate_admin(&replica.own_view())?.is_some();
@@ -46,7 +37,7 @@ async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Js
     Ok(document)
 }
 
-async fn add(
+pub(super) async fn add(
     State(operator): State<Operator>,
     AdminBody(NewName { name, is_endpoint, port }): AdminBody<NewName>,
 ) -> Result<Json<Endpoint>, Refusal> {
@@ -71,7 +62,7 @@ async fn add(
 }
 
 /// Kubeconfigs are left alone: the address is of no use to them before a replica holds it.
-async fn set_vip(
+pub(super) async fn set_vip(
     State(operator): State<Operator>,
     AdminBody(NewVip { ip }): AdminBody<NewVip>,
 ) -> Result<Json<Endpoint>, Refusal> {
@@ -104,7 +95,7 @@ fn too_many_names() -> Refusal {
     Refusal::conflict(format!("the limit of {NAMES_MAX} shared names is reached"), hint)
 }
 
-async fn remove(
+pub(super) async fn remove(
     State(operator): State<Operator>,
     Path(name): Path<String>,
     headers: HeaderMap,

@@ -1,10 +1,9 @@
 //! `/api/admin/keys`, `/api/admin/login-tokens`, `/api/admin/login` and `/api/admin/root-key`.
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use quilt_api_types::admin_keys::{
     AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
     Rotation, SavedRootKey,
@@ -27,24 +26,15 @@ const LOGIN_TTL_SECS_MAX: u64 = 86_400;
 
 type Created<T> = Result<(StatusCode, Json<T>), Refusal>;
 
-pub(super) fn routes() -> Router<Operator> {
-    Router::new()
-        .route("/api/admin/keys", get(list_keys).post(create_key))
-        .route("/api/admin/keys/{id}", delete(revoke_key))
-        .route("/api/admin/login-tokens", post(create_login_token))
-        .route("/api/admin/login", post(log_in))
-        .route("/api/admin/root-key", get(show_root_key))
-        .route("/api/admin/root-key/export", post(export_root_key))
-        .route("/api/admin/root-key/saved", post(confirm_export))
-        .route("/api/admin/root-key/rotate", post(rotate_root_key))
-}
-
-async fn list_keys(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<AdminKeys>, Refusal> {
+pub(super) async fn list_keys(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<AdminKeys>, Refusal> {
     let (view, own) = operator.viewer(&headers).await?;
     Ok(Json(operator.roster.list_admin_keys(&view, own.id)?))
 }
 
-async fn create_key(
+pub(super) async fn create_key(
     State(operator): State<Operator>,
     headers: HeaderMap,
     AdminBody(new): AdminBody<NewAdminKey>,
@@ -57,7 +47,7 @@ async fn create_key(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-async fn revoke_key(
+pub(super) async fn revoke_key(
     State(operator): State<Operator>,
     Path(id): Path<String>,
     headers: HeaderMap,
@@ -69,7 +59,7 @@ async fn revoke_key(
     Ok(Json(SUCCESS))
 }
 
-async fn create_login_token(
+pub(super) async fn create_login_token(
     State(operator): State<Operator>,
     headers: HeaderMap,
     AdminBody(NewLoginToken { ttl_secs, role, key_ttl_secs }): AdminBody<NewLoginToken>,
@@ -82,7 +72,11 @@ async fn create_login_token(
 }
 
 /// The token is checked before the body is received, and used only by a valid request.
-async fn log_in(State(operator): State<Operator>, headers: HeaderMap, body: Body) -> Created<CreatedAdminKey> {
+pub(super) async fn log_in(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+    body: Body,
+) -> Created<CreatedAdminKey> {
     let token = Digest::of(bearer(&headers).ok_or(RosterError::LoginToken)?);
     let view = operator.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
     operator.roster.check_login_token(&view, &token)?;
@@ -93,7 +87,10 @@ async fn log_in(State(operator): State<Operator>, headers: HeaderMap, body: Body
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-async fn show_root_key(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<RootKeyStatus>, Refusal> {
+pub(super) async fn show_root_key(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<RootKeyStatus>, Refusal> {
     let (view, _) = operator.viewer(&headers).await?;
     Ok(Json(describe_root_key(&operator, Roster::root_key(&view)?)))
 }
@@ -105,7 +102,7 @@ fn describe_root_key(operator: &Operator, record: Option<RootKeyRecord>) -> Root
     }
 }
 
-async fn export_root_key(
+pub(super) async fn export_root_key(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<ExportedRootKey>, Refusal> {
@@ -119,7 +116,7 @@ async fn export_root_key(
 }
 
 /// Ends the alarm. It is a request of its own, because the client may fail to write its file.
-async fn confirm_export(
+pub(super) async fn confirm_export(
     State(operator): State<Operator>,
     AdminBody(SavedRootKey { fingerprint }): AdminBody<SavedRootKey>,
 ) -> Result<Json<Success>, Refusal> {
@@ -139,7 +136,7 @@ async fn confirm_export(
 }
 
 /// Begins a rotation, unless one is under way.
-async fn rotate_root_key(
+pub(super) async fn rotate_root_key(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<RootKeyStatus>), Refusal> {

@@ -14,6 +14,7 @@ pub(crate) mod metrics;
 pub(crate) mod queue;
 mod refusal;
 pub(crate) mod restart;
+mod routes;
 pub(crate) mod status;
 mod support;
 
@@ -23,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::{delete, get, post, put};
 use quilt_kube_api::Api;
 use quilt_kube_api::control_plane::Roster;
 use quilt_raft::LevelHold;
@@ -79,29 +79,5 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, worker
         roster,
         admin_key_sha256: admin_key_sha256.to_owned(),
     };
-    Router::new()
-        .route("/api/admin/status", get(status::status))
-        .route("/api/admin/metrics", get(metrics::metrics))
-        .route("/api/admin/replicas", post(members::add))
-        .route("/api/admin/replicas/{id}", delete(members::remove))
-        .route("/api/admin/replicas/{id}/promote", post(members::promote))
-        .route("/api/admin/replicas/{id}/demote", post(members::demote))
-        .route("/api/admin/replicas/join", post(join::join))
-        .route("/api/admin/replica-tokens", post(join::create_token).get(join::list_tokens))
-        .route("/api/admin/replica-tokens/{id}", delete(join::revoke_token))
-        .route("/api/admin/ca", get(join::ca))
-        .route("/api/admin/certificates/renew", post(certificates::renew))
-        .route("/api/admin/limits", get(limits::show).patch(limits::set))
-        .route("/api/admin/limits/rules/{name}", put(limits::put_rule).delete(limits::remove_rule))
-        .route("/api/admin/certificates/replace-ca", post(certificates::replace_ca))
-        .route("/api/admin/certificates/retire-ca", post(certificates::retire_ca))
-        .route("/api/admin/certificates/agents", get(certificates::agents))
-        .route("/api/admin/certificates/clients/{cluster}", delete(certificates::revoke_clients))
-        .route("/api/admin/leader", post(members::transfer_leadership))
-        .merge(backup::routes())
-        .merge(endpoint::routes())
-        .merge(keys::routes())
-        .merge(restart::routes())
-        .merge(support::routes())
-        .with_state(state)
+    routes::bind_all().router.with_state(state)
 }

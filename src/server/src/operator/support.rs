@@ -3,11 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use axum::routing::get;
-use axum::{Json, Router};
 use quilt_api_types::admin_keys::AdminRole;
 use quilt_api_types::support::{LogLevel, NewLogLevel};
 use quilt_host::{config, log};
@@ -20,15 +19,8 @@ use super::refusal::Refusal;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 4 << 10;
 
-pub(super) fn routes() -> Router<Operator> {
-    Router::new()
-        .route("/api/admin/debug/config", get(|_: LocalAdmin| async { config::describe_running() }))
-        .route("/api/admin/debug/log", get(|_: LocalAdmin| async { log::recent::text() }))
-        .route("/api/admin/log-level", get(show).put(set).delete(reset))
-}
-
 /// The request has a key with all rights, in the newest state that this replica can get.
-struct LocalAdmin;
+pub(super) struct LocalAdmin;
 
 impl FromRequestParts<Operator> for LocalAdmin {
     type Rejection = Refusal;
@@ -45,12 +37,24 @@ impl FromRequestParts<Operator> for LocalAdmin {
     }
 }
 
-async fn show(State(operator): State<Operator>, parts: Parts) -> Result<Json<LogLevel>, Refusal> {
+pub(super) async fn show_configuration(_: LocalAdmin) -> String {
+    config::describe_running()
+}
+
+pub(super) async fn show_log(_: LocalAdmin) -> String {
+    log::recent::text()
+}
+
+pub(super) async fn show(State(operator): State<Operator>, parts: Parts) -> Result<Json<LogLevel>, Refusal> {
     operator.check_observer(&parts.headers).await?;
     Ok(document(&operator))
 }
 
-async fn set(State(operator): State<Operator>, _: LocalAdmin, body: Body) -> Result<Json<LogLevel>, Refusal> {
+pub(super) async fn set(
+    State(operator): State<Operator>,
+    _: LocalAdmin,
+    body: Body,
+) -> Result<Json<LogLevel>, Refusal> {
     let invalid = |error: String| Refusal::invalid(error, r#"send, for example, {"level": "debug", "ttl_secs": 600}"#);
     let NewLogLevel { level, ttl_secs } = serde_json::from_slice(&operator.api.read_body(body, BODY_BYTES_MAX).await?)
         .map_err(|error| invalid(format!("invalid request body: {error}")))?;
@@ -62,7 +66,7 @@ async fn set(State(operator): State<Operator>, _: LocalAdmin, body: Body) -> Res
     Ok(document(&operator))
 }
 
-async fn reset(State(operator): State<Operator>, _: LocalAdmin) -> Result<Json<LogLevel>, Refusal> {
+pub(super) async fn reset(State(operator): State<Operator>, _: LocalAdmin) -> Result<Json<LogLevel>, Refusal> {
     log::end_temporary().map_err(|error| Refusal::unavailable(&error))?;
     Ok(document(&operator))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_proto::Key;
 use quilt_raft::{ReadError, View};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::class::Class;
@@ -30,8 +31,9 @@ const NAMES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 253;
 
 /// How much users may ask of the control plane. All numbers of requests are for one user and one window.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "Limits")]
 pub struct Settings {
     /// Without it nothing is limited.
     pub enabled: bool,
@@ -76,8 +78,9 @@ impl Default for Settings {
 }
 
 /// A limit for requests of any class. It applies where each of its lists is empty or has the value of the request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "LimitRule")]
 pub struct Rule {
     /// Names the rule.
     pub name: String,
@@ -87,7 +90,7 @@ pub struct Rule {
     pub groups: BTreeSet<String>,
     /// Namespaces that the request is for.
     pub namespaces: BTreeSet<String>,
-    /// `None` for no limit.
+    /// Null for no limit.
     pub requests: Option<u32>,
 }
 

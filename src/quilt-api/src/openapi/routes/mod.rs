@@ -2,6 +2,7 @@
 
 mod agents;
 mod clusters;
+pub(super) mod control_plane;
 mod keys;
 mod manifests;
 mod nodes;

@@ -5,12 +5,11 @@ mod worker;
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use quilt_api_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};
 use quilt_kube_api::control_plane::Roster;
 use quilt_kube_api::store::directory;
@@ -26,12 +25,8 @@ pub(crate) use worker::Restarts;
 /// The greatest integer that every reader of JSON keeps exactly.
 const ID_MAX: u64 = 1 << 53;
 
-pub(super) fn routes() -> Router<Operator> {
-    Router::new().route("/api/admin/restart", post(submit)).route("/api/admin/restart/agents", get(list_agents))
-}
-
 /// Merges the body into this replica's copy, and answers with the result. The others take it from there.
-async fn submit(
+pub(super) async fn submit(
     State(operator): State<Operator>,
     AdminBody(state): AdminBody<RestartState>,
 ) -> Result<Json<RestartState>, Refusal> {
@@ -42,7 +37,10 @@ async fn submit(
     merged.map(Json).map_err(|error| Refusal::unavailable(&format!("{error:#}")))
 }
 
-async fn list_agents(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<AgentList>, Refusal> {
+pub(super) async fn list_agents(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<AgentList>, Refusal> {
     let view = operator.admin(&headers).await?;
     Ok(Json(AgentList { agents: read_agents(view).await? }))
 }
