@@ -3,26 +3,25 @@
 
 use std::sync::Arc;
 
-use quilt_objects::admission as chain;
 use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
-use quilt_objects::admission::{Author, Host, Part, Request, Resource, Settings};
+use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::Key;
+use quilt_values::document;
 use quilt_values::status::Status;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
-use quilt_values::{document, field};
 use serde_json::{Value, json};
 
 use crate::object::Facts;
 use crate::plan::{EventType, ObjectReference, Plan, Write};
-use crate::pods;
 use crate::reconcile::Controller;
 use crate::view::{Allowance, LoadError, View};
+use crate::{pods, typed};
 
 /// A refused object is tried again after this time. What makes room for it wakes its owner before.
 const RETRY_SECS: u64 = 30;
@@ -250,7 +249,7 @@ fn load_if_reviewed(view: &View<'_>, key: &Key) -> Result<Option<(&'static Kind,
 }
 
 fn is_deleted(object: &Value) -> bool {
-    field::get(object, &["metadata", "deletionTimestamp"]).is_some()
+    typed::Metadata(object).deletion_timestamp().is_some()
 }
 
 /// An object that is marked as deleted was reviewed when it got the mark.

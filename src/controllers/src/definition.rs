@@ -3,11 +3,13 @@
 
 use quilt_objects::kinds::Scope;
 use quilt_objects::rules::custom::ca_bundle;
+use quilt_values::condition;
 use quilt_values::timestamp::Timestamp;
-use quilt_values::{condition, field};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+
+use crate::typed;
 
 pub use quilt_objects::rules::custom::establish::FINALIZER;
 
@@ -138,7 +140,7 @@ impl Definition {
     #[must_use]
     pub fn established_at(&self) -> Option<Timestamp> {
         let established = condition::get(&self.outline, "Established")?;
-        Timestamp::parse(field::text_or_empty(established, &["lastTransitionTime"]))
+        Timestamp::parse(typed::Condition(established).last_transition_time().unwrap_or_default())
     }
 
     #[must_use]

@@ -7,6 +7,8 @@ use quilt_proto::Key;
 use quilt_values::disruption::Disruption;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
+
+use crate::typed;
 pub use quilt_values::stored::mark_deleted;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
@@ -57,7 +59,7 @@ fn delete_pod_with(
         return Ok(());
     }
     if let Some(mut loaded) = view.load_if_current(pod)? {
-        let grace = field::int(&loaded.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30).max(0);
+        let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30).max(0);
         mark_deleted(&mut loaded.value, now, if runs { u64::try_from(grace).unwrap_or_default() } else { 0 });
         change(&mut loaded.value);
         plan.update(loaded);
@@ -74,14 +76,14 @@ pub fn delete_object(plan: &mut Plan, view: &View<'_>, loaded: StoredObject, now
         delete_namespace(plan, view, loaded, now);
         return Ok(());
     }
-    if field::items(&loaded.value, &["metadata", "finalizers"]).is_empty() {
+    if typed::Metadata(&loaded.value).finalizers().is_empty() {
         if let Some(pod) = view.cluster.get(&loaded.key).filter(|object| object.pod().is_some()) {
             return if pod.revision == loaded.revision { delete_pod(plan, view, pod, now) } else { Ok(()) };
         }
         remove(plan, view.cluster, &loaded);
         return Ok(());
     }
-    if field::get(&loaded.value, &["metadata", "deletionTimestamp"]).is_none() {
+    if typed::Metadata(&loaded.value).deletion_timestamp().is_none() {
         let mut loaded = loaded;
         mark_deleted(&mut loaded.value, now, 0);
         plan.update(loaded);
@@ -96,11 +98,11 @@ fn is_namespace(key: &Key) -> bool {
 
 /// A Namespace is removed once it is empty, and never if the control plane needs it.
 fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: StoredObject, now: Timestamp) {
-    let terminating = field::get(&loaded.value, &["metadata", "deletionTimestamp"]).is_some();
+    let terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     if terminating || SYSTEM_NAMESPACES.contains(&loaded.key.parts().name) {
         return;
     }
-    if ["spec", "metadata"].iter().all(|part| field::items(&loaded.value, &[part, "finalizers"]).is_empty()) {
+    if typed::Namespace(&loaded.value).finalizers().is_empty() && !loaded.has_finalizers() {
         remove(plan, view.cluster, &loaded);
         return;
     }
@@ -123,11 +125,11 @@ pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
 /// Removes `finalizer` from a loaded object, and the object itself if it is being deleted and this was the last one.
 pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredObject, finalizer: &str) {
     field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(finalizer));
-    let last = field::get(&loaded.value, &["metadata", "finalizers"]).is_none();
-    let ends = field::get(&loaded.value, &["metadata", "deletionTimestamp"]).is_some();
-    let grace = field::int(&loaded.value, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or_default();
+    let last = typed::Metadata(&loaded.value).finalizers_json().is_none();
+    let ends = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
+    let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
     // The content of a Namespace is deleted before it.
-    let emptied = !is_namespace(&loaded.key) || field::items(&loaded.value, &["spec", "finalizers"]).is_empty();
+    let emptied = !is_namespace(&loaded.key) || typed::Namespace(&loaded.value).finalizers().is_empty();
     if last && ends && grace == 0 && emptied {
         remove(plan, cluster, &loaded);
     } else {
@@ -139,18 +141,17 @@ pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredOb
 fn held_by_service(cluster: &Cluster, service: &Value) -> Vec<Key> {
     let mut held: Vec<(&str, String)> = Vec::new();
     let given = |ip: &&str| !ip.is_empty() && *ip != "None";
-    let addresses = field::items(service, &["spec", "clusterIPs"]).iter().filter_map(Value::as_str).filter(given);
+    let addresses = typed::Service(service).cluster_ips().iter().filter_map(Value::as_str).filter(given);
     held.extend(addresses.map(|ip| ("serviceips", ip.to_owned())));
-    let balancers = field::items(service, &["status", "loadBalancer", "ingress"])
-        .iter()
-        .map(|at| field::text_or_empty(at, &["ip"]));
+    let balancers =
+        typed::Service(service).status_load_balancer_ingress().iter().map(|at| typed::LoadBalancerIngress(at).ip());
     held.extend(balancers.filter(given).map(|ip| ("loadbalancerips", ip.to_owned())));
-    let ports = field::items(service, &["spec", "ports"]).iter().filter_map(|port| field::int(port, &["nodePort"]));
-    let ports = ports.chain(field::int(service, &["spec", "healthCheckNodePort"]));
+    let ports = typed::Service(service).ports().iter().filter_map(|port| typed::ServicePort(port).node_port());
+    let ports = ports.chain(typed::Service(service).health_check_node_port());
     held.extend(ports.filter(|port| *port > 0).map(|port| ("nodeports", port.to_string())));
     let keys = held.into_iter().filter_map(|(resource, name)| cluster.key(INTERNAL, resource, "", &name));
     let mut keys: Vec<Key> = keys.collect();
-    let address = field::text(service, &["spec", "clusterIP"]).filter(given);
+    let address = typed::Service(service).cluster_ip().filter(given);
     keys.extend(address.and_then(|ip| cluster.key(IP_ADDRESSES.0, IP_ADDRESSES.1, "", ip)));
     keys.sort();
     keys.dedup();

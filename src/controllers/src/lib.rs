@@ -21,6 +21,7 @@ pub mod route;
 pub mod runtime;
 pub mod scaling;
 mod tally;
+mod typed;
 mod usage;
 pub mod view;
 #[cfg(test)]

@@ -6,12 +6,12 @@ use std::fmt;
 
 use bytes::Bytes;
 use quilt_objects::apply;
-use quilt_objects::codec::record::put;
-use quilt_objects::codec::record::put_back;
+use quilt_objects::codec::record::{put, put_back};
 use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
+
+use crate::typed;
 pub use quilt_values::event::{EventType, ObjectReference, PendingEvent};
-use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
@@ -176,7 +176,7 @@ impl fmt::Display for Plan {
             match write {
                 Write::Create { key, .. } | Write::Claim { key, .. } => writeln!(f, "+ {}", place(key))?,
                 Write::Update(StoredObject { key, revision, value, .. }) => {
-                    let deleted = field::get(value, &["metadata", "deletionTimestamp"]).is_some();
+                    let deleted = typed::Metadata(value).deletion_timestamp().is_some();
                     let mark = if deleted { " (terminating)" } else { "" };
                     writeln!(f, "~ {} @{revision}{mark}", place(key))?;
                 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::object::{Object, Phase};
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{ReconcileContext, View};
 
 /// The owner reference that makes `owner` the managing controller of an object.
@@ -14,7 +15,7 @@ use crate::view::{ReconcileContext, View};
 pub fn controller_reference(api_version: &str, kind: &str, owner: &Value) -> Value {
     json!({
         "apiVersion": api_version, "kind": kind,
-        "name": field::text_or_empty(owner, &["metadata", "name"]), "uid": field::text_or_empty(owner, &["metadata", "uid"]),
+        "name": typed::Metadata(owner).name(), "uid": typed::Metadata(owner).uid(),
         "controller": true, "blockOwnerDeletion": true,
     })
 }
@@ -45,13 +46,13 @@ pub fn from_template(
 
 /// Sets `generateName` as the controllers of Kubernetes do. Webhooks derive the name of a Pod's workload from it.
 pub(crate) fn set_name_prefix(pod: &mut Value) {
-    let Some(owner) = field::items(pod, &["metadata", "ownerReferences"]).first() else { return };
-    if !matches!(field::text_or_empty(owner, &["apiVersion"]), "v1" | "apps/v1" | "batch/v1") {
+    let Some(owner) = typed::Metadata(pod).owner_references().first() else { return };
+    if !matches!(typed::OwnerReference(owner).api_version(), "v1" | "apps/v1" | "batch/v1") {
         return;
     }
-    let owner = field::text_or_empty(owner, &["name"]);
+    let owner = typed::OwnerReference(owner).name();
     // The Pods of an indexed Job have their index in it. A long name is cut.
-    let start = field::text_or_empty(pod, &["metadata", "name"]).rsplit_once('-').map(|(start, _)| start);
+    let start = typed::Metadata(pod).name().rsplit_once('-').map(|(start, _)| start);
     let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
     field::set(pod, &["metadata", "generateName"], prefix);
 }

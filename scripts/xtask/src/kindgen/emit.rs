@@ -11,7 +11,7 @@ use super::swagger::{Document, Resource, group_version, gvks};
 /// `v<version>.types`.
 pub(super) fn types(version: &str, joined: &Joined) -> String {
     let mut out = format!(
-        "# Types of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/registry/text.rs.\n"
+        "# Types of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/kinds/registry/text.rs.\n"
     );
     for (name, ty) in &joined.types {
         match ty {
@@ -77,7 +77,7 @@ fn field_line(name: &str, field: &Field) -> String {
 /// `v<version>.kinds`.
 pub(super) fn kinds(version: &str, document: &Document, joined: &Joined, overrides: &Overrides) -> Result<String> {
     let mut out = format!(
-        "# Kinds of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/registry/text.rs.\n"
+        "# Kinds of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/kinds/registry/text.rs.\n"
     );
     let mut known = Vec::new();
     for ((group, version, plural), resource) in &document.resources {

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::definition::{self, Definition};
 use crate::reconcile::{aggregation, load_balancer};
+use crate::typed;
 
 impl Object {
     /// Reads the cached part from stored bytes.
@@ -61,9 +62,9 @@ impl Object {
             ("storage.k8s.io", "volumeattachments") => {
                 let spec = document(raw.spec)?;
                 Facts::Attachment(Box::new(AttachmentFacts {
-                    node: field::text_or_empty(&spec, &["nodeName"]).to_owned(),
-                    volume: field::text_or_empty(&spec, &["source", "persistentVolumeName"]).to_owned(),
-                    is_attached: field::flag(&document(raw.status)?, &["attached"]),
+                    node: typed::VolumeAttachmentSpec(&spec).node_name().to_owned(),
+                    volume: typed::VolumeAttachmentSpec(&spec).source_persistent_volume_name().to_owned(),
+                    is_attached: typed::VolumeAttachmentStatus(&document(raw.status)?).attached(),
                 }))
             }
             (definition::GROUP, definition::RESOURCE) => {
@@ -124,17 +125,24 @@ fn document(part: Option<&RawValue>) -> Result<Value, serde_json::Error> {
 }
 
 fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
-    let text = |holder: &Value, field: &str| field::text_or_empty(holder, &[field]).to_owned();
     let claim = |claim: &Value| {
-        Key::new(key.parts().cluster, "", "persistentvolumeclaims", &text(claim, "namespace"), &text(claim, "name"))
-            .ok()
+        Key::new(
+            key.parts().cluster,
+            "",
+            "persistentvolumeclaims",
+            field::text_or_empty(claim, &["namespace"]),
+            field::text_or_empty(claim, &["name"]),
+        )
+        .ok()
     };
     let is_for_many = |mode: &Value| matches!(mode.as_str(), Some("ReadWriteMany" | "ReadOnlyMany"));
     VolumeFacts {
-        claim: field::get(spec, &["claimRef"]).and_then(claim),
-        claim_uid: field::text_or_empty(spec, &["claimRef", "uid"]).to_owned(),
-        csi: field::get(spec, &["csi"]).map(|csi| (text(csi, "driver"), text(csi, "volumeHandle"))),
-        is_shared: field::items(spec, &["accessModes"]).iter().any(is_for_many),
+        claim: typed::PersistentVolumeSpec(spec).claim_ref().and_then(claim),
+        claim_uid: typed::PersistentVolumeSpec(spec).claim_ref_uid().to_owned(),
+        csi: typed::PersistentVolumeSpec(spec).csi().map(|csi| {
+            (field::text_or_empty(csi, &["driver"]).to_owned(), field::text_or_empty(csi, &["volumeHandle"]).to_owned())
+        }),
+        is_shared: typed::PersistentVolumeSpec(spec).access_modes().iter().any(is_for_many),
     }
 }
 

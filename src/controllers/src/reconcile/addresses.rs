@@ -12,9 +12,9 @@ use quilt_values::well_known::INTERNAL_GROUP;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::deletion;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{deletion, typed};
 
 /// The records of the allocated cluster IPs.
 const ALLOCATED: &str = "serviceips";
@@ -30,7 +30,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         IP_ADDRESSES => create_address(&mut plan, view, parts.name, context)?,
         _ => {
             if let Some(service) = view.load(key)? {
-                create_address(&mut plan, view, service.text(&["spec", "clusterIP"]), context)?;
+                create_address(
+                    &mut plan,
+                    view,
+                    typed::Service(&service.value).cluster_ip().unwrap_or_default(),
+                    context,
+                )?;
             }
         }
     }
@@ -80,7 +85,7 @@ impl Range {
     }
 
     fn of(object: &Value) -> Option<Self> {
-        field::items(object, &["spec", "cidrs"]).iter().find_map(|cidr| Self::parse(cidr.as_str()?))
+        typed::ServiceCidr(object).cidrs().iter().find_map(|cidr| Self::parse(cidr.as_str()?))
     }
 
     const fn contains(self, ip: Ipv4Addr) -> bool {
@@ -90,7 +95,7 @@ impl Range {
 
 fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
     let Some(mut range) = view.load(key)? else { return Ok(()) };
-    let is_kept = field::items(&range.value, &["metadata", "finalizers"]).iter().any(|own| own == RANGE_FINALIZER);
+    let is_kept = typed::Metadata(&range.value).finalizers().iter().any(|own| own == RANGE_FINALIZER);
     let (status, reason, message) = if !range.is_terminating() {
         if is_kept && condition::is_true(&range.value, "Ready") {
             return Ok(());

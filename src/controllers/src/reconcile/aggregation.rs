@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::object::{Facts, Labels};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, View, parse};
 
 pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
@@ -25,7 +26,7 @@ const BYTES_MAX: usize = 768 << 10;
 
 /// The selectors of an `aggregationRule`. Invalid ones match nothing.
 pub(crate) fn selectors(rule: &Value) -> Vec<LabelSelector> {
-    let selectors = field::items(rule, &["clusterRoleSelectors"]).iter();
+    let selectors = typed::AggregationRule(rule).cluster_role_selectors().iter();
     selectors.filter_map(|selector| LabelSelector::from_object(Some(selector)).ok()).collect()
 }
 
@@ -54,7 +55,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     };
     // Earlier releases have left the rules to whoever had applied the role.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
-    if is_unowned || field::items(&loaded.value, &["rules"]) != rules {
+    if is_unowned || typed::ClusterRole(&loaded.value).rules() != rules {
         field::set(&mut loaded.value, &["rules"], rules);
         apply::own_rules(&mut loaded.value, &now.rfc3339());
         plan.update(loaded);
@@ -79,7 +80,7 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
                     if bytes > BYTES_MAX {
                         return Ok(None);
                     }
-                    rules.extend_from_slice(field::items(&role.value, &["rules"]));
+                    rules.extend_from_slice(typed::ClusterRole(&role.value).rules());
                 }
             }
         }

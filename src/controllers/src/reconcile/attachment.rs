@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::deletion::delete_object;
 use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
 use crate::plan::{EventType, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Node, annotation: its kubelet leaves attaching to this controller.
@@ -86,7 +87,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             continue;
         }
         let is_listed = |node: &StoredObject| {
-            let mut listed = field::items(&node.value, &ATTACHED).iter().filter_map(|it| field::text(it, &["name"]));
+            let mut listed = typed::Node(&node.value)
+                .status_volumes_attached()
+                .iter()
+                .filter_map(|it| typed::AttachedVolume(it).name());
             listed.any(|name| name == volume.name_in_status())
         };
         if let Some(pod) = user.filter(|_| facts.is_attached && !node.as_ref().is_some_and(is_listed)) {
@@ -125,7 +129,7 @@ fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&
             if !attaches.contains_key(volume.driver) {
                 let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
                 let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
-                let is_required = driver.is_none_or(|driver| field::flag(&driver.value, &["spec", "attachRequired"]));
+                let is_required = driver.is_none_or(|driver| typed::CsiDriver(&driver.value).attach_required());
                 attaches.insert(volume.driver, is_required);
             }
             if attaches.get(volume.driver) == Some(&true) {
@@ -146,7 +150,7 @@ fn is_mounted(
 ) -> bool {
     let Some(node) = node else { return false };
     let Some(facts) = view.cluster.get(&node.key).and_then(|node| node.node()) else { return false };
-    let in_use = field::items(&node.value, &["status", "volumesInUse"]);
+    let in_use = typed::Node(&node.value).status_volumes_in_use();
     if facts.out_of_service || !in_use.contains(&volume.name_in_status().into()) {
         return false;
     }
@@ -192,8 +196,11 @@ fn attach(
 
 /// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.
 fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<String>) {
-    let before = field::items(&node.value, &ATTACHED);
-    let others = before.iter().filter(|volume| !field::text_or_empty(volume, &["name"]).starts_with(PLUGIN)).cloned();
+    let before = typed::Node(&node.value).status_volumes_attached();
+    let others = before
+        .iter()
+        .filter(|volume| !typed::AttachedVolume(volume).name().unwrap_or_default().starts_with(PLUGIN))
+        .cloned();
     let after: Vec<Value> =
         others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
     if after != before {

@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use self::limits::Range;
 use self::metrics::{Subject, recommend};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
@@ -37,7 +38,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     };
     let Some(mut scaler) = view.load_if_current(object)? else { return Ok(plan) };
-    let spec = field::get(&scaler.value, &["spec"]).cloned().unwrap_or_default();
+    let spec = typed::Autoscaler(&scaler.value).spec().cloned().unwrap_or_default();
     let wait = view.scaling.wait_ms(key, &spec.to_string(), INTERVAL_MS, context.cluster_ms);
     let mut next = context.now;
     next.0 += wait.unwrap_or(INTERVAL_MS);
@@ -94,10 +95,10 @@ impl Scaler<'_> {
         let found = "the HPA controller was able to get the target's current scale";
         self.set("AbleToScale", true, "SucceededGetScale", found);
         let now_ms = self.context.cluster_ms;
-        let current = field::int(&target.scale, &["spec", "replicas"]).unwrap_or_default();
+        let current = typed::Scale(&target.scale).replicas().unwrap_or_default();
         let history = view.scaling.of(key, current, now_ms);
-        let least = field::int(spec, &["minReplicas"]).unwrap_or(1);
-        let most = field::int(spec, &["maxReplicas"]).unwrap_or(least);
+        let least = typed::AutoscalerSpec(spec).min_replicas().unwrap_or(1);
+        let most = typed::AutoscalerSpec(spec).max_replicas().unwrap_or(least);
         let mut statuses = Vec::new();
         let (desired, reason) = if current == 0 && least != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
@@ -112,7 +113,7 @@ impl Scaler<'_> {
                 self.report(current, None, statuses);
                 return Ok(());
             };
-            let observed = field::int(&target.scale, &["status", "replicas"]).unwrap_or_default();
+            let observed = typed::Scale(&target.scale).status_replicas().unwrap_or_default();
             let subject = Subject { view, namespace, selector: &selector, replicas: current, observed };
             let Some(mut recommendation) = recommend(&subject, spec, self.context)? else {
                 self.is_waiting = true;
@@ -137,7 +138,7 @@ impl Scaler<'_> {
             self.set("ScalingActive", true, "ValidMetricFound", &message);
             view.scaling.recommend(key, *recommended, now_ms);
             let range = Range { current, least, most };
-            let decision = limits::limit(*recommended, range, field::get(spec, &["behavior"]), &history, now_ms);
+            let decision = limits::limit(*recommended, range, typed::AutoscalerSpec(spec).behavior(), &history, now_ms);
             for (kind, (status, reason, message)) in
                 [("AbleToScale", decision.able_to_scale), ("ScalingLimited", decision.limited)]
             {
@@ -161,7 +162,7 @@ impl Scaler<'_> {
 
     /// The selector of the target's Pods.
     fn selector(&mut self, scale: &Value) -> Option<LabelSelector> {
-        let text = field::text_or_empty(scale, &["status", "selector"]);
+        let text = typed::Scale(scale).status_selector();
         let (error, message) = match LabelSelector::parse(text) {
             Ok(selector) if !selector.is_everything() => return Some(selector),
             Ok(_) => ("selector is required".to_owned(), "the HPA target's scale is missing a selector".to_owned()),
@@ -194,7 +195,7 @@ impl Scaler<'_> {
         if scale::write(&kind, &mut object.value, &json!({"spec": {"replicas": replicas}})).is_err() {
             return;
         }
-        if let Some(generation) = field::int(&old, &["metadata", "generation"]) {
+        if let Some(generation) = typed::Metadata(&old).generation() {
             field::set(&mut object.value, &["metadata", "generation"], generation + 1);
         }
         let now = self.context.now.rfc3339();
@@ -205,7 +206,7 @@ impl Scaler<'_> {
 
     /// Writes the status. Without a decision, the desired replicas are those of the last one.
     fn report(&mut self, current: i64, desired: Option<i64>, metrics: Vec<Value>) {
-        let known = field::int(&self.value, &["status", "desiredReplicas"]).unwrap_or_default();
+        let known = typed::Autoscaler(&self.value).status_desired_replicas().unwrap_or_default();
         let current = Some(current).filter(|current| *current != 0).map(Value::from);
         field::set_or_remove(&mut self.value, &["status", "currentReplicas"], current);
         field::set(&mut self.value, &["status", "desiredReplicas"], desired.unwrap_or(known));
@@ -233,8 +234,11 @@ impl Scaler<'_> {
 
 /// Finds `spec.scaleTargetRef`. The inner error is for the user.
 fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<Target, String>, LoadError> {
-    let text = |field: &str| field::text_or_empty(spec, &["scaleTargetRef", field]);
-    let (api_version, name, target) = (text("apiVersion"), text("kind"), text("name"));
+    let (api_version, name, target) = (
+        typed::AutoscalerSpec(spec).scale_target_ref_api_version(),
+        typed::AutoscalerSpec(spec).scale_target_ref_kind(),
+        typed::AutoscalerSpec(spec).scale_target_ref_name(),
+    );
     let (group, version) = split_api_version(api_version);
     let unknown = || Ok(Err(format!("no matches for kind \"{name}\" in group \"{group}\"")));
     let kind = match registry().kind(group, version, name) {

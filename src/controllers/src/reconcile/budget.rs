@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 use crate::object::{Object, Owner, label_selector};
 use crate::plan::Plan;
 use crate::tally::{Tally, add};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
@@ -99,11 +100,11 @@ impl Tally for Covered {
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut budget) = view.load(key)? else { return Ok(plan) };
-    if field::get(&budget.value, &["metadata", "deletionTimestamp"]).is_some() {
+    if typed::Metadata(&budget.value).deletion_timestamp().is_some() {
         return Ok(plan);
     }
     // Without a selector a budget covers nothing.
-    let selector = label_selector(field::get(&budget.value, &["spec", "selector"]));
+    let selector = label_selector(typed::PodDisruptionBudget(&budget.value).selector());
     let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
     let (evicted, evicted_ready) = being_evicted(&mut plan, view, &budget, &covered, context.now);
     let healthy = i64::try_from(covered.ready.saturating_sub(evicted_ready)).unwrap_or(i64::MAX);
@@ -113,7 +114,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
 
     let mut changed = budget.value.clone();
-    let generation = field::int(&changed, &["metadata", "generation"]).unwrap_or_default();
+    let generation = typed::Metadata(&changed).generation().unwrap_or_default();
     for (name, value) in [
         ("currentHealthy", healthy),
         ("desiredHealthy", desired),
@@ -146,7 +147,7 @@ fn being_evicted(
     now: Timestamp,
 ) -> (Map<String, Value>, usize) {
     let (mut evicted, mut ready) = (Map::new(), 0);
-    for (name, since) in field::map(&budget.value, &["status", "disruptedPods"]).into_iter().flatten() {
+    for (name, since) in typed::PodDisruptionBudget(&budget.value).status_disrupted_pods().into_iter().flatten() {
         let until = since.as_str().and_then(Timestamp::parse).map(|since| since.plus_secs(EVICTION_TIMEOUT_SECS));
         let Some(until) = until.filter(|until| *until > now) else { continue };
         let pod = view.cluster.key("", "pods", budget.key.parts().namespace, name);
@@ -161,13 +162,12 @@ fn being_evicted(
 
 /// How many Pods there should be, and how many of them have to be healthy.
 fn expected_and_desired(view: &View<'_>, budget: &StoredObject, covered: &Covered) -> Result<(i64, i64), LoadError> {
-    let bound = |name: &str| field::get(&budget.value, &["spec", name]);
     let count = i64::try_from(covered.pods).unwrap_or(i64::MAX);
-    if let Some(most) = bound("maxUnavailable") {
+    if let Some(most) = typed::PodDisruptionBudget(&budget.value).max_unavailable() {
         let expected = expected_pods(view, &budget.key, covered)?;
         return Ok((expected, (expected - share(most, expected)).max(0)));
     }
-    match bound("minAvailable") {
+    match typed::PodDisruptionBudget(&budget.value).min_available() {
         Some(least) if least.is_string() => {
             let expected = expected_pods(view, &budget.key, covered)?;
             Ok((expected, share(least, expected)))
@@ -212,8 +212,6 @@ fn replicas_of(
         return Ok(Some(found));
     }
     let Some(loaded) = view.load(&key)? else { return Ok(None) };
-    let replicas = field::int(&loaded.value, &["spec", "replicas"]);
-    Ok(replicas
-        .filter(|_| field::text_or_empty(&loaded.value, &["metadata", "uid"]) == owner.uid)
-        .map(|count| (owner.uid.clone(), count)))
+    let replicas = typed::Deployment(&loaded.value).replicas();
+    Ok(replicas.filter(|_| typed::Metadata(&loaded.value).uid() == owner.uid).map(|count| (owner.uid.clone(), count)))
 }

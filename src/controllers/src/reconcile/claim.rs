@@ -16,6 +16,7 @@ use super::volume::{PROVISIONED_BY, set_phase};
 use crate::deletion::remove_finalizer;
 use crate::object::{Facts, Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Annotations by which a provisioner finds its claims.
@@ -34,7 +35,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     let before = claim.value.clone();
     let mut binder = Binder { view, plan: &mut plan, claim: &mut claim, context };
-    if binder.claim.text(&["status", "phase"]) != "Bound" {
+    if typed::Claim(&binder.claim.value).status_phase() != "Bound" {
         binder.find_volume()?;
     } else if view.settings.storage_protocol {
         binder.follow_volume()?;
@@ -58,8 +59,7 @@ fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
 fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
     for pod in users(view, &claim.key) {
         let may_wait = pod.deletion.is_some() && claim.controller().is_some_and(|owner| owner.uid == pod.uid);
-        let has_stopped =
-            |pod: StoredObject| field::int(&pod.value, &["metadata", "deletionGracePeriodSeconds"]) == Some(0);
+        let has_stopped = |pod: StoredObject| typed::Metadata(&pod.value).deletion_grace_period_seconds() == Some(0);
         if !may_wait || !view.load(&pod.key)?.is_none_or(has_stopped) {
             return Ok(true);
         }
@@ -68,7 +68,7 @@ fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
 }
 
 pub(super) fn has_finalizer(object: &Value, name: &str) -> bool {
-    field::items(object, &["metadata", "finalizers"]).iter().any(|finalizer| finalizer.as_str() == Some(name))
+    typed::Metadata(object).finalizers().iter().any(|finalizer| finalizer.as_str() == Some(name))
 }
 
 /// Changes one claim, which its caller writes.
@@ -192,7 +192,7 @@ impl<'a> Binder<'a> {
                 field::push(object, &["metadata", "finalizers"], finalizer);
             }
         }
-        field::set(claim, &["spec", "volumeName"], field::text_or_empty(volume, &["metadata", "name"]));
+        field::set(claim, &["spec", "volumeName"], typed::Metadata(volume).name());
         field::set(claim, &["status", "phase"], "Bound");
         for (field, source) in [
             ("accessModes", "accessModes"),
@@ -227,12 +227,12 @@ impl<'a> Binder<'a> {
 
     /// Creates a volume for a directory of a node.
     fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str) {
-        let modes = field::items(&self.claim.value, &["spec", "accessModes"]).to_vec();
+        let modes = typed::Claim(&self.claim.value).access_modes().to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
         let selector = &self.claim.value["spec"]["selector"];
-        let selects = field::map(selector, &["matchLabels"]).is_some_and(|labels| !labels.is_empty())
-            || !field::items(selector, &["matchExpressions"]).is_empty();
-        let usable = if self.claim.text(&["spec", "volumeMode"]) == "Block" {
+        let selects = typed::LabelSelector(selector).match_labels().is_some_and(|labels| !labels.is_empty())
+            || !typed::LabelSelector(selector).match_expressions().is_empty();
+        let usable = if typed::Claim(&self.claim.value).volume_mode() == "Block" {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
@@ -261,11 +261,11 @@ impl<'a> Binder<'a> {
         field::remove(&mut metadata, &["namespace"]);
         field::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
         let policy =
-            field::text(&class.value, &["reclaimPolicy"]).filter(|policy| !policy.is_empty()).unwrap_or("Delete");
+            typed::StorageClass(&class.value).reclaim_policy().filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
             "metadata": metadata,
             "spec": {
-                "accessModes": modes, "capacity": {"storage": field::get(&self.claim.value, &REQUEST)},
+                "accessModes": modes, "capacity": {"storage": typed::Claim(&self.claim.value).resources_requests_storage()},
                 "volumeMode": "Filesystem", "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
                 "csi": {"driver": LOCAL_VOLUMES, "volumeHandle": name, "volumeAttributes": {"node": node.name()}},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
@@ -274,7 +274,7 @@ impl<'a> Binder<'a> {
         field::set_or_remove(
             &mut volume,
             &["spec", "mountOptions"],
-            field::get(&class.value, &["mountOptions"]).cloned(),
+            typed::StorageClass(&class.value).mount_options().cloned(),
         );
         self.bind(wanted, &mut volume);
         self.annotate(SELECTED_NODE, node.name());
@@ -287,7 +287,7 @@ impl<'a> Binder<'a> {
         if self.claim.annotation(BIND_COMPLETED).is_none() {
             return Ok(());
         }
-        let name = self.claim.text(&["spec", "volumeName"]);
+        let name = typed::Claim(&self.claim.value).volume_name();
         let Some(mut volume) = self.load("", "persistentvolumes", name)? else {
             field::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
             let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
@@ -295,13 +295,13 @@ impl<'a> Binder<'a> {
             return Ok(());
         };
         let capacity = ["spec", "capacity", "storage"];
-        let is_its_own = volume.text(&["spec", "claimRef", "uid"]) == self.claim.uid();
+        let is_its_own = typed::PersistentVolume(&volume.value).claim_ref_uid() == self.claim.uid();
         if !is_its_own || volumes::bytes(&self.claim.value, &REQUEST) <= volumes::bytes(&volume.value, &capacity) {
             return Ok(());
         }
-        if volume.text(&["spec", "csi", "driver"]) == LOCAL_VOLUMES {
+        if typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES {
             // Nothing limits the size of a directory.
-            let size = field::get(&self.claim.value, &REQUEST).cloned();
+            let size = typed::Claim(&self.claim.value).resources_requests_storage().cloned();
             field::set_or_remove(&mut volume.value, &capacity, size.clone());
             field::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);
             self.plan.update(volume);

@@ -20,6 +20,7 @@ use crate::deletion::delete_object;
 use crate::object::Object;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::controller_reference;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -69,12 +70,12 @@ fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, 
 
 /// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
 fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
-    let mut active = field::items(cron, &ACTIVE).to_vec();
+    let mut active = typed::CronJob(cron).status_active().to_vec();
     let by_uid: HashMap<&str, &StoredObject> = jobs.iter().map(|job| (job.uid(), job)).collect();
     let (mut gone, mut uids_by_name) = (HashSet::new(), HashMap::new());
     for entry in &active {
-        let uid = field::text_or_empty(entry, &["uid"]);
-        let name = field::text_or_empty(entry, &["name"]);
+        let uid = typed::ObjectReference(entry).uid().unwrap_or_default();
+        let name = typed::ObjectReference(entry).name();
         match by_uid.get(uid) {
             Some(job) if is_finished(&job.value) => {
                 let outcome = if condition::is_true(&job.value, "Complete") { "Complete" } else { "Failed" };
@@ -83,7 +84,7 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
             }
             Some(_) => continue,
             None => {
-                let namespace = field::text_or_empty(cron, &["metadata", "namespace"]);
+                let namespace = typed::Metadata(cron).namespace();
                 let key = view.cluster.key("batch", "jobs", namespace, name);
                 if let Some(key) = key.filter(|_| !uids_by_name.contains_key(name)) {
                     uids_by_name.insert(name, view.load(&key)?.map(|job| job.uid().to_owned()));
@@ -96,12 +97,14 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
         }
         gone.insert(uid.to_owned());
     }
-    active.retain(|entry| !gone.contains(field::text_or_empty(entry, &["uid"])));
+    active.retain(|entry| !gone.contains(typed::ObjectReference(entry).uid().unwrap_or_default()));
     field::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
-    let time = |object: &Value, field| field::text(object, &["status", field]).and_then(Timestamp::parse);
     let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
-    let last = successes.filter_map(|job| time(&job.value, "completionTime")).max();
-    if let Some(last) = last.filter(|last| time(cron, "lastSuccessfulTime").is_none_or(|known| *last > known)) {
+    let last =
+        successes.filter_map(|job| typed::Job(&job.value).status_completion_time().and_then(Timestamp::parse)).max();
+    if let Some(last) = last.filter(|last| {
+        typed::CronJob(cron).status_last_successful_time().and_then(Timestamp::parse).is_none_or(|known| *last > known)
+    }) {
         field::set(cron, &["status", "lastSuccessfulTime"], last);
     }
     Ok(())
@@ -116,11 +119,15 @@ fn delete_old(
     now: Timestamp,
 ) -> Result<(), LoadError> {
     jobs.sort_by_cached_key(|job| {
-        let started = field::text(&job.value, &["status", "startTime"]).and_then(Timestamp::parse);
+        let started = typed::Job(&job.value).status_start_time().and_then(Timestamp::parse);
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
-    for (outcome, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
-        let Some(limit) = field::int(cron, &["spec", limit]).and_then(|limit| usize::try_from(limit).ok()) else {
+    let limits = [
+        ("Complete", typed::CronJob(cron).successful_jobs_history_limit()),
+        ("Failed", typed::CronJob(cron).failed_jobs_history_limit()),
+    ];
+    for (outcome, limit) in limits {
+        let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
             continue;
         };
         let finished = jobs.iter().filter(|job| condition::is_true(&job.value, outcome));
@@ -128,7 +135,7 @@ fn delete_old(
             if plan.is_full() {
                 return Ok(());
             }
-            if field::get(&job.value, &["metadata", "deletionTimestamp"]).is_none() {
+            if typed::Metadata(&job.value).deletion_timestamp().is_none() {
                 delete(plan, view, cron, job, now)?;
             }
         }
@@ -154,11 +161,11 @@ fn start_due(
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     let now = context.now;
-    if field::flag(cron, &["spec", "suspend"]) || view.cluster.is_terminating(object.namespace()) {
+    if typed::CronJob(cron).suspend() || view.cluster.is_terminating(object.namespace()) {
         return Ok(());
     }
-    let text = field::text_or_empty(cron, &["spec", "schedule"]);
-    let schedule = match Schedule::parse(text, field::text(cron, &["spec", "timeZone"])) {
+    let text = typed::CronJob(cron).schedule();
+    let schedule = match Schedule::parse(text, typed::CronJob(cron).time_zone()) {
         Ok(schedule) => schedule,
         Err(error) => {
             let message = format!("unparseable schedule: {text:?} : {error}");
@@ -169,13 +176,13 @@ fn start_due(
     if let Some(next) = schedule.next(now) {
         plan.requeue(next);
     }
-    let last = field::text(cron, &["status", "lastScheduleTime"]).and_then(Timestamp::parse);
-    let deadline = field::int(cron, &["spec", "startingDeadlineSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+    let last = typed::CronJob(cron).status_last_schedule_time().and_then(Timestamp::parse);
+    let deadline = typed::CronJob(cron).starting_deadline_seconds().and_then(|secs| u64::try_from(secs).ok());
     let since = last.unwrap_or(object.created);
     let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
     let Some(due) = schedule.latest(since, now) else { return Ok(()) };
-    let policy = field::text_or_empty(cron, &["spec", "concurrencyPolicy"]).to_owned();
-    if policy == "Forbid" && !field::items(cron, &ACTIVE).is_empty() {
+    let policy = typed::CronJob(cron).concurrency_policy().to_owned();
+    if policy == "Forbid" && !typed::CronJob(cron).status_active().is_empty() {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
         record(plan, cron, EventType::Normal, "JobAlreadyActive", message.to_owned());
         return Ok(());
@@ -189,17 +196,19 @@ fn start_due(
     let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
     if view.load(&key)?.is_none() {
         if policy == "Replace" {
-            let active: HashSet<&str> =
-                field::items(cron, &ACTIVE).iter().filter_map(|entry| field::text(entry, &["uid"])).collect();
+            let active: HashSet<&str> = typed::CronJob(cron)
+                .status_active()
+                .iter()
+                .filter_map(|entry| typed::ObjectReference(entry).uid())
+                .collect();
             for job in unfinished.into_iter().filter(|job| active.contains(job.uid())) {
                 delete(plan, view, cron, &job, now)?;
             }
             field::remove(cron, &ACTIVE);
         }
         let job = job(cron, object, &name, &schedule.format(due), context);
-        let of = |field| field::text_or_empty(&job, &["metadata", field]);
         let entry = json!({
-            "apiVersion": "batch/v1", "kind": "Job", "namespace": object.namespace(), "name": name, "uid": of("uid"),
+            "apiVersion": "batch/v1", "kind": "Job", "namespace": object.namespace(), "name": name, "uid": typed::Metadata(&job).uid(),
         });
         let owner = ObjectReference::of("batch/v1", "CronJob", cron);
         let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
@@ -214,14 +223,14 @@ fn start_due(
 
 /// The Job for one time, as the API would make it from the template.
 fn job(cron: &Value, object: &Object, name: &str, scheduled_at: &str, context: &mut ReconcileContext) -> Value {
-    let template = field::get(cron, &["spec", "jobTemplate"]).unwrap_or(&Value::Null);
+    let template = typed::CronJob(cron).job_template().unwrap_or(&Value::Null);
     let mut metadata = context.new_metadata(object.namespace(), name);
     for field in ["labels", "annotations"] {
-        field::keep(&mut metadata, field::get(template, &["metadata"]).unwrap_or(&Value::Null), &[field]);
+        field::keep(&mut metadata, typed::Metadata(template).metadata().unwrap_or(&Value::Null), &[field]);
     }
     field::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
     field::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", cron)]));
-    let spec = field::get(template, &["spec"]).cloned().unwrap_or_default();
+    let spec = typed::JobTemplateSpec(template).spec().cloned().unwrap_or_default();
     let mut job = json!({ "metadata": metadata, "spec": spec });
     if let Some(kind) = registry().stored("batch", "jobs") {
         hooks::complete(kind, &mut job);

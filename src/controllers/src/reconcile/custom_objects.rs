@@ -4,8 +4,8 @@
 
 use quilt_objects::kinds::split_api_version;
 use quilt_proto::{Key, KeyPrefix};
+use quilt_values::condition;
 use quilt_values::timestamp::Timestamp;
-use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::definition::is_built_in;
@@ -14,6 +14,7 @@ use crate::definition::{Definition, FINALIZER};
 use crate::deletion::{delete_object, remove_finalizer};
 use crate::object::Object;
 use crate::plan::{Plan, WRITES_MAX};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View, parse};
 
 /// Status, reason and message of condition `Terminating`.
@@ -52,7 +53,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.more = true;
     }
     let reported = condition::get(&definition.outline, "Terminating");
-    if reported.is_none_or(|reported| field::text_or_empty(reported, &["reason"]) != IN_PROGRESS.1)
+    if reported.is_none_or(|reported| typed::Condition(reported).reason() != IN_PROGRESS.1)
         && let Some(mut loaded) = view.load_if_current(object)?
     {
         report(&mut loaded.value, IN_PROGRESS, context.now);

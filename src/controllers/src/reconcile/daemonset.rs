@@ -21,6 +21,7 @@ use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
 use crate::reconcile::replicaset;
 use crate::reconcile::set::{self, Set};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Pods and revisions with the hash of the template.
@@ -81,7 +82,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.clone());
 
-    let rules = NodeRules::of(field::get(&template, &["spec"]).unwrap_or(&Value::Null));
+    let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, (&rules, hash.as_str()), context);
     let mut status = status(&set.value, &sites, history.collisions);
     let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
@@ -95,7 +96,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 fn pod_template(template: &Value, hash: &str) -> Value {
     let mut template = template.clone();
     field::set(&mut template, &["metadata", "labels", REVISION_HASH], hash);
-    let on_host = field::flag(&template, &["spec", "hostNetwork"]);
+    let on_host = typed::PodTemplateSpec(&template).host_network();
     let tolerations = ["spec", "tolerations"];
     for (key, effect) in TOLERATED.into_iter().chain(on_host.then_some(TOLERATED_ON_HOST_NETWORK)) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
@@ -117,7 +118,7 @@ fn sites(
     (rules, hash): (&NodeRules, &str),
     context: &ReconcileContext,
 ) -> Vec<Site> {
-    let min_ready_secs = field::int(&set.value, &["spec", "minReadySeconds"]).unwrap_or_default();
+    let min_ready_secs = typed::DaemonSet(&set.value).min_ready_seconds().unwrap_or_default();
     let min_ready_secs = u64::try_from(min_ready_secs).unwrap_or_default();
     let mut sites: BTreeMap<String, Site> = BTreeMap::new();
     for node in view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none()) {
@@ -166,11 +167,12 @@ struct Reconciler<'a, 'v> {
 
 impl Reconciler<'_, '_> {
     fn run(&mut self, mut sites: Vec<Site>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-        let strategy = |field: &str| field::get(&self.set.value, &["spec", "updateStrategy", field]);
-        let on_delete = strategy("type").is_some_and(|kind| kind == "OnDelete");
+        let on_delete = typed::DaemonSet(&self.set.value).update_strategy_type().is_some_and(|kind| kind == "OnDelete");
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
         let bound = |field: &str| {
-            let value = strategy("rollingUpdate").and_then(|rolling| rolling.get(field));
+            let value = typed::DaemonSet(&self.set.value)
+                .update_strategy_rolling_update()
+                .and_then(|rolling| rolling.get(field));
             value.and_then(|value| resolve(value, wanted, Rounding::Up).ok()).unwrap_or_default().max(0)
         };
         let max_surge = if on_delete { 0 } else { bound("maxSurge") };
@@ -319,7 +321,7 @@ fn status(set: &Value, sites: &[Site], collisions: i64) -> Value {
     for (name, count) in counts {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    field::set_or_remove(&mut status, &["observedGeneration"], field::get(set, &["metadata", "generation"]).cloned());
-    field::keep(&mut status, field::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set).generation_json().cloned());
+    field::keep(&mut status, typed::DaemonSet(set).status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::definition::{Definition, FINALIZER, Names};
 use crate::object::Object;
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Group of the control plane's own records, which no definition may expose.
@@ -164,7 +165,7 @@ fn describe(
     let mut outline = definition.outline.clone();
     field::set(&mut outline, &["status", "acceptedNames"], json!(accepted));
     if let Some(version) = definition.storage_version() {
-        let stored = field::items(&outline, &["status", "storedVersions"]);
+        let stored = typed::CustomResourceDefinition(&outline).status_stored_versions();
         if !stored.iter().any(|stored| stored.as_str() == Some(version)) {
             field::push(&mut outline, &["status", "storedVersions"], version);
         }
@@ -218,7 +219,7 @@ const NON_STRUCTURAL: &str = "NonStructuralSchema";
 fn is_schema_checked(definition: &Definition) -> bool {
     condition::get(&definition.outline, "Established").is_some()
         && condition::get(&definition.outline, NON_STRUCTURAL)
-            .is_none_or(|known| field::int(known, &["observedGeneration"]) == Some(definition.generation))
+            .is_none_or(|known| typed::Condition(known).observed_generation() == Some(definition.generation))
 }
 
 fn check_schema(outline: &mut Value, definition: &Value, generation: i64, now: Timestamp) {

@@ -21,8 +21,8 @@ use super::folded::Folded;
 use super::replicaset;
 use crate::object::{Object, Phase, label_selector};
 use crate::plan::{ObjectReference, Plan};
-use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{pods, typed};
 
 const HASH: &str = "pod-template-hash";
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -43,11 +43,11 @@ struct Set {
 
 impl Set {
     fn replicas(&self) -> i64 {
-        field::int(&self.loaded.value, &["spec", "replicas"]).unwrap_or(1)
+        typed::ReplicaSet(&self.loaded.value).replicas().unwrap_or(1)
     }
 
     fn available(&self) -> i64 {
-        field::int(&self.loaded.value, &["status", "availableReplicas"]).unwrap_or_default().min(self.replicas())
+        typed::ReplicaSet(&self.loaded.value).status_available_replicas().unwrap_or_default().min(self.replicas())
     }
 
     /// The number of Pods that exist or may still be created.
@@ -56,7 +56,7 @@ impl Set {
     }
 
     fn name(&self) -> String {
-        field::text_or_empty(&self.loaded.value, &["metadata", "name"]).to_owned()
+        typed::Metadata(&self.loaded.value).name().to_owned()
     }
 
     fn revision(&self) -> i64 {
@@ -69,9 +69,7 @@ impl Set {
 }
 
 fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
-    field::map(object, &["metadata", "annotations"])
-        .and_then(|annotations| annotations.get(name)?.as_str())
-        .unwrap_or_default()
+    typed::Metadata(object).annotations().and_then(|annotations| annotations.get(name)?.as_str()).unwrap_or_default()
 }
 
 /// What the Deployment's spec says.
@@ -83,14 +81,17 @@ struct Desired {
 
 impl Desired {
     fn of(deployment: &Value) -> Self {
-        let replicas = field::int(deployment, &["spec", "replicas"]).unwrap_or(1).max(0);
-        let recreate = field::text_or_empty(deployment, &["spec", "strategy", "type"]) == "Recreate";
-        let bound = |name: &str| field::get(deployment, &["spec", "strategy", "rollingUpdate", name]);
+        let replicas = typed::Deployment(deployment).replicas().unwrap_or(1).max(0);
+        let recreate = typed::Deployment(deployment).strategy_type() == "Recreate";
         // Recreate has no bounds: the Deployment is available when all of its Pods are.
         let bounds = if recreate {
             RollingBounds::default()
         } else {
-            RollingBounds::new(bound("maxSurge"), bound("maxUnavailable"), replicas)
+            RollingBounds::new(
+                typed::Deployment(deployment).max_surge(),
+                typed::Deployment(deployment).max_unavailable(),
+                replicas,
+            )
         };
         Self { replicas, recreate, bounds }
     }
@@ -108,7 +109,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(deployment) = view.load_if_current(object)? else { return Ok(plan) };
-    let Some(selector) = label_selector(field::get(&deployment.value, &["spec", "selector"])) else {
+    let Some(selector) = label_selector(typed::Deployment(&deployment.value).selector()) else {
         return Ok(plan);
     };
     let Some(sets) = claim(view, key, &deployment, &selector)? else { return Ok(plan) };
@@ -136,7 +137,7 @@ fn claim(
     deployment: &StoredObject,
     selector: &LabelSelector,
 ) -> Result<Option<Vec<Set>>, LoadError> {
-    let uid = field::text_or_empty(&deployment.value, &["metadata", "uid"]);
+    let uid = typed::Metadata(&deployment.value).uid();
     let owner = pods::controller_reference("apps/v1", "Deployment", &deployment.value);
     let mut cached: Vec<&Object> = Vec::new();
     for object in view.cluster.resource("apps", "replicasets", key.parts().namespace) {
@@ -171,7 +172,7 @@ fn claim(
 
 /// The template of a set or a Deployment, without what differs between the two.
 fn comparable_template(object: &Value) -> Value {
-    let mut template = field::get(object, &["spec", "template"]).cloned().unwrap_or_default();
+    let mut template = typed::Deployment(object).template().cloned().unwrap_or_default();
     field::remove(&mut template, &["metadata", "labels", HASH]);
     if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
         default_host_ports(spec);
@@ -191,7 +192,7 @@ struct Rollout<'a> {
 
 impl Rollout<'_> {
     fn run(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
-        let paused = field::flag(&self.deployment.value, &["spec", "paused"]);
+        let paused = typed::Deployment(&self.deployment.value).paused();
         if paused || self.was_scaled() {
             self.number_new_set();
             self.scale();
@@ -232,7 +233,7 @@ impl Rollout<'_> {
     /// Whether Pods of older templates have not ended, including those that are being deleted.
     fn old_pods_remain(&self, view: &View<'_>) -> bool {
         self.old_sets().into_iter().any(|old| {
-            let uid = field::text_or_empty(&self.sets[old].loaded.value, &["metadata", "uid"]);
+            let uid = typed::Metadata(&self.sets[old].loaded.value).uid();
             view.cluster.pods_of(uid).any(|pod| pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded))
         })
     }
@@ -259,7 +260,7 @@ impl Rollout<'_> {
         let status = self.status(context);
         let Self { before, mut deployment, sets, new, plan, .. } = self;
         field::set(&mut deployment.value, &["status"], status);
-        if let Some(deadline) = field::int(&deployment.value, &["spec", "progressDeadlineSeconds"])
+        if let Some(deadline) = typed::Deployment(&deployment.value).progress_deadline_seconds()
             && let Some(due) = progress_deadline(&deployment.value, deadline)
         {
             plan.requeue(due);

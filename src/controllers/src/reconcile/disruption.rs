@@ -11,6 +11,7 @@ use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Facts, Object, Ready};
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{LoadError, View};
 
 /// The budgets that one plan uses.
@@ -27,9 +28,14 @@ struct Budget {
 impl Budget {
     /// Disruptions left; 0 while the status is about an earlier spec.
     fn allowed(&self) -> i64 {
-        let number = |path: &[&str]| field::int(&self.loaded.value, path).unwrap_or_default();
-        let is_current = number(&["status", "observedGeneration"]) >= number(&["metadata", "generation"]);
-        if is_current { number(&["status", "disruptionsAllowed"]) } else { 0 }
+        let is_current =
+            typed::PodDisruptionBudget(&self.loaded.value).status_observed_generation().unwrap_or_default()
+                >= typed::Metadata(&self.loaded.value).generation().unwrap_or_default();
+        if is_current {
+            typed::PodDisruptionBudget(&self.loaded.value).status_disruptions_allowed().unwrap_or_default()
+        } else {
+            0
+        }
     }
 
     fn spend(&mut self, pod: &str, now: Timestamp) {

@@ -16,7 +16,7 @@ use super::slices::{self, Group, Slices, Unchanged};
 use crate::object::map_selector;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, pods};
+use crate::{deletion, pods, typed};
 
 const SLICE_MAX: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -34,12 +34,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     };
-    if field::get(&service.value, &["metadata", "deletionTimestamp"]).is_some()
-        || field::text_or_empty(&service.value, &["spec", "type"]) == "ExternalName"
+    if typed::Metadata(&service.value).deletion_timestamp().is_some()
+        || typed::Service(&service.value).r#type() == "ExternalName"
     {
         return Ok(plan);
     }
-    if let Some(selector) = map_selector(field::get(&service.value, &["spec", "selector"])) {
+    if let Some(selector) = map_selector(typed::Service(&service.value).selector()) {
         let mut members = Members::update(kept, view, &service, selector)?;
         // The slices first: large Endpoints alone fill a plan.
         write_slices(&mut plan, view, &service, &mut members, context)?;
@@ -59,14 +59,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
     let mut resolved = Vec::new();
     for port in ports {
-        let protocol = match field::text_or_empty(port, &["protocol"]) {
+        let protocol = match typed::ServicePort(port).protocol() {
             "" => "TCP",
             protocol => protocol,
         };
         let target = match port.get("targetPort") {
             Some(Value::String(name)) => pod.and_then(|pod| container_port(pod, name, protocol)),
             Some(Value::Number(number)) if number.as_i64() != Some(0) => number.as_i64(),
-            _ => field::int(port, &["port"]),
+            _ => typed::ServicePort(port).port(),
         };
         let Some(target) = target else { continue };
         let mut out = json!({ "port": target, "protocol": protocol });
@@ -81,21 +81,23 @@ fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
 }
 
 fn container_port(pod: &Value, name: &str, protocol: &str) -> Option<i64> {
-    let sidecars = field::items(pod, &["spec", "initContainers"]);
-    let sidecars = sidecars.iter().filter(|container| field::text_or_empty(container, &["restartPolicy"]) == "Always");
-    field::items(pod, &["spec", "containers"]).iter().chain(sidecars).find_map(|container| {
-        let port = field::items(container, &["ports"]).iter().find(|port| {
-            let of = field::text_or_empty(port, &["protocol"]);
-            field::text_or_empty(port, &["name"]) == name && (of.is_empty() || of == protocol)
+    let sidecars = typed::Pod(pod).init_containers();
+    let sidecars = sidecars
+        .iter()
+        .filter(|container| typed::Container(container).restart_policy().unwrap_or_default() == "Always");
+    typed::Pod(pod).containers().iter().chain(sidecars).find_map(|container| {
+        let port = typed::Container(container).ports().iter().find(|port| {
+            let of = typed::ServicePort(port).protocol();
+            typed::ServicePort(port).name() == name && (of.is_empty() || of == protocol)
         })?;
-        field::int(port, &["containerPort"])
+        typed::ContainerPort(port).container_port()
     })
 }
 
 /// Labels of the Service, which its Endpoints and slices have too.
 fn labels(service: &Value) -> serde_json::Map<String, Value> {
-    let mut labels = field::map(service, &["metadata", "labels"]).cloned().unwrap_or_default();
-    if field::text_or_empty(service, &["spec", "clusterIP"]) == "None" {
+    let mut labels = typed::Metadata(service).labels().cloned().unwrap_or_default();
+    if typed::Service(service).cluster_ip().unwrap_or_default() == "None" {
         labels.insert(HEADLESS.into(), "".into());
     } else {
         labels.remove(HEADLESS);
@@ -111,7 +113,7 @@ fn write_slices(
     members: &mut Members,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    let distribution = service.text(&["spec", "trafficDistribution"]);
+    let distribution = typed::Service(&service.value).traffic_distribution();
     let groups = |loose: &[Vec<Arc<Member>>]| -> Vec<Group> {
         let group = |alike: &Vec<Arc<Member>>| {
             let ports = alike.first().map(|first| first.port_list()).unwrap_or_default();

@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::admission::Report;
 use crate::plan::{EventType, Plan};
 use crate::pods::controller_reference;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Pause before it is checked again whether the claim of another owner still has the name.
@@ -19,9 +20,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(object) = object else { return Ok(plan) };
     let Some(pod) = view.load_if_current(object)? else { return Ok(plan) };
     let (namespace, reference) = (pod.namespace(), object.reference());
-    for volume in field::items(&pod.value, &["spec", "volumes"]) {
-        let Some(template) = field::get(volume, &["ephemeral", "volumeClaimTemplate"]) else { continue };
-        let volume = field::text_or_empty(volume, &["name"]);
+    for volume in typed::Pod(&pod.value).volumes() {
+        let Some(template) = typed::Volume(volume).ephemeral_volume_claim_template() else { continue };
+        let volume = typed::Volume(volume).name();
         let name = ephemeral_claim_name(pod.name(), volume);
         let Some(claim_key) = view.cluster.key("", "persistentvolumeclaims", namespace, &name) else { continue };
         let refused = format!("ephemeral volume {volume}: ");

@@ -18,6 +18,7 @@ use crate::definition::Definition;
 use crate::deletion::{delete_object, remove_finalizer};
 use crate::object::{Object, Owner};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Unresolvable, View};
 
 const FOREGROUND: &str = "foregroundDeletion";
@@ -62,7 +63,7 @@ fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object) -> Result<(), LoadEr
             plan.more = true;
             return Ok(());
         };
-        remove_owners(&mut loaded.value, |reference| field::text_or_empty(reference, &["uid"]) == owner.uid);
+        remove_owners(&mut loaded.value, |reference| typed::OwnerReference(reference).uid() == owner.uid);
         plan.update(loaded);
     }
     if let Some(loaded) = view.load_if_current(owner)? {
@@ -153,7 +154,7 @@ pub(super) fn follow_owners(
     if owners.exists {
         let useless: HashSet<&str> =
             owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
-        remove_owners(&mut loaded.value, |reference| useless.contains(field::text_or_empty(reference, &["uid"])));
+        remove_owners(&mut loaded.value, |reference| useless.contains(typed::OwnerReference(reference).uid()));
         plan.update(loaded);
         return Ok(());
     }
@@ -226,7 +227,7 @@ struct StoredOwner {
 
 impl StoredOwner {
     fn of(object: &StoredObject) -> Self {
-        let finalizers = field::items(&object.value, &["metadata", "finalizers"]);
+        let finalizers = typed::Metadata(&object.value).finalizers();
         let is_waiting = object.is_terminating() && finalizers.iter().any(|held| held == FOREGROUND);
         Self { uid: object.uid().to_owned(), revision: object.revision, is_waiting }
     }
@@ -256,7 +257,7 @@ fn is_in_another_namespace(view: &View<'_>, object: &Object, owner: &Owner) -> R
     }
     for namespace in view.cluster.resource("", "namespaces", "").take(NAMESPACES_MAX) {
         let Some(key) = view.cluster.key(parts.group, parts.resource, namespace.name(), parts.name) else { continue };
-        if view.load(&key)?.is_some_and(|found| field::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid) {
+        if view.load(&key)?.is_some_and(|found| typed::Metadata(&found.value).uid() == owner.uid) {
             return Ok(true);
         }
     }

@@ -15,11 +15,11 @@ mod spec;
 mod sync;
 
 use quilt_proto::Key;
-use quilt_values::field;
 use serde_json::Value;
 
 use crate::object::{Object, label_selector};
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{Cluster, LoadError, ReconcileContext, View};
 
 /// Keeps a Pod until its Job has counted it.
@@ -33,14 +33,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
-    if field::text(&job.value, &["spec", "managedBy"]).is_some_and(|name| name != CONTROLLER) {
+    if typed::Job(&job.value).managed_by().is_some_and(|name| name != CONTROLLER) {
         return Ok(plan);
     }
     if is_finished(&job.value) {
         finish::clean_up(&mut plan, view, object, job, context.now)?;
         return Ok(plan);
     }
-    let Some(selector) = label_selector(field::get(&job.value, &["spec", "selector"])) else { return Ok(plan) };
+    let Some(selector) = label_selector(typed::Job(&job.value).selector()) else { return Ok(plan) };
     let pods = claim::claim(&mut plan, view, object, &job.value, &selector)?;
     if !plan.writes.is_empty() {
         // The next plan counts the Pods as they are after this one.

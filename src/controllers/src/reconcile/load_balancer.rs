@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::object::{NodeNetwork, Object, Port, Ready};
 use crate::plan::{EventType, ObjectReference, Plan, Write};
+use crate::typed;
 use crate::view::{Cluster, LoadError, ReconcileContext, View};
 
 pub(crate) const CONDITION: &str = "quilt.sh/NodeAddresses";
@@ -115,28 +116,30 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
 }
 
 fn ports_of(service: &Value) -> BTreeSet<Port> {
-    field::items(service, &["spec", "ports"]).iter().filter_map(|port| Port::read(port, "port")).collect()
+    typed::Service(service).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
 fn ingress_addresses(service: &Value) -> impl Iterator<Item = &str> {
-    field::items(service, &INGRESS).iter().map(|entry| field::text_or_empty(entry, &["ip"]))
+    typed::Service(service).status_load_balancer_ingress().iter().map(|entry| typed::LoadBalancerIngress(entry).ip())
 }
 
 /// Whether the last reconcile gave it the ports that it wants now.
 fn has_its_ports(service: &Value) -> bool {
-    let Some(entry) = field::items(service, &INGRESS).first() else {
+    let Some(entry) = typed::Service(service).status_load_balancer_ingress().first() else {
         return condition::get(service, CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
     };
-    let held = field::items(entry, &["ports"]).iter().filter_map(|port| Port::read(port, "port")).collect();
+    let held = typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect();
     ports_of(service).is_subset(&held)
 }
 
 /// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.
 fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, LoadError> {
-    let ([entry], None) = (field::items(&service.value, &INGRESS), condition::get(&service.value, CONDITION)) else {
+    let ([entry], None) =
+        (typed::Service(&service.value).status_load_balancer_ingress(), condition::get(&service.value, CONDITION))
+    else {
         return Ok(None);
     };
-    let address = field::text_or_empty(entry, &["ip"]);
+    let address = typed::LoadBalancerIngress(entry).ip();
     let Some(key) = view.cluster.key(INTERNAL_GROUP, "loadbalancerips", "", address) else { return Ok(None) };
     let holder = view.source.record(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     Ok((holder == Some(json!({"namespace": service.namespace(), "name": service.name()}))).then_some(key))
@@ -144,7 +147,7 @@ fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, L
 
 fn has_foreign_address(service: &Value) -> bool {
     let own = condition::get(service, CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
-    let message = own.map_or("", |condition| field::text_or_empty(condition, &["message"]));
+    let message = own.map_or("", |condition| typed::Condition(condition).message());
     let written: BTreeSet<&str> = message.split([' ', ',']).filter(|word| !word.is_empty()).collect();
     ingress_addresses(service).any(|address| !written.contains(address))
 }
@@ -155,9 +158,7 @@ fn check_ports(
     holders: &BTreeMap<Port, String>,
 ) -> Result<(), (&'static str, String)> {
     let is_own_node_port = |number: u16| {
-        field::items(service, &["spec", "ports"])
-            .iter()
-            .any(|port| port["port"] == number && port["nodePort"] == number)
+        typed::Service(service).ports().iter().any(|port| port["port"] == number && port["nodePort"] == number)
     };
     for port in ports {
         let reserved = RESERVED.iter().find(|(protocol, number, _)| port.is(protocol, *number)).map(|(.., user)| *user);
@@ -207,7 +208,7 @@ fn choose_addresses(
 /// `None` if every node will do.
 fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -> Option<BTreeSet<&'a str>> {
     let facts = object.service().filter(|facts| facts.balancer.is_some_and(|balancer| balancer.is_local))?;
-    let publishes_all = field::flag(service, &["spec", "publishNotReadyAddresses"]);
+    let publishes_all = typed::Service(service).publish_not_ready_addresses();
     let pods = view.cluster.pods_matching(object.namespace(), facts.selector.as_ref()?).into_iter();
     let serving = pods.filter(|pod| pod.is_active_pod() && (publishes_all || view.is_ready(pod)));
     Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
@@ -216,11 +217,11 @@ fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -
 /// Whether something else answers at this port of the node.
 fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api: &Value) -> bool {
     let is_own = |entry: &Value| {
-        field::text_or_empty(entry, &["ip"]).parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
+        typed::LoadBalancerIngress(entry).ip().parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
     };
-    let serves_api = field::items(api, &["subsets"]).iter().any(|subset| {
-        field::items(subset, &["ports"]).iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
-            && field::items(subset, &["addresses"]).iter().any(is_own)
+    let serves_api = typed::Endpoints(api).subsets().iter().any(|subset| {
+        typed::EndpointSubset(subset).ports().iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
+            && typed::EndpointSubset(subset).addresses().iter().any(is_own)
     });
     let mut pods = view.cluster.on_node(carrier.node.name()).filter(|pod| pod.is_active_pod());
     serves_api
@@ -254,7 +255,7 @@ fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, ou
     field::set(service, &INGRESS, ingress.collect::<Vec<_>>());
     let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
     if !condition::is_true(service, CONDITION) {
-        if !field::text_or_empty(service, &["spec", "loadBalancerIP"]).is_empty() {
+        if !typed::Service(service).load_balancer_ip().is_empty() {
             let ignored = "spec.loadBalancerIP has no effect; use spec.externalIPs for another address".to_owned();
             plan.record_event(reference.clone(), EventType::Warning, "LoadBalancerIPIgnored", ignored);
         }

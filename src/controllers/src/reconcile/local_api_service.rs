@@ -4,6 +4,7 @@ use quilt_objects::rules::system_objects::served::{AUTOMANAGED, custom_api_servi
 use quilt_proto::Key;
 
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// `key` is that of the APIService. One that a user has made is left alone.
@@ -16,7 +17,7 @@ pub(super) fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileConte
     let is_served = view.cluster.definitions().any(|(_, own)| own.group == group && own.serves(version));
     match view.load(key)? {
         None if is_served => plan.create(key.clone(), custom_api_service(&context.new_metadata("", name))),
-        Some(known) if !is_served && known.text(&["metadata", "labels", AUTOMANAGED]) == "true" => {
+        Some(known) if !is_served && typed::Metadata(&known.value).label(AUTOMANAGED).unwrap_or_default() == "true" => {
             plan.delete(key, known.revision);
         }
         _ => {}

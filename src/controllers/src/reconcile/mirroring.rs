@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::slices::{self, Group, Slices};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, pods};
+use crate::{deletion, pods, typed};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
@@ -33,9 +33,11 @@ pub(super) fn mirror(
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
     let Some(endpoints) = view.load(key)? else { return Ok(()) };
-    let metadata = |field: &str| field::map(&endpoints.value, &["metadata", field]).cloned().unwrap_or_default();
-    let (labels, mut annotations) = (metadata("labels"), metadata("annotations"));
-    let is_deleted = field::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();
+    let (labels, mut annotations) = (
+        typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default(),
+        typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default(),
+    );
+    let is_deleted = typed::Metadata(&endpoints.value).deletion_timestamp().is_some();
     if is_deleted || annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
         return remove(plan, view, endpoints.uid(), context.now);
     }
@@ -95,15 +97,15 @@ impl Mirrored {
         let mut mirrored = Self::default();
         // One slice has one type of address and one list of ports.
         let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
-        for subset in field::items(endpoints, &["subsets"]) {
-            let ports = field::get(subset, &["ports"]).cloned().unwrap_or_else(|| json!([]));
+        for subset in typed::Endpoints(endpoints).subsets() {
+            let ports = typed::EndpointSubset(subset).ports_json().cloned().unwrap_or_else(|| json!([]));
             let group = ports.to_string();
             let addresses = [("addresses", true), ("notReadyAddresses", false)]
                 .into_iter()
                 .flat_map(|(list, is_ready)| field::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
             let mut added = 0;
             for (address, is_ready) in addresses {
-                let Ok(ip) = field::text_or_empty(address, &["ip"]).parse::<IpAddr>() else {
+                let Ok(ip) = typed::EndpointAddress(address).ip().parse::<IpAddr>() else {
                     mirrored.invalid += 1;
                     continue;
                 };
@@ -125,7 +127,7 @@ impl Mirrored {
 }
 
 fn endpoint(address: &Value, is_ready: bool) -> Value {
-    let ip = field::text_or_empty(address, &["ip"]);
+    let ip = typed::EndpointAddress(address).ip();
     let mut endpoint = json!({ "addresses": [ip], "conditions": { "ready": is_ready } });
     for field in ["targetRef", "nodeName", "hostname"] {
         field::keep(&mut endpoint, address, &[field]);

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::deletion::{delete_object, delete_pod, remove};
 use crate::plan::{Plan, WRITES_MAX};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View, parse};
 
 const FINALIZER: &str = "kubernetes";
@@ -25,10 +26,10 @@ const REPORT_SECS: u64 = 10;
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut namespace) = view.load(key)? else { return Ok(plan) };
-    if field::get(&namespace.value, &["metadata", "deletionTimestamp"]).is_none() {
+    if typed::Metadata(&namespace.value).deletion_timestamp().is_none() {
         return Ok(plan);
     }
-    if field::text_or_empty(&namespace.value, &["status", "phase"]) != "Terminating" {
+    if typed::Namespace(&namespace.value).status_phase() != "Terminating" {
         field::set(&mut namespace.value, &["status", "phase"], "Terminating");
         plan.update(namespace);
         plan.more = true;
@@ -60,11 +61,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     }
-    let held = field::items(&namespace.value, &["spec", "finalizers"]).len();
+    let held = typed::Namespace(&namespace.value).finalizers().len();
     field::retain(&mut namespace.value, &["spec", "finalizers"], |finalizer| finalizer.as_str() != Some(FINALIZER));
-    let left = field::items(&namespace.value, &["spec", "finalizers"]).len();
+    let left = typed::Namespace(&namespace.value).finalizers().len();
     changed |= left != held;
-    if left == 0 && field::items(&namespace.value, &["metadata", "finalizers"]).is_empty() {
+    if left == 0 && typed::Metadata(&namespace.value).finalizers().is_empty() {
         remove(&mut plan, view.cluster, &namespace);
     } else if changed {
         plan.update(namespace);
@@ -137,7 +138,7 @@ impl Content {
                 }
                 match parse(place, record) {
                     Ok(loaded) => {
-                        let finalizers = field::items(&loaded.value, &["metadata", "finalizers"]).iter();
+                        let finalizers = typed::Metadata(&loaded.value).finalizers().iter();
                         self.count(group, resource, finalizers.filter_map(Value::as_str));
                         delete_object(plan, view, loaded, now)?;
                     }

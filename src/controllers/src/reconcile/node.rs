@@ -14,6 +14,7 @@ use crate::deletion::disrupt_pod;
 use crate::object::{Object, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::{disruption, taint};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Conditions that a node reports besides Ready.
@@ -54,7 +55,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// Sets the conditions to Unknown if the last heartbeat is too old or if there was none.
 fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, context: &ReconcileContext) {
-    let name = field::text_or_empty(&node.value, &["metadata", "name"]).to_owned();
+    let name = typed::Metadata(&node.value).name().to_owned();
     let Some(silence_ms) = view.heartbeats.silence_ms(view.cluster.id(), &name, context.cluster_ms) else { return };
     let timeout_ms = view.settings.node_timeout_secs * 1000;
     if silence_ms < timeout_ms {
@@ -67,8 +68,8 @@ fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, co
     }
     let seconds = silence_ms / 1000;
     // The other conditions are as old as the last heartbeat.
-    let stale = field::items(&node.value, &["status", "conditions"]).iter().filter_map(|condition| {
-        let kind = field::text(condition, &["type"])?;
+    let stale = typed::Node(&node.value).status_conditions().iter().filter_map(|condition| {
+        let kind = typed::Condition(condition).r#type()?;
         REPORTED_CONDITIONS.contains(&kind).then(|| kind.to_owned())
     });
     for kind in stale.chain(["Ready".to_owned()]).collect::<Vec<_>>() {
@@ -96,7 +97,9 @@ fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, co
 
 fn readiness(node: &Value) -> Ready {
     let condition = condition::get(node, "Ready");
-    match condition.map(|ready| (field::text_or_empty(ready, &["status"]), field::text_or_empty(ready, &["reason"]))) {
+    match condition
+        .map(|ready| (typed::Condition(ready).status().unwrap_or_default(), typed::Condition(ready).reason()))
+    {
         Some(("True", _)) => Ready::Yes,
         Some(("False", "NodeRegistered")) => Ready::Registered,
         Some(("False", _)) => Ready::No,
@@ -115,22 +118,22 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, context: &Reconcile
     };
     wanted.extend(unavailable.map(|key| (key, "NoSchedule")));
     wanted.extend(unavailable.filter(|_| evicts).map(|key| (key, taint::EFFECT)));
-    let cordoned = field::flag(node, &["spec", "unschedulable"]);
+    let cordoned = typed::Node(node).unschedulable();
     if cordoned {
         wanted.push((TAINT_UNSCHEDULABLE, "NoSchedule"));
     }
     let is_true = |kind| condition::get(node, kind).is_some_and(|found| found["status"] == "True");
     wanted.extend(CONDITION_TAINTS.iter().filter(|(kind, _)| is_true(kind)).map(|(_, taint)| (*taint, "NoSchedule")));
-    let before = field::items(node, &["spec", "taints"]).to_vec();
+    let before = typed::Node(node).taints().to_vec();
     let mut taints = before.clone();
     // When a node changes between unreachable and not ready, the grace period is not started again.
     let unavailable_since = before.iter().find_map(|taint| {
-        let unavailable = [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&field::text_or_empty(taint, &["key"]));
-        (unavailable && field::text_or_empty(taint, &["effect"]) == "NoExecute")
-            .then(|| field::text_or_empty(taint, &["timeAdded"]).to_owned())
+        let unavailable = [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&typed::Taint(taint).key());
+        (unavailable && typed::Taint(taint).effect() == "NoExecute")
+            .then(|| typed::Taint(taint).time_added().to_owned())
     });
     taints.retain(|taint| {
-        let (key, effect) = (field::text_or_empty(taint, &["key"]), field::text_or_empty(taint, &["effect"]));
+        let (key, effect) = (typed::Taint(taint).key(), typed::Taint(taint).effect());
         let ours = [TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE].contains(&key)
             || CONDITION_TAINTS.iter().any(|(_, taint)| *taint == key);
         // Uncordoning through the Kubernetes API ends draining.
@@ -138,22 +141,21 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, context: &Reconcile
         !drained && (!ours || wanted.contains(&(key, effect)))
     });
     for (key, effect) in wanted {
-        let there = taints.iter().any(|taint| {
-            field::text_or_empty(taint, &["key"]) == key && field::text_or_empty(taint, &["effect"]) == effect
-        });
+        let there =
+            taints.iter().any(|taint| typed::Taint(taint).key() == key && typed::Taint(taint).effect() == effect);
         if !there {
             let since = unavailable_since.clone().filter(|since| effect == "NoExecute" && !since.is_empty());
             let since = since.unwrap_or_else(|| context.now.rfc3339());
             taints.push(json!({ "key": key, "effect": effect, "timeAdded": since }));
         }
     }
-    let evicting = taints.iter_mut().filter(|taint| field::text_or_empty(taint, &["effect"]) == taint::EFFECT);
-    for taint in evicting.filter(|taint| field::get(taint, &["timeAdded"]).is_none()) {
+    let evicting = taints.iter_mut().filter(|taint| typed::Taint(taint).effect() == taint::EFFECT);
+    for taint in evicting.filter(|taint| typed::Taint(taint).time_added_json().is_none()) {
         field::set(taint, &["timeAdded"], context.now.rfc3339());
     }
     if taints != before {
         field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
-        let generation = field::int(node, &["metadata", "generation"]);
+        let generation = typed::Metadata(node).generation();
         if let Some(generation) = generation {
             field::set(node, &["metadata", "generation"], generation + 1);
         }

@@ -13,6 +13,7 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::plan::Plan;
+use crate::typed;
 use crate::view::{LoadError, View};
 
 /// Usage is also counted after this time, whatever has changed.
@@ -26,7 +27,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);
-    let (spec, mut of_pods) = (field::at(&stored.value, &["spec"]), Amounts::default());
+    let (spec, mut of_pods) = (typed::ResourceQuota(&stored.value).spec(), Amounts::default());
     for (group, plural) in quota::users(spec) {
         let resource = Resource::new(&group, &plural);
         if resource == pods::PODS {

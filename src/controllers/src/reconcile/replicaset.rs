@@ -20,6 +20,7 @@ use crate::deletion::delete_pod;
 use crate::object::{Object, Phase, label_selector, map_selector};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
+use crate::typed;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 /// The condition of a set that cannot create its Pods.
@@ -29,8 +30,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(mut set) = view.load_if_current(object)? else { return Ok(plan) };
-    let uid = field::text_or_empty(&set.value, &["metadata", "uid"]).to_owned();
-    let selector = field::get(&set.value, &["spec", "selector"]);
+    let uid = typed::Metadata(&set.value).uid().to_owned();
+    let selector = typed::ReplicaSet(&set.value).selector();
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
         _ => ("v1", "ReplicationController", map_selector(selector)),
@@ -39,7 +40,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let owner = pods::controller_reference(api_version, kind, &set.value);
     let reference = ObjectReference::of(api_version, kind, &set.value);
 
-    let desired = usize::try_from(field::int(&set.value, &["spec", "replicas"]).unwrap_or(1)).unwrap_or_default();
+    let desired = usize::try_from(typed::ReplicaSet(&set.value).replicas().unwrap_or(1)).unwrap_or_default();
     let counts = Counts::take(view, object, &set.value, &selector);
     // The Pods themselves are only needed to adopt, release or delete some.
     let (mut active, mut with_adopted) = (Vec::new(), None);
@@ -60,7 +61,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let message = "Back-off creating pods: the last ones have failed, and their status has the reason";
         plan.record_event(reference, EventType::Warning, "BackOff", message.to_owned());
     } else if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
-        let template = field::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
+        let template = typed::ReplicaSet(&set.value).template().cloned().unwrap_or_default();
         let parts = key.parts();
         for _ in present..desired {
             if plan.is_full() {
@@ -104,11 +105,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
 pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
-    let is_known = |condition: &Value| field::text(condition, &["type"]) == Some(REPLICA_FAILURE);
+    let is_known = |condition: &Value| typed::Condition(condition).r#type() == Some(REPLICA_FAILURE);
     let Some(message) = refusal else {
         return field::retain(status, &["conditions"], |condition| !is_known(condition));
     };
-    if !field::items(status, &["conditions"]).iter().any(is_known) {
+    if !typed::ReplicaSetStatus(status).conditions().iter().any(is_known) {
         let condition = json!({
             "type": REPLICA_FAILURE, "status": "True", "reason": "FailedCreate", "message": message,
             "lastTransitionTime": now,
@@ -148,7 +149,7 @@ pub(super) fn claim(
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             let owners = ["metadata", "ownerReferences"];
-            field::retain(&mut loaded.value, &owners, |owner| field::text_or_empty(owner, &["uid"]) != uid);
+            field::retain(&mut loaded.value, &owners, |owner| typed::OwnerReference(owner).uid() != uid);
             plan.update(loaded);
         }
     }

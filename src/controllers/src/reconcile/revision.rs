@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::folded::Folded;
 use crate::object::Object;
 use crate::plan::Plan;
-use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View, complete};
+use crate::{pods, typed};
 
 const GROUP: &str = "apps";
 const RESOURCE: &str = "controllerrevisions";
@@ -44,7 +44,7 @@ impl Revision {
     }
 
     pub(super) fn label(&self, name: &str) -> &str {
-        self.object.text(&["metadata", "labels", name])
+        typed::Metadata(&self.object.value).label(name).unwrap_or_default()
     }
 
     /// The Pod template, with the defaults of this release.
@@ -57,7 +57,7 @@ impl Revision {
     }
 
     fn number(&self) -> i64 {
-        field::int(&self.object.value, &["revision"]).unwrap_or_default()
+        typed::ControllerRevision(&self.object.value).revision().unwrap_or_default()
     }
 }
 
@@ -90,7 +90,8 @@ impl History {
             if !is_own {
                 field::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
             }
-            let has_wanted_template = template_of(&loaded.value, &owner.key) == *field::at(&owner.value, &TEMPLATE);
+            let has_wanted_template =
+                template_of(&loaded.value, &owner.key) == *typed::StatefulSet(&owner.value).template_or_null();
             let folded = Folded::take(&mut loaded.value, &[&["data"]]);
             let change = if is_own { Change::None } else { Change::Updated };
             revisions.push(Revision {
@@ -103,7 +104,7 @@ impl History {
             });
         }
         revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
-        let collisions = field::int(&owner.value, &["status", "collisionCount"]).unwrap_or_default();
+        let collisions = typed::StatefulSet(&owner.value).status_collision_count().unwrap_or_default();
         Ok(Some(Self { revisions, collisions }))
     }
 
@@ -117,7 +118,7 @@ impl History {
         hash_label: &str,
         context: &mut ReconcileContext,
     ) {
-        let template = field::get(&owner.value, &TEMPLATE).cloned().unwrap_or_default();
+        let template = typed::StatefulSet(&owner.value).template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
         if let Some(index) = self.revisions.iter().rposition(|revision| revision.has_wanted_template) {
             if index + 1 < self.revisions.len() {
@@ -136,10 +137,10 @@ impl History {
         let data = json!({ "spec": { "template": replacing } });
         let Some((hash, key)) = self.free_name(view, owner, &data) else { return };
         let mut metadata = context.new_metadata(owner.namespace(), key.parts().name);
-        let mut labels = field::map(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let mut labels = typed::Metadata(&template).labels().cloned().unwrap_or_default();
         labels.insert(hash_label.to_owned(), hash.into());
         field::set(&mut metadata, &["labels"], labels);
-        let annotations = field::get(&owner.value, &["metadata", "annotations"]).cloned();
+        let annotations = typed::Metadata(&owner.value).annotations_json().cloned();
         field::set_or_remove(&mut metadata, &["annotations"], annotations);
         field::set(&mut metadata, &["ownerReferences"], json!([reference]));
         let value = json!({ "metadata": metadata, "data": data, "revision": number });

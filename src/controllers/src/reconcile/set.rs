@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::object::{Object, label_selector};
 use crate::plan::{ObjectReference, Plan};
-use crate::pods;
 use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{pods, typed};
 
 pub(super) struct Set {
     pub(super) loaded: StoredObject,
@@ -44,7 +44,7 @@ impl Set {
             return Ok(None);
         };
         let Some(loaded) = view.load_if_current(object)? else { return Ok(None) };
-        let Some(selector) = label_selector(field::get(&loaded.value, &["spec", "selector"])) else {
+        let Some(selector) = label_selector(typed::StatefulSet(&loaded.value).selector()) else {
             return Ok(None);
         };
         let owner = pods::controller_reference("apps/v1", kind, &loaded.value);
@@ -69,7 +69,7 @@ pub(super) fn finish(
     status: Value,
     is_live: impl Fn(&Revision) -> bool,
 ) {
-    let limit = field::int(&set.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
+    let limit = typed::StatefulSet(&set.value).revision_history_limit().unwrap_or(10);
     history.write(plan, limit, is_live);
     if set.value.get("status") != Some(&status) || plan.creates_objects() {
         field::set(&mut set.value, &["status"], status);

@@ -9,10 +9,10 @@ use quilt_values::stored::StoredObject;
 use quilt_values::well_known::{MANAGED_BY, SERVICE_NAME};
 use serde_json::{Map, Value, json};
 
-use crate::deletion;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{deletion, typed};
 
 const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 
@@ -114,12 +114,12 @@ impl Slices<'_> {
     /// Returns whether that changes anything.
     fn update(&self, known: &mut StoredObject, slice: Group) -> bool {
         let metadata = known.value.get("metadata").cloned();
-        if field::items(&known.value, &["endpoints"]) != slice.endpoints
+        if typed::EndpointSlice(&known.value).endpoints() != slice.endpoints
             || known.value.get("ports") != Some(&slice.ports)
         {
             field::set(&mut known.value, &["endpoints"], slice.endpoints);
             field::set(&mut known.value, &["ports"], slice.ports);
-            let generation = field::int(&known.value, &["metadata", "generation"]).unwrap_or_default();
+            let generation = typed::Metadata(&known.value).generation().unwrap_or_default();
             field::set(&mut known.value, &["metadata", "generation"], generation + 1);
         }
         field::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
@@ -144,7 +144,7 @@ impl Group {
 
     /// The type of a slice never changes.
     fn fits(&self, slice: &StoredObject) -> bool {
-        slice.text(&["addressType"]) == self.address_type
+        typed::EndpointSlice(&slice.value).address_type() == self.address_type
     }
 
     /// Moves some endpoints to a group of their own.
@@ -156,8 +156,8 @@ impl Group {
 
 /// What distinguishes an endpoint from the others, whatever its conditions are.
 fn identity(endpoint: &Value) -> (&str, &str) {
-    let address = field::items(endpoint, &["addresses"]).first().and_then(Value::as_str);
-    (address.unwrap_or_default(), field::text_or_empty(endpoint, &["targetRef", "name"]))
+    let address = typed::Endpoint(endpoint).addresses().first().and_then(Value::as_str);
+    (address.unwrap_or_default(), typed::Endpoint(endpoint).target_ref_name())
 }
 
 /// Leaves endpoints where they are. Returns what stays in each slice, and the endpoints of each group that are in none.
@@ -170,7 +170,7 @@ fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) 
             if slice.group.is_some() || !group.fits(known) || known.value.get("ports") != Some(&group.ports) {
                 continue;
             }
-            let endpoints = field::items(&known.value, &["endpoints"]).iter();
+            let endpoints = typed::EndpointSlice(&known.value).endpoints().iter();
             slice.members = endpoints.filter_map(|endpoint| left.remove(&identity(endpoint))).take(capacity).collect();
             slice.group = (!slice.members.is_empty()).then_some(number);
         }

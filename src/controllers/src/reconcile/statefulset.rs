@@ -24,6 +24,7 @@ use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;
 use crate::reconcile::set::{self, Set};
 use crate::reconcile::statefulset_claims::Claims;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of a Pod with the name of its revision.
@@ -50,19 +51,18 @@ struct Desired {
 
 impl Desired {
     fn of(set: &Value) -> Self {
-        let count = |path: &[&str]| field::int(set, path).unwrap_or_default().max(0);
-        let replicas = field::int(set, &["spec", "replicas"]).unwrap_or(1).max(0);
-        let start = count(&["spec", "ordinals", "start"]);
+        let replicas = typed::StatefulSet(set).replicas().unwrap_or(1).max(0);
+        let start = typed::StatefulSet(set).ordinals_start().unwrap_or_default().max(0);
         let end = start.saturating_add(replicas);
-        let rolling = ["spec", "updateStrategy", "rollingUpdate"];
-        let max_unavailable = field::get(set, &rolling).and_then(|rolling| rolling.get("maxUnavailable"));
+        let max_unavailable = typed::StatefulSet(set).max_unavailable();
         Self {
             ordinals: start..end,
-            partition: start.saturating_add(count(&["spec", "updateStrategy", "rollingUpdate", "partition"])).min(end),
-            on_delete: field::text_or_empty(set, &["spec", "updateStrategy", "type"]) == "OnDelete",
-            ordered: field::text_or_empty(set, &["spec", "podManagementPolicy"]) != "Parallel",
+            partition: start.saturating_add(typed::StatefulSet(set).partition().unwrap_or_default().max(0)).min(end),
+            on_delete: typed::StatefulSet(set).update_strategy_type() == "OnDelete",
+            ordered: typed::StatefulSet(set).pod_management_policy() != "Parallel",
             max_unavailable: RollingBounds::new(None, max_unavailable, replicas).max_unavailable,
-            min_ready_secs: u64::try_from(count(&["spec", "minReadySeconds"])).unwrap_or_default(),
+            min_ready_secs: u64::try_from(typed::StatefulSet(set).min_ready_seconds().unwrap_or_default().max(0))
+                .unwrap_or_default(),
         }
     }
 
@@ -98,7 +98,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let set = Set::load(&mut plan, view, key, ("StatefulSet", REVISION_HASH), may_own, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest() else { return Ok(plan) };
-    let current = history.get(set.text(&["status", "currentRevision"])).unwrap_or(newest);
+    let current = history.get(typed::StatefulSet(&set.value).status_current_revision()).unwrap_or(newest);
 
     let desired = Desired::of(&set.value);
     let members = members(&mut plan, view, &set, pods, desired.min_ready_secs, context.now);
@@ -312,7 +312,7 @@ impl Reconciler<'_, '_> {
         }
         field::set(&mut template, &["metadata", "labels", REVISION], revision.name());
         field::set(&mut template, &["spec", "hostname"], name.as_str());
-        let service = self.set.text(&["spec", "serviceName"]);
+        let service = typed::StatefulSet(&self.set.value).service_name();
         if !service.is_empty() {
             field::set(&mut template, &["spec", "subdomain"], service);
         }
@@ -369,7 +369,7 @@ fn status(
     for (name, count) in [("readyReplicas", ready), ("currentReplicas", of(current)), ("updatedReplicas", updated)] {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    field::set_or_remove(&mut status, &["observedGeneration"], field::get(set, &["metadata", "generation"]).cloned());
-    field::keep(&mut status, field::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set).generation_json().cloned());
+    field::keep(&mut status, typed::StatefulSet(set).status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

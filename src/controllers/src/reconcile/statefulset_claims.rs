@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::admission::Report;
 use crate::object::Object;
 use crate::plan::{ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const VOLUMES: [&str; 2] = ["spec", "volumes"];
@@ -34,7 +35,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         reference: &'a ObjectReference,
     ) -> Self {
         let mut names = HashSet::new();
-        let templates = field::items(&set.value, &["spec", "volumeClaimTemplates"]).iter();
+        let templates = typed::StatefulSet(&set.value).volume_claim_templates().iter();
         let templates = templates.filter(|template| names.insert(template_name(template))).collect();
         Self { view, set, owner, reference, templates }
     }
@@ -46,10 +47,6 @@ impl<'a, 'v> Claims<'a, 'v> {
             let name = format!("{}-{}-{ordinal}", template_name(template), set.name());
             Some((template, view.cluster.key("", "persistentvolumeclaims", set.namespace(), &name)?))
         })
-    }
-
-    fn is_deleted_with(&self, event: &str) -> bool {
-        self.set.text(&["spec", "persistentVolumeClaimRetentionPolicy", event]) == "Delete"
     }
 
     /// Creates the claims of a Pod that do not exist. Creates none and returns false while an earlier one is being
@@ -67,9 +64,10 @@ impl<'a, 'v> Claims<'a, 'v> {
                 missing.push((template, key));
                 continue;
             };
-            let is_of_earlier_pod = field::items(&claim.value, &OWNERS).iter().any(|owner| {
-                let text = |field| field::text_or_empty(owner, &[field]);
-                text("kind") == "Pod" && text("name") == pod && !self.has_pod(text("uid"), pod)
+            let is_of_earlier_pod = typed::Metadata(&claim.value).owner_references().iter().any(|owner| {
+                typed::OwnerReference(owner).kind() == "Pod"
+                    && typed::OwnerReference(owner).name() == pod
+                    && !self.has_pod(typed::OwnerReference(owner).uid(), pod)
             });
             if claim.is_terminating() || is_of_earlier_pod {
                 return Ok(false);
@@ -96,18 +94,18 @@ impl<'a, 'v> Claims<'a, 'v> {
 
     fn new_claim(&self, template: &Value, name: &str, context: &mut ReconcileContext) -> Value {
         let mut metadata = context.new_metadata(self.set.namespace(), name);
-        let mut labels = field::map(template, &["metadata", "labels"]).cloned().unwrap_or_default();
-        let selected = field::map(&self.set.value, &["spec", "selector", "matchLabels"]).cloned();
+        let mut labels = typed::Metadata(template).labels().cloned().unwrap_or_default();
+        let selected = typed::StatefulSet(&self.set.value).selector_match_labels().cloned();
         labels.extend(selected.unwrap_or_default());
         field::set(&mut metadata, &["labels"], labels);
-        if let Some(annotations) = field::get(template, &["metadata", "annotations"]) {
+        if let Some(annotations) = typed::Metadata(template).annotations_json() {
             field::set(&mut metadata, &["annotations"], annotations.clone());
         }
-        if self.is_deleted_with("whenDeleted") {
+        if typed::StatefulSet(&self.set.value).when_deleted() == "Delete" {
             field::set(&mut metadata, &["ownerReferences"], json!([self.owner]));
         }
         json!({
-            "metadata": metadata, "spec": field::get(template, &["spec"]).cloned().unwrap_or_default(),
+            "metadata": metadata, "spec": typed::Claim(template).spec().cloned().unwrap_or_default(),
             "status": { "phase": "Pending" },
         })
     }
@@ -139,8 +137,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         pod: &Object,
         is_wanted: bool,
     ) -> Result<(), LoadError> {
-        let by_pod = !is_wanted && self.is_deleted_with("whenScaled");
-        let by_set = !by_pod && self.is_deleted_with("whenDeleted");
+        let by_pod = !is_wanted && typed::StatefulSet(&self.set.value).when_scaled() == "Delete";
+        let by_set = !by_pod && typed::StatefulSet(&self.set.value).when_deleted() == "Delete";
         for (_, key) in self.of(ordinal) {
             // A claim that is not cached has no owners.
             let owners = self.view.cluster.get(&key).map(|claim| &*claim.owners).unwrap_or_default();
@@ -154,7 +152,7 @@ impl<'a, 'v> Claims<'a, 'v> {
                 break;
             }
             let Some(mut claim) = self.view.load(&key)? else { continue };
-            field::retain(&mut claim.value, &OWNERS, |owner| !is_ours(field::text_or_empty(owner, &["uid"])));
+            field::retain(&mut claim.value, &OWNERS, |owner| !is_ours(typed::OwnerReference(owner).uid()));
             if by_set {
                 field::push(&mut claim.value, &OWNERS, self.owner.clone());
             }
@@ -172,5 +170,5 @@ impl<'a, 'v> Claims<'a, 'v> {
 }
 
 fn template_name(template: &Value) -> &str {
-    field::text_or_empty(template, &["metadata", "name"])
+    typed::Metadata(template).name()
 }

@@ -14,13 +14,13 @@ use crate::deletion::{delete_pod, remove_finalizer};
 use crate::object::{Facts, Object, Phase};
 use crate::plan::Plan;
 use crate::pods::{controller_reference, from_template};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Annotation: the provisioner that has made the volume, and deletes it.
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
-const NODE: [&str; 4] = ["spec", "csi", "volumeAttributes", "node"];
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -77,7 +77,7 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
 
 /// Returns whether it had another phase.
 pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
-    let is_changed = field::text(volume, &["status", "phase"]) != Some(phase);
+    let is_changed = typed::PersistentVolume(volume).status_phase() != Some(phase);
     field::set(volume, &["status", "phase"], phase);
     if is_changed && view.settings.storage_protocol {
         field::set(volume, &["status", "lastPhaseTransitionTime"], now.rfc3339());
@@ -99,14 +99,21 @@ enum Relation {
 }
 
 fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
-    let of_claim = |field: &str| volume.text(&["spec", "claimRef", field]);
-    if of_claim("uid").is_empty() {
+    if typed::PersistentVolume(&volume.value).claim_ref_uid().is_empty() {
         return Relation::Free;
     }
-    let key = view.cluster.key("", "persistentvolumeclaims", of_claim("namespace"), of_claim("name"));
-    let claim = key.and_then(|key| view.cluster.get(&key)).filter(|claim| claim.uid == of_claim("uid"));
+    let key = view.cluster.key(
+        "",
+        "persistentvolumeclaims",
+        typed::PersistentVolume(&volume.value).claim_ref_namespace(),
+        typed::PersistentVolume(&volume.value).claim_ref_name(),
+    );
+    let claim = key
+        .and_then(|key| view.cluster.get(&key))
+        .filter(|claim| claim.uid == typed::PersistentVolume(&volume.value).claim_ref_uid());
     // The volume may be newer than the cached claim, so its own phase counts too.
-    let is_bound = !view.settings.storage_protocol || volume.text(&["status", "phase"]) == "Bound";
+    let is_bound = !view.settings.storage_protocol
+        || typed::PersistentVolume(&volume.value).status_phase().unwrap_or_default() == "Bound";
     match claim.map(|claim| &claim.facts) {
         None => Relation::Left,
         Some(_) if is_bound => Relation::Bound,
@@ -118,8 +125,8 @@ fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
 
 /// Whether the data goes with the claim. Other drivers than ours do that themselves.
 fn is_deleted(volume: &StoredObject) -> bool {
-    volume.text(&["spec", "csi", "driver"]) == LOCAL_VOLUMES
-        && volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete"
+    typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES
+        && typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
 }
 
 fn cleaner_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
@@ -134,10 +141,13 @@ fn find_cleaner<'a>(view: &View<'a>, volume: &StoredObject) -> Option<&'a Object
 
 /// Another volume that names the same directory.
 fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObject>, LoadError> {
-    let own = Some((LOCAL_VOLUMES.to_owned(), volume.text(&["spec", "csi", "volumeHandle"]).to_owned()));
+    let own = Some((LOCAL_VOLUMES.to_owned(), typed::PersistentVolume(&volume.value).csi_volume_handle().to_owned()));
     for other in view.cluster.resource("", "persistentvolumes", "") {
         if matches!(&other.facts, Facts::Volume(facts) if facts.csi == own && other.key != volume.key)
-            && let Some(heir) = view.load(&other.key)?.filter(|other| other.text(&NODE) == volume.text(&NODE))
+            && let Some(heir) = view.load(&other.key)?.filter(|other| {
+                typed::PersistentVolume(&other.value).csi_volume_attributes_node()
+                    == typed::PersistentVolume(&volume.value).csi_volume_attributes_node()
+            })
         {
             return Ok(Some(heir));
         }
@@ -149,7 +159,7 @@ fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObje
 /// has the directory.
 fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let node = volume.text(&NODE);
+    let node = typed::PersistentVolume(&volume.value).csi_volume_attributes_node();
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
     let is_done =
         find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);

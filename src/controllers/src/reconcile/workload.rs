@@ -21,17 +21,17 @@ use crate::admission::Report;
 use crate::deletion::delete_pod;
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods;
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::taint;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{pods, typed};
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(mut workload) = view.load_if_current(object)? else { return Ok(plan) };
-    let uid = field::text_or_empty(&workload.value, &["metadata", "uid"]).to_owned();
-    let replicas = field::int(&workload.value, &["spec", "replicas"]).unwrap_or_default().max(0);
+    let uid = typed::Metadata(&workload.value).uid().to_owned();
+    let replicas = typed::Workload(&workload.value).replicas().unwrap_or_default().max(0);
     let moves_left = moves_left(&workload.value);
     let mut reconciler = SlotReconciler {
         view,
@@ -50,7 +50,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             reconciler.by_placement.entry(placement).or_default().push(Arc::clone(pod));
         }
     }
-    let mut slots: BTreeMap<i64, Slot> = field::items(&workload.value, &["status", "slots"])
+    let mut slots: BTreeMap<i64, Slot> = typed::Workload(&workload.value)
+        .status_slots()
         .iter()
         .filter_map(Slot::read)
         .map(|slot| (slot.index, slot))
@@ -122,9 +123,9 @@ struct Slot {
 impl Slot {
     fn read(value: &Value) -> Option<Self> {
         Some(Self {
-            index: field::int(value, &["index"])?,
-            placement_id: field::text_or_empty(value, &["placementId"]).to_owned(),
-            pod_name: field::text_or_empty(value, &["podName"]).to_owned(),
+            index: typed::WorkloadSlot(value).index()?,
+            placement_id: typed::WorkloadSlot(value).placement_id().to_owned(),
+            pod_name: typed::WorkloadSlot(value).pod_name().to_owned(),
         })
     }
 
@@ -315,8 +316,8 @@ impl SlotReconciler<'_, '_> {
         if self.plan.refusal.is_some() {
             return Ok(None);
         }
-        let namespace = field::text_or_empty(self.workload, &["metadata", "namespace"]);
-        let base = field::text_or_empty(self.workload, &["metadata", "name"]);
+        let namespace = typed::Metadata(self.workload).namespace();
+        let base = typed::Metadata(self.workload).name();
         let base = &base[..base.floor_char_boundary(57)];
         let name = format!("{}-{}", base.trim_end_matches(['-', '.']), context.entropy.suffix());
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(None) };
@@ -354,7 +355,7 @@ fn has_started(pod: &Object) -> bool {
 /// The Pod template of a Workload: one container `main`.
 fn template(workload: &Value) -> Value {
     let spec = workload.get("spec").cloned().unwrap_or_default();
-    let image = field::text_or_empty(&spec, &["image"]);
+    let image = typed::WorkloadSpec(&spec).image();
     let mut container = json!({
         "name": "main",
         "image": if image.is_empty() { NO_IMAGE } else { image },
@@ -364,23 +365,23 @@ fn template(workload: &Value) -> Value {
         "resources": {},
     });
     // Without a command, the image's own one runs.
-    let command = field::items(&spec, &["command"]);
+    let command = typed::WorkloadSpec(&spec).command();
     if !command.is_empty() {
         field::set(&mut container, &["command"], command.to_vec());
     }
-    if let Some(environment) = field::map(&spec, &["environment"]).filter(|environment| !environment.is_empty()) {
+    if let Some(environment) = typed::WorkloadSpec(&spec).environment().filter(|environment| !environment.is_empty()) {
         let env: Vec<Value> = environment.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
         field::set(&mut container, &["env"], env);
     }
     let mut limits = serde_json::Map::new();
-    if let Some(mebibytes) = field::int(&spec, &["memory_limit_mb"]) {
+    if let Some(mebibytes) = typed::WorkloadSpec(&spec).memory_limit_mb() {
         limits.insert("memory".into(), format!("{mebibytes}Mi").into());
     }
     if let Some(percent) = spec.get("cpu_limit_percent").and_then(Value::as_f64) {
         // 100 % is one CPU, so 0.1 % is one milli-CPU. Validation has checked that it is positive and finite.
         limits.insert("cpu".into(), format!("{:.0}m", (percent * 10.0).ceil()).into());
     }
-    let gpus = field::int(&spec, &["gpu_count"]).unwrap_or_default();
+    let gpus = typed::WorkloadSpec(&spec).gpu_count().unwrap_or_default();
     if gpus > 0 {
         limits.insert(GPU.into(), gpus.to_string().into());
     }
@@ -390,18 +391,18 @@ fn template(workload: &Value) -> Value {
     }
     let mut labels = serde_json::Map::new();
     let mut others = serde_json::Map::new();
-    for (name, value) in field::map(&spec, &["labels"]).into_iter().flatten() {
+    for (name, value) in typed::WorkloadSpec(&spec).labels().into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
         let valid = names::qualified_name(name).is_empty() && names::label_value(text).is_empty();
         let place = if valid && !name.starts_with(well_known::PREFIX) { &mut labels } else { &mut others };
         place.insert(name.clone(), value.clone());
     }
-    labels.insert(WORKLOAD.into(), field::text_or_empty(workload, &["metadata", "uid"]).into());
+    labels.insert(WORKLOAD.into(), typed::Metadata(workload).uid().into());
     let mut annotations = serde_json::Map::new();
     if !others.is_empty() {
         annotations.insert(LABELS.into(), Value::Object(others).to_string().into());
     }
-    let gpu_ids: Vec<&str> = field::items(&spec, &["gpu_ids"]).iter().filter_map(Value::as_str).collect();
+    let gpu_ids: Vec<&str> = typed::WorkloadSpec(&spec).gpu_ids().iter().filter_map(Value::as_str).collect();
     if !gpu_ids.is_empty() {
         annotations.insert(GPU_IDS.into(), gpu_ids.join(",").into());
     }
@@ -430,8 +431,8 @@ fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, 
         "replicas": slots.len(), "pending": pending, "assigned": assigned, "running": running, "failed": failed,
         "slots": slots.values().map(Slot::write).collect::<Vec<_>>(),
     });
-    let generation = field::get(workload, &["metadata", "generation"]).cloned().unwrap_or_else(|| json!(1));
+    let generation = typed::Metadata(workload).generation_json().cloned().unwrap_or_else(|| json!(1));
     field::set(&mut status, &["observed_generation"], generation);
-    field::keep(&mut status, field::get(workload, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    field::keep(&mut status, typed::Workload(workload).status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::metrics::Subject;
 use super::proposal::{Measurement, PodState, Target, Tolerance, propose, propose_for_total};
+use crate::typed;
 use crate::view::LoadError;
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
@@ -52,7 +53,7 @@ impl Adapted<'_, '_> {
         let mut pods = Vec::new();
         for pod in view.cluster.pods_matching(namespace, selector) {
             let Some(loaded) = view.load(&pod.key).map_err(Unknown::Load)? else { continue };
-            let state = match (loaded.text(&["status", "phase"]), values.get(pod.key.parts().name)) {
+            let state = match (typed::Pod(&loaded.value).status_phase(), values.get(pod.key.parts().name)) {
                 _ if pod.deletion.is_some() => PodState::Gone,
                 ("Failed", _) => PodState::Gone,
                 ("Pending" | "", _) => PodState::Unready,
@@ -68,8 +69,11 @@ impl Adapted<'_, '_> {
 
     pub(super) fn object(&self) -> Proposed {
         let (Subject { view, namespace, .. }, name) = (self.subject, self.name());
-        let text = |field| field::text_or_empty(self.source, &["describedObject", field]);
-        let (kind, object, (group, _)) = (text("kind"), text("name"), split_api_version(text("apiVersion")));
+        let (kind, object, (group, _)) = (
+            typed::ObjectMetricSource(self.source).described_object_kind(),
+            typed::ObjectMetricSource(self.source).described_object_name(),
+            split_api_version(typed::ObjectMetricSource(self.source).described_object_api_version()),
+        );
         let failed = |why: String| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
         let built_in = registry().kinds().iter().find(|known| known.group == group && known.kind == kind);
         let plural = built_in.map(|known| known.plural.to_string()).or_else(|| {
@@ -97,12 +101,12 @@ impl Adapted<'_, '_> {
     }
 
     fn name(&self) -> &str {
-        field::text_or_empty(self.source, &["metric", "name"])
+        typed::ObjectMetricSource(self.source).metric_name()
     }
 
     /// Of the metric's own labels. Empty if there is none.
     fn selector(&self) -> Result<String, String> {
-        let Some(selector) = field::get(self.source, &["metric", "selector"]) else { return Ok(String::new()) };
+        let Some(selector) = typed::ObjectMetricSource(self.source).metric_selector() else { return Ok(String::new()) };
         LabelSelector::from_object(Some(selector)).map(|parsed| parsed.to_string()).map_err(|error| error.to_string())
     }
 
@@ -114,7 +118,7 @@ impl Adapted<'_, '_> {
     /// For a metric that is one value for all Pods.
     fn for_total(&self, total: i128) -> Result<(i64, Value), String> {
         let Subject { view, namespace, selector, replicas, observed } = self.subject;
-        let is_average = field::text(self.source, &["target", "type"]) == Some("AverageValue");
+        let is_average = typed::ObjectMetricSource(self.source).target_type() == Some("AverageValue");
         if let Some(target) = self.target("averageValue").filter(|_| is_average || self.target("value").is_none()) {
             let count = (*observed).max(1);
             let proposed = propose_for_total(total, target * i128::from(count), count, *observed, self.tolerance);

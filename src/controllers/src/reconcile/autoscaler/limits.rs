@@ -6,6 +6,7 @@ use quilt_values::field;
 use serde_json::Value;
 
 use crate::scaling::History;
+use crate::typed;
 
 /// How long the highest recommendation counts before replicas are removed, unless the autoscaler says otherwise.
 const DOWNSCALE_WINDOW_SECS: i64 = 300;
@@ -109,14 +110,17 @@ enum Direction {
 
 /// The number of replicas that the policies permit now.
 fn fastest(rules: &Value, direction: Direction, current: i64, history: &History, now_ms: u64) -> i64 {
-    let select = field::text_or_empty(rules, &["selectPolicy"]);
+    let select = typed::HpaScalingRules(rules).select_policy();
     if select == "Disabled" {
         return current;
     }
-    let permitted = field::items(rules, &["policies"]).iter().map(|policy| {
-        let number = |field: &str| field::int(policy, &[field]).unwrap_or_default();
-        let (added, removed) = history.changed_since(before(now_ms, number("periodSeconds")));
-        let (value, is_percent) = (number("value"), field::text_or_empty(policy, &["type"]) == "Percent");
+    let permitted = typed::HpaScalingRules(rules).policies().iter().map(|policy| {
+        let (added, removed) =
+            history.changed_since(before(now_ms, typed::HpaScalingPolicy(policy).period_seconds().unwrap_or_default()));
+        let (value, is_percent) = (
+            typed::HpaScalingPolicy(policy).value().unwrap_or_default(),
+            typed::HpaScalingPolicy(policy).r#type() == "Percent",
+        );
         match direction {
             Direction::Up => {
                 let start = current - added;

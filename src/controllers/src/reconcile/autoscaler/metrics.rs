@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::adapted::{Adapted, Unknown};
 use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, propose};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// The CPU that a Pod uses after its start says little about its load.
@@ -76,9 +77,9 @@ pub(super) fn recommend(
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
     let (mut all, mut is_waiting) = (Recommendation::default(), false);
-    let metrics = field::items(spec, &["metrics"]);
+    let metrics = typed::AutoscalerSpec(spec).metrics();
     for metric in metrics.iter().take(METRICS_MAX) {
-        let evaluated = match field::text_or_empty(metric, &["type"]) {
+        let evaluated = match typed::MetricSpec(metric).r#type() {
             "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
             _ => ask_adapter(subject, metric, tolerance, context)?,
         };
@@ -109,15 +110,17 @@ fn evaluate(
     tolerance: Tolerance,
     context: &ReconcileContext,
 ) -> Result<Evaluated, LoadError> {
-    let (kind, field, reason) = match field::text_or_empty(metric, &["type"]) {
+    let (kind, field, reason) = match typed::MetricSpec(metric).r#type() {
         "Resource" => ("resource", "resource", "FailedGetResourceMetric"),
         _ => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
     };
     let source = &metric[field];
-    let resource = field::text_or_empty(source, &["name"]);
-    let container = field::text(source, &["container"]);
-    let average = field::get(source, &["target", "averageValue"]).and_then(|value| Quantity::from_value(value).ok());
-    let target = match (average, field::int(source, &["target", "averageUtilization"])) {
+    let resource = typed::ContainerResourceMetricSource(source).name();
+    let container = typed::ContainerResourceMetricSource(source).container();
+    let average = typed::ContainerResourceMetricSource(source)
+        .target_average_value()
+        .and_then(|value| Quantity::from_value(value).ok());
+    let target = match (average, typed::ContainerResourceMetricSource(source).target_average_utilization()) {
         (Some(average), _) => Target::Average(i128::from(average.milli_value())),
         (None, percent) => Target::Utilization(percent.unwrap_or_default()),
     };
@@ -144,7 +147,7 @@ fn evaluate(
     if let Some(container) = container {
         field::set(&mut current, &["container"], container);
     }
-    let status = json!({"type": field::get(metric, &["type"]), (field): current});
+    let status = json!({"type": typed::MetricSpec(metric).type_json(), (field): current});
     Ok(Ok((replicas, name, status)))
 }
 
@@ -155,7 +158,7 @@ fn ask_adapter(
     tolerance: Tolerance,
     context: &ReconcileContext,
 ) -> Result<Option<Evaluated>, LoadError> {
-    let kind = field::text_or_empty(metric, &["type"]);
+    let kind = typed::MetricSpec(metric).r#type();
     let field = kind.to_lowercase();
     let source = &metric[&field];
     let adapted = Adapted { subject, source, tolerance, now_ms: context.cluster_ms };
@@ -173,7 +176,7 @@ fn ask_adapter(
             Ok(Some(Ok((replicas, name, json!({"type": kind, (field): status})))))
         }
         Err(Unknown::Failed(message)) => {
-            let name = field::text_or_empty(source, &["metric", "name"]);
+            let name = typed::ObjectMetricSource(source).metric_name();
             let value = if kind == "External" { format!("{name} external") } else { field };
             Ok(Some(Err(Failure { reason, message, value })))
         }
@@ -197,7 +200,7 @@ fn measure(
         let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
         let used = usage.as_ref().and_then(|usage| used(usage, resource, container));
         has_values |= used.is_some();
-        let state = match (field::text_or_empty(&loaded.value, &["status", "phase"]), used, &usage) {
+        let state = match (typed::Pod(&loaded.value).status_phase(), used, &usage) {
             _ if pod.deletion.is_some() => PodState::Gone,
             ("Failed", ..) => PodState::Gone,
             ("Pending" | "", ..) => PodState::Unready,
@@ -236,17 +239,17 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
 /// What a Pod requests, or `only` one of its containers, in thousandths. Without requests at the Pod level, init containers
 /// and overhead do not count, and every container needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
-    let (spec, pod) = (&pod["spec"], field::text_or_empty(pod, &["metadata", "name"]));
+    let (spec, pod) = (&pod["spec"], typed::Metadata(pod).name());
     let milli = |amounts: Amounts| amounts.get(resource).map(|amount| i128::from(amount.milli_value()));
     if only.is_none() && !List::Requests.at_pod_level(spec).is_empty() {
         let missing = || format!("missing pod-level request for {resource} in Pod {pod}");
         return milli(List::Requests.with_overhead(spec)).ok_or_else(missing);
     }
-    let is_sidecar = |container: &&Value| field::text(container, &["restartPolicy"]) == Some("Always");
-    let sidecars = field::items(spec, &["initContainers"]).iter().filter(is_sidecar);
+    let is_sidecar = |container: &&Value| typed::Container(container).restart_policy() == Some("Always");
+    let sidecars = typed::PodSpec(spec).init_containers().iter().filter(is_sidecar);
     let mut sum = 0;
-    for container in field::items(spec, &["containers"]).iter().chain(sidecars) {
-        let name = field::text_or_empty(container, &["name"]);
+    for container in typed::PodSpec(spec).containers().iter().chain(sidecars) {
+        let name = typed::Container(container).name();
         if only.is_none_or(|only| only == name) {
             let missing = || format!("missing request for {resource} in container {name} of Pod {pod}");
             sum += milli(List::Requests.of(container)).ok_or_else(missing)?;
@@ -258,10 +261,10 @@ fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, Stri
 /// Whether the CPU usage of a Pod is still that of its start.
 fn is_starting(pod: &Value, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
     let time = |text: Option<&str>| text.and_then(Timestamp::parse);
-    let started = time(field::text(pod, &["status", "startTime"]));
+    let started = time(typed::Pod(pod).status_start_time());
     let (Some(started), Some(ready)) = (started, condition::get(pod, "Ready")) else { return true };
-    let since = time(field::text(ready, &["lastTransitionTime"])).unwrap_or_default();
-    let is_unready = field::text(ready, &["status"]) == Some("False");
+    let since = time(typed::Condition(ready).last_transition_time()).unwrap_or_default();
+    let is_unready = typed::Condition(ready).status() == Some("False");
     if started.plus_secs(CPU_INITIALIZATION_SECS) > now {
         return is_unready || usage.at_ms < since.0.saturating_add(usage.window_ms);
     }

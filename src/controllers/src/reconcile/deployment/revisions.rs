@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::status::set_condition;
 use super::{DESIRED, HASH, HISTORY, MAX, REVISION, Rollout, Set, annotation};
 use crate::plan::EventType;
-use crate::pods;
 use crate::view::{Allowance, ReconcileContext, View};
+use crate::{pods, typed};
 
 /// Annotations of a Deployment that are not copied to its sets.
 const OWN_ANNOTATIONS: [&str; 5] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX];
@@ -52,8 +52,7 @@ impl Rollout<'_> {
     }
 
     fn copied_annotations(&self) -> serde_json::Map<String, Value> {
-        let mut annotations =
-            field::map(&self.deployment.value, &["metadata", "annotations"]).cloned().unwrap_or_default();
+        let mut annotations = typed::Metadata(&self.deployment.value).annotations().cloned().unwrap_or_default();
         annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
         annotations
     }
@@ -67,9 +66,9 @@ impl Rollout<'_> {
     pub(super) fn ensure_new_set(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
         if self.new.is_some() {
             self.number_new_set();
-            let wait = field::int(&self.deployment.value, &["spec", "minReadySeconds"]).unwrap_or_default();
+            let wait = typed::Deployment(&self.deployment.value).min_ready_seconds().unwrap_or_default();
             if let Some(new) = self.new
-                && field::int(&self.sets[new].loaded.value, &["spec", "minReadySeconds"]).unwrap_or_default() != wait
+                && typed::ReplicaSet(&self.sets[new].loaded.value).min_ready_seconds().unwrap_or_default() != wait
             {
                 field::set(&mut self.sets[new].loaded.value, &["spec", "minReadySeconds"], wait);
                 self.sets[new].changed = true;
@@ -77,8 +76,8 @@ impl Rollout<'_> {
             return;
         }
         let number = self.sets.iter().map(Set::revision).max().unwrap_or_default() + 1;
-        let collisions = field::int(&self.deployment.value, &["status", "collisionCount"]);
-        let template = field::get(&self.deployment.value, &["spec", "template"]).cloned().unwrap_or_default();
+        let collisions = typed::Deployment(&self.deployment.value).status_collision_count();
+        let template = typed::Deployment(&self.deployment.value).template().cloned().unwrap_or_default();
         let hash = pods::hash_of(&template, collisions);
         let parts = self.deployment.key.parts();
         let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
@@ -118,20 +117,20 @@ impl Rollout<'_> {
     ) -> Value {
         let deployment = &self.deployment.value;
         field::set(&mut template, &["metadata", "labels", HASH], hash);
-        let mut selector = field::get(deployment, &["spec", "selector"]).cloned().unwrap_or_default();
+        let mut selector = typed::Deployment(deployment).selector().cloned().unwrap_or_default();
         field::set(&mut selector, &["matchLabels", HASH], hash);
         let mut annotations = self.copied_annotations();
         annotations.insert(REVISION.into(), number.to_string().into());
         annotations.insert(DESIRED.into(), self.desired.replicas.to_string().into());
         annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
-        let labels = field::get(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let labels = typed::Metadata(&template).labels_json().cloned().unwrap_or_default();
         let mut spec = json!({ "replicas": replicas, "selector": selector, "template": template });
-        if let Some(wait) = field::int(deployment, &["spec", "minReadySeconds"]).filter(|wait| *wait > 0) {
+        if let Some(wait) = typed::Deployment(deployment).min_ready_seconds().filter(|wait| *wait > 0) {
             field::set(&mut spec, &["minReadySeconds"], wait);
         }
         json!({
             "metadata": {
-                "name": name, "namespace": field::text_or_empty(deployment, &["metadata", "namespace"]),
+                "name": name, "namespace": typed::Metadata(deployment).namespace(),
                 "uid": context.entropy.uid(), "generation": 1, "creationTimestamp": context.now.rfc3339(),
                 "labels": labels, "annotations": annotations,
                 "ownerReferences": [pods::controller_reference("apps/v1", "Deployment", deployment)],
@@ -142,7 +141,7 @@ impl Rollout<'_> {
 
     /// Deletes the oldest empty sets beyond `revisionHistoryLimit`.
     pub(super) fn prune_old_sets(&mut self) {
-        let keep = field::int(&self.deployment.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
+        let keep = typed::Deployment(&self.deployment.value).revision_history_limit().unwrap_or(10);
         let mut empty = self.old_sets();
         empty.retain(|index| {
             let set = &self.sets[*index];
@@ -150,8 +149,8 @@ impl Rollout<'_> {
                 && set.active == 0
                 && set.count("replicas") == 0
                 && !set.changed
-                && field::get(&set.loaded.value, &["metadata", "deletionTimestamp"]).is_none()
-                && field::items(&set.loaded.value, &["metadata", "finalizers"]).is_empty()
+                && typed::Metadata(&set.loaded.value).deletion_timestamp().is_none()
+                && typed::Metadata(&set.loaded.value).finalizers().is_empty()
         });
         empty.sort_by_key(|index| self.sets[*index].revision());
         let surplus = empty.len().saturating_sub(usize::try_from(keep).unwrap_or_default());

@@ -6,6 +6,7 @@ use quilt_values::field;
 
 use super::{DESIRED, MAX, Rollout, Set, annotation};
 use crate::plan::EventType;
+use crate::typed;
 
 impl Rollout<'_> {
     /// Whether `spec.replicas` has changed since the sets were last scaled.
@@ -31,7 +32,7 @@ impl Rollout<'_> {
         let set = &mut self.sets[index];
         set.changed = true;
         field::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
-        let generation = field::int(&set.loaded.value, &["metadata", "generation"]).unwrap_or_default();
+        let generation = typed::Metadata(&set.loaded.value).generation().unwrap_or_default();
         field::set(&mut set.loaded.value, &["metadata", "generation"], generation + 1);
         let direction = if replicas > before { "up" } else { "down" };
         let message = format!("Scaled {direction} replica set {} from {before} to {replicas}", set.name());
@@ -90,7 +91,7 @@ impl Rollout<'_> {
             return -size;
         }
         let before = annotation(&set.loaded.value, MAX).parse::<i64>().ok().filter(|before| *before > 0);
-        let before = before.or_else(|| field::int(&self.deployment.value, &["status", "replicas"])).unwrap_or_default();
+        let before = before.or_else(|| typed::Deployment(&self.deployment.value).status_replicas()).unwrap_or_default();
         let (pods, before) = (i128::from(size) * i128::from(self.desired.max_pods()), i128::from(before));
         let part = (2 * pods + before).checked_div(2 * before);
         part.and_then(|part| i64::try_from(part).ok()).map_or(0, |part| part - size)

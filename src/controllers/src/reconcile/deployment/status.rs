@@ -6,14 +6,15 @@ use serde_json::{Value, json};
 
 use super::{Rollout, Set};
 use crate::reconcile::replicaset::REPLICA_FAILURE;
+use crate::typed;
 use crate::view::ReconcileContext;
 
 /// When a rollout that is in progress exceeds its deadline.
 pub(super) fn progress_deadline(deployment: &Value, deadline: i64) -> Option<Timestamp> {
     let condition = condition::get(deployment, "Progressing")?;
-    let in_progress = field::text_or_empty(condition, &["status"]) == "True"
-        && field::text_or_empty(condition, &["reason"]) != "NewReplicaSetAvailable";
-    let since = Timestamp::parse(field::text_or_empty(condition, &["lastUpdateTime"]))?;
+    let in_progress = typed::DeploymentCondition(condition).status() == "True"
+        && typed::DeploymentCondition(condition).reason() != "NewReplicaSetAvailable";
+    let since = Timestamp::parse(typed::DeploymentCondition(condition).last_update_time())?;
     in_progress.then(|| since.plus_secs(u64::try_from(deadline).unwrap_or_default()))
 }
 
@@ -58,7 +59,7 @@ impl Rollout<'_> {
         for (name, count) in counts {
             field::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
         }
-        let generation = field::get(&scratch, &["metadata", "generation"]).cloned();
+        let generation = typed::Metadata(&scratch).generation_json().cloned();
         field::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
         if available >= self.desired.min_available() {
             let message = "Deployment has minimum availability.";
@@ -78,12 +79,12 @@ impl Rollout<'_> {
 
     fn progress(&self, scratch: &mut Value, now: Timestamp, (replicas, updated, available): (i64, i64, i64)) {
         let Some(deadline) =
-            field::int(scratch, &["spec", "progressDeadlineSeconds"]).filter(|secs| *secs < 2_147_483_647)
+            typed::Deployment(scratch).progress_deadline_seconds().filter(|secs| *secs < 2_147_483_647)
         else {
             condition::remove(scratch, "Progressing");
             return;
         };
-        if field::flag(scratch, &["spec", "paused"]) {
+        if typed::Deployment(scratch).paused() {
             set_condition(scratch, "Progressing", "Unknown", "DeploymentPaused", "Deployment is paused", now);
             return;
         }
@@ -94,10 +95,11 @@ impl Rollout<'_> {
             set_condition(scratch, "Progressing", "True", "NewReplicaSetAvailable", &message, now);
             return;
         }
-        let was = |field: &str| field::int(&self.before, &["status", field]).unwrap_or_default();
-        let progressed = updated > was("updatedReplicas")
-            || replicas - updated < was("replicas") - was("updatedReplicas")
-            || available > was("availableReplicas");
+        let progressed = updated > typed::Deployment(&self.before).status_updated_replicas().unwrap_or_default()
+            || replicas - updated
+                < typed::Deployment(&self.before).status_replicas().unwrap_or_default()
+                    - typed::Deployment(&self.before).status_updated_replicas().unwrap_or_default()
+            || available > typed::Deployment(&self.before).status_available_replicas().unwrap_or_default();
         if progressed {
             let message = format!("ReplicaSet \"{name}\" is progressing.");
             set_condition(scratch, "Progressing", "True", "ReplicaSetUpdated", &message, now);

@@ -14,6 +14,7 @@ use super::members::Member;
 use super::{SLICE_MAX, labels};
 use crate::plan::{Plan, size};
 use crate::reconcile::mirroring;
+use crate::typed;
 use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 
 /// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
@@ -178,5 +179,5 @@ fn read_uid(key: &Key, record: &Record) -> Result<String, LoadError> {
     }
     let head: Head =
         serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
-    Ok(field::text_or_empty(&head.metadata, &["uid"]).to_owned())
+    Ok(typed::ObjectMeta(&head.metadata).uid().to_owned())
 }

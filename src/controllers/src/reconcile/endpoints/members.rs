@@ -13,6 +13,7 @@ use super::legacy::Addresses;
 use super::resolve;
 use crate::object::{Object, Phase};
 use crate::tally::{self, Tally};
+use crate::typed;
 use crate::view::{LoadError, View};
 
 /// For the different lists of ports of one Service. With named target ports each Pod can have its own, and Pods beyond this
@@ -213,14 +214,14 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn new(service: &'a StoredObject) -> Self {
-        let ports = field::items(&service.value, &["spec", "ports"]);
+        let ports = typed::Service(&service.value).ports();
         Self {
             service,
             ports,
             resolved: resolve(ports, None).to_string().into(),
             by_name: ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string)),
-            headless: service.text(&["spec", "clusterIP"]) == "None",
-            publish_all: field::flag(&service.value, &["spec", "publishNotReadyAddresses"]),
+            headless: typed::Service(&service.value).cluster_ip().unwrap_or_default() == "None",
+            publish_all: typed::Service(&service.value).publish_not_ready_addresses(),
         }
     }
 
@@ -235,7 +236,7 @@ impl<'a> Reader<'a> {
             }
         }
         let hostname = loaded.as_ref().filter(|_| self.headless).and_then(|pod| {
-            let (hostname, subdomain) = (pod.text(&["spec", "hostname"]), pod.text(&["spec", "subdomain"]));
+            let (hostname, subdomain) = (typed::Pod(&pod.value).hostname(), typed::Pod(&pod.value).subdomain());
             (!hostname.is_empty() && subdomain == self.service.name()).then(|| hostname.into())
         });
         let node = view.cluster.node(&facts.node).filter(|_| view.settings.upstream_objects);

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::FINALIZER;
 use crate::object::Object;
 use crate::plan::Plan;
-use crate::pods;
 use crate::view::{LoadError, View};
+use crate::{pods, typed};
 
 /// The Pods of the Job. Releases those that its selector no longer matches, and adopts matching ones without an owner.
 pub(super) fn claim(
@@ -30,7 +30,7 @@ pub(super) fn claim(
         {
             let metadata = |field| ["metadata", field];
             field::retain(&mut loaded.value, &metadata("ownerReferences"), |owner| {
-                field::text_or_empty(owner, &["uid"]) != object.uid
+                typed::OwnerReference(owner).uid() != object.uid
             });
             field::retain(&mut loaded.value, &metadata("finalizers"), |held| held.as_str() != Some(FINALIZER));
             plan.update(loaded);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::ended::{End, Ended};
 use super::indexes::Indexes;
 use super::spec::Spec;
+use crate::typed;
 
 #[derive(Clone)]
 pub(super) struct Counts {
@@ -18,14 +19,13 @@ pub(super) struct Counts {
 
 impl Counts {
     pub(super) fn read(job: &Value, spec: &Spec) -> Self {
-        let count = |field: &str| field::int(job, &["status", field]).unwrap_or_default().max(0);
         let end = spec.completions.unwrap_or_default();
-        let indexes = |field: &str| Indexes::parse(field::text_or_empty(job, &["status", field]), end);
+        let indexes = |text| Indexes::parse(text, end);
         Self {
-            successes: count("succeeded"),
-            failed: count("failed"),
-            completed: indexes("completedIndexes"),
-            failed_indexes: indexes("failedIndexes"),
+            successes: typed::Job(job).status_succeeded().unwrap_or_default().max(0),
+            failed: typed::Job(job).status_failed().unwrap_or_default().max(0),
+            completed: indexes(typed::Job(job).status_completed_indexes()),
+            failed_indexes: indexes(typed::Job(job).status_failed_indexes()),
         }
     }
 

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::ended::{Ended, FAILURES, IGNORED_FAILURES};
 use super::{FINALIZER, INDEX};
 use crate::object::Object;
-use crate::pods;
 use crate::view::{ReconcileContext, View};
+use crate::{pods, typed};
 
 /// Longest part of a Pod's name before its random suffix.
 const PREFIX_BYTES_MAX: usize = 58;
@@ -21,10 +21,9 @@ pub(super) struct Maker {
 
 impl Maker {
     pub(super) fn new(job: &Value) -> Self {
-        let mut template = field::get(job, &["spec", "template"]).cloned().unwrap_or_default();
-        let finalizers = ["metadata", "finalizers"];
-        if !field::items(&template, &finalizers).iter().any(|held| held == FINALIZER) {
-            field::push(&mut template, &finalizers, FINALIZER);
+        let mut template = typed::Job(job).template().cloned().unwrap_or_default();
+        if !typed::Metadata(&template).finalizers().iter().any(|held| held == FINALIZER) {
+            field::push(&mut template, &["metadata", "finalizers"], FINALIZER);
         }
         Self { template, owner: pods::controller_reference("batch/v1", "Job", job) }
     }
@@ -69,8 +68,8 @@ fn add_index(template: &mut Value, job: &str, index: i64) {
     let field = format!("metadata.labels['{INDEX}']");
     for list in ["initContainers", "containers"] {
         for container in field::items_mut(template, &["spec", list]) {
-            let is_it = |variable: &Value| field::text(variable, &["name"]) == Some(VARIABLE);
-            if !field::items(container, &["env"]).iter().any(is_it) {
+            let is_it = |variable: &Value| typed::EnvVar(variable).name() == Some(VARIABLE);
+            if !typed::Container(container).env().iter().any(is_it) {
                 let source = json!({"fieldRef": {"apiVersion": "v1", "fieldPath": field}});
                 field::push(container, &["env"], json!({"name": VARIABLE, "valueFrom": source}));
             }

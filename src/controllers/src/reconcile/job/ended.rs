@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use quilt_values::field;
 use serde_json::Value;
 
 use super::policy::{self, Action};
 use super::spec::Spec;
 use crate::object::{Object, Phase};
+use crate::typed;
 use crate::view::{LoadError, View};
 
 /// Failures of an index before this Pod.
@@ -39,7 +39,7 @@ impl Ended {
             End::Success
         } else if !spec.has_failed(pod) {
             return Ok(None);
-        } else if let Some(policy) = field::get(job, &["spec", "podFailurePolicy"]) {
+        } else if let Some(policy) = typed::Job(job).pod_failure_policy() {
             let Some(loaded) = view.load_if_current(pod)? else { return Ok(None) };
             End::Failure(policy::on_failure(policy, &loaded.value))
         } else {

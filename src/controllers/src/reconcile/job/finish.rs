@@ -15,6 +15,7 @@ use super::{FINALIZER, is_tracked};
 use crate::deletion::{mark_deleted, remove_finalizer};
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, View};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +77,13 @@ impl Finish {
     fn announced(job: &Value) -> Option<Self> {
         Outcome::ALL.into_iter().find_map(|outcome| {
             let known = condition::get(job, outcome.announcement())?;
-            let text = |field| field::text_or_empty(known, &[field]);
-            let reason = REASONS.into_iter().find(|reason| *reason == text("reason")).unwrap_or_default();
-            (text("status") == "True").then(|| Self { outcome, reason, message: text("message").to_owned() })
+            let reason =
+                REASONS.into_iter().find(|reason| *reason == typed::Condition(known).reason()).unwrap_or_default();
+            (typed::Condition(known).status().unwrap_or_default() == "True").then(|| Self {
+                outcome,
+                reason,
+                message: typed::Condition(known).message().to_owned(),
+            })
         })
     }
 
@@ -143,14 +148,14 @@ pub(super) fn decide(
     if failed > 0 && failed + counts.completed.len() >= completions {
         return Some(Finish::failed("FailedIndexes", "Job has failed indexes"));
     }
-    let rule = policy::on_success(field::get(job, &["spec", "successPolicy"])?, completions, &counts.completed)?;
+    let rule = policy::on_success(typed::Job(job).success_policy()?, completions, &counts.completed)?;
     let message = format!("Matched rules at index {rule}");
     Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy", message })
 }
 
 /// Whether containers that are restarted in their Pods have failed too often.
 fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
-    if field::text(job, &["spec", "template", "spec", "restartPolicy"]) != Some("OnFailure") {
+    if typed::Job(job).template_restart_policy() != Some("OnFailure") {
         return false;
     }
     let unfinished = pods.iter().filter_map(|pod| pod.pod()).filter(|facts| facts.phase < Phase::Succeeded);
@@ -160,15 +165,15 @@ fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
 
 /// When the Job has been active for too long.
 pub(super) fn deadline(job: &Value, spec: &Spec) -> Option<Timestamp> {
-    let allowed = field::int(job, &["spec", "activeDeadlineSeconds"]).filter(|_| !spec.is_suspended)?;
-    let started = field::text(job, &["status", "startTime"]).and_then(Timestamp::parse)?;
+    let allowed = typed::Job(job).active_deadline_seconds().filter(|_| !spec.is_suspended)?;
+    let started = typed::Job(job).status_start_time().and_then(Timestamp::parse)?;
     Some(started.plus_secs(u64::try_from(allowed).unwrap_or_default()))
 }
 
 /// When the Job has finished, if it has.
 pub(super) fn finished_at(job: &Value) -> Option<Timestamp> {
     Outcome::ALL.into_iter().filter(|outcome| condition::is_true(job, outcome.condition())).find_map(|outcome| {
-        let since = field::text(condition::get(job, outcome.condition())?, &["lastTransitionTime"]);
+        let since = typed::Condition(condition::get(job, outcome.condition())?).last_transition_time();
         Some(since.and_then(Timestamp::parse).unwrap_or_default())
     })
 }
@@ -189,7 +194,7 @@ pub(super) fn clean_up(
             remove_finalizer(plan, view.cluster, loaded, FINALIZER);
         }
     }
-    let ttl = field::int(&job.value, &["spec", "ttlSecondsAfterFinished"]);
+    let ttl = typed::Job(&job.value).ttl_seconds_after_finished();
     let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()).filter(|_| object.deletion.is_none()) else {
         return Ok(());
     };

@@ -1,9 +1,9 @@
 //! The rules of `podFailurePolicy` and `successPolicy`.
 
-use quilt_values::field;
 use serde_json::Value;
 
 use super::indexes::Indexes;
+use crate::typed;
 
 /// What the failure of a Pod means.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,11 +17,10 @@ pub(super) enum Action {
 
 /// Applies the first rule that matches a failed Pod.
 pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
-    let of = |field| field::text_or_empty(pod, &["metadata", field]);
-    let name = format!("{}/{}", of("namespace"), of("name"));
-    for (at, rule) in field::items(policy, &["rules"]).iter().enumerate() {
-        let action = field::text_or_empty(rule, &["action"]);
-        let found = match field::get(rule, &["onExitCodes"]) {
+    let name = format!("{}/{}", typed::Metadata(pod).namespace(), typed::Metadata(pod).name());
+    for (at, rule) in typed::PodFailurePolicy(policy).rules().iter().enumerate() {
+        let action = typed::PodFailurePolicyRule(rule).action();
+        let found = match typed::PodFailurePolicyRule(rule).on_exit_codes() {
             Some(codes) => exit_code(codes, pod)
                 .map(|(container, code)| format!("Container {container} for pod {name} failed with exit code {code}")),
             None => condition(rule, pod).map(|kind| format!("Pod {name} has condition {kind}")),
@@ -39,15 +38,15 @@ pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
 
 /// The first container whose exit code the rule names. Zero is never a failure.
 fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
-    let container = field::text(rule, &["containerName"]);
-    let listed = field::items(rule, &["values"]);
-    let wanted = field::text(rule, &["operator"]) == Some("In");
-    let containers = ["containerStatuses", "initContainerStatuses"];
-    let statuses = containers.into_iter().flat_map(|list| field::items(pod, &["status", list]));
+    let container = typed::OnExitCodesRequirement(rule).container_name();
+    let listed = typed::OnExitCodesRequirement(rule).values();
+    let wanted = typed::OnExitCodesRequirement(rule).operator() == Some("In");
+    let containers = [typed::Pod(pod).status_container_statuses(), typed::Pod(pod).status_init_container_statuses()];
+    let statuses = containers.into_iter().flatten();
     statuses
         .filter_map(|status| {
-            let name = field::text_or_empty(status, &["name"]);
-            Some((name, field::int(status, &["state", "terminated", "exitCode"])?))
+            let name = typed::ContainerStatus(status).name();
+            Some((name, typed::ContainerStatus(status).state_terminated_exit_code()?))
         })
         .find(|(name, code)| {
             *code != 0
@@ -58,12 +57,14 @@ fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
 
 /// The type of the Pod's first condition that the rule names.
 fn condition<'a>(rule: &Value, pod: &'a Value) -> Option<&'a str> {
-    let patterns = field::items(rule, &["onPodConditions"]);
+    let patterns = typed::PodFailurePolicyRule(rule).on_pod_conditions();
     let matches = |condition: &&Value| {
-        let is_same = |pattern: &Value, field| field::text(pattern, &[field]) == field::text(condition, &[field]);
-        patterns.iter().any(|pattern| is_same(pattern, "type") && is_same(pattern, "status"))
+        patterns.iter().any(|pattern| {
+            typed::OnPodConditionsPattern(pattern).r#type() == typed::Condition(condition).r#type()
+                && typed::OnPodConditionsPattern(pattern).status() == typed::Condition(condition).status()
+        })
     };
-    field::text(field::items(pod, &["status", "conditions"]).iter().find(matches)?, &["type"])
+    typed::Condition(typed::Pod(pod).status_conditions().iter().find(matches)?).r#type()
 }
 
 /// The position of the first rule that the successful indexes fulfil.
@@ -71,9 +72,9 @@ pub(super) fn on_success(policy: &Value, completions: i64, succeeded: &Indexes) 
     if succeeded.len() == 0 {
         return None;
     }
-    field::items(policy, &["rules"]).iter().position(|rule| {
-        let count = field::int(rule, &["succeededCount"]);
-        match field::text(rule, &["succeededIndexes"]) {
+    typed::SuccessPolicy(policy).rules().iter().position(|rule| {
+        let count = typed::SuccessPolicyRule(rule).succeeded_count();
+        match typed::SuccessPolicyRule(rule).succeeded_indexes() {
             Some(indexes) => {
                 let required = Indexes::parse(indexes, completions);
                 required.common(succeeded) >= count.unwrap_or_else(|| required.len())

@@ -1,9 +1,9 @@
 //! [`Spec`]: what a Job asks for.
 
-use quilt_values::field;
 use serde_json::Value;
 
 use crate::object::{Object, Phase};
+use crate::typed;
 
 pub(super) struct Spec {
     /// Most Pods that run at a time.
@@ -21,18 +21,17 @@ pub(super) struct Spec {
 
 impl Spec {
     pub(super) fn read(job: &Value) -> Self {
-        let int = |field: &str| field::int(job, &["spec", field]);
-        let is_indexed = field::text(job, &["spec", "completionMode"]) == Some("Indexed");
+        let is_indexed = typed::Job(job).completion_mode() == Some("Indexed");
         Self {
-            parallelism: usize::try_from(int("parallelism").unwrap_or(1)).unwrap_or_default(),
-            completions: int("completions"),
-            backoff_limit: int("backoffLimit").unwrap_or(6),
-            backoff_limit_per_index: int("backoffLimitPerIndex").filter(|_| is_indexed),
-            max_failed_indexes: int("maxFailedIndexes"),
+            parallelism: usize::try_from(typed::Job(job).parallelism().unwrap_or(1)).unwrap_or_default(),
+            completions: typed::Job(job).completions(),
+            backoff_limit: typed::Job(job).backoff_limit().unwrap_or(6),
+            backoff_limit_per_index: typed::Job(job).backoff_limit_per_index().filter(|_| is_indexed),
+            max_failed_indexes: typed::Job(job).max_failed_indexes(),
             is_indexed,
-            is_suspended: field::flag(job, &["spec", "suspend"]),
-            replaces_only_failed: field::text(job, &["spec", "podReplacementPolicy"]) == Some("Failed")
-                || field::get(job, &["spec", "podFailurePolicy"]).is_some(),
+            is_suspended: typed::Job(job).suspend(),
+            replaces_only_failed: typed::Job(job).pod_replacement_policy() == Some("Failed")
+                || typed::Job(job).pod_failure_policy().is_some(),
         }
     }
 

@@ -22,6 +22,7 @@ use crate::deletion::{mark_deleted, remove_finalizer};
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::replicaset::note_refused_plan;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Most Pods that one plan counts, so that it has room to replace them.
@@ -69,7 +70,7 @@ impl<'a> JobSync<'a> {
         let now = context.now;
         let before = self.job.value.get("status").cloned();
         let is_deleted = self.object.deletion.is_some();
-        if !self.spec.is_suspended && field::get(&self.job.value, &["status", "startTime"]).is_none() {
+        if !self.spec.is_suspended && typed::Job(&self.job.value).status_start_time_json().is_none() {
             field::set(&mut self.job.value, &["status", "startTime"], now);
         }
         let ended = self.ended()?;
@@ -199,8 +200,8 @@ impl<'a> JobSync<'a> {
         };
         field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(FINALIZER));
         let is_bound = pod.pod().is_some_and(|facts| !facts.node.is_empty());
-        if is_bound || field::get(&loaded.value, &["metadata", "finalizers"]).is_some() {
-            let grace = field::int(&loaded.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
+        if is_bound || typed::Metadata(&loaded.value).finalizers_json().is_some() {
+            let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30);
             mark_deleted(&mut loaded.value, now, if is_bound { u64::try_from(grace).unwrap_or_default() } else { 0 });
             self.plan.update(loaded);
             self.terminating += 1;

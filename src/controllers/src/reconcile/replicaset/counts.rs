@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::object::{Labels, Object, Phase};
 use crate::plan::Plan;
 use crate::tally::{Tally, add};
+use crate::typed;
 use crate::view::View;
 
 /// A failed Pod delays new ones only for this long after its creation.
@@ -43,7 +44,7 @@ pub(super) struct Counts {
 impl Counts {
     /// Those that were kept for the set, or new ones.
     pub(super) fn take(view: &View<'_>, object: &Object, set: &Value, selector: &LabelSelector) -> Box<Self> {
-        let labels = field::map(set, &["spec", "template", "metadata", "labels"]).into_iter().flatten();
+        let labels = typed::ReplicaSet(set).template_labels().into_iter().flatten();
         let template: Labels =
             labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
         if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
@@ -103,7 +104,7 @@ impl Counts {
     }
 
     pub(super) fn status(&self, set: &Value, now: Timestamp, plan: &mut Plan) -> Value {
-        let wait = u64::try_from(field::int(set, &["spec", "minReadySeconds"]).unwrap_or_default()).unwrap_or_default();
+        let wait = u64::try_from(typed::ReplicaSet(set).min_ready_seconds().unwrap_or_default()).unwrap_or_default();
         let mut available = self.ready;
         let newest_first = self.ready_since.iter().rev();
         for (since, count) in newest_first.take_while(|(since, _)| wait > 0 && since.plus_secs(wait) > now) {
@@ -118,9 +119,9 @@ impl Counts {
                 field::set(&mut status, &[name], json!(count));
             }
         }
-        let generation = field::get(set, &["metadata", "generation"]).cloned();
+        let generation = typed::Metadata(set).generation_json().cloned();
         field::set_or_remove(&mut status, &["observedGeneration"], generation);
-        field::keep(&mut status, field::at(set, &["status"]), &["conditions"]);
+        field::keep(&mut status, typed::ReplicaSet(set).status(), &["conditions"]);
         status
     }
 }
