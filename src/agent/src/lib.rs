@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
-//!  (identity on disk) ├─► sync        long poll of the objects ─────► pods (a task for each) ──► runtime, reports
+//!  (identity on disk) ├─► sync        long poll of the objects ─────► supervisor (a task for each pod) ──► runtime, report
 //!                     ├─► tokens      of service accounts, for the volumes of pods
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
 //!                     ├─► eviction    with real containers: of pods, when the node is short of something
@@ -116,9 +116,6 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     // This fails if the program has installed the same provider already.
     let _already_installed = crypto_provider().install_default();
     options.check()?;
-    if options.runtime == RuntimeKind::Cri {
-        runtime::cri::containerd::check_options(&options.containers)?;
-    }
     let monitor = eviction::Monitor::new(&options)?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
     requirements::prepare(&options, &data).await?;

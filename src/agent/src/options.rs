@@ -6,9 +6,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::client::parse_server;
-use crate::error::AgentError;
-
 /// The default `PATH` of containers.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -127,20 +124,6 @@ impl Default for ContainerOptions {
     }
 }
 
-impl ContainerOptions {
-    /// # Errors
-    /// An option is invalid, or a file that it names.
-    pub fn check(&self) -> Result<(), AgentError> {
-        let name = self.bridge_name.as_bytes();
-        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
-        if name.len() > 15 || !name.first().is_some_and(u8::is_ascii_alphabetic) || !name.iter().all(is_plain) {
-            let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
-            return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
-        }
-        Ok(())
-    }
-}
-
 impl AgentOptions {
     #[must_use]
     pub fn new(
@@ -170,76 +153,6 @@ impl AgentOptions {
             keeper: None,
             log_bytes_max: 10 * 1024 * 1024,
             containers: ContainerOptions::default(),
-        }
-    }
-
-    /// # Errors
-    /// An option is invalid.
-    pub fn check(&self) -> Result<(), AgentError> {
-        let refuse = |option, reason: &str| Err(AgentError::Option { option, reason: reason.to_owned() });
-        if self.servers.is_empty() {
-            return refuse("--server", "at least one server is required");
-        }
-        for server in &self.servers {
-            parse_server(server)?;
-        }
-        if self.cluster.is_empty()
-            || !self.cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
-        {
-            return refuse("--cluster", "a cluster ID consists of letters, digits, dashes and underscores");
-        }
-        if let Some(name) = &self.name
-            && (name.is_empty() || name.len() > 253)
-        {
-            return refuse("--name", "a node name must have 1 to 253 characters");
-        }
-        if self.heartbeat.is_zero() {
-            return refuse("heartbeat", "the interval must not be zero");
-        }
-        if self.runtime == RuntimeKind::Cri {
-            if self.address.is_some_and(|address| !address.is_ipv4() || address.is_loopback()) {
-                return refuse("--address", "with --runtime cri a node needs an IPv4 address that is not loopback");
-            }
-            self.containers.check()?;
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn invalid_names_of_links_are_refused() {
-        let check = |name: &str| ContainerOptions { bridge_name: name.to_owned(), ..Default::default() }.check();
-        assert!(check("br-pods_0.15abc").is_ok());
-        for wrong in ["", "..", "-a", "a b", "a\nlink", "a/b", "br-pods_0.16abcd"] {
-            assert!(check(wrong).expect_err(wrong).to_string().starts_with("invalid --bridge-name: "), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn invalid_servers_are_refused() {
-        let check = |server: &str| AgentOptions::new(vec![server.to_owned()], "c", "ca.crt", "data").check();
-        for valid in ["https://10.0.0.1:6443", "https://cp-1", "https://[fd00::1]:6443/"] {
-            assert!(check(valid).is_ok(), "{valid}");
-        }
-        for wrong in [
-            "",
-            "cp 1",
-            "cp-1:6443",
-            "10.0.0.1",
-            "http://cp-1:6443",
-            "https://",
-            "https://cp-1:port",
-            "https://cp-1/api",
-            "https://cp-1?x",
-            "https://me:word@cp-1",
-        ] {
-            let refused = check(wrong).expect_err(wrong).to_string();
-            assert!(refused.starts_with("invalid --server: "), "{wrong}: {refused}");
-            assert!(refused.contains(&format!("\"{wrong}\"")), "{wrong}: {refused}");
         }
     }
 }

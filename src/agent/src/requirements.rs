@@ -1,4 +1,5 @@
-//! What must hold before an agent joins: the host has all that the runtime needs, and no Pod of another runtime runs.
+//! What must hold before an agent joins: its options are valid, the host has all that the runtime needs, and no Pod of
+//! another runtime runs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,6 +9,7 @@ use quilt_network::Missing;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use crate::client::parse_server;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::options::{AgentOptions, ContainerOptions, RuntimeKind};
@@ -40,6 +42,54 @@ impl CriRecord {
     fn flags(&self) -> String {
         let socket = self.socket.as_ref().map(|socket| format!(" --cri-socket {}", socket.display()));
         format!("--runtime cri{}", socket.unwrap_or_default())
+    }
+}
+
+impl ContainerOptions {
+    /// # Errors
+    /// An option is invalid, or a file that it names.
+    pub fn check(&self) -> Result<(), AgentError> {
+        let name = self.bridge_name.as_bytes();
+        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+        if name.len() > 15 || !name.first().is_some_and(u8::is_ascii_alphabetic) || !name.iter().all(is_plain) {
+            let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
+            return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
+        }
+        containerd::check_options(self)
+    }
+}
+
+impl AgentOptions {
+    /// # Errors
+    /// An option is invalid.
+    pub fn check(&self) -> Result<(), AgentError> {
+        let refuse = |option, reason: &str| Err(AgentError::Option { option, reason: reason.to_owned() });
+        if self.servers.is_empty() {
+            return refuse("--server", "at least one server is required");
+        }
+        for server in &self.servers {
+            parse_server(server)?;
+        }
+        if self.cluster.is_empty()
+            || !self.cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
+        {
+            return refuse("--cluster", "a cluster ID consists of letters, digits, dashes and underscores");
+        }
+        if let Some(name) = &self.name
+            && (name.is_empty() || name.len() > 253)
+        {
+            return refuse("--name", "a node name must have 1 to 253 characters");
+        }
+        if self.heartbeat.is_zero() {
+            return refuse("heartbeat", "the interval must not be zero");
+        }
+        if self.runtime == RuntimeKind::Cri {
+            if self.address.is_some_and(|address| !address.is_ipv4() || address.is_loopback()) {
+                return refuse("--address", "with --runtime cri a node needs an IPv4 address that is not loopback");
+            }
+            self.containers.check()?;
+        }
+        Ok(())
     }
 }
 
@@ -97,4 +147,42 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
         );
     }
     wanted.write(&data_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_names_of_links_are_refused() {
+        let check = |name: &str| ContainerOptions { bridge_name: name.to_owned(), ..Default::default() }.check();
+        assert!(check("br-pods_0.15abc").is_ok());
+        for wrong in ["", "..", "-a", "a b", "a\nlink", "a/b", "br-pods_0.16abcd"] {
+            assert!(check(wrong).expect_err(wrong).to_string().starts_with("invalid --bridge-name: "), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn invalid_servers_are_refused() {
+        let check = |server: &str| AgentOptions::new(vec![server.to_owned()], "c", "ca.crt", "data").check();
+        for valid in ["https://10.0.0.1:6443", "https://cp-1", "https://[fd00::1]:6443/"] {
+            assert!(check(valid).is_ok(), "{valid}");
+        }
+        for wrong in [
+            "",
+            "cp 1",
+            "cp-1:6443",
+            "10.0.0.1",
+            "http://cp-1:6443",
+            "https://",
+            "https://cp-1:port",
+            "https://cp-1/api",
+            "https://cp-1?x",
+            "https://me:word@cp-1",
+        ] {
+            let refused = check(wrong).expect_err(wrong).to_string();
+            assert!(refused.starts_with("invalid --server: "), "{wrong}: {refused}");
+            assert!(refused.contains(&format!("\"{wrong}\"")), "{wrong}: {refused}");
+        }
+    }
 }
