@@ -148,6 +148,18 @@ const LAYERS: &[(&str, &str)] = &[
         "options ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version",
     ),
     (
+        "src/cli/src/",
+        "reference man_pages completions setup config arguments restore operator init dev ui envtest login kubeconfig \
+         exec_credential proxy server agent tenant cluster node workload wait placement manifest history token status \
+         backup_status image version listing follow scope find confirm format client session discovery",
+    ),
+    (
+        "src/values/src/",
+        "summary references manifest volumes event partial workload_rebalance disruption amounts document schedule size \
+         stored label_selector node_rules condition status go_struct field_error canonical duration field int_or_string \
+         jsonpath jwt names phase quantity scan shorten time_zone timestamp well_known",
+    ),
+    (
         "src/server/src/",
         "reference assemble operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
     ),
@@ -187,7 +199,7 @@ fn check_imports(name: &str, text: &str) -> Vec<String> {
             for path in group.map_or_else(|| vec![rest], |group| group.split(", ").collect()) {
                 let other = path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
                 // In a module within the file, such as its tests, `super` is one step short of the root.
-                if !allowed.contains(&other) && !is_constant(other) && (prefix == "crate::" || layers.contains(&other))
+                if !allowed.contains(&other) && !is_root_item(other) && (prefix == "crate::" || layers.contains(&other))
                 {
                     errors.push(format!("{name}:{}: {own} must not import {other}, which is not below it", number + 1));
                 }
@@ -197,8 +209,9 @@ fn check_imports(name: &str, text: &str) -> Vec<String> {
     errors
 }
 
-fn is_constant(name: &str) -> bool {
-    name.len() > 1 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+/// Constants, and the definition of the whole command line, which commands parse their settings with.
+fn is_root_item(name: &str) -> bool {
+    name == "Cli" || name.len() > 1 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
 }
 
 fn check_package(package: &Package) -> Vec<String> {
