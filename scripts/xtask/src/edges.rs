@@ -149,9 +149,9 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/cli/src/",
-        "reference man_pages completions setup config arguments restore operator init dev ui envtest login kubeconfig \
-         exec_credential proxy server agent tenant cluster node workload wait placement manifest history token status \
-         backup_status image version listing follow scope find confirm format client session discovery",
+        "reference man_pages completions setup config arguments cluster restore operator init dev ui envtest login \
+         setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement manifest \
+         history token status backup_status image version listing follow scope find confirm format client discovery",
     ),
     (
         "src/values/src/",
@@ -211,7 +211,8 @@ fn check_imports(name: &str, text: &str) -> Vec<String> {
 
 /// Constants, and the definition of the whole command line, which commands parse their settings with.
 fn is_root_item(name: &str) -> bool {
-    name == "Cli" || name.len() > 1 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+    ["Cli", "Command"].contains(&name)
+        || name.len() > 1 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
 }
 
 fn check_package(package: &Package) -> Vec<String> {

@@ -43,7 +43,7 @@ pub(super) fn parse() -> anyhow::Result<ArgMatches> {
             }
         }
         Some(role) if source(inner, "data_dir") == Some(ValueSource::DefaultValue) => {
-            defaults.push(("data_dir", super::config::read_variables(role)?.read_files()?.values("data-dir").to_vec()));
+            defaults.push(("data_dir", read_variables(role)?.read_files()?.values("data-dir").to_vec()));
         }
         _ => {}
     }
@@ -99,4 +99,10 @@ pub(super) fn explain(error: &clap::Error, settings: &Settings) -> anyhow::Error
 /// Warnings about the environment of this process.
 pub(super) fn check_variables() -> Vec<String> {
     config::check_variables(&Cli::command(), std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))
+}
+
+/// The settings of a role that is started in this environment without flags, before its files are read.
+pub(super) fn read_variables(role: Role) -> anyhow::Result<Settings> {
+    let matches = Cli::command().ignore_errors(true).try_get_matches_from(["quiltd", role.name()])?;
+    Ok(Settings::new(role, &Cli::command(), innermost(&matches)))
 }

@@ -139,7 +139,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn an_id_counts_before_a_name() {

@@ -12,8 +12,8 @@ use futures::future::FutureExt;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt};
 use serde::de::DeserializeOwned;
 
+use crate::client::session::{Request, Session};
 use crate::scope::{METADATA, TenantCluster};
-use crate::session::{Request, Session};
 
 /// Only changes from now on, and of each object only its metadata.
 const WATCH: &str = "watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";

@@ -173,6 +173,12 @@ pub(crate) fn resource(api_version: &str, kind: &str) -> String {
     }
 }
 
+/// What a client reads from this JSON.
+#[cfg(test)]
+pub(crate) fn typed<T: serde::de::DeserializeOwned>(json: Value) -> T {
+    serde_json::from_value(json).expect("JSON of this type")
+}
+
 #[cfg(test)]
 mod tests {
 

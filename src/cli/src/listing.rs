@@ -142,15 +142,10 @@ pub(crate) fn cell(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
-/// What a client reads from this JSON.
-#[cfg(test)]
-pub(crate) fn typed<T: serde::de::DeserializeOwned>(json: serde_json::Value) -> T {
-    serde_json::from_value(json).expect("JSON of this type")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::typed;
 
     #[test]
     fn changes_are_found_by_id() {

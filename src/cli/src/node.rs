@@ -225,7 +225,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn nodes_are_rows() {

@@ -230,7 +230,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     fn placements() -> Placements {
         let names = [("w", "web"), ("v", "web"), ("n", "node-1")].map(|(id, name)| (id.to_owned(), name.to_owned()));

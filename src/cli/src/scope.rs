@@ -11,8 +11,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::client::Connection;
+use crate::client::session::{Limit, Request, Session};
 use crate::find::{self, Listed};
-use crate::session::{Limit, Request, Session};
 
 pub(crate) const CLUSTERS: &str = "/api/clusters";
 /// The clusters of all tenants that a key may use, with only their IDs, names and tenants.

@@ -170,7 +170,7 @@ fn table(status: &status::Status) {
         feature_level(status),
         super::backup_status::line(status),
         certificates(status),
-        history(status),
+        describe_history(status),
     ]
     .into_iter()
     .flatten();
@@ -240,7 +240,7 @@ fn certificates(status: &status::Status) -> Option<String> {
 }
 
 /// The revisions that can be read in every cluster.
-fn history(status: &status::Status) -> Option<String> {
+fn describe_history(status: &status::Status) -> Option<String> {
     Some(format!("readable history: revisions {} to {}", status.history.as_ref()?.floor, status.revision))
 }
 
@@ -312,8 +312,8 @@ fn log_sync(replica: &Member) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{feature_level, history, name_the_release, obstacle, row};
-    use crate::listing::typed;
+    use super::{describe_history, feature_level, name_the_release, obstacle, row};
+    use crate::format::typed;
 
     #[test]
     fn waiting_ends_when_all_voters_have_caught_up() {
@@ -368,8 +368,8 @@ mod tests {
     #[test]
     fn the_history_is_shown() {
         let status = json!({"revision": 40, "history": {"floor": 12, "floors": [], "floors_left_out": 0}});
-        assert_eq!(history(&typed(status)).as_deref(), Some("readable history: revisions 12 to 40"));
-        assert_eq!(history(&typed(json!({"revision": 40}))), None);
+        assert_eq!(describe_history(&typed(status)).as_deref(), Some("readable history: revisions 12 to 40"));
+        assert_eq!(describe_history(&typed(json!({"revision": 40}))), None);
     }
 
     #[test]

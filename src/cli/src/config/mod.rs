@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use clap::CommandFactory;
 use quilt_host::config::{Role, Setting, Settings, Source};
 use quilt_host::output;
 use serde::Serialize;
@@ -51,7 +50,7 @@ impl Config {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let Verb::Show { role, config, output } = self.verb;
         let is_node = config.is_none() && Role::Agent.default_file().exists() && !Role::Server.default_file().exists();
-        let mut given = read_variables(role.unwrap_or(if is_node { Role::Agent } else { Role::Server }))?;
+        let mut given = arguments::read_variables(role.unwrap_or(if is_node { Role::Agent } else { Role::Server }))?;
         given.file = config.or(given.file);
         for warning in arguments::check_variables() {
             output::note(&format!("warning: {warning}"));
@@ -68,12 +67,6 @@ impl Config {
         })?;
         parse(&settings)?.check()
     }
-}
-
-/// The settings of a role that is started in this environment without flags, before its files are read.
-pub(super) fn read_variables(role: Role) -> anyhow::Result<Settings> {
-    let matches = Cli::command().ignore_errors(true).try_get_matches_from(["quiltd", role.name()])?;
-    Ok(Settings::new(role, &Cli::command(), arguments::innermost(&matches)))
 }
 
 /// The command that runs with these settings.

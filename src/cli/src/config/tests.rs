@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use clap::ArgMatches;
+use clap::{ArgMatches, CommandFactory};
 use quilt_host::config::{check_variables, file};
 use quilt_host::exit;
 

@@ -20,9 +20,9 @@ use quilt_kube_api::control_plane::PemPair;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::client::session::{Limit, Session};
 use crate::client::{Connection, block_on, duration};
 use crate::kubeconfig::text::{Credential, render};
-use crate::session::{Limit, Session};
 use crate::{exec_credential, find};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";

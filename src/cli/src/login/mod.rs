@@ -17,8 +17,8 @@ use quilt_host::{http, machine, output};
 use super::client::{Connection, DEFAULT_ADDRESS, block_on};
 use super::confirm::Confirm;
 use super::kubeconfig::Kubeconfig;
-use super::session::{Limit, Request, Session};
-use super::setup::token::{Purpose, Reached, SetupToken};
+use crate::client::session::{Limit, Request, Session};
+use crate::setup_token::{Purpose, Reached, SetupToken};
 
 /// Connect quiltd and kubectl on this machine to a control plane.
 ///

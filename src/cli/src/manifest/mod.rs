@@ -204,7 +204,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn differences_are_lines() {

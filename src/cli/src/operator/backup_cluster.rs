@@ -17,7 +17,7 @@ use reqwest::Method;
 use super::backup::{Backup, read_key};
 use super::each_replica::Selection;
 use crate::client::Connection;
-use crate::session::{Limit, Request, Session};
+use crate::client::session::{Limit, Request, Session};
 
 /// A replica may have to download and unpack the backup.
 const READ_TIME: Duration = Duration::from_secs(3_600);

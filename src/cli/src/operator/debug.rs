@@ -15,9 +15,9 @@ use serde::Serialize;
 
 use super::each_replica::{EachReplica, STATUS, Selection};
 use super::log_level;
+use crate::client::session::Request;
 use crate::client::{block_on, duration};
 use crate::format::Output;
-use crate::session::Request;
 
 const METRICS: &str = "/api/admin/metrics";
 /// The files of each replica with their routes, before and after the interval.

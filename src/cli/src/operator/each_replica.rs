@@ -14,8 +14,8 @@ use quilt_host::tls::files;
 use quilt_host::{http, output};
 use reqwest::Method;
 
+use crate::client::session::{Limit, Request, Session};
 use crate::client::{API_PORT, Connection};
-use crate::session::{Limit, Request, Session};
 
 pub(super) const STATUS: &str = "/api/admin/status";
 

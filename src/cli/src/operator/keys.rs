@@ -16,11 +16,11 @@ use quilt_kube_api::RootKey;
 use quilt_kube_api::seal::fingerprint;
 use reqwest::Method;
 
+use crate::client::session::{Limit, Session};
 use crate::client::{Connection, block_on, duration};
 use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::listing::{cell, timestamp};
-use crate::session::{Limit, Session};
 
 const KEYS: &str = "/api/admin/keys";
 const ROOT_KEY: &str = "/api/admin/root-key";

@@ -12,10 +12,10 @@ use reqwest::Method;
 use serde::Serialize;
 
 use super::each_replica::Selection;
+use crate::client::session::Request;
 use crate::client::{block_on, duration, whole_seconds};
 use crate::format::Output;
 use crate::listing::cell;
-use crate::session::Request;
 
 pub(super) const PATH: &str = "/api/admin/log-level";
 

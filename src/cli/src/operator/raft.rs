@@ -194,7 +194,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn the_effect_counts_voters_not_replicas() {

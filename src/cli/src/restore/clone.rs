@@ -11,10 +11,10 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use super::{Restore, SERVER_TIME, count_objects, export, plan, source};
+use crate::client::session::{Limit, Session};
 use crate::client::{Connection, whole_seconds};
 use crate::format::Detail;
 use crate::scope::{CLUSTERS, TenantCluster, is_missing};
-use crate::session::{Limit, Session};
 use crate::tenant;
 
 #[derive(Serialize)]

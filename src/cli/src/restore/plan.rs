@@ -9,10 +9,10 @@ use quilt_host::output::{self, Table};
 use reqwest::Method;
 
 use super::SERVER_TIME;
+use crate::client::session::RESTORE;
 use crate::format::{Detail, resource};
 use crate::history::field_lines;
 use crate::scope::TenantCluster;
-use crate::session::RESTORE;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Without `-o wide`, for each action. Deletions and objects with notes are all shown.

@@ -12,9 +12,9 @@ use quilt_host::{http, output};
 
 use super::draft::Draft;
 use super::service::{Service, write_shared};
-use super::token::{Purpose, SetupToken};
 use super::{Options, checks};
 use crate::client::block_on;
+use crate::setup_token::{Purpose, SetupToken};
 use crate::{Command, config};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,6 @@ mod checks;
 mod draft;
 mod server;
 pub(super) mod service;
-pub(super) mod token;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,9 +15,9 @@ use quilt_host::output;
 
 use self::draft::{Draft, FlagsOf};
 use self::service::Service;
-use self::token::NewSetupToken;
 use super::client::{Connection, duration};
 use super::confirm::Confirm;
+use crate::setup_token::NewSetupToken;
 
 /// The heading of the flags that `setup` only stores.
 pub(super) const STORED_FLAGS: &str = "Settings, which are stored in /etc/quiltd";

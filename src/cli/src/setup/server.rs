@@ -15,10 +15,10 @@ use quilt_host::{http, machine, output};
 
 use super::draft::Draft;
 use super::service::{self, Service};
-use super::token::{NewSetupToken, Purpose, SetupToken};
 use super::{Options, checks};
 use crate::client::block_on;
 use crate::login::StoredLogin;
+use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

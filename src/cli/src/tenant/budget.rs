@@ -196,7 +196,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn limits_are_read_as_people_type_them() {

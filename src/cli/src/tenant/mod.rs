@@ -18,7 +18,7 @@ use reqwest::Method;
 
 use self::budget::BudgetVerb;
 use crate::client::{Connection, duration, whole_seconds};
-use crate::cluster::deletion::{self, Deletion};
+use crate::deletion::{self, Deletion};
 use crate::format::Output;
 use crate::listing::{cell, timestamp};
 
@@ -319,7 +319,7 @@ mod tests {
     use serde_json::json;
 
     use super::find;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn a_tenant_named_like_the_id_of_another_is_not_found_by_it() {

@@ -269,7 +269,7 @@ impl Resource for Workloads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::listing::typed;
+    use crate::format::typed;
 
     #[test]
     fn workloads_are_rows() {

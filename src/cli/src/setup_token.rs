@@ -17,9 +17,9 @@ use quilt_host::{http, input, output};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
+use crate::client::session::{Limit, Request, Session};
 use crate::client::{Connection, block_on, duration, tls_address, whole_seconds};
 use crate::find;
-use crate::session::{Limit, Request, Session};
 
 const CA: &str = "/api/admin/ca";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,7 +60,7 @@ pub(crate) struct SetupToken {
     pub(crate) secret: String,
     /// The ID of the cluster that agents join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) cluster: Option<String>,
+    pub(crate) cluster: Option<String>,
 }
 
 /// A replica of the token's control plane.
@@ -144,7 +144,7 @@ fn check_clock(url: &str, response: &reqwest::Response) {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct NewSetupToken {
+pub(crate) struct NewSetupToken {
     /// What the token admits.
     purpose: Purpose,
     /// How long the token is valid, from 1m to 24h.
@@ -166,7 +166,7 @@ pub(super) struct NewSetupToken {
 
 impl NewSetupToken {
     /// The tokens of a new control plane.
-    pub(super) fn first() -> [Self; 3] {
+    pub(crate) fn first() -> [Self; 3] {
         let ttl = Duration::from_secs(3_600);
         [(Purpose::Server, Some(2)), (Purpose::Agent, Some(100)), (Purpose::Login, None)].map(|(purpose, uses)| Self {
             purpose,
@@ -178,7 +178,7 @@ impl NewSetupToken {
         })
     }
 
-    pub(super) fn print(&self, connection: &Connection) -> anyhow::Result<()> {
+    pub(crate) fn print(&self, connection: &Connection) -> anyhow::Result<()> {
         let misplaced = [
             ("--uses", self.uses.is_some() && self.purpose == Purpose::Login),
             ("--cluster", self.cluster.is_some() && self.purpose != Purpose::Agent),

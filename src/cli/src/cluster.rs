@@ -1,7 +1,5 @@
 //! `quiltd cluster`: a tenant's Quilt clusters, and the join tokens for their nodes.
 
-pub(super) mod deletion;
-
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -14,8 +12,8 @@ use quilt_host::output;
 use quilt_proto::ClusterId;
 use reqwest::Method;
 
-use self::deletion::Deletion;
 use crate::client::{Connection, duration, whole_seconds};
+use crate::deletion::{self, Deletion};
 use crate::find;
 use crate::format::Output;
 use crate::listing::{cell, timestamp};

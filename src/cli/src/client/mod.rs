@@ -1,5 +1,7 @@
 //! [`Connection`]: the flags that all client commands share, and single requests to a replica.
 
+pub(crate) mod session;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +13,8 @@ use reqwest::Method;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use crate::client::session::{Limit, Request, Session};
 use crate::discovery::DiscoveryOptions;
-use crate::session::{Limit, Request, Session};
 
 /// Default port of the API.
 pub(crate) const API_PORT: u16 = 6443;

@@ -32,7 +32,7 @@ pub(crate) trait Deleted: Default + Serialize + DeserializeOwned {
 impl Deleted for DeletedClusters {
     const KIND: &'static str = "cluster";
     const PATH: &'static str = "/api/deleted-clusters";
-    const COLLECTION: &'static str = super::CLUSTERS;
+    const COLLECTION: &'static str = "/api/clusters";
 
     fn common(&self) -> DeletedClusters {
         self.clone()
