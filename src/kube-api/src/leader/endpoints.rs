@@ -3,7 +3,7 @@
 //! Each replica records its own address. From these records the leader writes Endpoints and EndpointSlices into every
 //! cluster. It removes the record of a replica that left the membership or has not responded to it for [`LEASE`].
 //! Responses to Raft messages renew that lease, so an idle control plane writes nothing. A replica that returns records
-//! itself again. Clients learn the replicas from the same records: see [`add_replicas_header`].
+//! itself again. Clients learn the replicas from the same records: see [`crate::store::api_addresses`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -270,12 +270,12 @@ pub fn record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadE
     typed_record(view, key)
 }
 
-/// As [`record`], with its type.
+/// As [`record()`], with its type.
 pub fn typed_record<T: DeserializeOwned>(view: &View, key: &Key) -> Result<Option<(T, Revision)>, ReadError> {
     view.get(key)?.map(|record| parse_record(key, &record)).transpose()
 }
 
-/// As [`record`], for records that most requests read.
+/// As [`record()`], for records that most requests read.
 pub(crate) fn cached_record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadError> {
     view.get_cached(key)?.map(|record| parse_record(key, &record)).transpose()
 }

@@ -1,6 +1,6 @@
 //! Validation: whether an object may be stored, and if not, which fields are invalid.
 //!
-//! Every kind has [metadata]. Single kinds have [tables](rules), and code that their hooks
+//! Every kind has [metadata]. Single kinds have [tables], and code that their hooks
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
 mod admission_expressions;
