@@ -237,7 +237,7 @@ fn check_running(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result
 /// Creates a join token. Every agent without an identity uses it once.
 async fn join_token(client: &reqwest::Client, layout: &Layout, agents: u16) -> anyhow::Result<String> {
     let api = &layout.replicas.first().context("there is a first replica")?.api;
-    // The limits of the tenant's key are left to the user.
+    // The limits of the tenant's key are left to the user. This request also waits for the first feature level.
     let issue = client.post(format!("{api}/api/admin/tenants/default/tokens"));
     let tenant: Token = create_token(issue.header("x-quilt-admin-key", &layout.keys.admin_token)).await?;
     let create = client.post(format!("{api}/api/clusters/default/join-tokens")).bearer_auth(tenant.token);

@@ -80,6 +80,12 @@ impl Store {
             || tokio::time::timeout(ACTIVATION_TIMEOUT, self.replica.activation(feature)).await.is_ok()
     }
 
+    /// Waits a moment for a new control plane to get its feature level. A credential from before that would outlive the one
+    /// that has asked for it.
+    pub async fn wait_for_first_level(&self) {
+        self.has_feature(Feature::LevelInData).await;
+    }
+
     /// The wall time of this replica as a `metav1.Time`.
     #[must_use]
     pub fn now(&self) -> String {

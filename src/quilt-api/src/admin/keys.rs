@@ -121,6 +121,9 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
     let NewKey { name, role, cluster_id: cluster, ttl_secs } = fields::read(body)?;
     let replica = call.replica();
     let is_limited = role.is_some() || cluster.is_some() || ttl_secs.is_some();
+    if is_limited {
+        call.api.store.wait_for_first_level().await;
+    }
     let (key_id, secret) = (fresh_id(), Secret::generate(SecretKind::ApiKey));
     let (created_at, now_ms) = (replica.wall_ms() / 1000, replica.cluster_time_ms());
     let written = call

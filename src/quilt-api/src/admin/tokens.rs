@@ -20,6 +20,7 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
     let NewToken { ttl_secs } = fields::read(body)?;
     let ttl_secs = ttl_secs.unwrap_or(TOKEN_TTL_SECS);
     let replica = call.replica();
+    call.api.store.wait_for_first_level().await;
     // The id of the control plane never changes.
     let issuer = replica.status().cluster;
     let written = call

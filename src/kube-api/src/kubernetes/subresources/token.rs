@@ -56,6 +56,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         return Err(Status::invalid(resource, "", &errors).into());
     }
     let bound_to = field::get(&review, &["spec", "boundObjectRef"]).cloned();
+    request.api.store.wait_for_first_level().await;
     let plan = |view: &View, bound: Option<&Bound>| {
         let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
         let account = SERVICE_ACCOUNTS.get(view, cluster, &request.namespace, &request.name)?;
