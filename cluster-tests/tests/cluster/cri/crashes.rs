@@ -24,8 +24,8 @@ const INVENTORY: &str = r#"
     find /run /var/lib/quilt-agent -regex '.*/[0-9]+\.[0-9]+\.[0-9]+\.[0-9]+'
     find /sys/fs/cgroup -name '*pod*-*' -o -name '*pod*_*'
     ls /var/lib/quilt-agent/pods
-    # The agent's own ports change with each start.
-    nft list ruleset | sed -E 's/[0-9]{5}/PORT/g'"#;
+    # The agent's own ports change with each start, and it renews the elements that say that it serves the API and DNS.
+    nft list ruleset | sed -E '/ (10.244.0.1|10.96.0.1|10.96.0.10) expires /d; s/[0-9]{5}/PORT/g'"#;
 
 /// Each Pod has what takes a step to set up and to remove: a policy, a port of the host, and a volume in memory.
 fn manifest() -> String {
