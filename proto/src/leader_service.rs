@@ -73,6 +73,9 @@ impl LeaderRequest for EventsRequest {
 /// An Event about a Pod, as its node reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodEvent {
+    /// The container that it is about, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub field_path: String,
     /// What happened, for people.
     pub message: String,
     /// Name of the Pod.
@@ -272,6 +275,7 @@ mod tests {
         travels_as(&HeartbeatsReply { last: vec![Some(1_767_866_400), None] }, r#"{"last":[1767866400,null]}"#);
 
         let event = PodEvent {
+            field_path: String::new(),
             message: "Started container main".into(),
             name: "web-1".into(),
             namespace: "default".into(),

@@ -28,6 +28,21 @@ pub fn tls_client() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error>
     ClientConfig::builder_with_provider(Arc::new(crypto_provider())).with_safe_default_protocol_versions()
 }
 
+/// Adds the likely cause and its cure to the error of a client that may not support the algorithms of a server.
+#[must_use]
+pub fn explain_algorithms(error: &str) -> String {
+    const SIGNS: [&str; 4] =
+        ["UnsupportedSignatureAlgorithm", "BadSignature", "HandshakeFailure", "peer is incompatible"];
+    let Some(sign) = SIGNS.into_iter().find(|sign| error.contains(sign)) else { return error.to_owned() };
+    // Hundreds of hexadecimal digits may follow.
+    let start = error.split(sign).next().unwrap_or_default();
+    format!(
+        "{start}{sign}: the server may use an algorithm that quiltd does not support. Its certificate and its CA need a key of \
+         RSA with at least 2048 bits, Ed25519, or ECDSA P-256 or P-384 with SHA-256 or SHA-384, and it has to offer TLS 1.3, \
+         or TLS 1.2 with ECDHE and AES-GCM or ChaCha20"
+    )
+}
+
 /// Decides which certificates of servers a client accepts.
 pub trait ServerTrust: Debug + Send + Sync {
     /// # Errors
@@ -88,5 +103,23 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn errors_of_algorithms_name_the_cure() {
+        use rustls::{AlertDescription, CertificateError, Error};
+        let unsupported = CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id: vec![7; 900],
+            supported_algorithms: Vec::new(),
+        };
+        let failure = Error::AlertReceived(AlertDescription::HandshakeFailure);
+        for error in [unsupported.into(), CertificateError::BadSignature.into(), failure] {
+            let text = super::explain_algorithms(&error.to_string());
+            assert!(text.contains("RSA with at least 2048 bits") && text.len() < 400, "{text}");
+        }
+        assert_eq!(super::explain_algorithms("UnknownIssuer"), "UnknownIssuer");
     }
 }

@@ -25,6 +25,7 @@ const PAUSE_MS: u64 = 1_000;
 const REMEMBERED_MAX: usize = 2_000;
 /// Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
+const FIELD_PATH_BYTES_MAX: usize = 128;
 
 /// An Event to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub struct PendingEvent {
 }
 
 /// Reasons that nodes use in Events about their Pods, as kubelets do.
-const REASONS_OF_NODES: [&str; 27] = [
+pub const REASONS_OF_NODES: [&str; 42] = [
     "Created",
     "Started",
     "Killing",
@@ -63,6 +64,22 @@ const REASONS_OF_NODES: [&str; 27] = [
     "ExceededGracePeriod",
     "DNSConfigForming",
     "InvalidEnvironmentVariableNames",
+    "ResizeCompleted",
+    "Terminated",
+    // A node does not admit the Pod.
+    "OutOfcpu",
+    "OutOfmemory",
+    "OutOfpods",
+    "OutOfephemeral-storage",
+    "OutOfhugepages-2Mi",
+    "OutOfhugepages-1Gi",
+    "NodeAffinity",
+    "NodePorts",
+    "TaintToleration",
+    "PodOSNotSupported",
+    "SysctlForbidden",
+    "AppArmor",
+    "SupplementalGroupsPolicyNotSupported",
     // No kubelet has this one: the runtime of the node ignores a field of the Pod.
     "Unsupported",
 ];
@@ -86,13 +103,16 @@ impl PendingEvent {
     /// # Errors
     /// The name of a field that is empty, or has a value that nodes do not report.
     pub fn of_node(event: &PodEvent) -> Result<Self, &'static str> {
-        let PodEvent { message, name, namespace, reason, r#type, uid } = event;
+        let PodEvent { field_path, message, name, namespace, reason, r#type, uid } = event;
+        if field_path.len() > FIELD_PATH_BYTES_MAX {
+            return Err("field_path");
+        }
         let texts = [("namespace", namespace), ("name", name), ("uid", uid), ("message", message)];
         if let Some((field, _)) = texts.into_iter().find(|(_, text)| text.is_empty()) {
             return Err(field);
         }
         Ok(Self {
-            regarding: ObjectReference::pod(namespace, name, uid),
+            regarding: ObjectReference { field_path: field_path.clone(), ..ObjectReference::pod(namespace, name, uid) },
             kind: match r#type.as_str() {
                 "Normal" => EventType::Normal,
                 "Warning" => EventType::Warning,
@@ -128,6 +148,8 @@ pub struct ObjectReference {
     pub namespace: String,
     pub name: String,
     pub uid: String,
+    /// Empty unless it is about a part of the object.
+    pub field_path: String,
 }
 
 impl ObjectReference {
@@ -140,13 +162,14 @@ impl ObjectReference {
             namespace: of("namespace"),
             name: of("name"),
             uid: of("uid"),
+            field_path: String::new(),
         }
     }
 
     #[must_use]
     pub fn pod(namespace: &str, name: &str, uid: &str) -> Self {
         let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
-        Self { api_version: "v1".into(), kind: "Pod".into(), namespace, name, uid }
+        Self { api_version: "v1".into(), kind: "Pod".into(), namespace, name, uid, field_path: String::new() }
     }
 }
 
@@ -165,7 +188,7 @@ pub struct Recorder {
     cluster: String,
     /// Each with the component that reports it.
     waiting: VecDeque<(&'static str, PendingEvent)>,
-    /// By uid, reason and message.
+    /// By uid with the part of the object, reason and message.
     recorded: HashMap<(String, &'static str, String), Recorded>,
     /// Bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than the rest.
     allowance: i64,
@@ -268,7 +291,7 @@ impl Recorder {
         if self.recorded.len() >= REMEMBERED_MAX {
             self.recorded.clear();
         }
-        let same = (event.regarding.uid.clone(), event.reason, event.message.clone());
+        let same = (event.regarding.uid.clone() + &event.regarding.field_path, event.reason, event.message.clone());
         let recorded = match self.recorded.get_mut(&same) {
             Some(recorded) => {
                 recorded.count = recorded.count.saturating_add(1);
@@ -293,7 +316,7 @@ impl Recorder {
 /// The Event as stored.
 fn object(event: &PendingEvent, namespace: &str, recorded: &Recorded, now: &str, component: &str) -> Value {
     let regarding = &event.regarding;
-    json!({
+    let mut object = json!({
         "metadata": {
             "name": recorded.key.parts().name, "namespace": namespace, "uid": recorded.uid,
             "creationTimestamp": recorded.first,
@@ -305,7 +328,11 @@ fn object(event: &PendingEvent, namespace: &str, recorded: &Recorded, now: &str,
         "reason": event.reason, "message": event.message, "type": event.kind.name(), "count": recorded.count,
         "firstTimestamp": recorded.first, "lastTimestamp": now, "eventTime": null,
         "source": { "component": component }, "reportingComponent": component, "reportingInstance": "",
-    })
+    });
+    if !regarding.field_path.is_empty() {
+        field::set(&mut object, &["involvedObject", "fieldPath"], regarding.field_path.as_str());
+    }
+    object
 }
 
 /// A version 4 UUID as text.

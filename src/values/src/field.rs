@@ -169,13 +169,13 @@ pub fn equal_except(one: &Value, other: &Value, ignored: &[&str]) -> bool {
 
 /// Whether `path` is set, in any item of the lists on the way.
 #[must_use]
-pub fn is_set(place: &Value, path: &[&str]) -> bool {
+pub fn is_set(place: &Value, path: &[impl AsRef<str>]) -> bool {
     match (place, path) {
         (Value::Null, _) => false,
         (Value::Array(items), _) => items.iter().any(|item| is_set(item, path)),
         (Value::Object(map), []) => !map.is_empty(),
         (_, []) => true,
-        (_, [key, rest @ ..]) => place.get(*key).is_some_and(|place| is_set(place, rest)),
+        (_, [key, rest @ ..]) => place.get(key.as_ref()).is_some_and(|place| is_set(place, rest)),
     }
 }
 

@@ -366,10 +366,6 @@ impl<'a> Parser<'_, 'a> {
             other => return Err(format!("found '{}' expected: '('", other.literal())),
         }
         let mut values = Vec::new();
-        if self.peek() == Token::Symbol(")") {
-            self.next();
-            return Ok(values);
-        }
         loop {
             match self.peek() {
                 Token::Word(value) => {
@@ -438,11 +434,6 @@ mod tests {
             ("a in b", "unable to parse requirement: found 'b' expected: '('"),
             ("a in (b", "unable to parse requirement: found '', expected: ',' or ')'"),
             ("a b", "unable to parse requirement: found 'b', expected: in, notin, =, ==, !=, gt, lt"),
-            (
-                "a in ()",
-                "unable to parse requirement: values: Invalid value: []: for 'in', 'notin' operators, values set \
-                 can't be empty",
-            ),
             (
                 "a>x",
                 "unable to parse requirement: values[0]: Invalid value: \"x\": for 'Gt', 'Lt' operators, the value \

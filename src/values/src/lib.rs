@@ -11,6 +11,7 @@ pub mod condition;
 pub mod disruption;
 pub mod document;
 pub mod duration;
+pub mod env_file;
 pub mod event;
 pub mod field;
 pub mod field_error;

@@ -137,6 +137,15 @@ pub fn qualified_name(text: &str) -> Vec<String> {
     errors
 }
 
+/// Whether a resource is one that devices or operators add, such as `example.com/gpu`.
+#[must_use]
+pub fn is_extended_resource(name: &str) -> bool {
+    name.contains('/')
+        && !name.contains("kubernetes.io/")
+        && !name.starts_with("requests.")
+        && qualified_name(&format!("requests.{name}")).is_empty()
+}
+
 /// Checks `text` as a label's value, which may be empty.
 #[must_use]
 pub fn label_value(text: &str) -> Vec<String> {

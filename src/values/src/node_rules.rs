@@ -161,6 +161,16 @@ impl NodeRules {
     }
 }
 
+/// Gives a Pod the zone and the region of its node, whose labels `find` looks up. Its own values stay: its owner may select
+/// them, and would replace it without end.
+pub fn copy_topology_labels<'a>(pod: &mut Value, find: impl Fn(&str) -> Option<&'a str>) {
+    for label in ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"] {
+        if let Some(value) = find(label).filter(|_| field::get(pod, &["metadata", "labels", label]).is_none()) {
+            field::set(pod, &["metadata", "labels", label], value);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -16,6 +16,10 @@ pub const LABELS: &str = "quilt.sh/labels";
 pub const ALLOCATION: &str = "quilt.sh/allocation";
 /// Node: the version of its agent.
 pub const AGENT_VERSION: &str = "quilt.sh/agent-version";
+/// Annotation of a Node with the resources that its agent has device plugins for, separated by commas.
+pub const DEVICE_RESOURCES: &str = "quilt.sh/device-resources";
+/// Among the `declaredFeatures` of a Node whose agent resizes Pods.
+pub const RESIZE_FEATURE: &str = "InPlacePodVerticalScaling";
 /// Node: the last state its agent reported, except `draining`.
 pub const REPORTED_STATE: &str = "quilt.sh/reported-state";
 /// Node: the last taints its agent reported, as JSON.

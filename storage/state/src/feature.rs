@@ -14,7 +14,7 @@ use quilt_proto::command::Kind;
 use crate::machine::{Input, Payload};
 
 /// The highest level this release supports.
-pub const SUPPORTED: u32 = 2;
+pub const SUPPORTED: u32 = 3;
 
 /// Behaviour that depends on the feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,10 +78,13 @@ pub enum Feature {
     ClusterTtl,
     /// The console gets tokens. Earlier releases would refuse them.
     ConsoleTokens,
+    /// Ambiguous addresses, Secrets that a service account does not list, and a deletion time in an update are refused. Earlier
+    /// releases would accept them.
+    StrictRules,
 }
 
 impl Feature {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -109,6 +112,7 @@ impl Feature {
         Self::Undelete,
         Self::ClusterTtl,
         Self::ConsoleTokens,
+        Self::StrictRules,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -142,6 +146,7 @@ impl Feature {
             | Self::Undelete
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
+            Self::StrictRules => 3,
         }
     }
 

@@ -60,7 +60,7 @@ fn entries_of_a_later_release_stop_the_machine() {
     let unknown = Command::decode(&[0x4a, 0x00][..]).expect("unknown fields are ignored");
     for (commands, texts) in [
         (vec![put(), unknown], ["log entry 2 has a command that this release does not know", "start the newer quiltd"]),
-        (vec![put(), raise(feature::SUPPORTED + 1)], ["the control plane is at feature level 3", "or later"]),
+        (vec![put(), raise(feature::SUPPORTED + 1)], ["the control plane is at feature level 4", "or later"]),
     ] {
         let store = Arc::new(MemoryStore::new());
         let mut machine = Machine::open(Arc::clone(&store)).expect("opens");

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::Status;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
@@ -256,6 +257,7 @@ pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
 }
 
 fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
+    hooks::pod::complete_volumes(kind, object, rules);
     if rules < Rules::LEVEL_2 {
         return hooks::complete(kind, object);
     }
@@ -300,6 +302,9 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
     };
     let mut old = stored.clone();
     if request.author.is_unchecked(part) {
+        if part == Part::Main && rules >= Rules::LEVEL_3 {
+            refuse_deletion(kind, object, stored)?;
+        }
         complete(kind, object, rules);
         // It may have been stored before a default was introduced. Without the default it would seem that the client
         // sets the field now, and many fields are immutable.
@@ -324,6 +329,19 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
     }
     field::keep(object, &old, &["metadata", "resourceVersion"]);
     Ok(Some(old))
+}
+
+/// Only a deletion sets these fields.
+fn refuse_deletion(kind: &Kind, new: &Value, old: &Value) -> Result<(), Status> {
+    let fields = ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter();
+    let set = fields.filter(|name| field::get(old, &["metadata", name]).is_none());
+    let refuse = |name| {
+        let value = field::get(new, &["metadata", name])?;
+        Some(FieldError::invalid(&Path::new("metadata").child(name), value, validate::IMMUTABLE))
+    };
+    let errors: Vec<FieldError> = set.filter_map(refuse).collect();
+    let name = field::text_or_empty(old, &["metadata", "name"]);
+    if errors.is_empty() { Ok(()) } else { Err(Status::invalid(kind.into(), name, &errors)) }
 }
 
 /// The limit ranges that apply to this write.

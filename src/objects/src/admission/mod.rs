@@ -3,6 +3,7 @@
 mod chain;
 pub mod dynamic;
 pub mod limits;
+mod mountable_secrets;
 pub mod mutation;
 mod plugins;
 mod pod;

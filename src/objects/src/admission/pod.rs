@@ -1,25 +1,49 @@
 //! What a new Pod gets from its cluster: its service account, its priority, and tolerations of unavailable nodes.
 
 use quilt_values::field_error::{FieldError, Path};
+use quilt_values::node_rules::copy_topology_labels;
 use quilt_values::status::Status;
 use quilt_values::well_known::MIRROR;
 use quilt_values::{field, names};
 use serde_json::Value;
 
-use super::Resource;
-use super::chain::{Host, Request};
+use super::chain::{Author, Host, Part, Request};
 use super::priority::{self, Class};
+use super::{Resource, mountable_secrets};
 use crate::kinds::Kind;
 use crate::rules::hooks::{default_tolerations, join_service_account};
 use crate::rules::system_objects::SERVICE_ACCOUNT;
+use crate::rules::validate::Rules;
 
-/// Does nothing to other objects, and to Pods that exist.
+/// Does nothing to other objects. Of a Pod that exists it checks only new ephemeral containers.
 pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value) -> Result<(), H::Error> {
-    if request.old.is_some() || !Resource::from(request.kind).is("pods") {
+    if !Resource::from(request.kind).is("pods") {
         return Ok(());
     }
     let settings = request.settings;
+    let check_secrets = |account: Option<&Value>, pod: &Value| {
+        let account = account.filter(|_| settings.rules >= Rules::LEVEL_3);
+        let refusal =
+            account.and_then(|account| mountable_secrets::check(account, &pod["spec"], request.old.is_none()));
+        refusal.map_or(Ok(()), |why| Err(request.forbid(pod, &why)))
+    };
+    if request.old.is_some() {
+        if request.part == Part::EphemeralContainers {
+            let name = field::text_or_empty(pod, &["spec", "serviceAccountName"]);
+            let account = host.get(Resource::new("", "serviceaccounts"), request.namespace, name)?;
+            check_secrets(account.as_ref().map(|account| &account.value), pod)?;
+        }
+        return Ok(());
+    }
     let account = service_account(host, request, pod)?;
+    check_secrets(account.as_ref(), pod)?;
+    let node = field::text_or_empty(pod, &["spec", "nodeName"]);
+    if matches!(request.author, Author::Client { .. })
+        && !node.is_empty()
+        && let Some(node) = host.get(Resource::new("", "nodes"), "", node)?
+    {
+        copy_topology_labels(pod, |label| field::text(&node.value, &["metadata", "labels", label]));
+    }
     if settings.pod_checks {
         let find = |name: &str| {
             let Some(class) = host.get(Resource::new("scheduling.k8s.io", "priorityclasses"), "", name)? else {

@@ -1,22 +1,26 @@
-//! Only kubelets resize the containers of their Pods.
+//! Not every agent can resize the containers of its Pods.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::Status;
-use quilt_values::well_known::AGENT;
+use quilt_values::well_known::{AGENT, RESIZE_FEATURE};
 use serde_json::Value;
 
 use super::Resource;
 use super::chain::{Host, Part, Request};
 
-/// Refuses to resize a Pod of a Quilt agent, also before its containers run: the agent would keep the first amounts.
+/// Refuses to resize a Pod of such an agent, also before its containers run: the agent would keep the first amounts.
 pub(super) fn check_node<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<(), H::Error> {
     let name = field::text_or_empty(pod, &["spec", "nodeName"]);
     if request.part != Part::Resize || name.is_empty() || request.old.is_some_and(|old| old["spec"] == pod["spec"]) {
         return Ok(());
     }
     let node = host.get(Resource::new("", "nodes"), "", name)?;
-    if node.is_none_or(|node| field::get(&node.value, &["metadata", "labels", AGENT]).is_none()) {
+    let resizes = |node: &Value| {
+        let mut features = field::items(node, &["status", "declaredFeatures"]).iter();
+        field::get(node, &["metadata", "labels", AGENT]).is_none() || features.any(|feature| feature == RESIZE_FEATURE)
+    };
+    if node.is_none_or(|node| resizes(&node.value)) {
         return Ok(());
     }
     let error = FieldError::forbidden(&Path::new("spec"), "Pod running on node without support for resize");

@@ -67,7 +67,7 @@ pub fn apply<'a>(
     validation: FieldValidation,
 ) -> Result<Decoded, PatchError> {
     let target = target.into();
-    let Parsed { value: mut patch, duplicates } = document::parse(body)?;
+    let Parsed { value: mut patch, duplicates, lines } = document::parse(body)?;
     if let Value::Object(patch) = &mut patch {
         // A patch cannot change the type. Some clients send the type of the whole object in a patch of its scale.
         patch.remove("apiVersion");
@@ -78,7 +78,7 @@ pub fn apply<'a>(
         PatchType::Merge => merge::apply(current, &patch)?,
         PatchType::Strategic => strategic::apply(target.node, current, patch)?,
     };
-    Ok(decode::parsed(target, Parsed { value, duplicates }, validation)?)
+    Ok(decode::parsed(target, Parsed { value, duplicates, lines }, validation)?)
 }
 
 #[cfg(test)]

@@ -39,10 +39,7 @@ impl<'a> Type<'a> {
             return if matches!(value, Value::Object(_) | Value::Null) { Topology::Members } else { Topology::Whole };
         };
         match node.shape() {
-            // The one reference that Kubernetes declares as granular: users name the claim, and binding adds its uid.
-            Shape::Object(_) if field.is_some_and(|field| field.number != 0 && field.name == "claimRef") => {
-                Topology::Members
-            }
+            Shape::Object(_) if field.is_some_and(Field::is_granular) => Topology::Members,
             Shape::Object(_) | Shape::Map(_) if node.ty().atomic || field.is_some_and(|field| field.atomic) => {
                 Topology::Whole
             }

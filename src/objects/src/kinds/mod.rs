@@ -216,7 +216,14 @@ impl Kind {
     #[must_use]
     pub fn refer_to(&self, namespace: &str, name: &str, uid: &str) -> ObjectReference {
         let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
-        ObjectReference { api_version: self.api_version().into(), kind: self.kind.clone(), namespace, name, uid }
+        ObjectReference {
+            api_version: self.api_version().into(),
+            kind: self.kind.clone(),
+            namespace,
+            name,
+            uid,
+            field_path: String::new(),
+        }
     }
 }
 

@@ -172,6 +172,11 @@ pub struct PatchStrategy {
 }
 
 impl Field {
+    /// The one reference that Kubernetes declares as granular: users name the claim, and binding adds its uid.
+    pub(crate) fn is_granular(&self) -> bool {
+        self.number != 0 && self.name == "claimRef"
+    }
+
     /// An optional field without further properties.
     pub fn new(name: impl Into<Text>, number: u32, ty: TypeId) -> Self {
         Self {

@@ -7,7 +7,7 @@ mod batch;
 mod cluster;
 mod core;
 pub(crate) mod derived;
-mod pod;
+pub(crate) mod pod;
 pub mod scale;
 pub(crate) mod service;
 
@@ -308,8 +308,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .defaults(cluster::definition_defaults)
             .prepare(cluster::definition_prepare)
             .validate(crate::rules::custom::definition::validate)
-            .on_update(crate::rules::custom::definition::validate_update)
-            .status_leaves(&STATUS_METADATA),
+            .on_update(crate::rules::custom::definition::validate_update),
     ),
     (
         "apiregistration.k8s.io",

@@ -1,6 +1,9 @@
-//! Kinds and fields that are stored and served but have no effect yet. Clients that send them get a warning, so that
-//! nothing is ignored silently. Remove the line here when implementing one.
+//! Kinds and fields that are stored and served but have no effect. Clients that send them get a warning, so that nothing is
+//! ignored silently. The fields are those of `src/objects/differences.yaml`.
 
+use std::sync::LazyLock;
+
+use quilt_values::document::yaml;
 use quilt_values::field::{self, is_set};
 use serde_json::Value;
 
@@ -16,8 +19,17 @@ const KINDS: [(&str, &str, &str); 6] = [
     ("resource.k8s.io", "ResourceSlice", "no devices are allocated"),
 ];
 
-/// Fields of a Pod spec. A path covers every item of a list.
-const POD_FIELDS: [&[&str]; 1] = [&["resourceClaims"]];
+/// Fields of a Pod spec, each with what follows it in its warning. A path covers every item of a list.
+static POD_FIELDS: LazyLock<Vec<(Vec<String>, String)>> = LazyLock::new(|| {
+    let table = yaml(include_bytes!("../../differences.yaml")).expect("the table is valid: a test checks it").value;
+    let fields = table.get("node").and_then(Value::as_array).into_iter().flatten().flat_map(|row| {
+        let paths = field::items(&row["fields"], &[]).iter().filter_map(Value::as_str);
+        paths.map(|path| {
+            (path.split('.').map(str::to_owned).collect(), row["warning"].as_str().unwrap_or_default().to_owned())
+        })
+    });
+    fields.collect()
+});
 
 /// One warning for the kind, or one for each field that is set and has no effect.
 #[must_use]
@@ -27,8 +39,8 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     }
     let Some(at) = pod_spec::path(kind) else { return Vec::new() };
     let Some(spec) = field::get(object, at) else { return Vec::new() };
-    let present = POD_FIELDS.iter().filter(|path| is_set(spec, path));
-    present.map(|path| format!("{}.{} has no effect here yet", at.join("."), path.join("."))).collect()
+    let present = POD_FIELDS.iter().filter(|(path, _)| is_set(spec, path));
+    present.map(|(path, warning)| format!("{}.{} {warning}", at.join("."), path.join("."))).collect()
 }
 
 #[cfg(test)]
@@ -48,8 +60,9 @@ mod tests {
         }
         for (group, name, at) in pod_spec::PATHS {
             let kind = registry().kind(group, "v1", name).expect("a kind");
-            for path in &POD_FIELDS {
-                let path = [at, path].concat().join(".");
+            for (path, warning) in POD_FIELDS.iter() {
+                assert!(warning.starts_with("has no effect"), "{warning}");
+                let path = format!("{}.{}", at.join("."), path.join("."));
                 assert!(kind.node().path(&path).is_some(), "{name} {path}");
             }
         }
@@ -65,8 +78,7 @@ mod tests {
                 {"name": "b", "lifecycle": {"postStart": {"exec": {"command": ["b"]}}, "preStop": {"sleep": {"seconds": 1}}}}],
             "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "a"}]}},
             "resourceClaims": [{"name": "a"}, {"name": "b"}], "activeDeadlineSeconds": 5}});
-        let fields = ["resourceClaims"];
-        let expected = |at: &str| fields.map(|field| format!("{at}.{field} has no effect here yet"));
+        let expected = |at: &str| [format!("{at}.resourceClaims has no effect here yet, and the Pod does not start")];
         assert_eq!(warnings(kind("", "Pod"), &pod), expected("spec"));
         let deployment = json!({"spec": {"template": pod}});
         assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));

@@ -18,11 +18,13 @@ pub struct Parsed {
     pub value: Value,
     /// Paths of the duplicate keys.
     pub duplicates: Vec<String>,
+    /// For the same keys in YAML, their lines in the words of Kubernetes' parser.
+    pub lines: Vec<String>,
 }
 
 impl From<Value> for Parsed {
     fn from(value: Value) -> Self {
-        Self { value, duplicates: Vec::new() }
+        Self { value, ..Self::default() }
     }
 }
 
@@ -69,7 +71,7 @@ fn tree(body: &[u8], on_duplicate: Duplicates, (depth_max, values_max): (usize, 
         (_, Some(Stopped::Values)) => Err(DecodeError::TooMany),
         (Err(error), Some(Stopped::Duplicate)) => Err(DecodeError::Syntax(syntax::duplicate(body, &error))),
         (Err(error), _) => Err(DecodeError::Syntax(syntax::cause(body, &error))),
-        (Ok(value), _) => Ok(Parsed { value, duplicates: state.duplicates }),
+        (Ok(value), _) => Ok(Parsed { value, duplicates: state.duplicates, lines: Vec::new() }),
     }
 }
 

@@ -25,6 +25,8 @@ const ALIASED_VALUES_MAX: usize = 1_000;
 /// Maximum number of places at which a text is repaired. It is parsed again after each.
 const REPAIRS_MAX: usize = 100;
 
+const KEY_BYTES_SHOWN: usize = 256;
+
 /// Parses a body with one document.
 ///
 /// # Errors
@@ -117,8 +119,7 @@ fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, De
                 if let Some((_, first)) = tree.events.first().filter(|(event, _)| !is_empty(event)) {
                     let line = first.line();
                     let value = tree.node(&mut 0, &Place::ROOT, 0)?;
-                    let duplicates = std::mem::take(&mut tree.duplicates);
-                    documents.push(YamlDocument { line, parsed: Parsed { value, duplicates } });
+                    documents.push(YamlDocument { line, parsed: Parsed { value, ..std::mem::take(&mut tree.found) } });
                 }
                 values = tree.values;
             }
@@ -162,7 +163,8 @@ struct Tree<'a> {
     /// The number of values and the bytes of text that aliases have repeated, the bytes also in earlier documents.
     aliased: (usize, usize),
     values: usize,
-    duplicates: Vec<String>,
+    /// Without a value.
+    found: Parsed,
 }
 
 impl<'a> Tree<'a> {
@@ -230,10 +232,12 @@ impl<'a> Tree<'a> {
                 merged.push((value, marker));
                 continue;
             }
-            if map.contains_key(&key) && self.duplicates.len() < MAX_FIELD_ERRORS {
+            if map.contains_key(&key) && self.found.duplicates.len() < MAX_FIELD_ERRORS {
                 let path = place.reported();
-                if !self.duplicates.contains(&path) {
-                    self.duplicates.push(path);
+                if !self.found.duplicates.contains(&path) {
+                    self.found.duplicates.push(path);
+                    let (line, key) = (marker.line(), crate::shorten::shortened(&key, KEY_BYTES_SHOWN));
+                    self.found.lines.push(format!("line {line}: key {key:?} already set in map"));
                 }
             }
             map.insert(key, value);

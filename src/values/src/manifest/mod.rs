@@ -133,7 +133,7 @@ fn stray_line(text: &str, error: &ManifestError) -> Option<ManifestError> {
 
 /// Adds the objects of a document: itself, or the items of an array or a list.
 fn flatten(line: usize, parsed: Parsed, objects: &mut Vec<Document>) -> Result<(), ManifestError> {
-    let Parsed { value, duplicates } = parsed;
+    let Parsed { value, duplicates, .. } = parsed;
     match value {
         Value::Null => Ok(()),
         Value::Array(items) => flatten_items(line, items, "", &duplicates, objects),
@@ -145,7 +145,7 @@ fn flatten(line: usize, parsed: Parsed, objects: &mut Vec<Document>) -> Result<(
         }
         Value::Object(_) if objects.len() == OBJECTS_MAX => Err(ManifestError::TooManyObjects),
         Value::Object(_) => {
-            objects.push(Document { line, parsed: Parsed { value, duplicates } });
+            objects.push(Document { line, parsed: Parsed { duplicates, ..value.into() } });
             Ok(())
         }
         _ => {
@@ -166,7 +166,7 @@ fn flatten_items(
         let place = format!("{place}[{index}]");
         let own = duplicates.iter().filter_map(|path| path.strip_prefix(&place)?.strip_prefix('.'));
         let duplicates = own.map(str::to_owned).collect();
-        flatten(line, Parsed { value, duplicates }, objects)?;
+        flatten(line, Parsed { duplicates, ..value.into() }, objects)?;
     }
     Ok(())
 }

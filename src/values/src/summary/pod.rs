@@ -1,5 +1,6 @@
 //! [`PodFacts`]: what is kept of a Pod.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -52,6 +53,8 @@ pub struct PodSpec {
     /// While unbound, the only node to which it can be bound: that of a `DaemonSet`'s Pod.
     pub only_node: Option<Box<str>>,
     pub tolerations: Arc<[Toleration]>,
+    /// The Service under which it has a name of its own.
+    pub subdomain: Option<Box<str>>,
     /// Names of the PersistentVolumeClaims that it uses.
     pub claims: Box<[Box<str>]>,
     /// So many of these, from the first, are those of its `ephemeral` volumes.
@@ -128,8 +131,8 @@ impl Deref for PodFacts {
 
 impl Facts for PodFacts {
     fn parse(key: &Key, revision: Revision, bytes: &[u8]) -> Result<(Meta, Self), serde_json::Error> {
-        let raw: Raw<RawSpec<'_>, RawStatus> = serde_json::from_slice(bytes)?;
-        let (meta, spec) = (raw.metadata.unwrap_or_default(), raw.spec.unwrap_or_default());
+        let raw: Raw<RawSpec<'_>, RawStatus<'_>> = serde_json::from_slice(bytes)?;
+        let (meta, mut spec) = (raw.metadata.unwrap_or_default(), raw.spec.unwrap_or_default());
         let status = raw.status.unwrap_or_default();
         let conditions = status.conditions.unwrap_or_default();
         let is_a = |condition: &RawCondition, kind: &str| condition.r#type.as_deref() == Some(kind);
@@ -140,6 +143,13 @@ impl Facts for PodFacts {
         let containers = status.container_statuses.unwrap_or_default();
         let init_containers = status.init_container_statuses.unwrap_or_default();
         let all = || containers.iter().chain(&init_containers);
+        // Only a resize makes them differ from the spec. Other Pods of one template keep sharing their summary.
+        if meta.generation.is_some_and(|generation| generation > 1) {
+            spec.add_allocations(status.allocated_resources, all());
+            spec.is_infeasible = conditions
+                .iter()
+                .any(|one| is_a(one, "PodResizePending") && one.reason.as_deref() == Some("Infeasible"));
+        }
         let restarts = all().filter_map(|container| u64::try_from(container.restart_count?).ok());
         let phase = match status.phase.as_deref().unwrap_or_default() {
             "Running" => Phase::Running,
@@ -188,6 +198,8 @@ struct RawSpec<'a> {
     #[serde(skip_serializing)]
     node_name: Option<String>,
     #[serde(skip_serializing)]
+    subdomain: Option<Box<str>>,
+    #[serde(skip_serializing)]
     tolerations: Option<Vec<Toleration>>,
     #[serde(skip_serializing)]
     volumes: Option<Vec<RawVolume>>,
@@ -204,6 +216,11 @@ struct RawSpec<'a> {
     priority: Option<&'a RawValue>,
     priority_class_name: Option<&'a RawValue>,
     preemption_policy: Option<&'a RawValue>,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    allocated: Option<&'a RawValue>,
+    /// Its node will never grant the resize.
+    #[serde(skip_deserializing, skip_serializing_if = "std::ops::Not::not")]
+    is_infeasible: bool,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -214,9 +231,29 @@ struct RawContainerSpec<'a> {
     resources: Option<&'a RawValue>,
     ports: Option<&'a RawValue>,
     restart_policy: Option<&'a RawValue>,
+    #[serde(skip_serializing)]
+    name: Option<&'a RawValue>,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    allocated: Option<&'a RawValue>,
 }
 
-impl RawSpec<'_> {
+impl<'a> RawSpec<'a> {
+    /// Adds the `allocatedResources` of the status.
+    fn add_allocations<'b>(
+        &mut self,
+        of_pod: Option<&'a RawValue>,
+        statuses: impl Iterator<Item = &'b RawContainer<'a>>,
+    ) where
+        'a: 'b,
+    {
+        let by_name: BTreeMap<_, _> =
+            statuses.filter_map(|it| Some((it.name?.get(), it.allocated_resources?))).collect();
+        for container in self.containers.iter_mut().chain(&mut self.init_containers).flatten().flatten() {
+            container.allocated = container.name.and_then(|name| by_name.get(name.get()).copied());
+        }
+        self.allocated = of_pod;
+    }
+
     fn summarize(self, pod: &str) -> Result<PodSpec, serde_json::Error> {
         let scheduling = Text::from(serde_json::to_string(&self)?);
         let mut host_ports = Vec::new();
@@ -238,6 +275,7 @@ impl RawSpec<'_> {
         };
         Ok(PodSpec {
             only_node,
+            subdomain: self.subdomain,
             tolerations: self.tolerations.unwrap_or_default().into(),
             claims: claims.into(),
             ephemeral_claims,
@@ -291,20 +329,25 @@ impl RawAffinity {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawStatus {
+struct RawStatus<'a> {
+    #[serde(borrow)]
+    allocated_resources: Option<&'a RawValue>,
     phase: Option<String>,
     #[serde(rename = "podIP")]
     pod_ip: Option<String>,
     start_time: Option<String>,
     nominated_node_name: Option<Box<str>>,
     conditions: Option<Vec<RawCondition>>,
-    container_statuses: Option<Vec<RawContainer>>,
-    init_container_statuses: Option<Vec<RawContainer>>,
+    container_statuses: Option<Vec<RawContainer<'a>>>,
+    init_container_statuses: Option<Vec<RawContainer<'a>>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawContainer {
+struct RawContainer<'a> {
+    #[serde(borrow)]
+    name: Option<&'a RawValue>,
+    allocated_resources: Option<&'a RawValue>,
     restart_count: Option<i64>,
     state: Option<RawContainerState>,
 }
@@ -327,7 +370,7 @@ struct RawTerminated {
     finished_at: Option<String>,
 }
 
-impl RawContainer {
+impl RawContainer<'_> {
     fn ended_at(&self) -> Option<Timestamp> {
         time(self.state.as_ref()?.terminated.as_ref()?.finished_at.as_deref())
     }

@@ -1,6 +1,6 @@
 //! JSON patches (RFC 6902), with limits on operations, on copied values and on depth.
 //!
-//! As in Kubernetes, `replace` also sets a key that is absent, and a negative index counts from the end.
+//! As in Kubernetes, `replace` also sets a key that is absent, `add` without a value adds null, and a negative index counts from the end.
 //!
 //! A short patch can copy a document into itself again and again; the limits stop that before memory or stack run out.
 
@@ -65,6 +65,9 @@ fn standardize(document: &Value, operation: &mut Value) {
             resolved.push_str(&index.map_or_else(|| part.to_owned(), |index| index.to_string()));
         }
         field::set(operation, &[field], resolved);
+    }
+    if field::text(operation, &["op"]) == Some("add") {
+        operation.as_object_mut().map(|operation| operation.entry("value").or_insert(Value::Null));
     }
     let parent = field::text(operation, &["path"]).and_then(|path| document.pointer(path.rsplit_once('/')?.0));
     if field::text(operation, &["op"]) == Some("replace") && parent.is_some_and(Value::is_object) {

@@ -24,7 +24,7 @@ pub fn value<'a>(
     value: Value,
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
-    parsed(target, Parsed { value, duplicates: Vec::new() }, validation)
+    parsed(target, value.into(), validation)
 }
 
 /// Checks a parsed document, and reports the duplicate keys that the parser found.
@@ -34,7 +34,7 @@ pub fn parsed<'a>(
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
     let target = target.into();
-    let Parsed { mut value, duplicates } = parsed;
+    let Parsed { mut value, duplicates, lines } = parsed;
     let Value::Object(map) = &value else {
         return Err(DecodeError::NotAnObject { found: name_of(&value) });
     };
@@ -56,7 +56,7 @@ pub fn parsed<'a>(
             return Err(DecodeError::Strict {
                 kind: target.kind.to_owned(),
                 version: target.version.to_owned(),
-                problems,
+                problems: [problems, lines].concat(),
             });
         }
         FieldValidation::Ignore => Vec::new(),

@@ -6,6 +6,9 @@ use quilt_values::quantity::Quantity;
 use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE};
 use serde_json::{Value, json};
 
+use crate::kinds::pod_spec;
+use crate::rules::validate::Rules;
+
 use super::api_access;
 use crate::rules::system_objects;
 
@@ -106,10 +109,29 @@ fn pod_spec(spec: &mut Value) {
     }
 }
 
+const TOKEN_SECS: i64 = 3600;
+
+/// Sets the defaults of volumes that level 3 has changed.
+pub(crate) fn complete_volumes(kind: &crate::kinds::Kind, object: &mut Value, rules: Rules) {
+    let Some(spec) = pod_spec::path(kind).and_then(|path| field::get_mut(object, path)) else { return };
+    for volume in field::items_mut(spec, &["volumes"]) {
+        if rules < Rules::LEVEL_3 {
+            let sources = field::items_mut(volume, &["projected", "sources"]).iter_mut();
+            let tokens = sources.filter_map(|source| field::get_mut(source, &["serviceAccountToken"]));
+            tokens.for_each(|token| positive(token, "expirationSeconds", TOKEN_SECS));
+        } else if let Some(image) = field::get_mut(volume, &["image"]) {
+            fill_pull_policy(image, "reference", "pullPolicy");
+        }
+    }
+}
+
+fn fill_pull_policy(holder: &mut Value, image: &str, policy: &str) {
+    let default = if is_latest(field::text_or_empty(holder, &[image])) { "Always" } else { "IfNotPresent" };
+    field::fill_text(holder, policy, default);
+}
+
 fn container(container: &mut Value) {
-    let image = field::text_or_empty(container, &["image"]);
-    let policy = if is_latest(image) { "Always" } else { "IfNotPresent" };
-    field::fill_text(container, "imagePullPolicy", policy);
+    fill_pull_policy(container, "image", "imagePullPolicy");
     field::fill_text(container, "terminationMessagePath", "/dev/termination-log");
     field::fill_text(container, "terminationMessagePolicy", "File");
     field::fill(container, "resources", json!({}));
@@ -216,7 +238,7 @@ fn volume(volume: &mut Value) {
     }
     for source in field::items_mut(volume, &["projected", "sources"]) {
         if let Some(token) = field::get_mut(source, &["serviceAccountToken"]) {
-            positive(token, "expirationSeconds", 3600);
+            field::fill(token, "expirationSeconds", TOKEN_SECS);
         }
         if let Some(downward) = field::get_mut(source, &["downwardAPI"]) {
             field_references(downward);

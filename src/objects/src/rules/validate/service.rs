@@ -263,9 +263,14 @@ pub(super) fn check_source_ranges(spec: &Subject<'_>, findings: &mut Findings) {
         findings.errors.push(FieldError::forbidden(&at, "may only be used when `type` is 'LoadBalancer'"));
     }
     let ranges = ranges.into_iter().map(str::trim).enumerate();
-    for (index, range) in ranges.filter(|(_, range)| parse_lenient_cidr(range).is_none()).take(ERRORS_MAX) {
+    let find_problem = |range: &str| match parse_lenient_cidr(range) {
+        None => Some(NOT_A_CIDR.to_owned()),
+        Some(_) => super::shared::strict_cidr(range).pop().filter(|_| spec.rules >= Rules::LEVEL_3),
+    };
+    let problems = ranges.filter_map(|(index, range)| Some((index, range, find_problem(range)?)));
+    for (index, range, problem) in problems.take(ERRORS_MAX) {
         let at = if listed.is_empty() { at.clone() } else { at.index(index) };
-        findings.errors.push(FieldError::invalid(&at, &range.into(), NOT_A_CIDR));
+        findings.errors.push(FieldError::invalid(&at, &range.into(), &problem));
     }
 }
 

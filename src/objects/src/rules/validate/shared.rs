@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use quilt_values::field_error::FieldError;
 use quilt_values::names;
+pub(super) use quilt_values::names::is_extended_resource;
 use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
@@ -12,7 +13,14 @@ use super::tables::{Findings, Module, Subject};
 
 pub(super) const RULES: Module = Module {
     tables: &[include_str!("../../../kinds/rules/shared.rules")],
-    formats: &[("ip", ip), ("cidr", cidr), ("absolute-path", absolute_path), ("condition-reason", condition_reason)],
+    formats: &[
+        ("ip", ip),
+        ("cidr", cidr),
+        ("strict-ip", strict_ip),
+        ("strict-cidr", strict_cidr),
+        ("absolute-path", absolute_path),
+        ("condition-reason", condition_reason),
+    ],
     checks: &[
         ("annotations", check_annotations),
         ("not-negative-quantity", check_not_negative),
@@ -68,20 +76,34 @@ fn ip(text: &str) -> Vec<String> {
     unless(parse_lenient_ip(text).is_some(), "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)")
 }
 
+/// Refuses a valid address that programs read in different ways.
+pub(super) fn strict_ip(text: &str) -> Vec<String> {
+    match (parse_lenient_ip(text), text.parse::<IpAddr>()) {
+        (Some(_), Err(_)) => vec!["must not have leading 0s".to_owned()],
+        (Some(ip), Ok(_)) => unless(ip.to_canonical() == ip, "must not be an IPv4-mapped IPv6 address"),
+        (None, _) => Vec::new(),
+    }
+}
+
+/// The same for a valid range.
+pub(super) fn strict_cidr(text: &str) -> Vec<String> {
+    let Some((ip, length)) = parse_lenient_cidr(text) else { return Vec::new() };
+    let is_plain = |address: &str| address.parse::<IpAddr>().is_ok();
+    if !text.strip_suffix(&format!("/{length}")).is_some_and(is_plain) {
+        vec!["must not have leading 0s in IP or prefix length".to_owned()]
+    } else if ip.to_canonical() == ip {
+        unless(mask(ip, length) == ip, "must not have bits set beyond the prefix length")
+    } else {
+        vec!["must not have an IPv4-mapped IPv6 address".to_owned()]
+    }
+}
+
 fn cidr(text: &str) -> Vec<String> {
     unless(parse_lenient_cidr(text).is_some(), "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
 }
 
 pub(super) fn api_version(text: &str) -> Vec<String> {
     unless(text.matches('/').count() < 2, &format!("unexpected GroupVersion string: {text}"))
-}
-
-/// Whether a resource is one that devices or operators add, such as `example.com/gpu`.
-pub(super) fn is_extended_resource(name: &str) -> bool {
-    name.contains('/')
-        && !name.contains("kubernetes.io/")
-        && !name.starts_with("requests.")
-        && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
 
 /// Resources without a domain that only quotas have, apart from [`COUNTED`] objects.

@@ -54,6 +54,7 @@ impl Rules {
     /// These apply at every level.
     pub const LEVEL_1: Self = Self(1);
     pub const LEVEL_2: Self = Self(2);
+    pub const LEVEL_3: Self = Self(3);
     /// All that this release has.
     pub const LATEST: Self = Self(u32::MAX);
 

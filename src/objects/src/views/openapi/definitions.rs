@@ -130,8 +130,8 @@ impl<'d> Definitions<'d> {
             }
             None => {}
         }
-        if field.atomic {
-            put(&mut out, "x-kubernetes-map-type", "atomic");
+        if field.atomic || field.is_granular() {
+            put(&mut out, "x-kubernetes-map-type", if field.atomic { "atomic" } else { "granular" });
         }
         let strategy = match (field.patch.merge, field.patch.retain_keys) {
             (true, true) => "merge,retainKeys",

@@ -221,7 +221,7 @@ pub(crate) static CRON_JOBS: Printer = Printer {
             name(object),
             cell(object, &["spec", "schedule"]),
             cell_or(object, &["spec", "timeZone"], "<none>"),
-            field::flag(object, &["spec", "suspend"]).into(),
+            if field::flag(object, &["spec", "suspend"]) { "True" } else { "False" }.into(),
             field::items(object, &["status", "active"]).len().into(),
             last.into(),
             age(object, now),

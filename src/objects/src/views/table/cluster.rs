@@ -249,11 +249,9 @@ pub(crate) static SIGNING_REQUESTS: Printer = Printer {
     cells: |object, now| {
         let duration = field::int(object, &["spec", "expirationSeconds"]);
         let conditions = field::items(object, &["status", "conditions"]);
-        let mut words: Vec<&str> =
-            conditions.iter().filter_map(|condition| field::text(condition, &["type"])).collect();
-        if words.is_empty() {
-            words.push("Pending");
-        }
+        let has = |word: &&str| conditions.iter().any(|condition| condition["type"] == *word);
+        let mut words = vec![["Denied", "Approved"].into_iter().find(has).unwrap_or("Pending")];
+        words.extend(Some("Failed").filter(has));
         if !field::text_or_empty(object, &["status", "certificate"]).is_empty() {
             words.push("Issued");
         }

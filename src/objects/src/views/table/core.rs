@@ -271,7 +271,7 @@ pub(crate) static SERVICE_ACCOUNTS: Printer = Printer {
 pub(crate) static EVENTS: Printer = Printer {
     reads: "type reason message note involvedObject regarding series count deprecatedCount source deprecatedSource \
         reportingComponent reportingController eventTime firstTimestamp lastTimestamp deprecatedFirstTimestamp \
-        deprecatedLastTimestamp",
+        deprecatedLastTimestamp reportingInstance",
     columns: &[
         text("Last Seen", "Time since the last occurrence."),
         text("Type", "Normal or Warning."),
@@ -294,17 +294,16 @@ fn event_cells(event: &Value, now: i64) -> Vec<Value> {
     };
     let involved = ["involvedObject", "regarding"].iter().find_map(|key| field::get(event, &[key]));
     let involved = involved.unwrap_or(&Value::Null);
-    let object = format!(
-        "{}/{}",
-        field::text_or_empty(involved, &["kind"]).to_lowercase(),
-        field::text_or_empty(involved, &["name"])
-    );
+    let object = match ["kind", "name"].map(|part| field::text_or_empty(involved, &[part])) {
+        [kind, ""] => kind.to_lowercase(),
+        [kind, name] => format!("{}/{name}", kind.to_lowercase()),
+    };
     let first = either(&[&["firstTimestamp"], &["deprecatedFirstTimestamp"], &["eventTime"]]);
     let last = either(&[&["series", "lastObservedTime"], &["lastTimestamp"], &["deprecatedLastTimestamp"]]);
     let last = last.or_else(|| first.clone());
     let source =
         either(&[&["source", "component"], &["reportingComponent"], &["reportingController"]]).unwrap_or_default();
-    let host = either(&[&["source", "host"], &["deprecatedSource", "host"]]);
+    let host = either(&[&["source", "host"], &["deprecatedSource", "host"], &["reportingInstance"]]);
     let source = host.map_or_else(|| source.clone(), |host| format!("{source}, {host}"));
     let times = [&["series", "count"][..], &["count"], &["deprecatedCount"]];
     let times = times.iter().find_map(|path| field::int(event, path)).unwrap_or(1);

@@ -106,7 +106,7 @@ pub(crate) static STORAGE_CLASSES: Printer = Printer {
         text("Provisioner", "Provisioner of its volumes."),
         text("ReclaimPolicy", "What happens to released volumes."),
         text("VolumeBindingMode", "When volumes are bound."),
-        column("AllowVolumeExpansion", Cell::Flag, "Whether volumes can be expanded."),
+        text("AllowVolumeExpansion", "Whether volumes can be expanded."),
         AGE,
     ],
     cells: |object, now| {
@@ -167,7 +167,7 @@ pub(crate) static VOLUME_ATTACHMENTS: Printer = Printer {
     reads: "spec status.attached",
     columns: &[
         NAME,
-        text("Attacher", "Driver that attaches."),
+        column("Attacher", Cell::Name, "Driver that attaches."),
         text("PV", "Volume."),
         text("Node", "Node it is attached to."),
         column("Attached", Cell::Flag, "Whether it is attached."),

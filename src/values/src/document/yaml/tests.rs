@@ -170,11 +170,12 @@ fn comments_of_other_languages() {
 fn aliases_merges_and_duplicates() {
     let text = "base: &base {a: 1, b: [x]}\nother: &other {b: 2, c: 3}\ncopy: *base\n\
                 merged:\n  a: 0\n  <<: [*base, *other]\n  d: 1\n  d: 2\n0400: text\nyes: text\n";
-    let Parsed { value, duplicates } = yaml(text.as_bytes()).expect("valid");
+    let Parsed { value, duplicates, lines } = yaml(text.as_bytes()).expect("valid");
     assert_eq!(value["copy"], json!({"a": 1, "b": ["x"]}));
     assert_eq!(value["merged"], json!({"a": 0, "b": ["x"], "c": 3, "d": 2}));
     assert_eq!((&value["0400"], &value["yes"]), (&json!("text"), &json!("text")));
     assert_eq!(duplicates, ["merged.d"]);
+    assert!(lines[0].starts_with("line ") && lines[0].ends_with(": key \"d\" already set in map"), "{lines:?}");
 }
 
 /// All documents of a manifest are parsed, with their lines.

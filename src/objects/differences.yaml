@@ -1,0 +1,250 @@
+# Where quiltd differs from Kubernetes on purpose, or lacks something. This table makes the warnings of the API and the lists
+# in docs/reference/compatibility.md, and `cargo xtask compare` reads it.
+#
+#   fields    paths in a Pod's spec, through every item of a list. Who sets one gets the `warning` after its path.
+#   cases     the cases of the comparison to which the row applies. `*` stands for any text.
+#   findings  what the row excuses in them: for the API `CLASS PLACE: UPSTREAM => QUILTD`, and for nodes
+#             `kubelet: LINE` or `agent: LINE`, a line that only this node has. After the deletion it also matches with `/end`.
+
+api:
+  - difference: Fields that 1.34 lacks are stored
+    reason: quiltd serves 1.36
+    cases: ['*.declaredFeatures *', '*.schedulingGroup *', 'Pod/* status.allocatedResources *',
+      'Pod/* status.resources *', '*.nodeAllocatableResource*', '*.volumeStatus *', 'ResourceSlice/*.bools *',
+      'ResourceSlice/*.ints *', 'ResourceSlice/*.strings *', 'ResourceSlice/*.versions *',
+      '*.preventPodSchedulingIfMissing *', '*.serviceAccountTokenInSecrets *',
+      'CustomResourceDefinition/*.observedGeneration *']
+    findings: ['*']
+  - difference: Fields behind a feature gate that is off in 1.34 are checked and stored
+    reason: quiltd has no feature gates, and many of these are on in 1.36; upstream drops them
+    cases: ['*.restartPolicyRules *', '*.containers[*].restartPolicy = *', '*.fileKeyRef *', '*.hostnameOverride *',
+      '*.volumes[*].image = *', '*.stopSignal *', '*.podCertificate *', '*.clusterTrustBundle *',
+      '*.terminatingReplicas *', 'StatefulSet/*.maxUnavailable *', '*.tolerance *',
+      '*.nodeAllocatableUpdatePeriodSeconds *', '*Error.errorCode *', '*.extendedResourceClaimStatus *',
+      '*.allocatedResourcesStatus *', 'Lease/* spec.strategy *', 'Lease/* spec.preferredHolder *',
+      '*.dataSourceRef.namespace *']
+    findings: ['*']
+  - difference: So are those of dynamic resource allocation
+    reason: the same
+    cases: ['*.extendedResourceName *', 'ResourceClaim*.capacity *', 'ResourceClaim*.tolerations *',
+      '*.distinctAttribute *', '*.shareID *', '*.consumedCapacity *', '*.requestPolicy *', 'Resource*.bind*',
+      'ResourceSlice/*.taints *', '*Counters *', '*.allowMultipleAllocations *', '*.perDeviceNodeSelection *',
+      'ResourceSlice/*].node*', 'ResourceSlice/*].allNodes *']
+    findings: ['*']
+  - difference: Messages name `fileKeyRef` among the sources of a variable
+    reason: it is one in 1.36
+    cases: ['*']
+    findings: ['wording cause *valueFrom: * => *fileKeyRef*']
+  - difference: The number of volumes in a CSINode can change
+    reason: as in 1.36, whose kubelets update it
+    cases: ['CSINode/* update spec.drivers[0].allocatable*']
+    findings: ['accepted *', 'fields cause spec.drivers: *']
+  - difference: The resources of a suspended Job can change
+    reason: as in 1.36
+    cases: ['Job/suspended update *.resources *']
+    findings: ['accepted cause spec.template: *', 'fields cause spec.template: *']
+  - difference: The name of a Service may begin with a digit
+    reason: as in 1.36
+    cases: ['Service/*', 'Ingress/*']
+    findings: ['wording cause *name: *DNS-1035*']
+  - difference: '`/version` names quiltd and 1.36, and discovery has its kinds'
+    reason: it is another program
+    cases: ['Discovery/groups version', 'Discovery/groups admissionregistration*']
+    findings: ['value *']
+  - difference: The list of `componentstatuses` is empty
+    reason: they are deprecated, and one process has no components; use `quiltd status` or `/readyz`
+  - difference: A body of the type `text/plain` is JSON
+    reason: released behaviour
+    cases: ['* create as text']
+    findings: ['code *: 415 *']
+  - difference: An autoscaler with an empty list of policies gets the default ones
+    reason: released behaviour, and upstream's for protobuf
+    cases: ['HorizontalPodAutoscaler/*']
+    findings: ['accepted cause spec.behavior.*.policies: *']
+  - difference: The status of an APIService is written by a controller, so not under envtest
+    reason: only the leader checks the servers behind it
+    cases: ['APIService/v1.reports.*']
+    findings: ['value *status*', 'value rows[0].cells*ServiceNotFound*', 'owners *kube-apiserver Update status*']
+  - difference: A number or a text in place of embedded JSON gets 400, not 422
+    reason: the body cannot be decoded
+    cases: ['ControllerRevision/*', 'DeviceClass/*', 'ResourceClaim*']
+    findings: ['code *must be a valid JSON object* => 400 *']
+  - difference: What has no effect gets a warning
+    reason: nothing is ignored silently
+    cases: ['*']
+    findings: ['warnings *has no effect*: absent => sent']
+  - difference: A FlowSchema gets no condition `Dangling`
+    reason: flow schemas have no effect
+    cases: ['FlowSchema/*']
+    findings: ['value *status.conditions[0]*: * => absent', 'value *status: absent => {}', 'value rows[0].cells[5]: *',
+      'owners *[api-priority-and-fairness-*']
+  - difference: '`adminAccess` needs no label on the namespace'
+    reason: no devices are allocated
+    cases: ['ResourceClaim*.adminAccess *']
+    findings: ['accepted *']
+  - difference: Where upstream writes `null`, a field is absent or an empty list
+    reason: agents of the last release cannot read `null` there, and typed clients refuse it
+    cases: ['*']
+    findings: ['value *: null => absent', 'value *: null => []']
+  - difference: An update that omits what the cluster has added keeps it
+    reason: so that the manifest of a Pod or a Job can be sent again
+    cases: ['Pod/* replaced', 'Job/* replaced']
+    findings: ['accepted *']
+  - difference: A Pod with empty `spec.resources` has the QoS class of its containers
+    reason: 1.34 makes it `BestEffort`
+    cases: ['Pod/* create spec.resources = {}']
+    findings: ['value status.qosClass: *']
+  - difference: A Scale has `status.readyReplicas`
+    reason: released behaviour
+    cases: ['* get scale', '* scale']
+    findings: ['value status.readyReplicas: absent => *']
+  - difference: A deletion that accepts any media type returns a Status
+    reason: released behaviour; client libraries ask for JSON, and get the object
+    cases: ['* delete accepting anything']
+    findings: ['value *', 'owners *']
+  - difference: A patch of the type `application/json` is a merge patch
+    reason: released behaviour
+    cases: ['* patch as JSON']
+    findings: ['accepted *']
+  - difference: A dry run of a Service checks its address and ports
+    reason: upstream refuses them only in the real write
+    cases: ['Service/*']
+    findings: ['refused *already allocated*', 'refused *not in the valid range*']
+  - difference: A LimitRange needs a name
+    reason: upstream makes up a UUID
+    cases: ['LimitRange/* create metadata*']
+    findings: ['refused cause metadata.name: *']
+  - difference: A definition that may have objects has the cleanup finalizer
+    reason: upstream adds it at the deletion
+    cases: ['CustomResourceDefinition/*']
+    findings: ['value *finalizers[*]: absent => "customresourcecleanup*']
+  - difference: The annotation with an autoscaler's behavior in `v1` has the field names of the API
+    reason: replicas of the last release read it; upstream's names are accepted too
+    cases: ['HorizontalPodAutoscaler/*']
+    findings: ['value *autoscaling.alpha.kubernetes.io/behavior: "* => "*']
+  - difference: Columns of tables have shorter descriptions
+    reason: upstream's are its documentation, which is not copied; kubectl does not show them
+    cases: ['* table']
+    findings: ['value columnDefinitions[*].description: *']
+  - difference: Events have no field owners
+    reason: they are many, and nobody applies them
+    cases: ['Event/*']
+    findings: ['owners *']
+  - difference: A client's mistake is never answered with 500
+    reason: clients retry on it
+    cases: ['* create with resourceVersion', '* apply with unknown field', '* strategic patch without key',
+      '* bind to nothing']
+    findings: ['code *: 500 * => 4*']
+  - difference: A definition that makes upstream panic is refused
+    reason: upstream sends no answer
+    cases: ['CustomResourceDefinition/*']
+    findings: ['code *: 599 no answer => 422 *']
+  - difference: A cause is reported once
+    reason: upstream runs some checks up to four times, and repeats the cause but not the message
+    cases: ['*']
+    findings: ['wording repeated causes: *']
+  - difference: A message shows a value with the field names of the API
+    reason: upstream prints its internal Go structures
+    cases: ['*']
+    findings: ['wording cause *: Invalid value: {"*: field is immutable* => Invalid value: {*: field is immutable*']
+  - difference: The diff in the refusal of a change is absent or shorter
+    reason: upstream's is of its internal Go structures
+    cases: ['Pod/*', 'PersistentVolume*']
+    findings: ['wording cause spec*: Forbidden: *@@ -* => Forbidden: *']
+  - difference: A body that cannot be decoded is refused with the place of the mistake
+    reason: upstream names a Go type, or nothing
+    cases: ['* = "many"', '* with wrong type', '* create without JSON']
+    findings: ['wording message: *']
+  - difference: The refusal of a patch does not quote the patched object
+    reason: it may be a Secret
+    cases: ['* patch with wrong type']
+    findings: ['wording cause patch: *']
+  - difference: A missing name or namespace of a webhook's Service is reported at that field
+    reason: upstream swaps the two
+    cases: ['*Configuration/*.service*', 'CustomResourceDefinition/*.service*']
+    findings: ['fields cause *clientConfig.service.name*']
+
+node:
+  - difference: Dynamic resource allocation is missing, and a Pod that asks for it does not start
+    reason: use a device plugin
+    fields: [resourceClaims, resources.claims, containers.resources.claims, initContainers.resources.claims]
+    warning: has no effect here yet, and the Pod does not start
+  - difference: Pods are scheduled one by one
+    reason: groups of Pods are an alpha feature
+    fields: [schedulingGroup]
+    warning: 'has no effect here yet: Pods are scheduled one by one'
+  - difference: CSI, NFS, raw block devices and the older kinds of volumes are missing
+    reason: use a claim of `local-path`, or a `local` volume on a file system that the host mounts
+    fields: [volumes.csi, volumes.nfs, containers.volumeDevices, initContainers.volumeDevices,
+      ephemeralContainers.volumeDevices, volumes.awsElasticBlockStore, volumes.azureDisk, volumes.azureFile, volumes.cephfs,
+      volumes.cinder, volumes.fc, volumes.flexVolume, volumes.flocker, volumes.gcePersistentDisk, volumes.gitRepo,
+      volumes.glusterfs, volumes.iscsi, volumes.photonPersistentDisk, volumes.portworxVolume, volumes.quobyte, volumes.rbd,
+      volumes.scaleIO, volumes.storageos, volumes.vsphereVolume]
+    warning: has no effect on nodes of quiltd agent, and a Pod that needs it does not start there
+  - difference: Stop signals of containers, trust bundles and certificates of Pods are ignored
+    reason: a kubelet has them only behind feature gates
+    fields: [containers.lifecycle.stopSignal, initContainers.lifecycle.stopSignal,
+      volumes.projected.sources.clusterTrustBundle, volumes.projected.sources.podCertificate]
+    warning: has no effect on nodes of quiltd agent
+  - difference: Static Pods are missing, and so are their flags
+    reason: use a DaemonSet. An agent restarts its containers also while the control plane is down
+  - difference: Pods have no IPv6 address
+    reason: dual stack is missing
+  - difference: There are no huge pages or pinned CPUs
+    reason: the Node does not offer them, so a Pod that asks for huge pages is not placed there
+  - difference: A critical Pod that names a full node does not displace other Pods
+    reason: only the scheduler preempts
+  - difference: A node does not serve `/logs/`
+    reason: the host's logs are not its cluster's, which may be a tenant's
+  - difference: A container without a seccomp profile gets `RuntimeDefault`
+    reason: it is safer, and released behaviour. A kubelet does that with `--seccomp-default`, as in the comparison
+  - difference: The source of a node's Events is `quilt-agent`
+    reason: released behaviour
+  - difference: A Pod that names its node is rejected if the node lacks an extended resource that it asks for
+    reason: a kubelet runs it without its device
+    cases: ['*unknown-resource*']
+    findings: ['*']
+  - difference: The message of a Pod names its first container with a problem, and a condition has the state of its placement
+    reason: the Quilt API shows both
+    cases: ['*']
+    findings: ['agent: message container "*', 'agent: conditions.quilt.sh/placement-state.*']
+  - difference: A container that waits for a volume or a sandbox says why, and `seLinuxOptions` without an effect get an Event
+    reason: with a kubelet, only an Event tells the first, and nothing the second
+    cases: ['*']
+    findings: ['agent: *.state.waiting.message MountVolume.SetUp failed*', 'agent: *.state.waiting.message Failed to create pod sandbox*',
+      'agent: event Warning Unsupported : seLinuxOptions *']
+  - difference: A few messages have other words
+    reason: an agent names the exit code of a silent probe, the error of a gRPC probe, and a file by its place in its volume
+    cases: ['*']
+    findings: ['kubelet: event Warning Unhealthy *: Liveness probe failed:', 'agent: event Warning Unhealthy *: the command exited with code 1',
+      '*: event Warning Unhealthy *: Startup probe failed: *failed to connect service *', '*environment variable key "*" not found in file *',
+      '*invalid reference format: repository name *must be lowercase']
+  - difference: A Pod that is deleted before it has started ends with the reason `PodFailed` in its conditions
+    reason: a kubelet leaves the reason that they had before
+    cases: ['*']
+    findings: ['kubelet: conditions.*Ready.reason ContainersNotReady/end', 'kubelet: conditions.*Ready.message containers with unready status: */end',
+      'agent: conditions.*Ready.reason PodFailed/end']
+  - difference: A container that has ended for good keeps its `lastState`
+    reason: a kubelet loses it when it removes the old container
+    cases: ['*']
+    findings: ['agent: *.lastState.terminated.*']
+  - difference: A container whose program could not be started has no `containerID`
+    reason: it has never had a process or a log
+    cases: ['*missing-program*']
+    findings: ['kubelet: *.containerID containerd://HASH']
+  - difference: A container whose `fileKeyRef` fails waits with `CreateContainerConfigError`
+    reason: a kubelet shows only `PodInitializing`
+    cases: ['*file-key*']
+    findings: ['kubelet: *.state.waiting.reason PodInitializing', 'agent: *.state.waiting.reason CreateContainerConfigError']
+  - difference: The `binaryData` of a ConfigMap becomes variables too, if it is text
+    reason: released behaviour
+    cases: ['*all-keys*']
+    findings: ['agent: in *: variable BLOB=hi']
+  - difference: The quotes in the file of a `fileKeyRef` are no part of the value
+    reason: as since Kubernetes 1.35
+    cases: ['*file-keys*']
+    findings: ['*: in main: variable A=*a b*']
+  - difference: The status of a Pod has the resources of the Pod as a whole, if it sets them
+    reason: as in Kubernetes 1.36
+    cases: ['*pod-resources*']
+    findings: ['agent: allocatedResources.*', 'agent: resources.*']
