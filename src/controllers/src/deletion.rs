@@ -20,7 +20,7 @@ use crate::view::{Cluster, LoadError, View};
 /// Group of the control plane's own records in a cluster's range.
 const INTERNAL: &str = quilt_values::well_known::INTERNAL_GROUP;
 
-/// Deletes a Pod: at once when no node runs it, else with its grace period, and its node then removes it.
+/// Deletes a Pod: at once when no node runs it or its grace period is 0, else with that period, and its node then removes it.
 ///
 /// # Errors
 /// The Pod cannot be loaded.
@@ -60,6 +60,10 @@ fn delete_pod_with(
     }
     if let Some(mut loaded) = view.load_if_current(pod)? {
         let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30).max(0);
+        if grace == 0 && pod.finalizers.is_empty() {
+            plan.delete(&pod.key, pod.revision);
+            return Ok(());
+        }
         mark_deleted(&mut loaded.value, now, if runs { u64::try_from(grace).unwrap_or_default() } else { 0 });
         change(&mut loaded.value);
         plan.update(loaded);

@@ -14,6 +14,10 @@ use crate::{Object, Strings};
 pub const EVENTS_MAX: usize = 100;
 /// Most objects that one request may ask for.
 pub const OBJECTS_MAX: usize = 64;
+/// The id of a node's own Node, which it may ask for although it is not listed.
+pub const OWN_NODE: &str = "node";
+/// Most resources with devices that a node reports.
+pub const DEVICE_RESOURCES_MAX: usize = 100;
 /// Longest time for which a request for the assignments may wait for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
 
@@ -38,6 +42,14 @@ pub struct NodeReport {
     pub vmm_runtime: Option<Object>,
     /// Quantities of `cpu`, `memory`, `ephemeral-storage` and `pods`, as in Kubernetes.
     pub capacity: Option<Strings>,
+    /// What Pods may request of `capacity`, which it comes with. By default they may request all.
+    pub allocatable: Option<Strings>,
+    /// The devices of device plugins, by their resource. It comes with `system`, like the next one.
+    pub devices: Option<BTreeMap<String, DeviceCount>>,
+    pub features: Option<NodeFeatures>,
+    /// Shown in the status of the Node.
+    #[schemars(length(min = 0, max = 50))]
+    pub images: Option<Vec<NodeImage>>,
     /// Where the agent serves logs as a kubelet does, over TLS.
     #[schemars(range(min = 1, max = 65_535))]
     pub kubelet_port: Option<i64>,
@@ -66,6 +78,44 @@ pub struct SystemInfo {
     pub container_runtime_version: String,
     pub machine_id: String,
     pub boot_id: String,
+    /// The version of Kubernetes that the node follows, such as `v1.36.0`. By default the Node shows `agent_version`.
+    pub kubelet_version: String,
+}
+
+/// How many devices of a resource a node has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DeviceCount {
+    pub capacity: u64,
+    /// Only these are given to Pods.
+    pub healthy: u64,
+}
+
+/// What a node can do that not every node can.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeFeatures {
+    /// The `declaredFeatures` of the Node. With `InPlacePodVerticalScaling` its Pods can be resized.
+    pub declared: Vec<String>,
+    pub supplemental_groups_policy: bool,
+    pub runtime_handlers: Vec<RuntimeHandler>,
+}
+
+/// What the runtime of a node can do with one handler.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RuntimeHandler {
+    /// Empty for the default.
+    pub name: String,
+    pub recursive_read_only_mounts: bool,
+    pub user_namespaces: bool,
+}
+
+/// An image that a node has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeImage {
+    pub names: Vec<String>,
+    pub size_bytes: u64,
 }
 
 /// A resource that a node is short of.
@@ -431,4 +481,7 @@ pub struct Event {
     pub r#type: String,
     pub reason: String,
     pub message: String,
+    /// The container that it is about, such as `spec.containers{main}`.
+    #[schemars(length(min = 1, max = 128))]
+    pub field_path: Option<String>,
 }

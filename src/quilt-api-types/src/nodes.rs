@@ -131,7 +131,11 @@ pub enum NodeEndpoint {
     Metrics,
     Resource,
     Cadvisor,
+    Probes,
+    Health,
     Summary,
+    Pods,
+    Config,
 }
 
 impl NodeEndpoint {
@@ -141,7 +145,11 @@ impl NodeEndpoint {
             "/metrics" => Some(Self::Metrics),
             "/metrics/resource" => Some(Self::Resource),
             "/metrics/cadvisor" => Some(Self::Cadvisor),
+            "/metrics/probes" => Some(Self::Probes),
+            "/metrics/slis" => Some(Self::Health),
             "/stats/summary" => Some(Self::Summary),
+            "/pods" | "/pods/" => Some(Self::Pods),
+            "/configz" => Some(Self::Config),
             _ => None,
         }
     }
@@ -149,7 +157,12 @@ impl NodeEndpoint {
     /// The subresource of the Node that a scraper has to be allowed to `get`.
     #[must_use]
     pub fn subresource(self) -> &'static str {
-        if self == Self::Summary { "stats" } else { "metrics" }
+        match self {
+            Self::Summary => "stats",
+            Self::Pods => "pods",
+            Self::Config => "configz",
+            Self::Metrics | Self::Resource | Self::Cadvisor | Self::Probes | Self::Health => "metrics",
+        }
     }
 }
 

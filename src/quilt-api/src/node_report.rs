@@ -3,6 +3,7 @@
 
 pub(crate) mod hosts;
 pub(crate) mod labels;
+pub(crate) mod resources;
 mod system;
 
 use std::net::IpAddr;
@@ -13,11 +14,12 @@ use quilt_api_types::{Strings, field};
 use quilt_kube_api::http::problem::Problem;
 use quilt_proto::usage::NodeUsage;
 use quilt_values::event::NETWORK_UNAVAILABLE;
-use quilt_values::{condition, field, names, quantity, well_known};
+use quilt_values::{condition, field, names, well_known};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::labels::Reach;
+use self::resources::ResourceReport;
 use self::system::SystemReport;
 use super::agent::usage;
 use super::fields::{Faults, clip, in_range};
@@ -40,7 +42,7 @@ pub(crate) struct NodeReport {
     gpu_devices: Option<Vec<GpuReport>>,
     gpu_runtime: Option<Value>,
     vmm_runtime: Option<Value>,
-    capacity: Option<Strings>,
+    resources: ResourceReport,
     kubelet_port: Option<i64>,
     kubelet_cert_sha256: Option<String>,
     system: SystemReport,
@@ -76,10 +78,16 @@ impl NodeReport {
             gpu_devices: sent.gpu_devices,
             gpu_runtime: sent.gpu_runtime.map(Value::Object),
             vmm_runtime: sent.vmm_runtime.map(Value::Object),
-            capacity: sent.capacity,
+            resources: ResourceReport { capacity: sent.capacity, allocatable: sent.allocatable, devices: sent.devices },
             kubelet_port: sent.kubelet_port,
             kubelet_cert_sha256: sent.kubelet_cert_sha256,
-            system: SystemReport { software: sent.system, pressure: sent.pressure, network: sent.network },
+            system: SystemReport {
+                software: sent.system,
+                pressure: sent.pressure,
+                network: sent.network,
+                features: sent.features,
+                images: sent.images,
+            },
             measured: measured.flatten(),
         })
     }
@@ -110,22 +118,7 @@ impl NodeReport {
         self.system.check()?;
         self.check_taints()?;
         self.check_devices()?;
-        for (name, amount) in self.capacity.iter().flatten() {
-            if !["cpu", "memory", "ephemeral-storage", "pods"].contains(&name.as_str()) {
-                let expected = ["cpu", "memory", "ephemeral-storage", "pods"];
-                return Err(refuse::invalid(
-                    "capacity",
-                    format!("capacity.{} is not a known resource", clip(name)),
-                    &expected,
-                    clip(name),
-                ));
-            }
-            if amount.starts_with('-') || quantity::Quantity::from_value(&json!(amount)).is_err() {
-                let field = format!("capacity.{name}");
-                let message = format!("{field} must be a quantity such as 4 or 16Gi");
-                return Err(refuse::invalid(&field, message, &["a quantity"], clip(amount)));
-            }
-        }
+        self.resources.check()?;
         let version_bytes = self.agent_version.as_ref().map_or(0, String::len);
         let facts = [
             ("labels", self.labels.as_ref().map_or(0, |labels| json!(labels).to_string().len())),
@@ -190,7 +183,10 @@ impl NodeReport {
         if let Some(sent) = &self.taints {
             labels::apply_taints(sent, node, reach);
         }
-        self.apply_resources(node);
+        self.resources.apply(node, self.gpu_devices.as_ref().map(Vec::len), self.system.software.is_some());
+        if let Some(version) = &self.agent_version {
+            field::set(node, &["status", "nodeInfo", "kubeletVersion"], version.as_str());
+        }
         self.system.apply(node, now);
         let mut note = |name: &str, value: Option<String>| {
             if let Some(value) = value {
@@ -207,9 +203,6 @@ impl NodeReport {
         );
         if let Some(port) = self.kubelet_port {
             field::set(node, &["status", "daemonEndpoints", "kubeletEndpoint"], json!({"Port": port}));
-        }
-        if let Some(version) = &self.agent_version {
-            field::set(node, &["status", "nodeInfo", "kubeletVersion"], version.as_str());
         }
     }
 
@@ -233,25 +226,6 @@ impl NodeReport {
     /// A label of the report that no node may give itself, and that `node` neither has nor had from an earlier report.
     pub(crate) fn restricted_label(&self, node: &Value) -> Option<&str> {
         labels::restricted(self.labels.as_ref()?, node)
-    }
-
-    fn apply_resources(&self, node: &mut Value) {
-        if self.capacity.is_none() && self.gpu_devices.is_none() {
-            return;
-        }
-        let mut capacity = field::map(node, &["status", "capacity"]).cloned().unwrap_or_default();
-        for (name, amount) in self.capacity.iter().flatten() {
-            capacity.insert(name.clone(), json!(amount));
-        }
-        if let Some(devices) = &self.gpu_devices {
-            if devices.is_empty() {
-                capacity.remove(well_known::GPU);
-            } else {
-                capacity.insert(well_known::GPU.into(), json!(devices.len().to_string()));
-            }
-        }
-        field::set(node, &["status", "capacity"], capacity.clone());
-        field::set(node, &["status", "allocatable"], capacity);
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use quilt_proto::{Compare, Key, Op, Put, Record, Revision, Txn};
+use quilt_values::node_rules::copy_topology_labels;
 use quilt_values::partial::PartialObject;
 use quilt_values::stored::{StoredObject, mark_deleted};
 use quilt_values::timestamp::Timestamp;
@@ -15,8 +16,13 @@ use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 
 /// The fields of a Pod that its binding changes.
-const BOUND_FIELDS: [[&str; 2]; 4] =
-    [["metadata", "annotations"], ["spec", "nodeName"], ["status", "conditions"], ["status", "nominatedNodeName"]];
+const BOUND_FIELDS: [[&str; 2]; 5] = [
+    ["metadata", "annotations"],
+    ["metadata", "labels"],
+    ["spec", "nodeName"],
+    ["status", "conditions"],
+    ["status", "nominatedNodeName"],
+];
 
 #[derive(Clone, Debug)]
 pub struct Binding {
@@ -69,6 +75,7 @@ impl Batch {
         let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
         field::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
+        copy_topology_labels(&mut pod.value, |label| node.labels.get(label).map(String::as_str));
         scheduled(&mut pod.value, now);
         field::remove(&mut pod.value, &["status", "nominatedNodeName"]);
         let annotations = ["metadata", "annotations"];

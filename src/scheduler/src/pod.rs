@@ -231,7 +231,7 @@ impl Template {
                 Arc::new(Owner { kind: owner.kind.clone(), name: owner.name.clone(), uid: owner.uid.as_str().into() })
             }),
             labels: Arc::clone(labels),
-            requests: Arc::new(requests.total()),
+            requests: Arc::new(requests.total_with(spec.allocated.as_ref(), spec.is_infeasible)),
             footprint: requests.footprint(),
             tolerations: Arc::clone(&pod.tolerations),
             node_selector,
@@ -276,4 +276,7 @@ struct RawSpec {
     priority: Option<i64>,
     priority_class_name: Option<String>,
     preemption_policy: Option<String>,
+    allocated: Option<BTreeMap<String, Value>>,
+    #[serde(default)]
+    is_infeasible: bool,
 }

@@ -30,6 +30,20 @@ impl Requests<'_> {
         self.sum(|container| container.resources.as_ref().map(RawResources::requested).unwrap_or_default())
     }
 
+    /// The same during a resize: what the node has `allocated` to the Pod or its containers stays taken until the node
+    /// says otherwise, and a resize that `is_infeasible` takes nothing more.
+    pub(crate) fn total_with(&self, allocated: Option<&BTreeMap<String, Value>>, is_infeasible: bool) -> Resources {
+        let mut taken = self.sum(|container| match (&container.allocated, &container.resources) {
+            (Some(allocated), _) => Resources::read(allocated),
+            (None, resources) => resources.as_ref().map(RawResources::requested).unwrap_or_default(),
+        });
+        taken.put_all(&allocated.map(Resources::read).unwrap_or_default());
+        if !is_infeasible {
+            taken.at_least(&self.total());
+        }
+        taken
+    }
+
     pub(crate) fn footprint(&self) -> Footprint {
         let sum = self.sum(|container| {
             let mut requested = container.resources.as_ref().map(RawResources::requested).unwrap_or_default();
@@ -95,6 +109,7 @@ pub(crate) struct RawContainer {
     resources: Option<RawResources>,
     pub(crate) ports: Option<Vec<RawPort>>,
     restart_policy: Option<String>,
+    allocated: Option<BTreeMap<String, Value>>,
 }
 
 #[derive(Deserialize)]

@@ -7,12 +7,11 @@ use quilt_controllers::route::acts_on;
 use quilt_kube_api::{SUBRESOURCES, serves};
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
-use quilt_objects::kinds::schema::{Node, Shape};
 use quilt_objects::rules::unsupported::warnings;
 use quilt_scheduler::filter::FILTERS;
 use quilt_scheduler::score::PREFERENCES;
 use quilt_test_support::page;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 const KINDS: &str = "# Kinds of the Kubernetes API\n\n\
     Written by a test from the tables of the code. Every kind has all verbs unless others are listed.\n\n\
@@ -77,44 +76,7 @@ fn table(name: &str) -> String {
                 quoted(PREFERENCES.iter().map(|preference| preference.name)),
             )
         }
-        "fields" => {
-            let rows = fields().into_iter().map(|(field, kinds)| {
-                // What a Pod lacks, its templates lack too.
-                let kinds = if kinds.contains(&"Pod") { "Pod and templates".to_owned() } else { kinds.join(", ") };
-                format!("| `{field}` | {kinds} |\n")
-            });
-            format!("| field | of |\n| --- | --- |\n{}", rows.collect::<String>())
-        }
         _ => panic!("there is no table {name}"),
-    }
-}
-
-/// The fields that cause a warning, with their kinds.
-fn fields() -> BTreeMap<String, Vec<&'static str>> {
-    let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for kind in registry().kinds().iter().filter(|kind| warnings(kind, &Value::Null).is_empty()) {
-        for warning in warnings(kind, &filled(kind.node(), DEPTH)) {
-            let path = warning.split([' ', ':']).next().unwrap_or_default();
-            let field = path.rsplit_once("template.").map_or(path, |(_, field)| field);
-            found.entry(field.to_owned()).or_default().push(&kind.kind);
-        }
-    }
-    found
-}
-
-/// Fields are at most this deep in an object.
-const DEPTH: u8 = 14;
-
-/// An object in which every field is set.
-fn filled(node: Node<'_>, depth: u8) -> Value {
-    match node.shape() {
-        _ if depth == 0 => json!(1),
-        Shape::Object(object) => {
-            let fields = object.fields().iter();
-            fields.map(|field| (field.name.to_string(), filled(node.at(field.ty), depth - 1))).collect()
-        }
-        Shape::List(element, _) => json!([filled(node.at(*element), depth - 1)]),
-        _ => json!(1),
     }
 }
 

@@ -238,6 +238,8 @@ impl<'a> Binder<'a> {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
         } else if ["dataSource", "dataSourceRef"].iter().any(|field| self.claim.value["spec"][field].is_object()) {
             Err("a data source is not supported: the volume would be empty")
+        } else if self.claim.value["spec"]["volumeAttributesClassName"].as_str().is_some_and(|name| !name.is_empty()) {
+            Err("a VolumeAttributesClass is not supported: a directory has no attributes")
         } else if selects {
             Err("a claim with a selector gets only a volume that exists")
         } else {

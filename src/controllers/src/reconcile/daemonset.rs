@@ -78,7 +78,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest() else { return Ok(plan) };
     let hash = newest.label(REVISION_HASH).to_owned();
-    let template = pod_template(newest.template(), &hash);
+    let mut template = pod_template(newest.template(), &hash);
+    let generation = set.annotation("deprecated.daemonset.template.generation").filter(|it| it.parse::<u64>().is_ok());
+    if let Some(generation) = generation {
+        field::set(&mut template, &["metadata", "labels", "pod-template-generation"], generation);
+    }
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.clone());
 

@@ -284,6 +284,7 @@ fn reference(view: &View<'_>, object: &Object) -> Option<ObjectReference> {
     }
     let definition = view.cluster.definition(parts.group, parts.resource)?.definition()?;
     Some(ObjectReference {
+        field_path: String::new(),
         api_version: api_version(parts.group, definition.storage_version()?).into(),
         kind: definition.accepted.kind.clone().into(),
         namespace: parts.namespace.to_owned(),

@@ -33,11 +33,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
-    if typed::Job(&job.value).managed_by().is_some_and(|name| name != CONTROLLER) {
-        return Ok(plan);
-    }
+    // The time to live applies also to a Job that another controller has run.
     if is_finished(&job.value) {
         finish::clean_up(&mut plan, view, object, job, context.now)?;
+        return Ok(plan);
+    }
+    if typed::Job(&job.value).managed_by().is_some_and(|name| name != CONTROLLER) {
         return Ok(plan);
     }
     let Some(selector) = label_selector(typed::Job(&job.value).selector()) else { return Ok(plan) };

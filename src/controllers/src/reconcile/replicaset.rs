@@ -53,6 +53,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     let present = with_adopted.as_ref().unwrap_or(&counts);
     let (mut status, present) = (present.status(&set.value, context.now, &mut plan), present.active);
+    if kind == "ReplicaSet" {
+        field::set(&mut status, &["terminatingReplicas"], counts.terminating);
+    }
     let backoff = counts.find_end_of_backoff(desired.saturating_sub(present), context.now);
     view.cluster.tallies.keep(key, counts, present);
 

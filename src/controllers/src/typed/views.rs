@@ -213,7 +213,6 @@ views! {
         containers: items = spec.containers,
         hostname: text_or_empty = spec.hostname,
         init_containers: items = spec.initContainers,
-        subdomain: text_or_empty = spec.subdomain,
         termination_grace_period_seconds: int = spec.terminationGracePeriodSeconds,
         volumes: items = spec.volumes,
         status_conditions: items = status.conditions,

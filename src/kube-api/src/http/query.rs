@@ -165,7 +165,7 @@ impl ListOptions {
         }
         let version = resource_version(query)?;
         let version_match = version_match(query)?;
-        let limit = query.number("limit")?.unwrap_or(0);
+        let limit = query.integer("limit")?.map_or(0, |limit| u64::try_from(limit).unwrap_or(0));
         let continue_token = query.get("continue").map(str::to_owned);
         let read_at = if continue_token.is_some() {
             if version_match != VersionMatch::Unset {
@@ -298,7 +298,7 @@ mod tests {
         assert_eq!(list("continue=x&resourceVersion=7"), Err(400));
         assert_eq!(list("continue=x&resourceVersion=0"), Ok(ReadAt::Latest));
         assert_eq!(list("resourceVersion=abc"), Err(400));
-        assert_eq!(list("limit=-1"), Err(400));
+        assert_eq!(list("resourceVersion=7&limit=-1"), Ok(ReadAt::NotOlderThan(7)));
         assert_eq!(list("sendInitialEvents=true"), Err(422));
     }
 

@@ -12,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quilt_api_types::console::Traffic;
 use quilt_raft::{Stage, StageGuard, Stopwatch};
@@ -59,6 +60,16 @@ impl RequestMetrics {
             registry.register(total, "Requests that have ended, by the code of their response", api.total.clone());
             registry.register(duration, "Time from a request to the end of its response", api.duration.clone());
         }
+        let (sli, help) =
+            ("apiserver_request_sli_duration_seconds", "The same durations, for the rules about availability");
+        registry.register(sli, help, self.kubernetes.duration.clone());
+        let (major, minor) = quilt_values::well_known::KUBERNETES_VERSION;
+        let build = [
+            ("major", major.to_string()),
+            ("minor", minor.to_string()),
+            ("git_version", format!("v{major}.{minor}.0")),
+        ];
+        registry.register("kubernetes_build", "The version of Kubernetes that is served", Info::new(build));
         let in_flight = Family::<_, Gauge>::default();
         for (kind, gauge) in [("mutating", &self.mutating), ("readOnly", &self.read_only)] {
             in_flight.get_or_create(&[("request_kind", kind)]).set(gauge.get());

@@ -12,6 +12,7 @@ mod forward;
 pub(crate) mod health;
 mod kind_lookup;
 pub(crate) mod limited;
+mod links;
 pub(crate) mod metrics;
 mod metrics_api;
 mod node_lease;

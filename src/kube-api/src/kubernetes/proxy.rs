@@ -16,6 +16,7 @@ use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::http::route::ResourcePath;
 use crate::kubernetes::forward::{self, Forward, answer_of, rest_of};
+use crate::kubernetes::links;
 use crate::kubernetes::request::KubeRequest;
 use crate::outbound::allow::{HTTPS, authority};
 use crate::outbound::{Delivery, Destination, KubeletEndpoint, Place, ServicePort, Tls, unreachable};
@@ -69,7 +70,7 @@ pub(crate) async fn serve(
         if let Some(Ok(location)) = own.map(|location| HeaderValue::try_from(format!("{prefix}{location}"))) {
             response.headers_mut().insert(LOCATION, location);
         }
-        Ok(response)
+        Ok(links::rewrite(response, prefix).await)
     };
     forward::serve(request.common, Some(kind), method, body, answer).await
 }
@@ -95,7 +96,7 @@ async fn pass_on(
     let object = records::parse(&api.options.root_key, kind, &record)?;
     let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
     // Relative links of a page need the slash.
-    if target != rest && method.is_safe() && forward.request.upgrade.is_none() {
+    if target != rest && matches!(*method, Method::GET | Method::HEAD) && forward.request.upgrade.is_none() {
         let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target);
         return moved.body(Body::empty()).map_err(|_| invalid());
     }
@@ -137,14 +138,15 @@ async fn pass_on(
 /// ask it for the logs of a Pod by its name. So the path for the metrics of an agent, which this returns, names the cluster:
 /// the agents of other clusters do not have it.
 fn check_node(node: &KubeletEndpoint, named: &Named<'_>, cluster: &str, path: &str) -> Result<Option<String>, Problem> {
-    if !named.port.is_empty() && named.port.parse() != Ok(node.port()) {
+    // Clients name the usual port of kubelets without asking the Node.
+    if !["", "10250"].contains(&named.port) && named.port.parse() != Ok(node.port()) {
         return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
     }
     if !node.is_pinned() || path == "/healthz" {
         return Ok(None);
     }
     if node.is_kubelet() || NodeEndpoint::at(path).is_none() {
-        let message = "the proxy serves only /healthz, /metrics, /metrics/resource, /metrics/cadvisor and /stats/summary of \
+        let message = "the proxy serves only /healthz, /configz, /pods, /stats/summary and the metrics of \
             agents, and only /healthz of kubelets without a certificate of their cluster";
         return Err(Status::new(Reason::NotFound, message).into());
     }

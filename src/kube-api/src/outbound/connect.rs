@@ -137,7 +137,7 @@ async fn secure(
     let secured = Box::pin(connector.connect(name.clone(), stream)).await.map_err(|error| match error.kind() {
         // An agent has passed on why it cannot connect.
         io::ErrorKind::ConnectionRefused => error.to_string(),
-        _ => format!("tls: {error}"),
+        _ => quilt_tls::explain_algorithms(&format!("tls: {error}")),
     });
     speak_http(secured?).await
 }

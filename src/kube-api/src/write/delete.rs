@@ -81,6 +81,10 @@ pub(crate) fn plan_with(
     mark_deleted(write, &old, &mut new, grace_seconds)?;
     if let Deletion::Marked(changes) = deletion {
         merge(&mut new, &changes);
+        // Kubernetes marks these kinds with the time alone.
+        for name in ["deletionGracePeriodSeconds", "generation"] {
+            field::keep(&mut new, &old, &["metadata", name]);
+        }
     }
     change(&mut new);
     if records::same(&old, &new) {

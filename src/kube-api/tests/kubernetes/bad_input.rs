@@ -179,3 +179,21 @@ async fn copies_of_pods_forget_their_placement() {
     let created = plane.post(PODS, &copy).await.expect(201);
     assert_eq!(created["metadata"]["annotations"], json!({"team": "shop"}));
 }
+
+#[tokio::test]
+async fn a_review_is_no_table() {
+    let plane = Plane::start().await;
+    let review = json!({"spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}}).to_string();
+    let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    for (accept, status) in
+        [(table, 406), (&format!("{table},application/json"), 201), ("application/vnd.kubernetes.protobuf", 201)]
+    {
+        let request = Plane::request(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
+        let request = request.header("accept", accept).header("content-type", "application/json");
+        assert_eq!(
+            plane.send(request.body(review.clone().into()).expect("a request")).await.status(),
+            status,
+            "{accept}"
+        );
+    }
+}

@@ -367,7 +367,7 @@ async fn warnings_about_fields_without_effect() {
     assert!(warnings(plane.patch(&format!("{path}/status"), MERGE, &status).await).is_empty());
     let mut claiming = deployment("d", 1);
     claiming["spec"]["template"]["spec"]["resourceClaims"] = json!([{"name": "device", "resourceClaimName": "d"}]);
-    let expected = ["299 - \"spec.template.spec.resourceClaims has no effect here yet\""];
+    let expected = ["299 - \"spec.template.spec.resourceClaims has no effect here yet, and the Pod does not start\""];
     assert_eq!(warnings(plane.post(DEPLOYMENTS, &claiming).await), expected);
     assert!(warnings(plane.post(PODS, &pod("plain")).await).is_empty());
 }

@@ -204,3 +204,13 @@ async fn collections_are_deleted_by_selector() {
     assert_eq!((&deleted["kind"], &deleted["details"]["kind"]), (&json!("Status"), &json!("configmaps")));
     assert_eq!(plane.get(CONFIG_MAPS).await.expect(200)["items"], json!([]));
 }
+
+#[tokio::test]
+async fn an_eviction_of_the_beta_version_is_accepted() {
+    let plane = Plane::start().await;
+    plane.post(PODS, &pod("web")).await.expect(201);
+    let eviction = |version| json!({"apiVersion": version, "kind": "Eviction", "metadata": {"name": "web"}});
+    plane.post(&format!("{PODS}/web/eviction"), &eviction("policy/v2")).await.expect(400);
+    plane.post(&format!("{PODS}/web/eviction"), &eviction("policy/v1beta1")).await.expect(201);
+    plane.get(&format!("{PODS}/web")).await.expect(404);
+}

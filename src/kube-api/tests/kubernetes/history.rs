@@ -55,6 +55,23 @@ async fn a_list_continues_after_its_snapshot_was_compacted() {
     assert_eq!(last["metadata"]["continue"], Value::Null);
 }
 
+#[tokio::test]
+async fn an_old_token_expires_and_brings_a_new_one() {
+    use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+    let plane = Plane::start().await;
+    for name in ["a", "b"] {
+        plane.post(CONFIG_MAPS, &config_map(name)).await.expect(201);
+    }
+    let first = plane.get(&format!("{CONFIG_MAPS}?limit=1")).await.expect(200);
+    let token = BASE64_URL_SAFE_NO_PAD.decode(first["metadata"]["continue"].as_str().expect("a token"));
+    let mut token: Value = serde_json::from_slice(&token.expect("base64")).expect("JSON");
+    token["until"] = (token["until"].as_i64().expect("a time") - 301).into();
+    let old = BASE64_URL_SAFE_NO_PAD.encode(token.to_string());
+    let expired = plane.get(&format!("{CONFIG_MAPS}?limit=1&continue={old}")).await.refusal(410, "Expired");
+    let fresh = expired["metadata"]["continue"].as_str().expect("a new token");
+    assert_eq!(names(&plane.get(&format!("{CONFIG_MAPS}?limit=1&continue={fresh}")).await.expect(200)), ["b"]);
+}
+
 /// A list at exactly a compacted revision gets a 410, and one that is not older than it gets the latest state.
 #[tokio::test]
 async fn exact_lists_expire() {

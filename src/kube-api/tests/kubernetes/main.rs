@@ -20,6 +20,7 @@ mod forms;
 mod history;
 mod https_server;
 mod kubelets;
+mod level_3;
 mod limits;
 mod lists;
 mod logins;

@@ -23,8 +23,9 @@ pub(crate) async fn report(
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
     let Events { events: sent } = fields::read(body)?;
     let mut reported = Vec::with_capacity(sent.len());
-    for (index, Event { namespace, name, uid, r#type, reason, message }) in sent.into_iter().enumerate() {
-        let event = PodEvent { message, name, namespace, reason, r#type, uid };
+    for (index, Event { namespace, name, uid, r#type, reason, message, field_path }) in sent.into_iter().enumerate() {
+        let event =
+            PodEvent { field_path: field_path.unwrap_or_default(), message, name, namespace, reason, r#type, uid };
         PendingEvent::of_node(&event).map_err(|field| {
             let name = format!("events[{index}].{field}");
             let message = format!("{name} is not a value that agents report in Events");

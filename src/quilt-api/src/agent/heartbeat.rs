@@ -24,7 +24,9 @@ use crate::agent::usage;
 use crate::call::Call;
 use crate::heartbeats::{Beat, Outcome};
 use crate::node_report::labels::{Reach, refuse_label};
-use crate::node_report::{NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state};
+use crate::node_report::{
+    NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state, resources,
+};
 use crate::objects::Target;
 use crate::path::Route;
 use crate::reply::Reply;
@@ -94,6 +96,7 @@ pub(crate) async fn heartbeat(
         }
         apply_network_problem(network_problem.as_deref(), node, &now);
         report.apply(node, reach, &now);
+        resources::copy_extended(node);
         if let Some(ca) = ca {
             field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }
@@ -159,7 +162,15 @@ fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
     let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
     let event = |(reason, message): (&str, Option<&str>)| {
         let (name, uid, reason, message) = (name.into(), uid.into(), reason.into(), message?.into());
-        Some(PodEvent { name, uid, reason, message, namespace: String::new(), r#type: "Warning".into() })
+        Some(PodEvent {
+            name,
+            uid,
+            reason,
+            message,
+            namespace: String::new(),
+            field_path: String::new(),
+            r#type: "Warning".into(),
+        })
     };
     warnings.into_iter().filter_map(event).collect()
 }

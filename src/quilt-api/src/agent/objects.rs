@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_api_types::agents::OBJECTS_MAX;
+use quilt_api_types::agents::{OBJECTS_MAX, OWN_NODE};
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::SECRETS;
 use quilt_objects::kinds::registry::registry;
@@ -86,7 +86,7 @@ pub(crate) async fn get(
     node: &str,
     query: &str,
 ) -> Result<Reply, Problem> {
-    let (_, view, listing) = read_listing(quilt, call, cluster, node).await?;
+    let (own, view, listing) = read_listing(quilt, call, cluster, node).await?;
     let asked = query_value(query, "ids").unwrap_or_default();
     let decoded = asked.replace("%2F", "/").replace("%2C", ",");
     let ids: Vec<&str> = decoded.split(',').collect();
@@ -99,6 +99,7 @@ pub(crate) async fn get(
     for (index, id) in ids.into_iter().enumerate() {
         // Only what the Pods of this node refer to.
         let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && id_of(key) == id);
+        let key = if id == OWN_NODE { Some(&own) } else { key };
         let found = key.map(|key| view.get(key)).transpose()?.flatten().zip(key);
         let (separator, revision) =
             (if index == 0 { "" } else { "," }, found.as_ref().map_or(0, |(it, _)| it.mod_revision));

@@ -229,7 +229,9 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "gpu_devices": [{"id": "a"}], "gpu_runtime": {"a": 1}, "vmm_runtime": {"a": 1}, "capacity": {"cpu": "77"},
         "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64), "system": {"os_image": "Debian"}, "pressure": ["pid"],
         "network": {"bridge_name": "pods0", "dns_port": 53, "egress_limit_mbit": 50},
-        "host": {"id": "a"}, "network_problem": "a firewall",
+        "host": {"id": "a"}, "network_problem": "a firewall", "allocatable": {"cpu": "7"},
+        "devices": {"example.com/card": {"capacity": 2, "healthy": 1}}, "features": {"declared": ["A"]},
+        "images": [{"names": ["a:1"], "size_bytes": 7}],
     });
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;
@@ -237,8 +239,10 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
     for field in fields.filter(|field| !NOT_STORED.contains(&field.as_str())) {
         let node = plane.register(&cluster, &field.replace('_', "-"), json!({})).await;
         plane.ready(&node).await;
+        // Some fields are read only beside these.
+        let mut body = json!({"state": "ready", "capacity": {"cpu": "8"}, "system": {"os_image": "Ubuntu"}});
+        plane.agent(&node, "POST", "heartbeat", body.clone()).await.expect(200);
         let before = plane.view().await.revision();
-        let mut body = json!({"state": "ready"});
         body[field] = samples[field].clone();
         plane.agent(&node, "POST", "heartbeat", body).await.expect(200);
         assert!(plane.view().await.revision() > before, "nothing reads the field {field}, or it has no sample here");

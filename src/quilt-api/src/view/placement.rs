@@ -142,7 +142,10 @@ pub(crate) struct Report<'a> {
 }
 
 /// The fields of a reported status that replace those of the Pod.
-const STATUS_FIELDS: [&str; 11] = [
+const STATUS_FIELDS: [&str; 14] = [
+    "observedGeneration",
+    "allocatedResources",
+    "resources",
     "phase",
     "podIP",
     "podIPs",
@@ -165,6 +168,9 @@ impl Report<'_> {
         let Some(status) = self.pod_status else { return Ok(()) };
         for (field, right) in [
             ("conditions", Value::is_array as fn(&Value) -> bool),
+            ("observedGeneration", Value::is_u64),
+            ("allocatedResources", Value::is_object),
+            ("resources", Value::is_object),
             ("phase", Value::is_string),
             ("podIP", Value::is_string),
             ("podIPs", Value::is_array),
@@ -249,8 +255,14 @@ impl Report<'_> {
                 field::set(pod, &["status", field], value.clone());
             }
         }
-        // Conditions of other writers stay: PodScheduled is the scheduler's.
-        for condition in reported.get("conditions").and_then(Value::as_array).into_iter().flatten() {
+        let conditions = reported.get("conditions").and_then(Value::as_array);
+        // These two exist only while they are true. The conditions of other writers stay.
+        for kind in ["PodResizePending", "PodResizeInProgress"] {
+            if conditions.is_some_and(|all| all.iter().all(|condition| condition["type"] != kind)) {
+                condition::remove(pod, kind);
+            }
+        }
+        for condition in conditions.into_iter().flatten() {
             if condition["type"].is_string() {
                 condition::set(pod, condition.clone());
             }

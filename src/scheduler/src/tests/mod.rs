@@ -409,3 +409,21 @@ fn an_unchanged_refusal_is_not_written_again() {
     assert_eq!(condition["reason"], "Unschedulable");
     assert_eq!(condition["lastTransitionTime"], "2026-01-08T10:00:00Z", "the status has not changed since");
 }
+
+/// A node takes the larger amount during a resize, and no more than it has granted if the new one can never fit.
+#[test]
+fn a_resize_reserves_what_the_node_may_hold() {
+    for (wanted, allocated, reason, expected) in
+        [("1", "2", "", 2000), ("3", "2", "Deferred", 3000), ("900", "2", "Infeasible", 2000)]
+    {
+        let extra = json!({
+            "metadata": {"generation": 2},
+            "spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": wanted}}}]},
+            "status": {
+                "containerStatuses": [{"name": "main", "allocatedResources": {"cpu": allocated}}],
+                "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
+            },
+        });
+        assert_eq!(pod(&format!("wants-{wanted}"), &extra).requests.get("cpu"), Some(expected), "{reason}");
+    }
+}

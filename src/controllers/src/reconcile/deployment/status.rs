@@ -59,6 +59,7 @@ impl Rollout<'_> {
         for (name, count) in counts {
             field::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
         }
+        field::set(&mut scratch, &["status", "terminatingReplicas"], count("terminatingReplicas"));
         let generation = typed::Metadata(&scratch).generation_json().cloned();
         field::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
         if available >= self.desired.min_available() {

@@ -145,10 +145,11 @@ impl Addresses {
         let is_truncated = all.is_none();
         self.last = if is_truncated { self.all.iter().nth(TRUNCATED_ADDRESSES - 1).cloned() } else { None };
         let subsets = all.unwrap_or_else(|| self.subsets(TRUNCATED_ADDRESSES));
-        let labels = labels(&service.value);
+        let mut labels = labels(&service.value);
+        labels.insert("endpoints.kubernetes.io/managed-by".into(), "endpoint-controller".into());
         let fields: [(&[&str], Option<Value>); 3] = [
             (&["subsets"], (!subsets.is_empty()).then(|| subsets.into())),
-            (&["metadata", "labels"], (!labels.is_empty()).then(|| labels.into())),
+            (&["metadata", "labels"], Some(labels.into())),
             (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
         ];
         let is_changed = fields.iter().any(|(path, value)| field::get(endpoints, path) != value.as_ref());

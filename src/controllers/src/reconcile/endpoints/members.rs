@@ -207,8 +207,6 @@ struct Reader<'a> {
     /// Those of the member before, to share them. The same for all unless a target port has a name.
     resolved: Arc<str>,
     by_name: bool,
-    /// Host names are needed for DNS, which has records of individual Pods only for headless Services.
-    headless: bool,
     publish_all: bool,
 }
 
@@ -220,14 +218,14 @@ impl<'a> Reader<'a> {
             ports,
             resolved: resolve(ports, None).to_string().into(),
             by_name: ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string)),
-            headless: typed::Service(&service.value).cluster_ip().unwrap_or_default() == "None",
             publish_all: typed::Service(&service.value).publish_not_ready_addresses(),
         }
     }
 
     fn read(&mut self, view: &View<'_>, pod: &Object) -> Result<Option<Member>, LoadError> {
         let Some(facts) = pod.pod() else { return Ok(None) };
-        let loaded = if self.by_name || self.headless { view.load(&pod.key)? } else { None };
+        let is_named = facts.subdomain.as_deref() == Some(self.service.name());
+        let loaded = if self.by_name || is_named { view.load(&pod.key)? } else { None };
         if self.by_name {
             let Some(loaded) = &loaded else { return Ok(None) };
             let resolved = resolve(self.ports, Some(&loaded.value)).to_string();
@@ -235,10 +233,8 @@ impl<'a> Reader<'a> {
                 self.resolved = resolved.into();
             }
         }
-        let hostname = loaded.as_ref().filter(|_| self.headless).and_then(|pod| {
-            let (hostname, subdomain) = (typed::Pod(&pod.value).hostname(), typed::Pod(&pod.value).subdomain());
-            (!hostname.is_empty() && subdomain == self.service.name()).then(|| hostname.into())
-        });
+        let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| typed::Pod(&pod.value).hostname());
+        let hostname = hostname.filter(|hostname| !hostname.is_empty()).map(Into::into);
         let node = view.cluster.node(&facts.node).filter(|_| view.settings.upstream_objects);
         let (serving, terminating) = (view.is_ready(pod), pod.deletion.is_some());
         Ok(Some(Member {

@@ -30,6 +30,8 @@ pub(super) struct Counts {
     /// Those of them that have all labels of the template.
     labelled: usize,
     ready: usize,
+    /// Its own Pods that match, are being deleted, and have not finished.
+    pub(super) terminating: usize,
     /// How many have become ready at each time.
     ready_since: BTreeMap<Timestamp, usize>,
     /// How many of its failed Pods were created at each time.
@@ -59,6 +61,7 @@ impl Counts {
             active: 0,
             labelled: 0,
             ready: 0,
+            terminating: 0,
             ready_since: BTreeMap::new(),
             failed: BTreeMap::new(),
             strays: 0,
@@ -135,6 +138,8 @@ impl Tally for Counts {
                     self.count(pod, is_ready, by);
                 } else if pod.deletion.is_none() && pod.pod().is_some_and(|facts| facts.phase == Phase::Failed) {
                     count_at(&mut self.failed, pod.created, by);
+                } else if pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded) {
+                    add(&mut self.terminating, by);
                 }
                 false
             }

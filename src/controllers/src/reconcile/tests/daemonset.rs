@@ -253,3 +253,13 @@ fn a_surge_deletes_the_pod_of_a_node_that_is_no_longer_tolerated() {
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1"]));
 }
+
+#[test]
+fn pods_have_the_generation_of_their_template() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = daemon_set(&mut world, &rolling(0, 1), &json!({}));
+    world.change(&key, |set| set["metadata"]["annotations"] = json!({"deprecated.daemonset.template.generation": "4"}));
+    world.settle();
+    assert_eq!(world.all("", "pods")[0].1["metadata"]["labels"]["pod-template-generation"], "4");
+}

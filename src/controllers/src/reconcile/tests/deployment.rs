@@ -493,3 +493,22 @@ fn large_sets_are_adopted_in_several_plans_and_stay_whole() {
         assert_eq!(set["spec"]["template"]["spec"]["containers"][0]["image"], image);
     }
 }
+
+/// Pods that are being deleted are counted until their node removes them. Without a grace period no node is waited for.
+#[test]
+fn terminating_pods_are_counted() {
+    for (grace, left) in [(30, 2), (0, 0)] {
+        let mut world = World::new();
+        world.node("n1");
+        let key = deployment(&mut world, 2, "web:1", &json!({}));
+        world.change(&key, |it| it["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = json!(grace));
+        world.settle();
+        world.run_pods("n1");
+        world.change(&key, |it| it["spec"]["replicas"] = json!(0));
+        world.settle();
+        assert_eq!((world.all("", "pods").len(), &status(&world, &key)["terminatingReplicas"]), (left, &json!(left)));
+        world.run_pods("n1");
+        world.settle();
+        assert_eq!(status(&world, &key)["terminatingReplicas"], 0);
+    }
+}

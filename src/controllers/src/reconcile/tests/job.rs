@@ -383,4 +383,9 @@ fn only_own_jobs_run() {
     assert!(world.plan(Controller::Job, &key).creates_objects());
     world.change(&key, |job| job["spec"]["managedBy"] = json!("example.com/queue"));
     assert!(!world.plan(Controller::Job, &key).creates_objects());
+    world.change(&key, |job| {
+        job["spec"]["ttlSecondsAfterFinished"] = json!(0);
+        job["status"] = json!({"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": "2001-01-01T00:00:00Z"}]});
+    });
+    assert_eq!(world.plan(Controller::Job, &key).writes.len(), 1);
 }

@@ -23,8 +23,8 @@ fn endpoints_follow_pods() {
     let pod = World::key("", "pods", "default", "web-1");
     world.put(
         &pod,
-        json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "main",
-            "ports": [{"name": "http", "containerPort": 8080}]}]}, "status": {"phase": "Pending"}}),
+        json!({"metadata": {"labels": {"app": "web"}}, "spec": {"hostname": "one", "subdomain": "web", "containers": [
+            {"name": "main", "ports": [{"name": "http", "containerPort": 8080}]}]}, "status": {"phase": "Pending"}}),
     );
     world.settle();
     let endpoints = World::key("", "endpoints", "default", "web");
@@ -41,6 +41,9 @@ fn endpoints_follow_pods() {
     assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.0.0.9"]));
     assert_eq!(slice["endpoints"][0]["conditions"]["ready"], true);
     assert_eq!(slice["metadata"]["labels"]["kubernetes.io/service-name"], "web");
+    assert_eq!(slice["endpoints"][0]["hostname"], "one", "also if the Service is not headless");
+    let labels = &world.get(&endpoints).expect("present")["metadata"]["labels"];
+    assert_eq!(labels["endpoints.kubernetes.io/managed-by"], "endpoint-controller");
 
     // Pods on an unreachable node get no traffic.
     world.change(&node, |node| node["status"]["conditions"][0]["status"] = json!("Unknown"));

@@ -13,6 +13,7 @@ use crate::access::authn::issuer::{Issuer, PublicKey};
 use crate::access::authn::jwt::{ALGORITHM, json_web_key};
 use crate::access::authn::service_account_claims::issuer;
 use crate::access::authn::service_account_issuer::TokenIssuer;
+use crate::access::identity::IdentityKind;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
@@ -29,7 +30,10 @@ pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<B
     let own = issuer(request.cluster.id.as_str());
     let issuer = keys.iter().find(|key| key.signs).map_or(&own, |key| &key.issuer);
     // Unlike the issuer, the address of a replica is also known outside of the cluster.
-    let base = request.api.options.advertise.map(|address| {
+    // But a Pod does not reach the loopback of its host.
+    let is_pod = request.authorized.as_ref().is_some_and(|it| matches!(it.identity.kind, IdentityKind::ServiceAccount));
+    let reachable = request.api.options.advertise.filter(|address| !(is_pod && address.ip().is_loopback()));
+    let base = reachable.map(|address| {
         let path = issuer.strip_prefix(API_ISSUER).unwrap_or_default();
         format!("https://{address}{path}")
     });

@@ -10,6 +10,7 @@ use quilt_objects::kinds::Target;
 use quilt_objects::kinds::registry::registry;
 use quilt_raft::Feature;
 use quilt_values::field_error::{FieldError, Path};
+use quilt_values::node_rules::copy_topology_labels;
 use quilt_values::status::Status;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ use crate::http::problem::Problem;
 use crate::kubernetes::body;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
+use crate::store::records;
 use crate::write::admission::Part;
 use crate::write::{self, ObjectWrite, metadata};
 
@@ -59,11 +61,19 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         return Err(Problem::invalid(&request.kind, &request.name, &errors));
     }
     let now = request.api.store.now();
+    let nodes = registry().resource("", "v1", "nodes").expect("the kinds table has nodes: a test checks it");
+    let node_key = request.key_of(nodes, "", &node).ok();
     request
         .write(dry_run, |write, view| {
             // As upstream, nobody owns what a binding changes.
             let unowned = ObjectWrite { field_manager: None, ..*write };
-            write::update::plan(&unowned, view, Part::Subresource, &|pod| bind(write, pod, &binding, &node, &now))
+            let stored = node_key.as_ref().map(|key| view.get(key)).transpose()?.flatten();
+            let stored = stored.map(|record| records::parse(&write.store().root_key, nodes, &record)).transpose()?;
+            write::update::plan(&unowned, view, Part::Subresource, &|pod| {
+                let mut bound = bind(write, pod, &binding, &node, &now)?;
+                copy_topology_labels(&mut bound, |label| field::text(stored.as_ref()?, &["metadata", "labels", label]));
+                Ok(bound)
+            })
         })
         .await?;
     respond_value(StatusCode::CREATED, crate::http::negotiate::Encoding::Json, &Status::created())

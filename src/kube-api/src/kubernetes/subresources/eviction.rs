@@ -39,9 +39,17 @@ fn budgets() -> &'static Kind {
     kind.expect("the kinds table has disruption budgets: a test checks it")
 }
 
+/// Older clients that drain nodes send `policy/v1beta1`, which has the same fields.
+fn decode(request: &ClusterRequest, bytes: &Bytes) -> Result<Value, Problem> {
+    let as_beta = |first| body::decode(request, bytes, Target { version: "v1beta1", ..target() }).map_err(|_| first);
+    let mut eviction = body::decode(request, bytes, target()).or_else(as_beta)?.object;
+    field::set(&mut eviction, &["apiVersion"], "policy/v1");
+    Ok(eviction)
+}
+
 /// The options of the deletion in an Eviction.
 pub(crate) fn parse_options(request: &ClusterRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
-    let eviction = body::decode(request, bytes, target())?.object;
+    let eviction = decode(request, bytes)?;
     let named = field::text_or_empty(&eviction, &["metadata", "name"]);
     if !named.is_empty() && named != request.name {
         return Err(Problem::bad_request(format!("name in URL does not match name in Eviction object: {named:?}")));
@@ -53,7 +61,7 @@ pub(crate) fn parse_options(request: &ClusterRequest, bytes: &Bytes) -> Result<D
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let options = parse_options(request, &bytes)?;
     let dry_run = if request.query.dry_run()? == DryRun::All { DryRun::All } else { options.dry_run() };
-    let eviction = request.review(Operation::Create, dry_run, body::decode(request, &bytes, target())?.object).await?;
+    let eviction = request.review(Operation::Create, dry_run, decode(request, &bytes)?).await?;
     let options = DeleteOptions::from_document(field::get(&eviction, &["deleteOptions"]).unwrap_or(&Value::Null))?;
     let now = request.api.store.now();
     request

@@ -5,6 +5,8 @@ use futures::StreamExt;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
 
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
@@ -44,6 +46,11 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
 
 /// Checks the parameters of the request and builds the rest of the query for the node.
 fn log_query(request: &KubeRequest) -> Result<String, Problem> {
+    if request.query.get("stream").is_some_and(|stream| !["", "All"].contains(&stream)) {
+        let options = Resource { kind: "PodLogOptions", ..(&*request.kind).into() };
+        let error = FieldError::forbidden(&Path::new("stream"), "may not be specified");
+        return Err(Status::invalid(options, &request.name, &[error]).into());
+    }
     let mut parts = Vec::new();
     for name in FLAGS {
         if request.query.flag(name)? {

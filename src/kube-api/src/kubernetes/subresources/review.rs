@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes, kubelet_rights};
 use crate::access::identity::{Identity, IdentityKind, Scope};
-use crate::http::negotiate::Encoding;
+use crate::http::negotiate::{self, Encoding, Shapes};
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::render::respond_value;
@@ -55,10 +55,18 @@ fn reviewer(kind: &Kind) -> Option<Reviewer> {
 
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let reviewer = reviewer(&request.kind).ok_or_else(Problem::no_such_path)?;
+    // A review has no metadata that a Table could show.
+    if negotiate::accept_protobuf(&request.headers).is_none() {
+        negotiate::accept(&request.headers, Shapes::ObjectOnly)?;
+    }
     let mut review = body::decode(request, &bytes, request.kind.target())?.object;
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let status = reviewer(&Question { request, view: &view, authorized: &authorized, review: &review })?;
-    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
+    let now = request.api.store.now();
+    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &now);
+    if request.kind.kind == "SelfSubjectReview" {
+        field::set(&mut review, &["metadata"], json!({"creationTimestamp": now}));
+    }
     field::set(&mut review, &["status"], status);
     if request.kind.is_namespaced() {
         field::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());

@@ -75,14 +75,20 @@ impl Api {
         let Some((identity, _)) = token.identify(&view, cluster, Vec::new())? else {
             return Ok(AccessDecision::default());
         };
-        let attributes = Attributes {
-            verb: "get".into(),
-            resource: "nodes".into(),
-            subresource: review.subresource,
-            name: node.into(),
-            ..Attributes::default()
+        let allows = |subresource: &str| {
+            let (verb, resource) = ("get".into(), "nodes".into());
+            let attributes = Attributes {
+                verb,
+                resource,
+                subresource: subresource.into(),
+                name: node.into(),
+                ..Attributes::default()
+            };
+            authz::allows(&self.writer.authorizer, &view, cluster, &identity, &attributes).map(|grant| grant.is_some())
         };
-        let allowed = authz::allows(&self.writer.authorizer, &view, cluster, &identity, &attributes)?.is_some();
+        // Roles from before these two subresources name `proxy` for them.
+        let allowed =
+            allows(&review.subresource)? || matches!(&*review.subresource, "pods" | "configz") && allows("proxy")?;
         Ok(AccessDecision { user: Some(identity.user), allowed })
     }
 }

@@ -9,6 +9,8 @@ use http::{Response, StatusCode};
 use quilt_objects::kinds::Kind;
 use quilt_values::field;
 use quilt_values::status::{Details, Status};
+use quilt_values::stored::mark_deleted;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::http::negotiate::{Form, Shapes, accept, names_a_type};
@@ -49,6 +51,11 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             return deleted(request, form, &object);
         }
         Deleted::Removed(object) if !returns_object => return deleted(request, form, &object),
+        // In Kubernetes a Pod is always marked before it is removed.
+        Deleted::Removed(mut pod) if request.kind.kind == "Pod" && !crate::write::metadata::is_deleting(&pod) => {
+            mark_deleted(&mut pod, Timestamp(request.api.replica.wall_ms()), 0);
+            pod
+        }
         Deleted::Removed(object) | Deleted::Marked(object) => object,
     };
     respond_with_object(request, form, StatusCode::OK, WriteOutcome { answer: object, first, last }, &[])

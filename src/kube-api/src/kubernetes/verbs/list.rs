@@ -37,6 +37,9 @@ const COUNT_BYTES_MAX: usize = 16 << 20;
 /// A list as YAML has to be in memory as a whole; larger ones are served as JSON only.
 const YAML_BYTES_MAX: usize = 32 << 20;
 
+/// So long after its page a token expires, as in Kubernetes, although the history reaches further back.
+const TOKEN_SECS: i64 = 300;
+
 /// The `continue` token: where the next page starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Token {
@@ -49,6 +52,9 @@ struct Token {
     /// How many objects follow. The first page counts them, so that later ones need not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<u64>,
+    /// The Unix time at which its snapshot expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    until: Option<i64>,
 }
 
 impl Token {
@@ -178,13 +184,17 @@ pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Resul
     if token.rv == 0 {
         return Ok(Start { view: request.view(ReadAt::Latest).await?, after, remaining });
     }
+    if token.until.is_some_and(|until| until < jiff::Timestamp::now().as_second()) {
+        return Err(Status::list_expired(Token { rv: 0, until: None, ..token }.encode()).into());
+    }
     Ok(Start { view: request.view(ReadAt::Exact(token.rv)).await?, after, remaining })
 }
 
 /// The token of a page that starts after the key `after`.
 fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
     let parts = after.parts();
-    Token { v: Token::VERSION, rv, start: (parts.namespace.to_owned(), parts.name.to_owned()), left }
+    let until = (rv > 0).then(|| jiff::Timestamp::now().as_second() + TOKEN_SECS);
+    Token { v: Token::VERSION, rv, start: (parts.namespace.to_owned(), parts.name.to_owned()), left, until }
 }
 
 impl Pages {
@@ -356,10 +366,10 @@ mod tests {
     /// A token survives encoding, tokens of earlier releases are still read, and anything else is refused.
     #[test]
     fn continue_tokens() {
-        let token = Token { v: 1, rv: 42, start: ("ns".into(), "name".into()), left: Some(7) };
+        let token = Token { v: 1, rv: 42, start: ("ns".into(), "name".into()), left: Some(7), until: Some(9) };
         assert_eq!(Token::decode(&token.encode()).expect("a token"), token);
         let older = URL_SAFE_NO_PAD.encode(r#"{"v":1,"rv":42,"start":["ns","name"]}"#);
-        assert_eq!(Token::decode(&older).expect("a token"), Token { left: None, ..token });
+        assert_eq!(Token::decode(&older).expect("a token"), Token { left: None, until: None, ..token });
         for bad in [
             "",
             "xyz",

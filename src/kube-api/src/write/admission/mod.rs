@@ -198,8 +198,9 @@ impl Host for ApiHost<'_> {
     }
 
     fn record_owners(&self, object: &mut Value) {
-        if self.stored.is_none() {
-            reserved::forget_placement(self.write.identity, self.write.kind, object);
+        match self.old() {
+            Some(old) => reserved::keep_placement(self.write.identity, self.write.kind, old, object),
+            None => reserved::forget_placement(self.write.identity, self.write.kind, object),
         }
         if self.has_no_account {
             api_only::remove_default_account(object);

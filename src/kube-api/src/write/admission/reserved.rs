@@ -48,6 +48,18 @@ pub(crate) fn forget_placement(identity: &Identity, kind: &Kind, new: &mut Value
     }
 }
 
+/// Keeps what the scheduler wrote into a Pod when a client replaces all its annotations.
+pub(crate) fn keep_placement(identity: &Identity, kind: &Kind, old: &Value, new: &mut Value) {
+    if identity.kind == IdentityKind::ControlPlane || kind.plural != "pods" || !kind.group.is_empty() {
+        return;
+    }
+    for path in [REPLICA_INDEX, GPU_IDS].map(|name| ["metadata", "annotations", name]) {
+        if let Some(value) = field::get(old, &path).filter(|_| field::get(new, &path).is_none()) {
+            field::set(new, &path, value.clone());
+        }
+    }
+}
+
 /// Refuses a change of a reserved field unless the control plane makes it.
 pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: &Value) -> Result<(), Problem> {
     if identity.kind == IdentityKind::ControlPlane {

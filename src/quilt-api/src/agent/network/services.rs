@@ -15,6 +15,8 @@ use super::ports::{NamedPort, port, protocol};
 
 /// What `spec.loadBalancerSourceRanges` has replaced.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// A Service with one of these labels gets no rules.
+const OF_OTHER_PROXIES: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
 /// Most endpoints of a Service, times its ports, times its external IPs.
@@ -157,7 +159,10 @@ fn read_service(service: &Value) -> Service {
     };
     let is_balanced = text("type") == "LoadBalancer";
     let external_local = text("externalTrafficPolicy") == "Local";
-    let ports: Vec<ServicePort> = field::items(spec, &["ports"]).iter().filter_map(read_port).collect();
+    let is_left_alone = text("clusterIP") != "None"
+        && OF_OTHER_PROXIES.iter().any(|label| field::get(service, &["metadata", "labels", label]).is_some());
+    let ports = field::items(spec, &["ports"]).iter().filter(|_| !is_left_alone);
+    let ports: Vec<ServicePort> = ports.filter_map(read_port).collect();
     // With `Proxy`, traffic has to pass the load balancer.
     let ingress = field::items(service, &["status", "loadBalancer", "ingress"]).iter();
     let ingress = ingress.filter(|entry| is_balanced && entry["ipMode"] != "Proxy" && is_granted(entry, &ports));
@@ -173,7 +178,8 @@ fn read_service(service: &Value) -> Service {
         source_ranges: if is_balanced { source_ranges(service) } else { Vec::new() },
         internal_local: text("internalTrafficPolicy") == "Local",
         external_local,
-        health_check_node_port: port(spec, "healthCheckNodePort").filter(|_| is_balanced && external_local),
+        health_check_node_port: port(spec, "healthCheckNodePort")
+            .filter(|_| is_balanced && external_local && !is_left_alone),
         affinity_secs: (text("sessionAffinity") == "ClientIP").then_some(affinity_secs),
         ports,
         endpoints: Vec::new(),
