@@ -16,7 +16,7 @@ pub(crate) const VXLAN_PORT: u16 = 4789;
 /// `qu` in ASCII. Other programs may use the port with other IDs.
 pub(crate) const VXLAN_ID: u32 = 0x7175;
 const SSH_PORT: u16 = 22;
-const DEFAULT_API_PORT: u16 = 6443;
+pub(crate) const DEFAULT_API_PORT: u16 = 6443;
 /// Replicas talk to each other at this port by default.
 pub(crate) const DEFAULT_PEER_PORT: u16 = 7443;
 

@@ -368,6 +368,7 @@ impl Task {
         routes::apply(&self.layout, &uplink, &peers).await?;
         host::set_sysctl(FORWARDING, "1")?;
         host::route_localnet(&self.stored.directory)?;
+        host::keep_half_closed_connections();
         self.routes = Some(routes::fingerprint());
         Ok(())
     }
@@ -379,7 +380,7 @@ impl Task {
 
     async fn delete_stale_flows(&mut self) -> std::io::Result<()> {
         let mut flows = spawn_blocking(netfilter::list_udp_flows).await??;
-        flows.retain(|flow| self.rules.is_stale_flow(flow.frontend, flow.endpoint));
+        flows.retain(|flow| self.rules.is_stale_flow(flow.frontend, flow.endpoint, host::has_address));
         spawn_blocking(move || netfilter::delete_flows(&flows)).await??;
         self.rules.mark_flows_checked();
         Ok(())

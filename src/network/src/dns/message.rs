@@ -169,6 +169,9 @@ impl Response {
     pub(super) fn complete(mut self, upstream: Option<&[u8]>) -> Vec<u8> {
         let upstream = upstream.and_then(|bytes| Packet::parse(bytes).ok());
         *self.packet.rcode_mut() = upstream.as_ref().map_or(RCODE::ServerFailure, Packet::rcode);
+        if upstream.as_ref().is_some_and(|packet| packet.has_flags(PacketFlag::TRUNCATION)) {
+            self.packet.set_flags(PacketFlag::TRUNCATION);
+        }
         self.packet
             .answers
             .extend(upstream.into_iter().flat_map(|packet| packet.answers).map(ResourceRecord::into_owned));

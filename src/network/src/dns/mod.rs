@@ -19,7 +19,7 @@ use std::time::Duration;
 use quilt_api_types::network::ClusterNetwork;
 use simple_dns::RCODE;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::debug;
@@ -30,6 +30,9 @@ use self::upstream::{Upstream, read_message, write_message};
 /// Connections and forwarded queries, of all clients and of one. Each has a socket.
 const TASKS_MAX: usize = 512;
 const TASKS_EACH_MAX: usize = 128;
+/// So many times as many datagrams may wait for their turn, for as long as their clients do.
+const BACKLOG: usize = 8;
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// For each query on a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After an error that affects all clients, such as too many open files.
@@ -59,25 +62,44 @@ struct Resolver {
 }
 
 /// The tasks that work for clients. One client cannot take them all.
-#[derive(Default)]
 struct Tasks {
     running: JoinSet<IpAddr>,
-    by_client: HashMap<IpAddr, usize>,
+    sockets: Arc<Semaphore>,
+    /// The number of its tasks, and its share of the sockets.
+    by_client: HashMap<IpAddr, (usize, Arc<Semaphore>)>,
+}
+
+impl Default for Tasks {
+    fn default() -> Self {
+        Self { running: JoinSet::new(), sockets: Arc::new(Semaphore::new(TASKS_MAX)), by_client: HashMap::new() }
+    }
 }
 
 impl Tasks {
-    /// Returns whether there was room.
-    fn spawn(&mut self, client: IpAddr, task: impl Future<Output: Send> + Send + 'static) -> bool {
+    /// Returns whether there was room. A connection has its socket already, so it cannot wait.
+    fn spawn(
+        &mut self,
+        client: IpAddr,
+        transport: Transport,
+        task: impl Future<Output: Send> + Send + 'static,
+    ) -> bool {
         while let Some(Ok(served)) = self.running.try_join_next() {
-            self.by_client.entry(served).and_modify(|count| *count -= 1);
+            self.by_client.entry(served).and_modify(|(count, _)| *count -= 1);
         }
-        self.by_client.retain(|_, count| *count > 0);
-        let count = self.by_client.entry(client).or_default();
-        let has_room = self.running.len() < TASKS_MAX && *count < TASKS_EACH_MAX;
+        self.by_client.retain(|_, (count, _)| *count > 0);
+        let (count, share) =
+            self.by_client.entry(client).or_insert_with(|| (0, Arc::new(Semaphore::new(TASKS_EACH_MAX))));
+        let factor = if transport == Transport::Udp { BACKLOG } else { 1 };
+        let has_room = self.running.len() < TASKS_MAX * factor && *count < TASKS_EACH_MAX * factor;
         if has_room {
             *count += 1;
+            let (share, sockets, task) = (Arc::clone(share), Arc::clone(&self.sockets), Box::pin(task));
             self.running.spawn(async move {
-                task.await;
+                if let Ok(_turn) =
+                    timeout(BACKLOG_TIMEOUT, async { (share.acquire().await, sockets.acquire().await) }).await
+                {
+                    task.await;
+                }
                 client
             });
         }
@@ -108,7 +130,7 @@ impl Server {
                     resolver.serve_datagram(&self.udp, &buffer[..length], client, &mut tasks);
                 }),
                 accepted = self.tcp.accept() => accepted.map(|(stream, client)| {
-                    tasks.spawn(client.ip(), Arc::clone(&resolver).serve_connection(stream));
+                    tasks.spawn(client.ip(), Transport::Tcp, Arc::clone(&resolver).serve_connection(stream));
                 }),
             };
             if let Err(error) = served {
@@ -131,7 +153,7 @@ impl Resolver {
                     let response = resolver.finish(step, &owned, Transport::Udp).await?;
                     socket.send_to(&response, client).await.ok()
                 };
-                if tasks.spawn(client.ip(), forward) {
+                if tasks.spawn(client.ip(), Transport::Udp, forward) {
                     return;
                 }
                 refuse(query, RCODE::Refused)

@@ -140,14 +140,17 @@ async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<(
         [("example.com", "192.0.2.1"), ("outside.shop.svc.cluster.local", "alias example.com, 192.0.2.1")]
     {
         client.send_to(&query(name, TYPE::A), udp).await?;
+        silent.recv(&mut buffer).await?;
         let (length, from) = outside.recv_from(&mut buffer).await?;
         let mut reply = Packet::parse(&buffer[..length]).expect("a query").into_reply();
         let asked = reply.questions[0].qname.clone();
         assert_eq!(asked.to_string(), "example.com");
         reply.answers.push(ResourceRecord::new(asked, CLASS::IN, 60, RData::A(Ipv4Addr::new(192, 0, 2, 1).into())));
+        reply.set_flags(PacketFlag::TRUNCATION);
         outside.send_to(&reply.build_bytes_vec().expect("a response"), from).await?;
         let length = client.recv(&mut buffer).await?;
         assert_eq!(describe(&buffer[..length]), expected);
+        assert!(Packet::parse(&buffer[..length]).expect("a response").has_flags(PacketFlag::TRUNCATION));
     }
     let mut stream = TcpStream::connect(tcp).await?;
     for _ in 0..2 {
@@ -158,9 +161,26 @@ async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<(
 }
 
 #[tokio::test]
+async fn a_burst_of_datagrams_waits_for_its_turn() {
+    let (mut tasks, (finished, mut count)) = (Tasks::default(), watch::channel(0));
+    let (running, burst) = (Arc::new(Semaphore::new(TASKS_EACH_MAX)), TASKS_EACH_MAX * BACKLOG);
+    let spawn = |_: &usize| {
+        let (running, finished) = (Arc::clone(&running), finished.clone());
+        tasks.spawn([10, 0, 0, 2].into(), Transport::Udp, async move {
+            let has_socket = running.try_acquire();
+            tokio::task::yield_now().await;
+            finished.send_modify(|count| *count += usize::from(has_socket.is_ok()));
+        })
+    };
+    assert_eq!((0..2 * burst).filter(spawn).count(), burst);
+    while tasks.running.join_next().await.is_some() {}
+    assert_eq!(*count.borrow_and_update(), burst);
+}
+
+#[tokio::test]
 async fn one_client_does_not_take_all_tasks() {
     let mut tasks = Tasks::default();
-    let mut spawn = |last: u8| tasks.spawn([10, 42, 0, last].into(), std::future::pending::<()>());
+    let mut spawn = |last: u8| tasks.spawn([10, 42, 0, last].into(), Transport::Tcp, std::future::pending::<()>());
     assert_eq!((0..TASKS_MAX).filter(|_| spawn(2)).count(), TASKS_EACH_MAX);
     assert!(spawn(3));
 }

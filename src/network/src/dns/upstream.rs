@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -58,8 +57,6 @@ pub(super) struct Upstream {
     pub(super) servers: Option<Vec<SocketAddr>>,
     /// Those of the host, and when they were read.
     of_host: Mutex<Option<(Instant, Vec<IpAddr>)>>,
-    /// The index of the server that has responded last.
-    preferred: AtomicUsize,
 }
 
 impl Upstream {
@@ -69,23 +66,17 @@ impl Upstream {
         known.get_or_insert_with(|| (Instant::now(), ResolvConf::read().servers)).1.clone()
     }
 
-    /// The first response of a server. `own` would send the query back.
+    /// The first response of a server. As on the host, each query begins with the first: a later one may not know its names.
+    /// `own` would send the query back.
     pub(super) async fn ask(&self, query: &[u8], transport: Transport, own: Option<Ipv4Addr>) -> Option<Vec<u8>> {
         let servers = self.servers.clone().unwrap_or_else(|| {
             let others = self.servers_of_host().into_iter().filter(|server| Some(*server) != own.map(IpAddr::V4));
             others.map(|server| SocketAddr::new(server, 53)).collect()
         });
-        let first = self.preferred.load(Ordering::Relaxed);
-        for index in (first..first + servers.len()).map(|index| index % servers.len()) {
-            match timeout(TIMEOUT, exchange(servers[index], query, transport))
-                .await
-                .unwrap_or_else(|late| Err(late.into()))
-            {
-                Ok(response) => {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    return Some(response);
-                }
-                Err(error) => debug!(server = %servers[index], %error, "no response from a name server"),
+        for server in servers {
+            match timeout(TIMEOUT, exchange(server, query, transport)).await.unwrap_or_else(|late| Err(late.into())) {
+                Ok(response) => return Some(response),
+                Err(error) => debug!(%server, %error, "no response from a name server"),
             }
         }
         None

@@ -133,6 +133,21 @@ pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), String> {
         .map_err(|error| format!("cannot set net.{} to {value}: {error}", name.replace('/', ".")))
 }
 
+/// A client may close its side, and then wait long for its answer. kube-proxy gives it an hour too.
+pub(crate) fn keep_half_closed_connections() {
+    const TIMEOUT: &str = "netfilter/nf_conntrack_tcp_timeout_close_wait";
+    if sysctl(TIMEOUT).and_then(|secs| secs.parse::<u32>().ok()).is_some_and(|secs| secs < 3600)
+        && let Err(error) = set_sysctl(TIMEOUT, "3600")
+    {
+        tracing::warn!(%error, "half-closed connections through Services end early");
+    }
+}
+
+/// Whether the host has this address. Nothing is sent. With `ip_nonlocal_bind`, only connecting fails.
+pub(crate) fn has_address(address: std::net::Ipv4Addr) -> bool {
+    std::net::UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
+}
+
 /// The `PATH`, and the usual directories after it.
 #[must_use]
 pub fn search_path() -> Vec<PathBuf> {

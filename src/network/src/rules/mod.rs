@@ -16,7 +16,7 @@ pub(crate) use services::CLIENTS_PREFIX;
 pub(crate) use table::{DELETE_TABLE, TABLE_NAME};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use quilt_api_types::network::{ClusterNetwork, PodPolicy, Protocol};
 
@@ -201,12 +201,18 @@ impl Rules {
     }
 
     /// Whether the kernel sends a UDP flow for `frontend` to an `endpoint` that the rules would not choose any more. Such a
-    /// flow lasts for as long as its client sends.
-    pub(crate) fn is_stale_flow(&self, frontend: SocketAddrV4, endpoint: SocketAddrV4) -> bool {
+    /// flow lasts for as long as its client sends. `is_own` says whether the node has an address.
+    pub(crate) fn is_stale_flow(
+        &self,
+        frontend: SocketAddrV4,
+        endpoint: SocketAddrV4,
+        is_own: impl Fn(Ipv4Addr) -> bool,
+    ) -> bool {
         let is_translated = frontend != endpoint;
         let mut key = Frontend { address: Some(*frontend.ip()), protocol: Protocol::Udp, port: frontend.port() };
         let is_known = self.changed_udp.contains(&key) || self.target(key).is_some();
-        if !is_known && (is_translated || *frontend.ip() == self.layout.node.address) {
+        let has_changed_everywhere = self.changed_udp.contains(&Frontend { address: None, ..key });
+        if !is_known && has_changed_everywhere && (is_translated || is_own(*frontend.ip())) {
             key.address = None;
         }
         self.changed_udp.contains(&key) && self.target(key).map_or(is_translated, |target| !target.leads_to(endpoint))

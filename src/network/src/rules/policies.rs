@@ -68,8 +68,10 @@ fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
 /// that they stand for.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
     let (api, dns) = (layout.api_address(), layout.dns_address());
-    let allows_api =
-        standby::list_replicas(cluster).into_iter().chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
+    let replicas = standby::list_replicas(cluster);
+    // Replicas on loopback, as those of `quiltd dev`, are not listed.
+    let local = replicas.is_empty().then(|| SocketAddrV4::new(Ipv4Addr::LOCALHOST, crate::layout::DEFAULT_API_PORT));
+    let allows_api = replicas.into_iter().chain(local).chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
     let of_dns = |protocol| (protocol, dns, layout.node.dns_port, allows(allowed, protocol, dns));
     let mut rules = Vec::new();
     for (protocol, frontend, port, is_allowed) in

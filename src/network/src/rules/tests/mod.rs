@@ -284,20 +284,22 @@ fn a_client_keeps_its_endpoint_until_that_is_gone() {
 fn udp_flows_are_stale_unless_they_lead_to_an_endpoint() {
     let mut node = TestNode::new();
     node.apply([Change::Service(0, Some(simple_service(Protocol::Udp, &["10.42.1.2"])))]);
+    let is_own = |address: Ipv4Addr| address.octets()[3] == 1;
     for (frontend, endpoint, is_stale) in [
         ("10.96.0.50:80", "10.42.1.2:8080", false),
         ("10.96.0.50:80", "10.42.1.3:8080", true),
         ("10.96.0.50:80", "10.96.0.50:80", true),
         ("10.0.0.1:30000", "10.42.1.3:8080", true),
         ("10.0.0.1:30000", "10.0.0.1:30000", true),
+        ("192.168.0.1:30000", "192.168.0.1:30000", true),
         ("10.0.0.2:30000", "10.0.0.2:30000", false),
         ("10.0.0.1:5000", "172.17.0.2:80", false),
     ] {
-        assert_eq!(node.rules.is_stale_flow(at(frontend), at(endpoint)), is_stale, "{frontend} → {endpoint}");
+        assert_eq!(node.rules.is_stale_flow(at(frontend), at(endpoint), is_own), is_stale, "{frontend} → {endpoint}");
     }
     node.rules.mark_flows_checked();
     node.apply([Change::Service(0, None)]);
-    assert!(node.rules.is_stale_flow(at("10.96.0.50:80"), at("10.42.1.2:8080")));
+    assert!(node.rules.is_stale_flow(at("10.96.0.50:80"), at("10.42.1.2:8080"), is_own));
 }
 
 #[test]
