@@ -1,7 +1,8 @@
-//! Generates the client of the Container Runtime Interface, without needing `protoc`.
+//! Generates the code for the Container Runtime Interface and for device plugins, without needing `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = protox::compile(["cri.proto"], ["proto"])?;
-    Ok(tonic_prost_build::configure().build_server(false).compile_fds(files)?)
+    let clients = protox::compile(["cri.proto", "containerd.proto"], ["proto"])?;
+    tonic_prost_build::configure().build_server(false).compile_fds(clients)?;
+    Ok(tonic_prost_build::configure().compile_fds(protox::compile(["device_plugin.proto"], ["proto"])?)?)
 }

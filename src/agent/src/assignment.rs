@@ -8,7 +8,7 @@ use quilt_api_types::agents::PlacedPod;
 use quilt_values::references::{self, BYTES_MAX, Referred, Source};
 use serde_json::Value;
 
-use crate::pod::{Pod, PodError};
+use crate::pod::{Pod, PodError, Refusal};
 use crate::references::References;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -21,6 +21,8 @@ pub(crate) struct Assignment {
     pub(crate) tokens: Option<Tokens>,
     /// Stop the Pod, and report when it has ended.
     pub(crate) terminating: bool,
+    /// Why `pod` still has the requests and limits that it had before a resize.
+    pub(crate) pending_resize: Option<Refusal>,
 }
 
 impl Assignment {
@@ -45,6 +47,7 @@ impl Assignment {
             tokens: Self::first_tokens(&pod),
             references: Some(Arc::new(References::new(resolved, if pod.needs_tokens() { token_key } else { "" }))),
             pod: Arc::new(pod),
+            pending_resize: None,
         })
     }
 

@@ -41,7 +41,19 @@ impl EventReporter {
     }
 
     /// Queues an Event, or drops it if the queue is full.
-    pub(crate) fn report(&self, pod: &Pod, event_type: EventType, reason: &'static str, message: &str) {
+    pub(crate) fn report(&self, pod: &Pod, event_type: EventType, reason: &str, message: &str) {
+        self.queue(pod, None, event_type, reason, message);
+    }
+
+    /// The same about a container, by its name.
+    pub(crate) fn report_for(&self, (pod, name): (&Pod, &str), event_type: EventType, reason: &str, message: &str) {
+        let lists = [("initContainers", &pod.spec.init_containers), ("containers", &pod.spec.containers)];
+        let list = lists.into_iter().find(|(_, containers)| containers.iter().any(|container| container.name == name));
+        let path = format!("spec.{}{{{name}}}", list.map_or("ephemeralContainers", |(list, _)| list));
+        self.queue(pod, Some(path), event_type, reason, message);
+    }
+
+    fn queue(&self, pod: &Pod, field_path: Option<String>, event_type: EventType, reason: &str, message: &str) {
         let event_type = match event_type {
             EventType::Normal => "Normal",
             EventType::Warning => "Warning",
@@ -53,6 +65,7 @@ impl EventReporter {
             r#type: event_type.to_owned(),
             reason: reason.to_owned(),
             message: message.to_owned(),
+            field_path,
         });
     }
 }

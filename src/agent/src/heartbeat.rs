@@ -9,9 +9,11 @@ mod restart;
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use quilt_api_types::agents::{Heartbeat, NodeReport};
 use quilt_api_types::nodes::NodeState;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use self::host::Host;
@@ -28,6 +30,7 @@ use crate::usage::UsageMeter;
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits how much a runtime that hangs delays a heartbeat.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+const IMAGES_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
 /// Runs until the node is removed, the host is refused, or the agent has to restart.
@@ -42,7 +45,7 @@ pub(crate) async fn run(
     let interval = options.heartbeat;
     let mut restart = restart::Restart::load(options);
     let mut meter = UsageMeter::default();
-    let mut described_at = None;
+    let (mut described_at, mut images, mut devices) = (None, None, pods.plugins.counts.subscribe());
     let mut backoff = RetryBackoff::default();
     let (mut is_replaced, mut last_problem) = (false, None);
     loop {
@@ -63,10 +66,20 @@ pub(crate) async fn run(
         let network_problem = last_problem
             .as_ref()
             .map(|text| text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect());
-        let now = (session.interruptions(), pods.runtime.version());
-        let mut report =
-            if described_at.as_ref() == Some(&now) { NodeReport::default() } else { node.report(now.1.clone()) };
-        report.metrics = tokio::time::timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
+        let measured = timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
+        if measured.is_some() {
+            images = timeout(IMAGES_TIMEOUT, pods.runtime.list_images()).await.ok().flatten().or(images);
+        }
+        let now =
+            (session.interruptions(), pods.runtime.version(), devices.borrow_and_update().clone(), images.clone());
+        let mut report = if described_at.as_ref() == Some(&now) {
+            NodeReport::default()
+        } else {
+            let (features, devices) =
+                (pods.runtime.features().cloned(), Some(now.2.clone()).filter(|all| !all.is_empty()));
+            NodeReport { features, devices, images: images.clone(), ..node.report(now.1.clone()) }
+        };
+        report.metrics = measured;
         let Health { pressure, is_runtime_down } = health.borrow_and_update().clone();
         report.pressure = pressure;
         let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
@@ -98,7 +111,12 @@ pub(crate) async fn run(
                         continue;
                     }
                 }
-                let _due = tokio::time::timeout(interval, changed(&mut health)).await;
+                tokio::select! {
+                    () = sleep(interval) => {}
+                    () = changed(&mut health) => {}
+                    // A plugin may report its devices one by one.
+                    () = changed(&mut devices).then(|()| sleep(interval / 10)) => {}
+                }
             }
             Err(SessionError::Removed) => return,
             Err(SessionError::Unavailable(reason)) => {
@@ -107,7 +125,7 @@ pub(crate) async fn run(
             }
             Err(SessionError::Refused { status, message }) => {
                 warn!(status, %message, "heartbeat refused");
-                tokio::time::sleep(interval).await;
+                sleep(interval).await;
             }
         }
     }
@@ -117,7 +135,7 @@ pub(crate) async fn run(
 async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> bool {
     let Some(prepare) = options.prepare_restart.filter(|_| options.address.is_none()) else { return false };
     let servers: Vec<_> = options.servers.iter().filter_map(|server| parse_server(server).ok()).collect();
-    let detected = tokio::time::timeout(MEASURE_TIMEOUT, crate::host::detect_address(&servers)).await;
+    let detected = timeout(MEASURE_TIMEOUT, crate::host::detect_address(&servers)).await;
     let Some(address) = detected.ok().filter(|new| *new != node.address && !new.is_loopback()) else { return false };
     info!(%address, "the host has another address: restarting with it");
     prepare().await.inspect_err(|reason| warn!(%reason, "cannot restart")).is_ok()
@@ -129,7 +147,7 @@ pub(crate) async fn report_not_ready(session: &Session, host: &Host, trust: &Tru
     let body =
         Heartbeat { state: NodeState::NotReady.to_string(), host: Some(host.claim(false)), ..Heartbeat::default() };
     let heartbeat = session.heartbeat(&body, trust.sha256(), None);
-    match tokio::time::timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
+    match timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => debug!(%error, "cannot report the node as not ready"),
         Err(_elapsed) => debug!("cannot report the node as not ready in time"),

@@ -84,10 +84,12 @@ pub(crate) fn memory_kib() -> Option<u64> {
 pub(crate) fn system() -> SystemInfo {
     let release = read_text("/etc/os-release").or_else(|| read_text("/usr/lib/os-release")).unwrap_or_default();
     let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let (major, minor) = quilt_values::well_known::KUBERNETES_VERSION;
     SystemInfo {
         os_image: name.unwrap_or("Linux").trim_matches(['"', '\'']).to_owned(),
         kernel_version: read_text("/proc/sys/kernel/osrelease").unwrap_or_default(),
         container_runtime_version: String::new(),
+        kubelet_version: format!("v{major}.{minor}.0+quilt.{}", env!("CARGO_PKG_VERSION")),
         machine_id: read_text("/etc/machine-id").unwrap_or_default(),
         boot_id: read_text("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
     }

@@ -35,6 +35,8 @@ pub(crate) struct NodeInfo {
     version: String,
     labels: Strings,
     pub(crate) capacity: Strings,
+    /// Where it is less than the capacity.
+    pub(crate) allocatable: Option<Strings>,
     system: SystemInfo,
     network: NodeNetwork,
     /// Whether it runs real containers. Only then it has a network for pods, and GPUs to give them.
@@ -58,6 +60,7 @@ impl NodeInfo {
             version: options.version.clone(),
             labels: options.labels.clone(),
             capacity: host::capacity(&options.data_dir),
+            allocatable: None,
             system: host::system(),
             network: NodeNetwork {
                 bridge_name: containers.bridge_name.clone(),
@@ -77,6 +80,7 @@ impl NodeInfo {
             private_ip: Some(self.address.to_string()),
             agent_version: Some(self.version.clone()),
             capacity: Some(self.capacity.clone()),
+            allocatable: self.allocatable.clone(),
             kubelet_port: Some(self.kubelet_port.into()),
             kubelet_cert_sha256: Some(self.kubelet_cert_sha256.clone()),
             ..NodeReport::default()

@@ -40,7 +40,7 @@ use crate::metrics::NodeMetrics;
 use crate::replicas::Replicas;
 use crate::streaming::Streaming;
 use crate::supervisor::Pods;
-use crate::supervisor::status::ContainerState;
+use crate::supervisor::observation::ContainerState;
 
 /// Chunks of a log buffered for a slow client.
 const CHUNKS_BUFFERED: usize = 4;

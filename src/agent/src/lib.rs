@@ -8,6 +8,7 @@
 //!  (identity on disk) ├─► sync        long poll of the objects ─────► supervisor (a task for each pod) ──► runtime, report
 //!                     ├─► tokens      of service accounts, for the volumes of pods
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
+//!                     ├─► devices     with real containers: the device plugins
 //!                     ├─► eviction    with real containers: of pods, when the node is short of something
 //!                     ├─► gateway     the API, as containers reach it
 //!                     └─► kubelet     HTTPS endpoint
@@ -29,10 +30,12 @@
 //! `runtime/process/mod.rs` describes what a container sees. The `cri` runtime runs them from images, with containerd.
 #![forbid(unsafe_code)]
 
+mod admission;
 mod assignment;
 mod certificate;
 mod client;
 mod clock;
+mod devices;
 mod error;
 mod events;
 mod eviction;
@@ -58,6 +61,8 @@ mod requirements;
 mod reset;
 mod runtime;
 mod session;
+mod shared_file;
+mod shutdown;
 mod stored_node;
 mod streaming;
 mod supervisor;
@@ -88,6 +93,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::client::{ControlPlane, parse_server};
+use crate::devices::DevicePlugins;
 use crate::events::EventReporter;
 use crate::finished::Finished;
 use crate::gateway::Gateway;
@@ -189,7 +195,10 @@ async fn serve(
     let listener = bind(listen).await?;
     let metrics_listener = OptionFuture::from(options.metrics_listen.map(bind)).await.transpose()?;
     let kubelet_port = listener.local_addr().map_err(|source| AgentError::Listen { address: listen, source })?.port();
-    let node = NodeInfo::new(options, name, address, kubelet_port, certificate.sha256());
+    let mut node = NodeInfo::new(options, name, address, kubelet_port, certificate.sha256());
+    let has_containers = options.runtime == RuntimeKind::Cri;
+    node.allocatable =
+        has_containers.then(|| monitor.compute_allocatable(&node.capacity, &options.containers.reserved));
 
     tokio::pin!(shutdown);
     let former = data.identity()?;
@@ -223,7 +232,12 @@ async fn serve(
         directory: data.join("pods"),
         volumes: Directories::new(data.join("volumes"), session.clone()),
         address,
-        capacity: serde_json::json!(node.capacity),
+        allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
+        plugins: Arc::new(DevicePlugins::new(
+            data.join("devices.json"),
+            &data.read::<Vec<_>>("devices.json")?.unwrap_or_default(),
+        )),
+        allocating: tokio::sync::Mutex::new(()),
         backoff: options.restart_backoff,
         events,
         by_name: Mutex::default(),
@@ -244,12 +258,21 @@ async fn serve(
     tasks.spawn(server.clone().serve(listener));
     let mut trust = Trust::new(Arc::clone(data), control, server, certificate, authority);
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
+    if options.containers.shutdown_grace.is_some()
+        && let Err(error) = shutdown::order_containers()
+    {
+        warn!(%error, "at a shutdown of the host, containers may be killed before --shutdown-grace-period is over");
+    }
     sync.restore();
+    if has_containers {
+        // From here on, the records of all pods say which devices are taken.
+        tasks.spawn(devices::serve(Arc::clone(&pods.plugins), devices::DIRECTORY.into()));
+    }
     tasks.spawn(pods.clone().clean_up());
     tasks.spawn(pods.volumes.clone().catch_up_directories());
     let health = monitor.start(pods.clone());
 
-    let mut on_shutdown = options.on_shutdown;
+    let (mut on_shutdown, mut grace) = (options.on_shutdown, None);
     let result = tokio::select! {
         () = heartbeat::run(session.clone(), (&node, &host), &pods, health, &mut trust, options) => {
             // The agent restarts, unless its node was removed or another host has it.
@@ -257,8 +280,14 @@ async fn serve(
             Ok(())
         }
         result = sync.run() => result,
-        () = &mut shutdown => Ok(()),
+        () = &mut shutdown => {
+            grace = options.containers.shutdown_grace;
+            Ok(())
+        }
     };
+    if grace.is_some() && shutdown::is_host_stopping().await {
+        on_shutdown = OnShutdown::StopPods;
+    }
     let result = match result {
         // The removal of the node ends the heartbeats as well, maybe first.
         Ok(()) if session.is_removed() => Err(AgentError::NodeRemoved { name: session.node_name().to_owned() }),
@@ -268,16 +297,17 @@ async fn serve(
     match (&result, on_shutdown) {
         (Err(AgentError::NodeRemoved { .. }), _) => {
             warn!(node = %session.node_name(), "the node was removed from its cluster: stopping its pods");
-            sync.stop_all().await;
+            sync.stop_all(false).await;
             data.retire_identity()?;
         }
         _ if session.is_copy() => {
             warn!(node = %session.node_name(), "another host runs this node: stopping the pods here");
-            sync.stop_all().await;
+            sync.stop_all(false).await;
         }
         (_, OnShutdown::StopPods) => {
             heartbeat::report_not_ready(&session, &host, &trust).await;
-            sync.stop_all().await;
+            OptionFuture::from(grace.map(|grace| sync.terminate_all(grace))).await;
+            sync.stop_all(has_containers).await;
         }
         (_, OnShutdown::LeavePods) => sync.leave_all(),
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
 /// Unmounts all that is below a directory, which need not exist.
@@ -26,6 +27,11 @@ pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
                 .map_err(|error| io::Error::other(format!("cannot unmount {}: {error}", point.display())))?;
         }
     }
+}
+
+pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
+    Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// The mount points below a directory that are not inside another one.

@@ -2,8 +2,9 @@
 //! version is read once. A Pod is resolved again only when it has changed, or something that it refers to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use quilt_api_types::agents::{NodeObject, OBJECTS_MAX, ObjectRevision, ObjectRevisions, PlacedPod};
+use quilt_api_types::agents::{NodeObject, OBJECTS_MAX, OWN_NODE, ObjectRevision, ObjectRevisions, PlacedPod};
 use quilt_values::references::{Referred, Source};
 use serde_json::Value;
 
@@ -47,9 +48,17 @@ pub(crate) struct Objects {
     pods: BTreeMap<String, ResolvedPod>,
     /// Whether a list has arrived that was not returned yet. Its objects may be incomplete.
     is_pending: bool,
+    /// Whether the Node is read for the admission of Pods.
+    reads_node: bool,
+    /// As it was after the last Pod had arrived.
+    pub(crate) node: Option<Arc<Value>>,
 }
 
 impl Objects {
+    pub(crate) fn new(reads_node: bool) -> Self {
+        Self { reads_node, ..Self::default() }
+    }
+
     /// Waits for a change, and returns all placements. `None` if there was none for half a minute. After an error the next
     /// call goes on with what has arrived.
     pub(crate) async fn poll(
@@ -81,8 +90,13 @@ impl Objects {
                 });
             }
         }
+        let all = self.resolve();
+        if self.reads_node && (self.node.is_none() || all.iter().flatten().any(|assignment| assignment.pod.is_new)) {
+            let node = session.objects(OWN_NODE).await?.objects.pop().map(|node| node.object);
+            self.node = node.filter(Value::is_object).map(Arc::new);
+        }
         self.is_pending = false;
-        Ok(Some(self.resolve()))
+        Ok(Some(all))
     }
 
     fn list(&mut self, sent: ObjectRevisions) {

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quilt_values::quantity::Quantity;
+
 /// The default `PATH` of containers.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -107,6 +109,10 @@ pub struct ContainerOptions {
     pub eviction_hard: Option<String>,
     /// Unused images are removed when their disk is this full.
     pub image_gc_threshold_percent: u8,
+    /// What Pods may not request of the node, by resource.
+    pub reserved: BTreeMap<String, Quantity>,
+    /// How long the pods may take to end when the host shuts down. Without it, they start again after its boot.
+    pub shutdown_grace: Option<Duration>,
 }
 
 impl Default for ContainerOptions {
@@ -120,6 +126,8 @@ impl Default for ContainerOptions {
             force_vxlan: false,
             eviction_hard: None,
             image_gc_threshold_percent: 85,
+            reserved: BTreeMap::new(),
+            shutdown_grace: None,
         }
     }
 }

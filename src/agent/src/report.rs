@@ -13,7 +13,8 @@ use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
 use crate::session::{Session, SessionError};
 use crate::supervisor::changed;
-use crate::supervisor::status::{self, Observation, Progress, Report, Reported};
+use crate::supervisor::observation::{Observation, Progress};
+use crate::supervisor::status::{self, Report, Reported};
 use crate::{clock, pod};
 
 /// How long after a report the list of placements shows it at the latest, unless the control plane is busy. Doubled with
@@ -29,14 +30,19 @@ pub(crate) async fn run(
     node: IpAddr,
 ) {
     let mut sent: Option<Report> = None;
+    // Its deletion does not change the status of a pod that has run to its end.
+    let mut finished: Option<Report> = None;
     let mut reported = Reported::of(&assignment.borrow().pod);
     let mut backoff = RetryBackoff::default();
     let (mut sent_at, mut repeat_after) = (Instant::now(), REPEAT_AFTER);
     loop {
         let seen = observed.borrow_and_update().clone();
-        let Assignment { placement_id, pod, references, terminating, .. } = assignment.borrow_and_update().clone();
-        let now = clock::to_seconds(clock::now());
-        let report = status::report(&pod, &seen, node, &reported, &now);
+        let current = assignment.borrow_and_update().clone();
+        let report = finished.clone().unwrap_or_else(|| build(&current, &seen, node, &reported));
+        let Assignment { placement_id, pod, references, terminating, .. } = current;
+        if seen.progress.has_finished() && seen.sandbox.is_none() {
+            finished = Some(report.clone());
+        }
         reported.update(&report);
         let is_last = seen.progress == Progress::Stopped;
         // The control plane deletes a terminating pod when it is reported as ended. So wait until all containers have
@@ -86,8 +92,24 @@ pub(crate) async fn run(
 
 /// The last report of a pod that has run to its end by itself. `None` for others.
 pub(crate) fn of_finished(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<PlacementReport> {
-    let (pod, now) = (&assignment.pod, clock::to_seconds(clock::now()));
-    seen.progress.has_finished().then(|| body(&status::report(pod, seen, node, &Reported::of(pod), &now)))
+    seen.progress.has_finished().then(|| body(&build(assignment, seen, node, &Reported::of(&assignment.pod))))
+}
+
+/// Reports the state of a pod without trying again.
+pub(crate) async fn send_once(session: &Session, assignment: Assignment, seen: Observation, node: IpAddr) {
+    let report = build(&assignment, &seen, node, &Reported::of(&assignment.pod));
+    if let Err(error) = session.report(&assignment.placement_id, &body(&report)).await {
+        debug!(placement = %assignment.placement_id, %error, "cannot send the last report");
+    }
+}
+
+fn build(assignment: &Assignment, seen: &Observation, node: IpAddr, reported: &Reported) -> Report {
+    let now = clock::to_seconds(clock::now());
+    let mut report = status::report(&assignment.pod, seen, node, reported, &now);
+    if let Some(refusal) = &assignment.pending_resize {
+        status::add_pending_resize(&mut report, &assignment.pod, refusal, reported, &now);
+    }
+    report
 }
 
 fn body(report: &Report) -> PlacementReport {

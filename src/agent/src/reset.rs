@@ -9,6 +9,7 @@ use tracing::warn;
 
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
+use crate::logs;
 use crate::mounts;
 use crate::requirements::CriRecord;
 use crate::runtime::cri::{self, containerd};
@@ -17,8 +18,8 @@ use crate::supervisor::{self, volumes};
 const LOCK: &str = "agent.lock";
 
 /// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
-const OWN_NAMES: &str = "ca.json cni containerd finished gateway.port host.json identity.json identity.removed.json \
-    kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart volumes";
+const OWN_NAMES: &str = "ca.json cni containerd devices.json finished gateway.port host.json identity.json \
+    identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart volumes";
 
 /// The data directory of an agent that does not run, and cannot start until this is dropped.
 #[derive(Debug)]
@@ -120,6 +121,8 @@ pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Resul
     }
     cri::remove_all(data_dir, socket).await?;
     let pods = data_dir.join("pods");
+    let mut directories = std::fs::read_dir(&pods).into_iter().flatten().flatten();
+    directories.try_for_each(|pod| logs::shared::remove(&pod.path())).map_err(AgentError::file(logs::shared::ROOT))?;
     mounts::unmount_all(&pods).map_err(AgentError::file(pods))
 }
 

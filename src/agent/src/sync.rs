@@ -5,11 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quilt_api_types::agents::PlacementReport;
 use quilt_api_types::workloads::PlacementState;
+use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use crate::assignment::Assignment;
@@ -17,13 +19,17 @@ use crate::client::RetryBackoff;
 use crate::error::AgentError;
 use crate::finished::Finished;
 use crate::objects::{Invalid, Objects};
+use crate::pod::{Pod, Refusal};
 use crate::session::{Session, SessionError};
-use crate::supervisor::status::Progress;
+use crate::supervisor::observation::Progress;
+use crate::supervisor::volumes::cleaned_volume;
 use crate::supervisor::{PodHandle, Pods, StopCause};
-use crate::{report, tokens};
+use crate::{admission, report, tokens};
 
 /// Limits the grace period of pods when the agent stops with them, because a service manager may be waiting.
 const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(10);
+/// Limits how much the reports of stopped pods delay the shutdown.
+const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the agent says that it waits for an upgrade.
@@ -54,6 +60,7 @@ struct Polled {
     list: Option<Vec<Result<Assignment, Invalid>>>,
     /// Whether the control plane was unavailable since the last poll.
     was_interrupted: bool,
+    node: Option<Arc<Value>>,
 }
 
 pub(crate) struct Sync {
@@ -64,6 +71,8 @@ pub(crate) struct Sync {
     pods: BTreeMap<String, ManagedPod>,
     /// `None` until the control plane has sent it.
     desired: Option<Vec<Assignment>>,
+    /// The Node, if Pods have to fit on it.
+    limits: Option<Arc<Value>>,
     /// Placements without a pod on this host whose end was reported already, and the tasks that report it.
     reported_ended: BTreeMap<String, JoinHandle<()>>,
     finished: Finished,
@@ -82,6 +91,7 @@ impl Sync {
             supervisor,
             pods: BTreeMap::new(),
             desired: None,
+            limits: None,
             reported_ended: BTreeMap::new(),
             finished,
             stopped,
@@ -101,11 +111,12 @@ impl Sync {
     /// Runs until the node is removed.
     pub(crate) async fn run(&mut self) -> Result<(), AgentError> {
         let (sender, mut lists) = mpsc::channel(1);
-        let poll = tokio::spawn(poll(self.session.clone(), sender));
+        let poll = tokio::spawn(poll(self.session.clone(), self.supervisor.runtime.profile().has_limits, sender));
         let result = loop {
             tokio::select! {
                 list = lists.recv() => match list {
-                    Some(Polled { list, was_interrupted }) => {
+                    Some(Polled { list, was_interrupted, node }) => {
+                        self.limits = node;
                         if let Some(list) = list {
                             self.set_desired(list);
                         }
@@ -141,6 +152,8 @@ impl Sync {
                 }
             }
         }
+        // If not all fit, the older ones run.
+        desired.sort_by(|one, other| one.pod.metadata.creation_timestamp.cmp(&other.pod.metadata.creation_timestamp));
         self.desired = Some(desired);
     }
 
@@ -162,21 +175,61 @@ impl Sync {
                 managed.stop(grace, &self.finished, self.node);
             }
         }
-        for assignment in &desired {
-            self.apply(assignment);
+        // What ends or shrinks makes room for what grows, and then for what is new.
+        let (known, new): (Vec<_>, Vec<_>) = desired.iter().partition(|it| self.pods.contains_key(&it.pod.uid));
+        let mut deferred = known;
+        for _ in 0..2 {
+            deferred.retain(|assignment| !self.update(assignment));
+        }
+        for assignment in new {
+            self.start(assignment);
         }
         self.desired = Some(desired);
     }
 
-    fn apply(&mut self, assignment: &Assignment) {
-        let pod = &assignment.pod;
-        if let Some(managed) = self.pods.get(&pod.uid) {
-            managed.handle.assignment.send_if_modified(|current| current.update(assignment));
-            if assignment.terminating {
-                managed.stop(pod.grace(), &self.finished, self.node);
+    /// The Pods besides `pod` that have a share of the node, with the resources that they were given.
+    fn list_others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
+        let is_active = |handle: &&PodHandle| {
+            let seen = handle.observed.borrow();
+            handle.stop.borrow().is_none() && seen.progress == Progress::Active && seen.eviction.is_none()
+        };
+        let handles = self.pods.values().map(|managed| &managed.handle).filter(is_active);
+        let pods = handles.map(|handle| Arc::clone(&handle.assignment.borrow().pod));
+        pods.filter(|other| other.uid != pod.uid && other.ended_phase().is_none()).collect()
+    }
+
+    /// Passes the changes of a Pod on to its supervisor. Returns `false` if a resize has to wait.
+    fn update(&self, sent: &Assignment) -> bool {
+        let Some(managed) = self.pods.get(&sent.pod.uid) else { return true };
+        let (mut assignment, before) = (sent.clone(), Arc::clone(&managed.handle.assignment.borrow().pod));
+        if let Some(node) = self.limits.as_ref().filter(|_| !sent.pod.has_resources_of(&before)) {
+            let others = self.list_others(&before);
+            let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
+            assignment.pending_resize = admission::admit_resize(&sent.pod, &before, &others, node).err();
+            if assignment.pending_resize.is_some() {
+                assignment.pod = Arc::new(sent.pod.with_resources_of(&before));
             }
-            return;
         }
+        managed.handle.assignment.send_if_modified(|current| current.update(&assignment));
+        if assignment.terminating {
+            managed.stop(assignment.pod.grace(), &self.finished, self.node);
+        }
+        assignment.pending_resize.is_none()
+    }
+
+    /// A Pod that has run here before this node lost its record is not checked against the others again.
+    fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
+        self.supervisor.runtime.admit(pod)?;
+        let Some(node) = self.limits.as_ref().filter(|_| pod.is_new && cleaned_volume(pod).is_none()) else {
+            return Ok(());
+        };
+        let others = self.list_others(pod);
+        let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
+        admission::admit(pod, &others, node, |resource| self.supervisor.plugins.provides(resource))
+    }
+
+    fn start(&mut self, assignment: &Assignment) {
+        let pod = &assignment.pod;
         if let Some(report) = self.finished.find(&pod.uid) {
             debug!(pod = %pod.name, "pod has finished before: not starting it again");
             self.report_ended(assignment.placement_id.clone(), report);
@@ -202,7 +255,7 @@ impl Sync {
             debug!(pod = %pod.name, "waiting for the previous pod to stop");
             return;
         }
-        match self.supervisor.start(assignment.clone()) {
+        match self.supervisor.start(assignment.clone(), self.admit(pod).err()) {
             Ok(handle) => {
                 info!(pod = %pod.name, namespace = %pod.namespace, "pod started");
                 self.manage(assignment, handle);
@@ -265,19 +318,40 @@ impl Sync {
         self.reported_ended.insert(id, reporter);
     }
 
-    /// Stops all pods without reporting it, and waits for them.
-    pub(crate) async fn stop_all(&mut self) {
+    /// Stops all pods, and waits for them. If it `reports`, the control plane learns that their containers have ended.
+    pub(crate) async fn stop_all(&mut self, reports: bool) {
         for managed in self.pods.values() {
             managed.reporter.abort();
             let grace = managed.handle.assignment.borrow().pod.grace().min(SHUTDOWN_GRACE_MAX);
             let cause = if self.session.is_removed() { StopCause::Removed } else { StopCause::AgentShutdown };
             managed.handle.stop(grace, cause);
         }
-        for (uid, managed) in std::mem::take(&mut self.pods) {
-            let _panicked = managed.handle.task.await;
+        let mut last = Vec::new();
+        for (uid, ManagedPod { handle, .. }) in std::mem::take(&mut self.pods) {
+            let _panicked = handle.task.await;
             if self.session.is_removed() {
                 self.supervisor.delete(&uid);
             }
+            let (assignment, seen) = (handle.assignment.borrow().clone(), handle.observed.borrow().clone());
+            last.extend(reports.then(|| report::send_once(&self.session, assignment, seen, self.node)));
+        }
+        let _control_plane_is_down = timeout(LAST_REPORTS_TIMEOUT, join_all(last)).await;
+    }
+
+    /// Ends all pods for good within `period`, so that they are replaced elsewhere. Critical ones get its last third.
+    pub(crate) async fn terminate_all(&self, period: Duration) {
+        let mut states = self.supervisor.all();
+        states.retain(|state| {
+            state.seen().borrow().progress == Progress::Active && cleaned_volume(&state.pod()).is_none()
+        });
+        let (critical, others): (Vec<_>, Vec<_>) = states.iter().partition(|state| state.pod().is_critical());
+        let first = if critical.is_empty() { period } else { period - period / 3 };
+        for (group, grace) in [(others, first), (critical, period / 3)] {
+            let ends = group.into_iter().map(|state| async move {
+                state.terminate(grace);
+                let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
+            });
+            let _are_killed = timeout(grace, join_all(ends)).await;
         }
     }
 
@@ -297,8 +371,8 @@ fn failed(message: &str) -> PlacementReport {
 }
 
 /// Sends each new list of placements, and returns when the node is removed.
-async fn poll(session: Session, lists: mpsc::Sender<Polled>) {
-    let mut objects = Objects::default();
+async fn poll(session: Session, reads_node: bool, lists: mpsc::Sender<Polled>) {
+    let mut objects = Objects::new(reads_node);
     let mut warned_at: Option<Instant> = None;
     let mut backoff = RetryBackoff::default();
     let mut interruptions = session.interruptions();
@@ -307,7 +381,9 @@ async fn poll(session: Session, lists: mpsc::Sender<Polled>) {
             Ok(list) => {
                 backoff.reset();
                 let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;
-                if (list.is_some() || was_interrupted) && lists.send(Polled { list, was_interrupted }).await.is_err() {
+                if (list.is_some() || was_interrupted)
+                    && lists.send(Polled { list, was_interrupted, node: objects.node.clone() }).await.is_err()
+                {
                     return;
                 }
             }

@@ -10,7 +10,7 @@ use tracing::{debug, warn};
 use crate::assignment::{Assignment, Tokens};
 use crate::client::RetryBackoff;
 use crate::session::{Session, SessionError};
-use crate::supervisor::status::{Observation, Progress};
+use crate::supervisor::observation::{Observation, Progress};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// An earlier release of the control plane issues no tokens. After its upgrade it does.

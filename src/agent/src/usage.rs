@@ -149,7 +149,7 @@ mod tests {
     fn usage_is_the_difference_of_two_readings() {
         let at = Instant::now();
         let secs = Duration::from_secs;
-        let used = |id: &str, cpu| (id.to_owned(), Usage { cpu_time: secs(cpu), memory_kib: 12, disk_bytes: 0 });
+        let used = |id: &str, cpu| (id.to_owned(), Usage { cpu_time: secs(cpu), memory_kib: 12 });
         let reading = |at, cpu, containers| Reading { at, cpu_time: secs(cpu), memory_kib: 9, containers };
         let earlier = reading(at, 100, BTreeMap::from([used("a", 50)]));
         let now = reading(at + secs(2), 102, BTreeMap::from([used("a", 51), used("b", 1)]));

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use quilt_agent::{AgentError, AgentOptions, ContainerOptions, OnShutdown, Reset, RuntimeKind};
@@ -9,8 +10,9 @@ use quilt_host::config::Role;
 use quilt_host::exit::{Failure, agent_error, hinted};
 use quilt_host::tls::files;
 use quilt_host::{http, output, signals};
+use quilt_values::quantity::Quantity;
 
-use crate::client::tls_address;
+use crate::client::{duration, tls_address};
 use crate::confirm::Confirm;
 
 /// Hidden subcommand by which the agent starts the keeper of a container.
@@ -117,6 +119,20 @@ struct ContainerFlags {
     /// Remove unused images when their disk is this full; 85 by default, and 100 for never.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     image_gc_threshold: Option<u8>,
+    /// What pods may not request, because the host needs it, such as `cpu=500m,memory=1Gi,ephemeral-storage=5Gi`.
+    #[arg(long, value_name = "AMOUNTS", value_delimiter = ',', value_parser = reserved_amount)]
+    system_reserved: Vec<(String, Quantity)>,
+    /// When the host shuts down, or with --on-shutdown stop, end all pods within this time, so that they are replaced at
+    /// once. By default they start again with the host. Keep it below the unit's `TimeoutStopSec`.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    shutdown_grace_period: Option<Duration>,
+}
+
+fn reserved_amount(text: &str) -> Result<(String, Quantity), String> {
+    let known = text.trim().split_once('=').filter(|(name, _)| ["cpu", "memory", "ephemeral-storage"].contains(name));
+    let (name, amount) = known.ok_or("expected cpu, memory or ephemeral-storage with an amount, such as memory=1Gi")?;
+    let amount = amount.parse::<Quantity>().ok().filter(|amount| !amount.is_negative());
+    Ok((name.to_owned(), amount.ok_or("expected a quantity such as 500m or 1Gi")?))
 }
 
 /// Also takes the form of a kubelet's flag, `unix:///run/crio/crio.sock`.
@@ -139,6 +155,8 @@ impl ContainerFlags {
             ("--force-vxlan", self.force_vxlan),
             ("--eviction-hard", self.eviction_hard.is_some()),
             ("--image-gc-threshold", self.image_gc_threshold.is_some()),
+            ("--system-reserved", !self.system_reserved.is_empty()),
+            ("--shutdown-grace-period", self.shutdown_grace_period.is_some()),
         ];
         if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given && runtime != RuntimeKind::Cri) {
             let error = Failure::Usage(format!("{flag} has no effect without --runtime cri"));
@@ -153,6 +171,8 @@ impl ContainerFlags {
             egress_limit_mbit: self.egress_limit_mbit.unwrap_or(default.egress_limit_mbit),
             force_vxlan: self.force_vxlan,
             eviction_hard: self.eviction_hard,
+            reserved: self.system_reserved.into_iter().collect(),
+            shutdown_grace: self.shutdown_grace_period,
             image_gc_threshold_percent: self.image_gc_threshold.unwrap_or(default.image_gc_threshold_percent),
         })
     }
@@ -186,7 +206,7 @@ impl Agent {
         quilt_host::restart::program::offer_to_agent(&mut options);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
-        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        runtime.shutdown_timeout(Duration::from_secs(1));
         result.map_err(agent_error)
     }
 

@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::eviction::thresholds::Resource;
 use crate::eviction::victims::Consumption;
 use crate::host::read_text;
-use crate::runtime::{RunId, Usage};
+use crate::runtime::RunId;
 use crate::supervisor::volumes::{self, DiskUsage};
 use crate::supervisor::{PodState, Pods, termination};
 
@@ -31,11 +31,16 @@ fn running(state: &PodState) -> Vec<(String, RunId)> {
 
 pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: Resource) -> Measurement {
     let runs: Vec<_> = states.iter().flat_map(|state| running(state)).map(|(_, run)| run).collect();
-    let usage = if runs.is_empty() || matches!(resource, Resource::Inodes | Resource::Pids) {
-        Some(BTreeMap::new())
-    } else {
-        tokio::time::timeout(USAGE_TIMEOUT, pods.runtime.usage(runs)).await.ok().flatten()
+    let measure = async {
+        match resource {
+            Resource::Memory => Some(
+                pods.runtime.usage(runs).await?.into_iter().map(|(id, used)| (id, used.memory_kib * 1024)).collect(),
+            ),
+            Resource::Disk => pods.runtime.measure_layers(runs).await,
+            Resource::Inodes | Resource::Pids => Some(BTreeMap::new()),
+        }
     };
+    let usage = tokio::time::timeout(USAGE_TIMEOUT, measure).await.ok().flatten();
     let is_complete = usage.is_some();
     if !is_complete {
         warn!(resource = resource.name(), "the container runtime does not say what containers use");
@@ -52,14 +57,13 @@ pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: R
 fn of_pod(
     state: &PodState,
     resource: Resource,
-    usage: &BTreeMap<String, Usage>,
+    usage: &BTreeMap<String, u64>,
     threads: &[(String, u64)],
 ) -> Consumption {
     let mut consumption = Consumption::default();
     for (name, RunId { container_id, .. }) in running(state) {
         let used = match resource {
-            Resource::Memory => usage.get(&container_id).map_or(0, |used| used.memory_kib * 1024),
-            Resource::Disk => usage.get(&container_id).map_or(0, |used| used.disk_bytes),
+            Resource::Memory | Resource::Disk => usage.get(&container_id).copied().unwrap_or(0),
             Resource::Inodes => 0,
             Resource::Pids => {
                 let id = container_id.rsplit('/').next().unwrap_or_default();

@@ -15,7 +15,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quilt_api_types::Strings;
 use quilt_api_types::agents::Pressure;
+use quilt_values::quantity::Quantity;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -23,7 +25,7 @@ use tracing::{info, warn};
 use crate::error::AgentError;
 use crate::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
-use crate::supervisor::status::Progress;
+use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods, volumes};
 
 /// Of the signals of the node, and of the limits of pods.
@@ -58,6 +60,18 @@ impl Monitor {
         let thresholds = thresholds::parse(options.containers.eviction_hard.as_deref().unwrap_or(thresholds::DEFAULT))
             .map_err(|reason| AgentError::Option { option: "--eviction-hard", reason })?;
         Ok(Self { thresholds, data_dir: options.data_dir.clone() })
+    }
+
+    /// What Pods may request together: the capacity without what is reserved, and what evictions keep free.
+    pub(crate) fn compute_allocatable(&self, capacity: &Strings, reserved: &BTreeMap<String, Quantity>) -> Strings {
+        let subtract = |(name, text): (&String, &String)| {
+            let total: Quantity = text.parse().unwrap_or(Quantity::ZERO);
+            let thresholds = self.thresholds.iter().filter(|threshold| threshold.resource.name() == name);
+            let kept = thresholds.map(|it| it.resource.quantity(it.minimum_of(total.value().unsigned_abs()))).max();
+            let rest = kept.into_iter().chain(reserved.get(name).copied()).fold(total, Quantity::minus);
+            (name.clone(), rest.max(Quantity::ZERO).to_string())
+        };
+        capacity.iter().map(subtract).collect()
     }
 
     /// Watches the node until the receiver is dropped. Pods that are processes are never evicted.

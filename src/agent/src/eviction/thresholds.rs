@@ -95,12 +95,18 @@ pub(super) struct Shortage {
 const WHOLE: u64 = 100_000_000_000;
 
 impl Threshold {
+    pub(super) fn minimum_of(self, total: u64) -> u64 {
+        match self.minimum {
+            Minimum::Amount(amount) => amount,
+            Minimum::Share(share) => {
+                u64::try_from(u128::from(total) * u128::from(share) / u128::from(WHOLE)).unwrap_or(total)
+            }
+        }
+    }
+
     /// A file system without a limit of inodes has a total of 0.
     pub(super) fn shortage(self, available: u64, total: u64) -> Option<Shortage> {
-        let minimum = match self.minimum {
-            Minimum::Amount(amount) => amount,
-            Minimum::Share(share) => u64::try_from(u128::from(total) * u128::from(share) / u128::from(WHOLE)).ok()?,
-        };
+        let minimum = self.minimum_of(total);
         (total > 0 && available < minimum).then_some(Shortage { resource: self.resource, minimum, available })
     }
 }

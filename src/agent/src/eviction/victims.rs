@@ -11,9 +11,6 @@ use crate::eviction::thresholds::{Resource, Shortage};
 use crate::pod::Pod;
 use crate::supervisor::volumes::{cleaned_volume, size_limit};
 
-/// That of the priority class `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-
 /// What a pod uses of one resource.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Consumption {
@@ -32,7 +29,7 @@ impl Consumption {
 
 /// The Pod that deletes the data of a claim frees the disk, and nothing would replace it.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
-    pod.spec.priority < CRITICAL_PRIORITY && cleaned_volume(pod).is_none()
+    !pod.is_critical() && cleaned_volume(pod).is_none()
 }
 
 fn amount(amounts: &BTreeMap<String, Value>, resource: Resource) -> Option<Quantity> {

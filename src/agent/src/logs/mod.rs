@@ -6,6 +6,7 @@
 
 pub(crate) mod inotify;
 pub(crate) mod request;
+pub(crate) mod shared;
 pub(crate) mod stream;
 pub(crate) mod write;
 
@@ -85,7 +86,7 @@ pub(crate) struct PodLogs {
 impl PodLogs {
     /// `pod` is the directory of the pod.
     pub(crate) fn new(pod: &Path) -> Self {
-        Self { directory: pod.join("containers"), containers: Mutex::default() }
+        Self { directory: pod.join(shared::LINK), containers: Mutex::default() }
     }
 
     /// `name` must be that of one of the pod's containers.

@@ -1,86 +1,172 @@
 //! `/metrics/resource` and `/metrics/cadvisor`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::counter::Counter as Total;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::encode;
-use super::sample::{ContainerSample, PodSample, Sample};
-use crate::host;
+use super::sample::{PodSample, Sample};
+use crate::runtime::statistics::{Counter, Statistics};
 
-type Labels = Vec<(&'static str, String)>;
-type Gauges = Family<Labels, Gauge<u64, AtomicU64>>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
-const CPU_HELP: &str = "CPU time used";
-const MEMORY_HELP: &str = "Memory in use";
-
-/// Of containers, or of Pods.
+/// The samples of metrics, by their name. One whose name ends with `_total` is a counter.
 #[derive(Default)]
-struct Used {
-    cpu: Family<Labels, Counter<f64, AtomicU64>>,
-    memory: Gauges,
-}
+pub(super) struct Series(BTreeMap<String, Metric>);
 
-impl Used {
-    fn add(&self, labels: &Labels, container: &ContainerSample) {
-        self.cpu.get_or_create(labels).inc_by(container.usage.cpu_time.as_secs_f64());
-        self.memory.get_or_create(labels).inc_by(container.usage.memory_kib * 1024);
+/// Its help, and its samples.
+type Metric = (&'static str, Vec<(Labels, f64)>);
+
+impl Series {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
+    pub(super) fn add(&mut self, (name, help): (&str, &'static str), labels: Labels, value: u64, divisor: f64) {
+        self.0.entry(name.to_owned()).or_insert((help, Vec::new())).1.push((labels, value as f64 / divisor));
     }
 
-    fn register(self, registry: &mut Registry, prefix: &str) {
-        registry.register(format!("{prefix}_cpu_usage_seconds"), CPU_HELP, self.cpu);
-        registry.register(format!("{prefix}_memory_working_set_bytes"), MEMORY_HELP, self.memory);
+    pub(super) fn encode(self) -> String {
+        let mut registry = Registry::default();
+        for (name, (help, samples)) in self.0 {
+            if let Some(name) = name.strip_suffix("_total") {
+                let family = Family::<Labels, Total<f64, AtomicU64>>::default();
+                for (labels, value) in &samples {
+                    family.get_or_create(labels).inc_by(*value);
+                }
+                registry.register(name, help, family);
+            } else {
+                let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+                for (labels, value) in &samples {
+                    family.get_or_create(labels).set(*value);
+                }
+                registry.register(name, help, family);
+            }
+        }
+        encode(&registry)
+    }
+
+    /// Adds the metrics of these rows, with names that begin with `prefix`.
+    fn add_counters(&mut self, prefix: &str, rows: &[Row], labels: &Labels, statistics: &Statistics) {
+        for (name, help, counter, divisor) in rows {
+            if let Some(value) = statistics.get(*counter) {
+                self.add((&format!("{prefix}_{name}"), help), labels.clone(), value, *divisor);
+            }
+        }
+    }
+
+    fn add_cgroup(&mut self, labels: &Labels, statistics: &Statistics) {
+        let with = |more: &[(&'static str, &str)]| -> Labels {
+            let more = [("id", statistics.id.as_str())].into_iter().chain(more.iter().copied());
+            labels.iter().cloned().chain(more.map(|(name, value)| (name, value.to_owned()))).collect()
+        };
+        self.add_counters("container", &METRICS, &with(&[]), statistics);
+        if statistics.get(Counter::Quota).is_some() {
+            self.add_counters("container", &THROTTLING, &with(&[]), statistics);
+        }
+        for (device, values) in &statistics.disks {
+            for (name, value) in ["reads", "writes", "reads_bytes", "writes_bytes"].into_iter().zip(values) {
+                let metric = (&*format!("container_fs_{name}_total"), "Operations on a disk, or their bytes");
+                self.add(metric, with(&[("device", device)]), *value, 1.0);
+            }
+        }
+        let names = ["receive", "transmit"]
+            .map(|way| ["bytes", "packets", "errors", "packets_dropped"].map(|what| (way, what)));
+        for (interface, values) in &statistics.interfaces {
+            for ((way, what), value) in names.as_flattened().iter().zip(values) {
+                let metric = (&*format!("container_network_{way}_{what}_total"), "Traffic of a network interface");
+                self.add(metric, with(&[("interface", interface)]), *value, 1.0);
+            }
+        }
     }
 }
 
-fn pod_labels(pod: &PodSample) -> Labels {
+/// The end of the name, the help, and the counter with the divisor to the unit in the name.
+type Row = (&'static str, &'static str, Counter, f64);
+
+const SECOND: f64 = 1e9;
+const MICROSECOND: f64 = 1e3;
+const STARTED: (&str, &str) = ("container_start_time_seconds", "Start of the container since the Unix epoch");
+
+/// `/metrics/resource` has the first two.
+const METRICS: [Row; 19] = [
+    ("cpu_usage_seconds_total", "CPU time used", Counter::CpuTime, SECOND),
+    ("memory_working_set_bytes", "Memory in use", Counter::WorkingSet, 1.0),
+    ("cpu_user_seconds_total", "CPU time used by programs", Counter::UserTime, SECOND),
+    ("cpu_system_seconds_total", "CPU time used by the kernel", Counter::SystemTime, SECOND),
+    ("memory_usage_bytes", "Memory in use, with all cached files", Counter::Memory, 1.0),
+    ("memory_max_usage_bytes", "The most memory that was in use", Counter::MemoryPeak, 1.0),
+    ("memory_rss", "Bytes of anonymous memory", Counter::Resident, 1.0),
+    ("memory_cache", "Bytes of cached files", Counter::Cache, 1.0),
+    ("memory_mapped_file", "Bytes of mapped files", Counter::MappedFiles, 1.0),
+    ("memory_total_inactive_file_bytes", "Cached files that were not used for a while", Counter::InactiveFiles, 1.0),
+    ("memory_swap", "Bytes of swap in use", Counter::Swap, 1.0),
+    ("memory_failcnt", "Times that the memory has reached its limit", Counter::LimitHits, 1.0),
+    ("oom_events_total", "Processes that were killed for memory", Counter::OomKills, 1.0),
+    ("threads", "Threads", Counter::Threads, 1.0),
+    ("fs_usage_bytes", "What the container has written outside its volumes", Counter::Layer, 1.0),
+    ("spec_cpu_shares", "CPU weight", Counter::Shares, 1.0),
+    ("spec_cpu_period", "Microseconds in a period of the CPU quota", Counter::Period, MICROSECOND),
+    ("spec_cpu_quota", "Microseconds of CPU time in each period", Counter::Quota, MICROSECOND),
+    ("spec_memory_limit_bytes", "Limit of the memory", Counter::MemoryLimit, 1.0),
+];
+
+/// Only with a CPU limit, as in cAdvisor.
+const THROTTLING: [Row; 3] = [
+    ("cpu_cfs_periods_total", "Periods of the CPU quota", Counter::Periods, 1.0),
+    ("cpu_cfs_throttled_periods_total", "Periods in which the quota was used up", Counter::ThrottledPeriods, 1.0),
+    ("cpu_cfs_throttled_seconds_total", "Time spent waiting for the next period", Counter::ThrottledTime, SECOND),
+];
+
+fn label_pod(sample: &PodSample) -> Labels {
+    let pod = sample.state.pod();
     vec![("namespace", pod.namespace.clone()), ("pod", pod.name.clone())]
 }
 
-fn register_containers(sample: &Sample, labels: impl Fn(&PodSample, &ContainerSample) -> Labels) -> Registry {
-    let (mut registry, used, started) = (Registry::default(), Used::default(), Family::<Labels, Gauge>::default());
-    for (pod, container) in sample.containers() {
-        let labels = labels(pod, container);
-        used.add(&labels, container);
-        started.get_or_create(&labels).set(container.started.as_second());
-    }
-    used.register(&mut registry, "container");
-    registry.register("container_start_time_seconds", "Start of the container since the Unix epoch", started);
-    registry
-}
-
 pub(super) fn encode_resource(sample: &Sample) -> String {
-    let mut registry = register_containers(sample, |pod, container| {
-        [vec![("container", container.name.clone())], pod_labels(pod)].concat()
-    });
-    let pods = Used::default();
-    sample.containers().for_each(|(pod, container)| pods.add(&pod_labels(pod), container));
-    pods.register(&mut registry, "pod");
-    registry.register("node_cpu_usage_seconds", CPU_HELP, ConstCounter::new(sample.reading.cpu_time.as_secs_f64()));
-    registry.register("node_memory_working_set_bytes", MEMORY_HELP, ConstGauge::new(sample.reading.memory_kib * 1024));
+    let mut series = Series::default();
+    series.add_counters("node", &METRICS[..2], &Labels::new(), &sample.host);
+    for pod in &sample.pods {
+        series.add_counters("pod", &METRICS[..2], &label_pod(pod), &pod.statistics);
+        for container in &pod.containers {
+            let labels = [vec![("container", container.name.clone())], label_pod(pod)].concat();
+            series.add_counters("container", &METRICS[..2], &labels, &container.statistics);
+            series.add(STARTED, labels, container.started.as_second().unsigned_abs(), 1.0);
+        }
+    }
     // Readers compute rates from the times of the values.
     let time_ms = sample.time.as_millisecond();
     let stamp = |line: &str| if line.starts_with('#') { format!("{line}\n") } else { format!("{line} {time_ms}\n") };
-    encode(&registry).lines().map(stamp).collect()
+    series.encode().lines().map(stamp).collect()
 }
 
+/// As in cAdvisor, the series of a Pod, of all Pods and of the host have no label `container` or `image`.
 pub(super) fn encode_cadvisor(sample: &Sample) -> String {
-    let labels = |pod: &PodSample, container: &ContainerSample| {
-        let id = container.id.rsplit('/').next().unwrap_or_default().to_owned();
-        [vec![("container", container.name.clone()), ("image", container.image.clone()), ("name", id)], pod_labels(pod)]
-            .concat()
-    };
-    let (mut registry, disk) = (register_containers(sample, labels), Gauges::default());
-    for (pod, container) in sample.containers() {
-        disk.get_or_create(&labels(pod, container)).set(container.usage.disk_bytes);
+    let mut series = Series::default();
+    sample.together.iter().chain([&sample.host]).for_each(|statistics| series.add_cgroup(&Labels::new(), statistics));
+    for pod in &sample.pods {
+        if !pod.statistics.id.is_empty() {
+            series.add_cgroup(&label_pod(pod), &pod.statistics);
+        }
+        for container in &pod.containers {
+            let id = container.id.rsplit('/').next().unwrap_or_default().to_owned();
+            let own = vec![("container", container.name.clone()), ("image", container.image.clone()), ("name", id)];
+            let mut labels = [own, label_pod(pod)].concat();
+            series.add_cgroup(&labels, &container.statistics);
+            labels.push(("id", container.statistics.id.clone()));
+            series.add(
+                ("container_last_seen", "Now, since the Unix epoch"),
+                labels.clone(),
+                sample.time.as_second().unsigned_abs(),
+                1.0,
+            );
+            series.add(STARTED, labels, container.started.as_second().unsigned_abs(), 1.0);
+        }
     }
-    registry.register("container_fs_usage_bytes", "What the container has written outside its volumes", disk);
-    if let (Ok(cores), Some(memory_kib)) = (std::thread::available_parallelism(), host::memory_kib()) {
-        registry.register("machine_cpu_cores", "Logical CPUs of the node", ConstGauge::new(cores.get()));
-        registry.register("machine_memory_bytes", "Memory of the node", ConstGauge::new(memory_kib * 1024));
+    if let (Ok(cores), Some(bytes)) = (std::thread::available_parallelism(), sample.host.get(Counter::MemoryLimit)) {
+        series.add(("machine_cpu_cores", "Logical CPUs of the node"), Labels::new(), cores.get() as u64, 1.0);
+        series.add(("machine_memory_bytes", "Memory of the node"), Labels::new(), bytes, 1.0);
     }
-    encode(&registry)
+    series.encode()
 }

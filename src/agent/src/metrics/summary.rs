@@ -1,68 +1,163 @@
-//! `/stats/summary`: the fields of the kubelet's summary that the agent measures. The others are optional there.
+//! `/stats/summary`, as a kubelet has it.
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::process::boot_time;
-use super::sample::{ContainerSample, Sample};
+use super::sample::{Depth, PodSample, Sample};
+use super::volumes::{FIGURES, Figures, measure_disk};
+use crate::clock;
+use crate::host::read_text;
+use crate::runtime::statistics::{Counter, Statistics};
 use crate::supervisor::Pods;
+use crate::supervisor::volumes::{self, DiskUsage};
 use crate::usage::cpu_nano;
-use crate::{clock, host};
 
 /// `usageNanoCores` is the average of this time, for which the client waits.
 const WINDOW: Duration = Duration::from_secs(1);
 
+const MEMORY: [(&str, Counter); 5] = [
+    ("usageBytes", Counter::Memory),
+    ("workingSetBytes", Counter::WorkingSet),
+    ("rssBytes", Counter::Resident),
+    ("pageFaults", Counter::PageFaults),
+    ("majorPageFaults", Counter::MajorPageFaults),
+];
+
 pub(super) async fn measure(node_name: &str, pods: &Pods) -> Option<String> {
-    let earlier = Sample::take(pods).await?.reading;
+    let earlier = Sample::take(pods, Depth::Counters).await?;
     tokio::time::sleep(WINDOW).await;
-    let sample = Sample::take(pods).await?;
-    let (time, window) = (clock::to_seconds(sample.time), sample.reading.at - earlier.at);
-    let used = |cpu: Duration, cpu_before: Duration, memory_kib: u64| {
-        let total = u64::try_from(cpu.as_nanos()).unwrap_or(u64::MAX);
-        let rate = cpu_nano(cpu.saturating_sub(cpu_before), window);
-        json!({
-            "cpu": {"time": time, "usageNanoCores": rate, "usageCoreNanoSeconds": total},
-            "memory": {"time": time, "workingSetBytes": memory_kib * 1024},
-        })
+    let sample = Sample::take(pods, Depth::Layers).await?;
+    let summary = Summary {
+        time: clock::to_seconds(sample.time),
+        window: sample.time.duration_since(earlier.time).unsigned_abs(),
+        cpu_before: list_all(&earlier)
+            .filter_map(|(key, statistics)| Some((key, statistics.get(Counter::CpuTime)?)))
+            .collect(),
+        disk: pods.directory.ancestors().find(|directory| directory.exists())?.to_owned(),
     };
-    let used_by = |containers: &[ContainerSample]| {
-        let before = containers.iter().filter_map(|container| earlier.containers.get(&container.id));
-        used(
-            containers.iter().map(|container| container.usage.cpu_time).sum(),
-            before.map(|usage| usage.cpu_time).sum(),
-            containers.iter().map(|container| container.usage.memory_kib).sum(),
-        )
+    let node_name = node_name.to_owned();
+    // It reads the directories of volumes and logs.
+    let describe = move || {
+        let pods: Value = sample.pods.iter().map(|pod| summary.describe_pod(pod)).collect();
+        Some(json!({"node": summary.describe_node(&node_name, &sample)?, "pods": pods}).to_string())
     };
-    let of_container = |container: &ContainerSample| {
-        let mut stats = used_by(std::slice::from_ref(container));
-        stats["name"] = json!(container.name);
-        stats["startTime"] = json!(clock::to_seconds(container.started));
-        stats["rootfs"] = json!({"time": time, "usedBytes": container.usage.disk_bytes});
-        stats
-    };
-    let of_pods = sample.pods.iter().map(|pod| {
-        let mut stats = used_by(&pod.containers);
-        stats["podRef"] = json!({"name": pod.name, "namespace": pod.namespace, "uid": pod.uid});
-        stats["startTime"] = json!(pod.started_at);
-        stats["containers"] = pod.containers.iter().map(of_container).collect();
-        stats
-    });
-    let mut node = used(sample.reading.cpu_time, earlier.cpu_time, sample.reading.memory_kib);
-    node["nodeName"] = json!(node_name);
-    node["startTime"] = json!(clock::to_seconds(Timestamp::from_second(boot_time()?.try_into().ok()?).ok()?));
-    node["memory"]["availableBytes"] = json!(host::memory_kib()?.saturating_sub(sample.reading.memory_kib) * 1024);
-    if let Some(disk) = pods.directory.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok()) {
-        node["fs"] = json!({
-            "time": time,
-            "availableBytes": disk.f_bavail * disk.f_frsize,
-            "capacityBytes": disk.f_blocks * disk.f_frsize,
-            "usedBytes": disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize,
-            "inodes": disk.f_files,
-            "inodesFree": disk.f_ffree,
-            "inodesUsed": disk.f_files.saturating_sub(disk.f_ffree),
-        });
+    tokio::task::spawn_blocking(describe).await.ok()?
+}
+
+/// By the uid of a Pod, the id of a container, `node` or `pods`.
+fn list_all(sample: &Sample) -> impl Iterator<Item = (String, &Statistics)> {
+    let pods = sample.pods.iter().map(|pod| (pod.state.pod().uid.clone(), &pod.statistics));
+    let containers = sample.pods.iter().flat_map(|pod| &pod.containers).map(|it| (it.id.clone(), &it.statistics));
+    let together = sample.together.iter().map(|statistics| ("pods".to_owned(), statistics));
+    pods.chain(containers).chain(together).chain([("node".to_owned(), &sample.host)])
+}
+
+struct Summary {
+    time: String,
+    window: Duration,
+    cpu_before: BTreeMap<String, u64>,
+    /// On the file system with the pods and the images.
+    disk: PathBuf,
+}
+
+impl Summary {
+    /// An object with the time, and with those of the fields that have a value.
+    fn stamp<'a>(&self, fields: impl IntoIterator<Item = (&'a str, Option<u64>)>) -> Value {
+        let known = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), json!(value?))));
+        known.chain([("time".to_owned(), json!(self.time))]).collect::<Map<_, _>>().into()
     }
-    Some(json!({"node": node, "pods": of_pods.collect::<Value>()}).to_string())
+
+    fn describe_figures(&self, figures: Option<Figures>) -> Value {
+        self.stamp(FIGURES.into_iter().zip(figures.into_iter().flatten()).map(|((name, _), value)| (name, Some(value))))
+    }
+
+    fn describe_disk(&self, path: &Path, own: Option<DiskUsage>) -> Value {
+        self.describe_figures(measure_disk(path, own).or_else(|| measure_disk(&self.disk, own)))
+    }
+
+    fn describe_usage(&self, key: &str, statistics: &Statistics, started: &str) -> Value {
+        let (cpu, before) = (statistics.get(Counter::CpuTime), self.cpu_before.get(key).copied().unwrap_or(0));
+        let rate = cpu.map(|cpu| cpu_nano(Duration::from_nanos(cpu.saturating_sub(before)), self.window));
+        let free = statistics
+            .get(Counter::MemoryLimit)
+            .zip(statistics.get(Counter::WorkingSet))
+            .map(|(all, used)| all.saturating_sub(used));
+        let memory = MEMORY.map(|(name, counter)| (name, statistics.get(counter)));
+        let mut usage = json!({
+            "startTime": started,
+            "cpu": self.stamp([("usageNanoCores", rate), ("usageCoreNanoSeconds", cpu)]),
+            "memory": self.stamp(memory.into_iter().chain([("availableBytes", free)])),
+        });
+        if let Some(bytes) = statistics.get(Counter::Swap) {
+            usage["swap"] = self.stamp([("swapUsageBytes", Some(bytes))]);
+        }
+        let describe = |(name, [received, _, receive_errors, _, sent, _, send_errors, _]): (&String, &[u64; 8])| json!({"name": name, "rxBytes": received, "rxErrors": receive_errors, "txBytes": sent, "txErrors": send_errors});
+        if !statistics.interfaces.is_empty() {
+            usage["network"] =
+                statistics.interfaces.get_key_value("eth0").map_or_else(|| json!({"name": ""}), describe);
+            usage["network"]["time"] = json!(self.time);
+            usage["network"]["interfaces"] = statistics.interfaces.iter().map(describe).collect();
+        }
+        usage
+    }
+
+    fn describe_node(&self, name: &str, sample: &Sample) -> Option<Value> {
+        let booted = clock::to_seconds(Timestamp::from_second(boot_time()?.try_into().ok()?).ok()?);
+        let mut node = self.describe_usage("node", &sample.host, &booted);
+        node["nodeName"] = json!(name);
+        node["fs"] = self.describe_disk(&self.disk, None);
+        node["runtime"] = json!({"imageFs": node["fs"], "containerFs": node["fs"]});
+        let threads =
+            read_text("/proc/loadavg").and_then(|load| load.split_once('/')?.1.split(' ').next()?.parse().ok());
+        node["rlimit"] = self.stamp([
+            ("maxpid", read_text("/proc/sys/kernel/pid_max").and_then(|it| it.parse().ok())),
+            ("curproc", threads),
+        ]);
+        if let Some(together) = &sample.together {
+            node["systemContainers"] = json!([self.describe_usage("pods", together, &booted)]);
+            node["systemContainers"][0]["name"] = json!("pods");
+        }
+        Some(node)
+    }
+
+    fn describe_pod(&self, PodSample { state, statistics, containers }: &PodSample) -> Value {
+        let (pod, started) = (state.pod(), state.seen().borrow().started_at.clone());
+        let (mut described, mut ephemeral) =
+            (self.describe_usage(&pod.uid, statistics, &started), DiskUsage::default());
+        described["podRef"] = json!({"name": pod.name, "namespace": pod.namespace, "uid": pod.uid});
+        let of_containers = containers.iter().map(|container| {
+            let mut usage =
+                self.describe_usage(&container.id, &container.statistics, &clock::to_seconds(container.started));
+            let directory = state.logs.container(&container.name).directory.clone();
+            let (logs, layer) = (volumes::measure(&directory), container.statistics.get(Counter::Layer));
+            usage["name"] = json!(container.name);
+            usage["logs"] = self.describe_disk(&directory, Some(logs));
+            if let Some(bytes) = layer {
+                usage["rootfs"] = self.describe_disk(&self.disk, Some(DiskUsage { bytes, inodes: 0 }));
+            }
+            ephemeral = DiskUsage {
+                bytes: ephemeral.bytes + logs.bytes + layer.unwrap_or(0),
+                inodes: ephemeral.inodes + logs.inodes,
+            };
+            usage
+        });
+        described["containers"] = of_containers.collect();
+        for (volume, figures) in super::volumes::measure(state, |_| true) {
+            let [_, _, bytes, _, _, inodes] = if volumes::is_on_disk(&volume) { figures } else { Figures::default() };
+            ephemeral = DiskUsage { bytes: ephemeral.bytes + bytes, inodes: ephemeral.inodes + inodes };
+            let mut usage = self.describe_figures(Some(figures));
+            usage["name"] = json!(volume.name);
+            if let Some(claim) = volume.persistent_volume_claim {
+                usage["pvcRef"] = json!({"name": claim.claim_name, "namespace": pod.namespace});
+            }
+            quilt_values::field::push(&mut described, &["volume"], usage);
+        }
+        described["ephemeral-storage"] = self.describe_disk(&self.disk, Some(ephemeral));
+        described
+    }
 }

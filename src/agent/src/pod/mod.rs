@@ -1,15 +1,20 @@
 //! [`Pod`]: the fields of a v1 Pod that the agent uses.
 
+mod resize;
+mod restart;
 pub(crate) mod security;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quilt_api_types::network::Protocol;
 use quilt_values::phase;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use thiserror::Error;
+
+pub(crate) use self::resize::{Resources, Sizing};
+pub(crate) use self::restart::{AfterExit, RestartPolicy};
 
 /// Kubernetes' default of `terminationGracePeriodSeconds`.
 const GRACE_SECS: u64 = 30;
@@ -25,10 +30,25 @@ pub(crate) struct Pod {
     pub(crate) conditions: Vec<Value>,
     /// The phase in the control plane; empty if the Pod was restored from disk.
     pub(crate) phase: String,
+    /// Whether no node has reported its start.
+    pub(crate) is_new: bool,
     /// The [summary](summarize_status) of the status in the control plane.
     pub(crate) status: Value,
     /// The object without its status, which is stored on disk to restore the Pod.
     pub(crate) object: Value,
+}
+
+/// Why the node does not run a Pod, or does not resize it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Refusal {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+}
+
+impl Refusal {
+    pub(crate) fn new(reason: &str, message: &str) -> Self {
+        Self { reason: reason.to_owned(), message: message.to_owned() }
+    }
 }
 
 #[derive(Debug, Error)]
@@ -44,6 +64,8 @@ pub(crate) enum PodError {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Metadata {
+    pub(crate) generation: i64,
+    pub(crate) creation_timestamp: String,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) deletion_timestamp: Option<String>,
@@ -89,6 +111,8 @@ pub(crate) struct PodSpec {
     pub(crate) dns_policy: String,
     pub(crate) dns_config: DnsConfig,
     pub(crate) enable_service_links: Option<bool>,
+    /// A Pod that has any never starts.
+    pub(crate) resource_claims: Vec<Value>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -118,6 +142,24 @@ impl PodSpec {
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
         self.init_containers.iter().chain(&self.containers).chain(&self.ephemeral_containers)
     }
+
+    pub(crate) fn find_container(&self, name: &str) -> Option<&Container> {
+        self.all_containers().find(|container| container.name == name)
+    }
+
+    /// Whether it is an init container that runs to its end, unlike a sidecar.
+    pub(crate) fn is_step(&self, name: &str) -> bool {
+        self.init_containers.iter().any(|container| container.name == name && !Pod::is_sidecar(container))
+    }
+
+    /// The names of the volumes that a container mounts or reads.
+    pub(crate) fn list_used_volumes(&self) -> BTreeSet<&str> {
+        let mounted = self.all_containers().flat_map(|container| &container.volume_mounts).map(|mount| &*mount.name);
+        let variables = self.all_containers().flat_map(|container| &container.env);
+        mounted
+            .chain(variables.filter_map(|env| Some(&*env.value_from.as_ref()?.file_key_ref.as_ref()?.volume_name)))
+            .collect()
+    }
 }
 
 /// A condition that another controller sets. Without it the Pod is not ready.
@@ -125,25 +167,6 @@ impl PodSpec {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ReadinessGate {
     pub(crate) condition_type: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) enum RestartPolicy {
-    #[default]
-    Always,
-    OnFailure,
-    Never,
-}
-
-impl RestartPolicy {
-    /// Whether a container is restarted after it has exited with this code.
-    pub(crate) fn restarts(self, exit_code: i32) -> bool {
-        match self {
-            Self::Always => true,
-            Self::OnFailure => exit_code != 0,
-            Self::Never => false,
-        }
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -167,7 +190,9 @@ pub(crate) struct Container {
     /// Real containers that have any are refused.
     pub(crate) volume_devices: Vec<Value>,
     pub(crate) resources: Resources,
+    pub(crate) resize_policy: Vec<resize::ResizePolicy>,
     pub(crate) restart_policy: Option<RestartPolicy>,
+    pub(crate) restart_policy_rules: Vec<restart::RestartRule>,
     pub(crate) readiness_probe: Option<Probe>,
     pub(crate) liveness_probe: Option<Probe>,
     pub(crate) startup_probe: Option<Probe>,
@@ -195,6 +220,17 @@ pub(crate) struct EnvSource {
     pub(crate) resource_field_ref: Option<ResourceFieldRef>,
     pub(crate) config_map_key_ref: Option<KeyRef>,
     pub(crate) secret_key_ref: Option<KeyRef>,
+    pub(crate) file_key_ref: Option<FileKeyRef>,
+}
+
+/// A variable in a file that an init container has written.
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct FileKeyRef {
+    pub(crate) volume_name: String,
+    pub(crate) path: String,
+    pub(crate) key: String,
+    pub(crate) optional: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -209,14 +245,6 @@ pub(crate) struct ResourceFieldRef {
     pub(crate) container_name: String,
     pub(crate) resource: String,
     pub(crate) divisor: Option<Value>,
-}
-
-/// Amounts by resource, as Kubernetes quantities.
-#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct Resources {
-    pub(crate) limits: BTreeMap<String, Value>,
-    pub(crate) requests: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -274,8 +302,16 @@ pub(crate) struct Volume {
     pub(crate) downward_api: Option<DownwardApi>,
     pub(crate) persistent_volume_claim: Option<ClaimSource>,
     pub(crate) csi: Option<CsiSource>,
+    pub(crate) image: Option<ImageSource>,
     #[serde(flatten)]
     pub(crate) others: BTreeMap<String, Value>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ImageSource {
+    pub(crate) reference: String,
+    pub(crate) pull_policy: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -446,11 +482,11 @@ impl Pod {
         }
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();
-        let status = summarize_status(&object["status"]);
+        let (status, is_new) = (summarize_status(&object["status"]), object["status"]["startTime"].is_null());
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
         }
-        Ok(Self { namespace, name, uid, metadata, spec, conditions, phase, status, object })
+        Ok(Self { namespace, name, uid, metadata, spec, conditions, phase, is_new, status, object })
     }
 
     /// The phase in which it has ended, if it has: that one never changes.
@@ -458,12 +494,14 @@ impl Pod {
         phase::terminal(&self.phase)
     }
 
-    /// Whether the conditions of all readiness gates are true.
-    pub(crate) fn readiness_gates_pass(&self) -> bool {
-        self.spec.readiness_gates.iter().all(|gate| {
-            let passes = |condition: &Value| condition["type"] == *gate.condition_type && condition["status"] == "True";
-            self.conditions.iter().any(passes)
-        })
+    /// The status of a condition in the control plane.
+    pub(crate) fn find_condition(&self, kind: &str) -> Option<&str> {
+        self.conditions.iter().find(|condition| condition["type"] == kind)?["status"].as_str()
+    }
+
+    /// The priority of the class `system-cluster-critical`, or more.
+    pub(crate) fn is_critical(&self) -> bool {
+        self.spec.priority >= 2_000_000_000
     }
 
     pub(crate) fn deletion_requested(&self) -> bool {

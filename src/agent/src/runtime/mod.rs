@@ -14,6 +14,7 @@ mod pidfd;
 mod process;
 pub(crate) mod profile;
 mod simulated;
+pub(crate) mod statistics;
 
 pub use process::keeper;
 pub(crate) use process::{ProcessRuntime, kill_and_wait, listening_sockets};
@@ -28,13 +29,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, ok, pending, ready};
+use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
 use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::net::TcpStream;
 
 use self::profile::Profile;
+use self::statistics::AllStatistics;
+use crate::devices::Device;
 use crate::logs::ContainerLog;
-use crate::pod::{Container, MountPropagation, Pod};
+use crate::pod::{Container, MountPropagation, Pod, Refusal};
 use crate::references::References;
 
 pub(crate) type Environment = BTreeMap<String, String>;
@@ -50,6 +55,27 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// Whether it responds.
     fn is_up(&self) -> BoxFuture<'_, bool> {
         ready(true).boxed()
+    }
+
+    /// What the Node announces of it. `None` if it has no containers from images.
+    fn features(&self) -> Option<&NodeFeatures> {
+        None
+    }
+
+    /// What it can do for the `RuntimeClass` of a Pod.
+    fn describe_handler(&self, pod: &Pod) -> RuntimeHandler {
+        let mut handlers = self.features().into_iter().flat_map(|features| &features.runtime_handlers);
+        handlers.find(|handler| handler.name == pod.spec.runtime_class_name).cloned().unwrap_or_default()
+    }
+
+    /// Refuses a Pod that would run with less protection than it asks for.
+    fn admit(&self, _pod: &Pod) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    /// The largest images of the node. `None` if it has none, or does not answer.
+    fn list_images(&self) -> BoxFuture<'_, Option<Vec<NodeImage>>> {
+        ready(None).boxed()
     }
 
     /// Removes what is left of pods with other uids. No other pod is prepared meanwhile.
@@ -73,6 +99,16 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// What these containers have used, by their id. Those that have ended are missing. `None` if the runtime fails.
     /// The caller limits the time.
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>>;
+
+    /// The same for the bytes that they have written outside their volumes, which may take long.
+    fn measure_layers(&self, _running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, u64>>> {
+        ready(Some(BTreeMap::new())).boxed()
+    }
+
+    /// All counters of all pods together, of each pod by its uid, and of these containers by their id. Reads files.
+    fn read_statistics(&self, _running: &[RunId]) -> AllStatistics {
+        AllStatistics::default()
+    }
 }
 
 /// What the containers of a pod share. When the pod has to stop, `prepare`, `pull` and `start` may be dropped
@@ -106,11 +142,23 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     }
 
     /// Makes sure that the image is there. After an error it is called again in 2 s, or when the Pod changes.
-    fn pull<'a>(
+    fn pull<'a>(&'a self, _container: &'a Container, _references: &'a References) -> Pulling<'a, Option<PulledImage>> {
+        ok(None).boxed()
+    }
+
+    /// Pulls the image of a volume in the same way, and mounts it read-only at `target`, unless it is there. The inner
+    /// error is that of the mount.
+    fn mount_image<'a>(
         &'a self,
-        _container: &'a Container,
-        _materials: &'a References,
-    ) -> BoxFuture<'a, Result<(), StartError>> {
+        _wanted: &'a Container,
+        _references: &'a References,
+        _target: &'a Path,
+    ) -> Pulling<'a, Result<(), String>> {
+        ok(Err("this runtime has no images".to_owned())).boxed()
+    }
+
+    /// Gives the pod as a whole its new requests and limits. Later sandboxes of it get them too.
+    fn resize<'a>(&'a self, _pod: &'a Pod, _step: Resize) -> BoxFuture<'a, Result<(), String>> {
         ok(()).boxed()
     }
 
@@ -152,9 +200,14 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
 pub(crate) trait ContainerRun: Send + Sync {
     fn id(&self) -> RunId;
 
-    /// The `imageID` in the status of the Pod.
-    fn image_id(&self) -> String {
-        String::new()
+    /// The field `user` of its status.
+    fn user(&self) -> Option<Value> {
+        None
+    }
+
+    /// Gives it the requests and limits that it has in `pod`.
+    fn resize<'a>(&'a self, _pod: &'a Pod) -> BoxFuture<'a, Result<(), String>> {
+        ok(()).boxed()
     }
 
     /// Its first process, as the host sees it, if the container has the network of its pod.
@@ -175,9 +228,28 @@ pub(crate) trait ContainerRun: Send + Sync {
     fn attach(&self, streams: Streams) -> BoxFuture<'_, io::Result<()>>;
 }
 
+pub(crate) type Pulling<'a, T> = BoxFuture<'a, Result<T, StartError>>;
+
+/// As the status of a container shows it.
+#[derive(Debug)]
+pub(crate) struct PulledImage {
+    pub(crate) name: String,
+    pub(crate) id: String,
+}
+
+/// The limits of a pod have to allow those of its containers at all times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resize {
+    /// Before its containers change: no limit is lowered.
+    Raise,
+    Set,
+}
+
 /// One start of a container.
 #[derive(Debug)]
 pub(crate) struct Attempt<'a> {
+    /// With the requests and limits that the container gets.
+    pub(crate) pod: Arc<Pod>,
     pub(crate) container: &'a Container,
     /// The restart count.
     pub(crate) number: u32,
@@ -192,8 +264,10 @@ pub(crate) struct ContainerConfig {
     pub(crate) environment: Environment,
     /// They include the file for the termination message, if there is one.
     pub(crate) mounts: Vec<Mount>,
-    /// Device files of the host, which have the same path in the container.
-    pub(crate) devices: Vec<PathBuf>,
+    pub(crate) devices: Vec<Device>,
+    /// Names of the Container Device Interface, and annotations for the runtime. Both are from device plugins.
+    pub(crate) cdi_devices: Vec<String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     /// The [`RunId::container_id`] of the container whose processes an ephemeral one sees.
     pub(crate) target: Option<String>,
 }
@@ -203,6 +277,10 @@ pub(crate) struct Mount {
     pub(crate) host_path: PathBuf,
     pub(crate) container_path: String,
     pub(crate) read_only: bool,
+    /// `Enabled` or `IfPossible` if the mounts below it are to be read-only too.
+    pub(crate) recursive_read_only: String,
+    /// Whether others use its files too, so that they keep their SELinux labels.
+    pub(crate) is_of_host: bool,
     pub(crate) propagation: MountPropagation,
 }
 
@@ -288,8 +366,6 @@ pub(crate) struct Usage {
     /// Since the container was started.
     pub(crate) cpu_time: Duration,
     pub(crate) memory_kib: u64,
-    /// What it has written outside its volumes.
-    pub(crate) disk_bytes: u64,
 }
 
 /// Identifies a [`ContainerRun`]. It is stored with its pod, for the next run of the agent.

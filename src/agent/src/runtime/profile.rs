@@ -17,6 +17,8 @@ pub(crate) struct Profile {
     pub(crate) has_sandboxes: bool,
     /// The runtime knows its containers and their environment without the agent's records.
     pub(crate) keeps_containers: bool,
+    /// Requests and limits act: a pod has to fit on its node, and can be resized.
+    pub(crate) has_limits: bool,
     /// Pods are evicted when they or the node use too much.
     pub(crate) evicts: bool,
     /// A postStart hook holds the later containers back, and sidecars stop one after the other.
@@ -25,6 +27,8 @@ pub(crate) struct Profile {
     pub(crate) requires_env_sources: bool,
     /// A probe whose command cannot be started has no result. Otherwise it has failed.
     pub(crate) ignores_exec_errors: bool,
+    /// `$(NAME)` and `$$` are expanded in the command of a probe.
+    pub(crate) expands_probes: bool,
     /// The first delay after a start that has failed.
     pub(crate) retry: Duration,
     /// For this time after a start, a probe that fails does not count.
@@ -58,10 +62,12 @@ pub(crate) const CONTAINERS: Profile = Profile {
     has_mounts: true,
     has_sandboxes: true,
     keeps_containers: true,
+    has_limits: true,
     evicts: true,
     keeps_order: true,
     requires_env_sources: true,
     ignores_exec_errors: true,
+    expands_probes: true,
     retry: Duration::from_millis(500),
     // A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
     warm_up: Duration::from_secs(1),
@@ -87,10 +93,12 @@ pub(crate) const PROCESSES: Profile = Profile {
     has_mounts: false,
     has_sandboxes: false,
     keeps_containers: false,
+    has_limits: false,
     evicts: false,
     keeps_order: false,
     requires_env_sources: false,
     ignores_exec_errors: false,
+    expands_probes: false,
     // The program may have been installed by then.
     retry: Duration::from_secs(10),
     warm_up: Duration::ZERO,

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::devices::Device;
 use crate::events::EventType;
 use crate::gpus;
 use crate::pod::Container;
 use crate::references::References;
-use crate::runtime::{ContainerConfig, StartError, VolumePaths};
+use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
 use crate::supervisor::record::PodState;
 use crate::supervisor::{environment, stored, volumes};
 
@@ -74,7 +75,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     let Some((references, tokens)) = known else {
         return Err(SourceError::NotSent);
     };
-    if let Some(claim) = volumes::unbound_claim(pod, &references) {
+    if let Some(claim) = volumes::unbound_claim(pod, &references, state.profile().has_mounts) {
         return Err(StartError {
             reason: StartError::CREATING,
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
@@ -89,6 +90,26 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     Ok(Sources { references, volumes })
 }
 
+/// Pulls the image of a container, and mounts those of its volumes. The sandbox must have been prepared.
+pub(super) async fn pull_images(
+    state: &PodState,
+    container: &Container,
+    Sources { references, volumes }: &Sources,
+) -> Result<Option<PulledImage>, StartError> {
+    let pod = state.pod();
+    let mounted =
+        pod.spec.volumes.iter().filter(|volume| container.volume_mounts.iter().any(|it| it.name == volume.name));
+    for volume in mounted {
+        if let Some((source, target)) = volume.image.as_ref().zip(volumes.get(&volume.name)) {
+            let (image, image_pull_policy) = (source.reference.clone(), source.pull_policy.clone());
+            let wanted = Container { name: container.name.clone(), image, image_pull_policy, ..Container::default() };
+            let failed = |why| report_failed_mount(state, (state.profile().texts.volume_error)(&volume.name, why));
+            state.sandbox.mount_image(&wanted, references, target).await?.map_err(failed)?;
+        }
+    }
+    state.sandbox.pull(container, references).await
+}
+
 /// The sandbox must have been prepared: variables may refer to its address.
 pub(super) fn resolve(
     state: &PodState,
@@ -100,8 +121,14 @@ pub(super) fn resolve(
     }
     let pod = state.pod();
     let node = state.node_fields(&pod);
+    // A pod that an earlier release has started goes on.
+    if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
+        let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
+        return Err(StartError::configuration(message.to_owned()));
+    }
     let base = state.sandbox.environment(container, volumes);
-    let environment = environment::build(base, &pod, container, references, node).map_err(StartError::configuration)?;
+    let environment =
+        environment::build(base, &pod, container, (references, volumes), node).map_err(StartError::configuration)?;
     let mut mounts =
         state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
     for (mount, wanted) in mounts.iter_mut().zip(&container.volume_mounts) {
@@ -116,7 +143,8 @@ pub(super) fn resolve(
         ..ContainerConfig::default()
     };
     if state.profile().has_mounts {
-        config.devices = gpus::devices(&pod, container).map_err(StartError::configuration)?;
+        config.devices =
+            gpus::devices(&pod, container).map_err(StartError::configuration)?.into_iter().map(Device::at).collect();
     }
     if state.profile().has_sandboxes {
         config.target = target(state, &container.target_container_name)?;

@@ -12,16 +12,16 @@ use tracing::{info, warn};
 
 use crate::clock;
 use crate::events::EventType;
-use crate::pod::{Container, RestartPolicy};
+use crate::pod::{AfterExit, Container, RestartPolicy};
 use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
 use crate::supervisor::backoff::Backoff;
+use crate::supervisor::observation::{ContainerState, Termination};
 use crate::supervisor::probe::{self, Unhealthy};
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::sandbox::SandboxState;
 use crate::supervisor::start::Start;
-use crate::supervisor::status::{ContainerState, Termination};
 use crate::supervisor::stop::{self, Stop, StopCause};
-use crate::supervisor::{RunningContainer, changed, listening, termination};
+use crate::supervisor::{RunningContainer, changed, listening, resize, termination};
 
 /// Between the removal of a deleted pod from this node's Services and its SIGTERM. Other nodes remove it meanwhile.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
@@ -29,6 +29,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(1);
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
+/// A kubelet notices a new image about this late, and clients rely on reading the status of their own change first.
+const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -42,10 +44,11 @@ pub(super) struct ContainerSupervisor {
     pub(super) state: Arc<PodState>,
     pub(super) slot: Slot,
     pub(super) container: Container,
-    pub(super) policy: RestartPolicy,
     pub(super) stop: watch::Receiver<Option<Stop>>,
     /// Dropped when the next container may start: after the first postStart hook, or a failure to start.
     pub(super) turn: Option<oneshot::Sender<()>>,
+    /// Until its sender is dropped, a stop request runs only the hook of the container.
+    pub(super) hold: Option<watch::Receiver<()>>,
 }
 
 struct End {
@@ -58,10 +61,9 @@ enum EndCause {
     Exited,
     /// There was a stop request.
     Stopped,
-    /// With the error of its probe or hook.
-    Unhealthy(String),
-    /// The Pod names another image.
-    Outdated,
+    Unhealthy(Unhealthy),
+    /// With the change of the Pod that needs a new container, in the words of a kubelet.
+    Outdated(&'static str),
 }
 
 impl ContainerSupervisor {
@@ -74,7 +76,7 @@ impl ContainerSupervisor {
         if adopted.is_none()
             && let ContainerState::Terminated(end) = self.state.container(self.slot).state
         {
-            if !self.policy.restarts(end.exit_code) {
+            if !self.restarts(end.exit_code) {
                 return Outcome::Exited { exit_code: end.exit_code };
             }
             if self.wait_to_restart(backoff.after(Duration::ZERO)).await {
@@ -97,7 +99,7 @@ impl ContainerSupervisor {
                     match end.cause {
                         EndCause::Stopped => return Outcome::Stopped,
                         EndCause::Unhealthy(_) if self.is_stopping() => return Outcome::Stopped,
-                        EndCause::Outdated => {
+                        EndCause::Outdated(_) => {
                             backoff = Backoff::new(self.state.pods.backoff);
                             continue;
                         }
@@ -107,7 +109,7 @@ impl ContainerSupervisor {
             };
             // One that was interrupted waits already.
             let has_ended = matches!(self.state.container(self.slot).state, ContainerState::Terminated(_));
-            if has_ended && !self.policy.restarts(exit_code) {
+            if has_ended && !self.restarts(exit_code) {
                 return Outcome::Exited { exit_code };
             }
             if self.wait_to_restart(backoff.after(since.elapsed())).await {
@@ -116,10 +118,39 @@ impl ContainerSupervisor {
         }
     }
 
+    fn restarts(&self, exit_code: i32) -> bool {
+        self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::Restart
+    }
+
+    /// To be called before the end of a run is recorded, which could otherwise end the pod.
+    pub(super) fn apply_restart_rules(&self, exit_code: i32) {
+        if self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::RestartAllContainers {
+            self.state.change(|seen| seen.is_restarting = true);
+        }
+    }
+
+    pub(super) fn report(&self, event_type: EventType, reason: &str, message: &str) {
+        self.state.report_for(&self.container, event_type, reason, message);
+    }
+
+    /// Completes when the Pod has changed so that it needs a new container.
+    async fn wait_until_outdated(&self) -> &'static str {
+        let resized = async {
+            let mut assignment = self.state.assignment.clone();
+            while !resize::needs_restart(&self.state, self.slot, &self.container) {
+                changed(&mut assignment).await;
+            }
+        };
+        tokio::select! {
+            () = self.image_changed().then(|()| sleep(REPLACEMENT_DELAY)) => "definition changed, will be restarted",
+            () = resized => "resize requires restart",
+        }
+    }
+
     /// The image that the Pod names, if it is not that of the last start.
     pub(super) fn new_image(&self) -> Option<String> {
         let pod = self.state.profile().has_images.then(|| self.state.pod())?;
-        let named = pod.spec.all_containers().find(|container| container.name == self.container.name)?;
+        let named = pod.spec.find_container(&self.container.name)?;
         (named.image != self.container.image).then(|| named.image.clone())
     }
 
@@ -144,7 +175,8 @@ impl ContainerSupervisor {
     }
 
     pub(super) fn attempt(&self, number: u32) -> Attempt<'_> {
-        Attempt { container: &self.container, number, log: self.state.logs.container(&self.container.name) }
+        let log = self.state.logs.container(&self.container.name);
+        Attempt { pod: self.state.pod(), container: &self.container, number, log }
     }
 
     /// Lets clients find the container.
@@ -183,6 +215,7 @@ impl ContainerSupervisor {
             Adoption::Exited { exit, finished_at } => (exit, finished_at),
             Adoption::Lost => {
                 let message = "the container exited while no agent was running".to_owned();
+                self.apply_restart_rules(Exit::Unknown.code());
                 self.record_termination(Exit::Unknown, Some(message), &clock::to_seconds(clock::now()), false);
                 return None;
             }
@@ -203,29 +236,32 @@ impl ContainerSupervisor {
             probe::run(&running, is_new, turn).await
         };
         // An init container that runs goes on with its image.
-        let is_replaceable = matches!(self.slot, Slot::Main(_)) || self.policy == RestartPolicy::Always;
-        let (cause, grace) = tokio::select! {
+        let is_replaceable = !matches!(self.slot, Slot::Ephemeral(_)) && !self.state.pod().spec.is_step(name);
+        let cause = tokio::select! {
             biased;
-            () = stop::requested(&self.stop) => (EndCause::Stopped, None),
+            () = stop::requested(&self.stop) => EndCause::Stopped,
             // The exit of a container also fails its probes.
             exit = running.run.wait() => {
                 self.state.set_running(name, Weak::new());
                 return End { exit, cause: EndCause::Exited };
             }
-            Unhealthy { error, grace } = probes => (EndCause::Unhealthy(error), grace),
-            () = self.image_changed(), if is_replaceable => (EndCause::Outdated, None),
+            unhealthy = probes => EndCause::Unhealthy(unhealthy),
+            change = self.wait_until_outdated(), if is_replaceable => EndCause::Outdated(change),
         };
-        let event = match &cause {
-            EndCause::Unhealthy(error) => format!("Stopping container {name}: {error}"),
-            EndCause::Outdated => format!("Container {name} definition changed, will be restarted"),
-            EndCause::Exited | EndCause::Stopped => format!("Stopping container {name}"),
+        let (event, grace) = match &cause {
+            EndCause::Unhealthy(unhealthy) if !self.restarts(Exit::Unknown.code()) => {
+                (format!("Stopping container {name}"), unhealthy.grace)
+            }
+            EndCause::Unhealthy(unhealthy) => (unhealthy.event.clone(), unhealthy.grace),
+            EndCause::Outdated(change) => (format!("Container {name} {change}"), None),
+            EndCause::Exited | EndCause::Stopped => (format!("Stopping container {name}"), None),
         };
-        self.state.report_event(EventType::Normal, "Killing", &event);
+        self.report(EventType::Normal, "Killing", &event);
         let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
         let stop = (*self.stop.borrow()).unwrap_or_else(own);
         let (pod, reason) = (self.state.pod(), self.explain_stop(&cause, stop));
         info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
-        let was_ready = self.state.container(self.slot).ready;
+        let was_ready = self.state.container(self.slot).ready && !matches!(self.slot, Slot::Ephemeral(_));
         // Services send a deleted Pod their traffic for as long as it is ready, if they have no other.
         let serves_on = cause == EndCause::Stopped && pod.deletion_requested();
         if !serves_on {
@@ -236,13 +272,17 @@ impl ContainerSupervisor {
             () = Box::pin(probe::follow_readiness(&running)), if serves_on => running.run.wait().await,
         };
         self.state.set_running(name, Weak::new());
-        End { exit, cause: if cause == EndCause::Outdated && self.is_stopping() { EndCause::Stopped } else { cause } }
+        End {
+            exit,
+            cause: if matches!(cause, EndCause::Outdated(_)) && self.is_stopping() { EndCause::Stopped } else { cause },
+        }
     }
 
     fn explain_stop(&self, cause: &EndCause, stop: Stop) -> String {
         let reason = match (cause, stop.cause) {
-            (EndCause::Unhealthy(error), _) => error,
-            (EndCause::Outdated, _) => "the pod names another image",
+            (EndCause::Unhealthy(Unhealthy { error, .. }), _) => error,
+            (EndCause::Outdated(_), _) => "the pod names another image, or other resources",
+            (_, StopCause::Restart) => "a rule restarts all containers of the pod",
             (_, StopCause::AgentShutdown) => "the agent stops its pods",
             (_, StopCause::SandboxLost) => "its sandbox is lost",
             _ if self.state.pod().deletion_requested() => "the pod is deleted",
@@ -270,7 +310,7 @@ impl ContainerSupervisor {
                         if let Err(reason) = result {
                             warn!(container = %self.container.name, %reason, "preStop hook failed");
                             // The reason may have secrets in it.
-                            self.state.report_event(EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
+                            self.report(EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
                         }
                         break;
                     }
@@ -280,6 +320,15 @@ impl ContainerSupervisor {
                     }
                     () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
                 }
+            }
+        }
+        while let Some(hold) = self.hold.as_mut().filter(|_| self.stop.borrow().is_some()) {
+            tokio::select! {
+                biased;
+                exit = running.run.wait() => return exit,
+                _ = hold.changed() => break,
+                () = sleep_until(deadline) => break,
+                () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
             }
         }
         if gets_requests {
@@ -313,15 +362,18 @@ impl ContainerSupervisor {
                 let run = self.state.container(self.slot).restart_count;
                 Box::pin(termination::message(&self.state, &self.container, run, exit.code() != 0)).await
             }
-            EndCause::Unhealthy(error) => Some(error.clone()),
+            EndCause::Unhealthy(Unhealthy { error, .. }) => Some(error.clone()),
             _ => None,
         };
         // A program may exit with 0 at SIGTERM, although it has not done its work.
-        let is_interrupted = self.policy == RestartPolicy::OnFailure
+        let is_interrupted = self.state.pod().restart_policy_of(&self.container.name) == RestartPolicy::OnFailure
             && exit.code() == 0
             && *cause != EndCause::Exited
             && self.stop.borrow().is_none_or(|stop| stop.cause != StopCause::Removed);
-        self.record_termination(*exit, message, finished_at, is_interrupted || *cause == EndCause::Outdated);
+        if matches!(cause, EndCause::Exited | EndCause::Unhealthy(_)) {
+            self.apply_restart_rules(exit.code());
+        }
+        self.record_termination(*exit, message, finished_at, is_interrupted || matches!(cause, EndCause::Outdated(_)));
     }
 
     /// A container that `is_replaced` waits at once. As terminated it could end its pod.
@@ -362,7 +414,7 @@ impl ContainerSupervisor {
             let (name, pod) = (&self.container.name, self.state.pod());
             let pod = format!("{}_{}({})", pod.name, pod.namespace, pod.uid);
             let event = format!("Back-off restarting failed container {name} in pod {pod}");
-            self.state.report_event(EventType::Warning, "BackOff", &event);
+            self.report(EventType::Warning, "BackOff", &event);
             let message = (self.state.profile().texts.back_off)(delay.as_secs(), name, &pod);
             self.state.update(self.slot, |record| {
                 record.enter(ContainerState::Waiting { reason: "CrashLoopBackOff".to_owned(), message: Some(message) });

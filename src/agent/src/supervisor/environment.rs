@@ -1,26 +1,33 @@
 //! The environment variables of a container, with resolved references and expanded `$(VAR)`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use quilt_values::env_file;
 use serde_json::Value;
 
-use crate::pod::{Container, EnvSource, EnvVar, Pod};
+use crate::pod::{Container, EnvSource, EnvVar, FileKeyRef, KeyRef, Pod};
 use crate::references::References;
+use crate::runtime::VolumePaths;
 use crate::runtime::profile::Profile;
 use crate::supervisor::resources::resource_field;
+use crate::supervisor::volumes;
 
 /// What `execve` takes at most for one variable or argument, and for all together.
 const STRING_BYTES_MAX: usize = 128 << 10;
 const STRINGS_BYTES_MAX: usize = 6 << 20;
+/// For the files of `fileKeyRef`, which a container has written.
+const ENV_FILE_BYTES_MAX: u64 = 256 << 10;
+const ENV_FILES_MAX: usize = 16;
 
 /// The node, for references such as `spec.nodeName`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeFields<'a> {
     pub(super) name: &'a str,
     pub(super) address: IpAddr,
-    pub(super) capacity: &'a Value,
+    pub(super) allocatable: &'a Value,
     /// The directory of its persistent volumes.
     pub(super) volumes: &'a Path,
     /// The pod's own address, or else that of the node.
@@ -36,7 +43,7 @@ impl NodeFields<'_> {
         Self {
             name: "node-a",
             address,
-            capacity: &NOTHING,
+            allocatable: &NOTHING,
             volumes: Path::new(""),
             pod_address,
             profile: &crate::runtime::profile::PROCESSES,
@@ -51,7 +58,7 @@ pub(super) fn build(
     mut variables: BTreeMap<String, String>,
     pod: &Pod,
     container: &Container,
-    references: &References,
+    (references, volumes): (&References, &VolumePaths),
     node: NodeFields<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
     let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
@@ -72,11 +79,13 @@ pub(super) fn build(
         count(&mut bytes, value).map_err(|why| format!("variable \"{name}\": {why}"))?;
         variables.insert((*name).to_owned(), (*value).to_owned());
     }
+    let mut files = BTreeMap::new();
     for env in &container.env {
         let too_long = |why| format!("variable \"{}\": {why}", env.name);
         let value = match &env.value_from {
             None => Some(expand(env.value.as_deref().unwrap_or_default(), &variables).map_err(too_long)?),
-            Some(source) => resolve(env, source, (pod, container), &resolved, node)?,
+            Some(EnvSource { file_key_ref: Some(reference), .. }) => read_from_file(reference, volumes, &mut files)?,
+            Some(source) => resolve(env, source, (pod, container), (references, &resolved), node)?,
         };
         if let Some(value) = value {
             count(&mut bytes, &value).map_err(too_long)?;
@@ -115,19 +124,17 @@ fn resolve(
     env: &EnvVar,
     source: &EnvSource,
     (pod, container): (&Pod, &Container),
-    resolved: &BTreeMap<&str, &str>,
+    (references, resolved): (&References, &BTreeMap<&str, &str>),
     node: NodeFields<'_>,
 ) -> Result<Option<String>, String> {
-    let references = [("configmap", &source.config_map_key_ref), ("secret", &source.secret_key_ref)];
-    for (kind, reference) in references {
-        let Some(reference) = reference else { continue };
+    let keys = [("configmap", "ConfigMap", &source.config_map_key_ref), ("secret", "Secret", &source.secret_key_ref)];
+    for (word, kind, reference) in keys {
+        let Some(KeyRef { name, key, optional }) = reference else { continue };
         return match resolved.get(env.name.as_str()) {
             Some(value) => Ok(Some((*value).to_owned())),
-            None if reference.optional => Ok(None),
-            None => Err(format!(
-                "{kind} \"{}\" or its key \"{}\" not found for variable \"{}\"",
-                reference.name, reference.key, env.name
-            )),
+            None if *optional => Ok(None),
+            None if is_missing(references, word, name) => Err(format!("{word} \"{name}\" not found")),
+            None => Err(format!("couldn't find key {key} in {kind} {}/{name}", pod.namespace)),
         };
     }
     if let Some(field) = &source.field_ref {
@@ -136,9 +143,33 @@ fn resolve(
             .ok_or_else(|| format!("field \"{}\" is not supported", field.field_path));
     }
     if let Some(reference) = &source.resource_field_ref {
-        return resource_field(pod, Some(container), reference, node.capacity).map(Some);
+        return resource_field(pod, Some(container), reference, node.allocatable).map(Some);
     }
     Err(format!("the source of variable \"{}\" is not supported by this agent", env.name))
+}
+
+/// The value of a `fileKeyRef`. `files` has those that were read already, by their volume and path.
+fn read_from_file<'a>(
+    FileKeyRef { volume_name, path, key, optional }: &'a FileKeyRef,
+    volumes: &VolumePaths,
+    files: &mut BTreeMap<(&'a str, &'a str), BTreeMap<String, String>>,
+) -> Result<Option<String>, String> {
+    let place = format!("file \"{path}\" of volume \"{volume_name}\"");
+    if !files.contains_key(&(&**volume_name, &**path)) {
+        if files.len() >= ENV_FILES_MAX {
+            return Err(format!("a container can take variables from at most {ENV_FILES_MAX} files"));
+        }
+        let root = volumes.get(volume_name).ok_or_else(|| format!("the pod has no volume \"{volume_name}\""))?;
+        let text = match volumes::read_beneath(root, path, ENV_FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && *optional => return Ok(None),
+            read => read.map_err(|error| format!("cannot read {place}: {error}"))?,
+        };
+        files.insert((volume_name, path), env_file::parse(&text).map_err(|why| format!("cannot read {place}: {why}"))?);
+    }
+    match files.get(&(&**volume_name, &**path)).and_then(|variables| variables.get(key)) {
+        None if !optional => Err(format!("environment variable key \"{key}\" not found in {place}")),
+        found => Ok(found.cloned()),
+    }
 }
 
 /// The value of a field reference (`fieldRef`).
@@ -230,7 +261,13 @@ mod tests {
         .expect("an assignment");
         let references = assignment.references.expect("known");
         let node = NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() };
-        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &references, node)
+        build(
+            BTreeMap::new(),
+            &assignment.pod,
+            &assignment.pod.spec.containers[0],
+            (&references, &BTreeMap::new()),
+            node,
+        )
     }
 
     /// Variables come from values, fields and references. Those of `env` override those of `envFrom`, and may refer to
@@ -285,7 +322,7 @@ mod tests {
             &json!({}),
         )
         .expect_err("cannot resolve");
-        assert!(error.contains("\"cfg\"") && error.contains("\"k\""), "{error}");
+        assert_eq!(error, "couldn't find key k in ConfigMap default/cfg");
         let without_source = environment(&json!([]), &json!({"missing_sources": ["configmap/all"]}));
         assert_eq!(without_source, Err("configmap \"all\" not found".to_owned()));
     }

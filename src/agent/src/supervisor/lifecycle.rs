@@ -5,21 +5,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quilt_values::event::REASONS_OF_NODES;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::clock;
 use crate::events::EventType;
-use crate::pod::{Container, Pod, RestartPolicy};
+use crate::pod::{AfterExit, Container, Pod};
 use crate::supervisor::backoff::Backoff;
 use crate::supervisor::container::{ContainerSupervisor, Outcome};
+use crate::supervisor::observation::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Eviction, Progress};
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::sandbox::{self, SandboxState};
-use crate::supervisor::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, EVICTED, Eviction, Progress};
 use crate::supervisor::stop::{self, Stop, StopCause};
-use crate::supervisor::{changed, stored};
+use crate::supervisor::{changed, resize, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
 pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>>) {
@@ -30,6 +31,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         biased;
         () = refresh_volumes(&state) => {}
         () = state.pods.volumes.record_found(state.assignment.clone()) => {}
+        () = resize::follow(&state) => {}
         () = run_containers(&state, &stop) => {}
     }
     if state.profile().has_sandboxes && state.seen().borrow().progress != Progress::Active {
@@ -55,6 +57,8 @@ enum Interruption {
     Deadline,
     Eviction,
     SandboxLost,
+    /// By the rule of a container that has exited.
+    Restart,
 }
 
 /// Runs the containers until all have exited or were stopped for good.
@@ -67,11 +71,19 @@ async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Sto
             Some(Interruption::Deadline) => return state.set_progress(Progress::DeadlineExceeded),
             Some(Interruption::Eviction) => return state.set_progress(Progress::Done),
             Some(Interruption::SandboxLost) => start_over(state),
+            Some(Interruption::Restart) => restart_all(state),
+        }
+        let delay = backoff.after(since.elapsed());
+        if !delay.is_zero() {
+            state.report_event(EventType::Warning, "BackOff", "Back-off restarting all containers of the pod");
         }
         tokio::select! {
             biased;
             () = stop::requested(stop) => return,
-            () = sleep(backoff.after(since.elapsed())) => {}
+            // The next round ends at once.
+            _ = wait_for_eviction(state) => {}
+            () = deadline(state) => {}
+            () = sleep(delay) => {}
         }
     }
 }
@@ -94,20 +106,29 @@ async fn run_in_sandbox(state: &Arc<PodState>, mut stop: watch::Receiver<Option<
                 cause = Some(interruption);
                 stopping.send_replace(Some(stop));
             }
-            () = &mut running => return cause,
+            () = &mut running => {
+                let is_restarting = state.seen().borrow().is_restarting && stop.borrow().is_none();
+                return cause.or_else(|| is_restarting.then_some(Interruption::Restart));
+            }
         }
+    }
+}
+
+async fn wait_for_eviction(state: &PodState) -> Eviction {
+    let mut seen = state.seen();
+    loop {
+        if let Some(eviction) = &seen.borrow_and_update().eviction {
+            return eviction.clone();
+        }
+        changed(&mut seen).await;
     }
 }
 
 /// Completes, with an Event, when the containers have to be stopped.
 async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> (Interruption, Stop) {
-    let eviction = async {
-        let mut seen = state.seen();
-        loop {
-            if let Some(eviction) = &seen.borrow_and_update().eviction {
-                return eviction.clone();
-            }
-            changed(&mut seen).await;
+    let restart = async {
+        if state.seen().wait_for(|seen| seen.is_restarting).await.is_err() || stop.borrow().is_some() {
+            std::future::pending::<()>().await;
         }
     };
     let lost = async {
@@ -118,14 +139,16 @@ async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> 
     };
     tokio::select! {
         biased;
-        Eviction { reason, message } = eviction => {
-            state.report_event(EventType::Warning, if reason == EVICTED { EVICTED } else { "Failed" }, &message);
-            (Interruption::Eviction, Stop::now(Duration::ZERO, StopCause::Removed))
+        Eviction { reason, message, grace_secs, .. } = wait_for_eviction(state) => {
+            let is_known = REASONS_OF_NODES.contains(&reason.as_str());
+            state.report_event(EventType::Warning, if is_known { &reason } else { "Failed" }, &message);
+            (Interruption::Eviction, Stop::now(Duration::from_secs(grace_secs), StopCause::Removed))
         }
         () = deadline(state) => {
             state.report_event(EventType::Normal, "DeadlineExceeded", DEADLINE_EXCEEDED);
             (Interruption::Deadline, Stop::now(state.pod().grace(), StopCause::Removed))
         }
+        () = restart => (Interruption::Restart, Stop::now(Duration::ZERO, StopCause::Restart)),
         () = lost => {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             state.report_event(EventType::Normal, "SandboxChanged", message);
@@ -137,9 +160,11 @@ async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> 
 /// Forgets a sandbox whose containers have exited. The init containers run again in the next, if anything restarts.
 fn start_over(state: &PodState) {
     let pod = state.pod();
-    let restarts = pod.spec.restart_policy != RestartPolicy::Never && !is_done(state, &pod);
+    let restarts = pod.may_restart() && !is_done(state, &pod);
     state.change(|seen| {
         seen.sandbox = None;
+        // After a reboot a plugin may have other devices.
+        seen.init.iter_mut().chain(&mut seen.containers).for_each(|record| record.devices.clear());
         for record in seen.init.iter_mut().filter(|_| restarts) {
             record.enter(ContainerState::Waiting { reason: "PodInitializing".to_owned(), message: None });
         }
@@ -147,12 +172,21 @@ fn start_over(state: &PodState) {
     state.sandbox_state.send_replace(SandboxState::Unknown);
 }
 
+/// Lets all containers but the ephemeral ones start again, in the same sandbox.
+fn restart_all(state: &PodState) {
+    state.change(|seen| {
+        seen.is_restarting = false;
+        for record in seen.init.iter_mut().chain(&mut seen.containers) {
+            record.enter(ContainerState::Waiting { reason: "PodInitializing".to_owned(), message: None });
+        }
+    });
+}
+
 /// Whether all main containers have exited and will not be restarted.
 fn is_done(state: &PodState, pod: &Pod) -> bool {
     let seen = state.seen();
     let seen = seen.borrow();
-    let policy = pod.spec.restart_policy;
-    let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if !policy.restarts(end.exit_code));
+    let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if pod.after_exit(&record.name, end.exit_code) != AfterExit::Restart);
     seen.progress.has_finished() || seen.containers.iter().all(is_done)
 }
 
@@ -182,9 +216,11 @@ struct PodSupervisor {
     stop: watch::Receiver<Option<Stop>>,
 }
 
-/// Sidecars are stopped after the main containers, and each after the later ones. So each has its own stop channel.
+/// Sidecars run their hooks when the pod begins to stop, but get their signal after the main containers have ended, and each
+/// after the later ones.
 struct Sidecar {
-    stop: watch::Sender<Option<Stop>>,
+    /// Dropped when it may get its signal.
+    held: Option<watch::Sender<()>>,
     /// A set, so that the task ends with its owner.
     task: JoinSet<Outcome>,
 }
@@ -192,82 +228,100 @@ struct Sidecar {
 impl PodSupervisor {
     async fn run(&self) {
         let pod = self.state.pod();
-        let mut sidecars = Vec::new();
-        let mut all_exited = true;
         let is_done = is_done(&self.state, &pod);
-        // The previous run of the agent may have left sidecars and ephemeral containers running. They are adopted to
-        // stop them.
-        let first_stop = is_done.then(|| Stop::now(pod.grace(), StopCause::Removed));
-        // They help to find out why a pod does not start, so they wait for nothing.
-        let (stop_ephemeral, mut ephemeral) = (watch::Sender::new(first_stop), JoinSet::new());
-        ephemeral.spawn(self.clone().run_ephemeral(stop_ephemeral.subscribe()));
-        if is_done {
-            let init = pod.spec.init_containers.iter().enumerate().filter(|(_, container)| Pod::is_sidecar(container));
-            sidecars.extend(init.map(|(index, container)| self.sidecar(index, container, first_stop)));
-        } else if self.initialize(&pod, &mut sidecars).await {
-            let mut containers = JoinSet::new();
-            // Containers that run are adopted without waiting.
-            let has_running = self.state.seen().borrow().containers.iter().any(ContainerRecord::is_running);
-            for (index, container) in pod.spec.containers.iter().enumerate() {
-                let (slot, policy) = (Slot::Main(index), pod.spec.restart_policy);
-                let (turn, turn_ended) = oneshot::channel();
-                let turn = Some(turn);
-                containers
-                    .spawn(ContainerSupervisor { turn, ..self.supervisor(slot, container, policy, &self.stop) }.run());
-                // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
-                if self.state.profile().keeps_order && !has_running && container.lifecycle.post_start.is_some() {
-                    let _dropped = turn_ended.await;
+        let own_stop = || (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
+        // Sidecars and ephemeral containers stop with the pod, and when its main containers have ended. The previous run of
+        // the agent may have left them running, and they are adopted to stop them.
+        let stop_others = watch::Sender::new(if is_done { Some(own_stop()) } else { *self.stop.borrow() });
+        let others = Self { state: Arc::clone(&self.state), stop: stop_others.subscribe() };
+        let pass_stop_on = async {
+            let mut stop = self.stop.clone();
+            loop {
+                if let Some(new) = *stop.borrow_and_update() {
+                    stop_others
+                        .send_modify(|known| *known = known.filter(|it| it.deadline() < new.deadline()).or(Some(new)));
                 }
+                changed(&mut stop).await;
             }
-            while let Some(outcome) = containers.join_next().await {
-                all_exited &= matches!(outcome, Ok(Outcome::Exited { .. }));
+        };
+        let run = async {
+            // They help to find out why a pod does not start, so they wait for nothing.
+            let (mut ephemeral, mut sidecars) = (JoinSet::new(), Vec::new());
+            ephemeral.spawn(others.clone().run_ephemeral());
+            let mut all_exited = true;
+            if is_done {
+                let init =
+                    pod.spec.init_containers.iter().enumerate().filter(|(_, container)| Pod::is_sidecar(container));
+                sidecars.extend(init.map(|(index, container)| others.start_sidecar(index, container)));
+            } else if self.initialize(&pod, &others, &mut sidecars).await {
+                all_exited = self.run_main(&pod).await;
             }
-        }
-        let stop = (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
-        stop_ephemeral.send_replace(Some(stop));
-        self.stop_sidecars(sidecars, stop).await;
-        while ephemeral.join_next().await.is_some() {}
-        let was_overdue = self.state.seen().borrow().progress == Progress::DeadlineExceeded;
-        if all_exited && !was_overdue && self.stop.borrow().is_none() {
-            self.state.set_progress(Progress::Done);
-        }
+            stop_others.send_if_modified(|stop| stop.is_none() && stop.replace(own_stop()).is_none());
+            self.release_sidecars(sidecars).await;
+            while ephemeral.join_next().await.is_some() {}
+            all_exited
+        };
+        let all_exited = tokio::select! {
+            biased;
+            never = pass_stop_on => never,
+            all_exited = run => all_exited,
+        };
+        self.state.change(|seen| {
+            let was_overdue = seen.progress == Progress::DeadlineExceeded;
+            if all_exited && !was_overdue && !seen.is_restarting && self.stop.borrow().is_none() {
+                seen.progress = Progress::Done;
+            }
+        });
     }
 
-    fn sidecar(&self, index: usize, container: &Container, stop: Option<Stop>) -> Sidecar {
-        let (stop, mut task) = (watch::Sender::new(stop), JoinSet::new());
-        task.spawn(self.supervisor(Slot::Init(index), container, RestartPolicy::Always, &stop.subscribe()).run());
-        Sidecar { stop, task }
+    /// Returns whether all main containers have exited by themselves.
+    async fn run_main(&self, pod: &Pod) -> bool {
+        let mut containers = JoinSet::new();
+        // Containers that run are adopted without waiting.
+        let has_running = self.state.seen().borrow().containers.iter().any(ContainerRecord::is_running);
+        for (index, container) in pod.spec.containers.iter().enumerate() {
+            let (turn, turn_ended) = oneshot::channel();
+            containers
+                .spawn(ContainerSupervisor { turn: Some(turn), ..self.supervisor(Slot::Main(index), container) }.run());
+            // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
+            if self.state.profile().keeps_order && !has_running && container.lifecycle.post_start.is_some() {
+                let _dropped = turn_ended.await;
+            }
+        }
+        let mut all_exited = true;
+        while let Some(outcome) = containers.join_next().await {
+            all_exited &= matches!(outcome, Ok(Outcome::Exited { .. }));
+        }
+        all_exited
     }
 
-    /// Stops the last one first, and all that are left at the end of the grace period.
-    async fn stop_sidecars(&self, mut sidecars: Vec<Sidecar>, mut stop: Stop) {
-        let mut requests = self.stop.clone();
-        let mut is_in_order = self.state.profile().keeps_order;
-        while let Some((last, earlier)) = sidecars.split_last_mut() {
-            let others = earlier.iter().filter(|_| !is_in_order).map(|sidecar| &sidecar.stop);
-            for sender in others.chain([&last.stop]) {
-                sender.send_replace(Some(stop));
-            }
-            tokio::select! {
-                _ = last.task.join_next() => drop(sidecars.pop()),
-                () = sleep_until(stop.deadline()), if is_in_order => is_in_order = false,
-                () = changed(&mut requests) => {
-                    stop = requests.borrow().filter(|new| new.deadline() < stop.deadline()).unwrap_or(stop);
-                }
-            }
+    fn start_sidecar(&self, index: usize, container: &Container) -> Sidecar {
+        let ((held, hold), mut task) = (watch::channel(()), JoinSet::new());
+        task.spawn(ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) }.run());
+        Sidecar { held: Some(held), task }
+    }
+
+    /// Lets the last one stop first. At the end of the grace period they wait no longer.
+    async fn release_sidecars(&self, mut sidecars: Vec<Sidecar>) {
+        if !self.state.profile().keeps_order {
+            sidecars.iter_mut().for_each(|sidecar| sidecar.held = None);
+        }
+        while let Some(Sidecar { held, mut task }) = sidecars.pop() {
+            drop(held);
+            task.join_next().await;
         }
     }
 
     /// Runs the containers that users add to the pod, until the other containers have ended.
-    async fn run_ephemeral(self, mut stop: watch::Receiver<Option<Stop>>) {
-        let mut assignment = self.state.assignment.clone();
+    async fn run_ephemeral(self) {
+        let (mut assignment, mut stop) = (self.state.assignment.clone(), self.stop.clone());
         let (mut containers, mut started) = (JoinSet::new(), BTreeSet::new());
         loop {
             let pod = assignment.borrow_and_update().pod.clone();
             for container in &pod.spec.ephemeral_containers {
                 if started.insert(container.name.clone()) {
                     let slot = self.state.ephemeral(container);
-                    containers.spawn(self.supervisor(slot, container, RestartPolicy::Never, &stop).run());
+                    containers.spawn(self.supervisor(slot, container).run());
                 }
             }
             tokio::select! {
@@ -278,28 +332,21 @@ impl PodSupervisor {
         while containers.join_next().await.is_some() {}
     }
 
-    /// Runs the init containers. Returns whether all have succeeded.
-    async fn initialize(&self, pod: &Pod, sidecars: &mut Vec<Sidecar>) -> bool {
+    /// Runs the init containers, the sidecars by `others`. Returns whether all have succeeded.
+    async fn initialize(&self, pod: &Pod, others: &Self, sidecars: &mut Vec<Sidecar>) -> bool {
         let seen = self.state.seen().borrow().clone();
         for (index, container) in pod.spec.init_containers.iter().enumerate() {
             let slot = Slot::Init(index);
             // A later container that the previous run of the agent has left running must be adopted without waiting.
             let is_passed = seen.init.iter().skip(index + 1).chain(&seen.containers).any(ContainerRecord::is_running);
             if Pod::is_sidecar(container) {
-                // One that does not run is not started for a pod that stops.
-                let stop = self.stop.borrow().filter(|_| !seen.init[index].is_running());
-                sidecars.push(self.sidecar(index, container, stop));
+                sidecars.push(others.start_sidecar(index, container));
                 if !is_passed && !self.wait_until_started(index).await {
                     return false;
                 }
                 continue;
             }
-            // An init container that has succeeded is never restarted.
-            let policy = match pod.spec.restart_policy {
-                RestartPolicy::Never => RestartPolicy::Never,
-                RestartPolicy::Always | RestartPolicy::OnFailure => RestartPolicy::OnFailure,
-            };
-            let supervisor = self.supervisor(slot, container, policy, &self.stop);
+            let supervisor = self.supervisor(slot, container);
             if !is_passed && supervisor.run().await != (Outcome::Exited { exit_code: 0 }) {
                 return false;
             }
@@ -316,20 +363,21 @@ impl PodSupervisor {
         }
     }
 
-    fn supervisor(
-        &self,
-        slot: Slot,
-        container: &Container,
-        policy: RestartPolicy,
-        stop: &watch::Receiver<Option<Stop>>,
-    ) -> ContainerSupervisor {
+    fn supervisor(&self, slot: Slot, container: &Container) -> ContainerSupervisor {
         let container = if self.state.profile().runs_programs {
             container.clone()
         } else {
             // No program would answer probes and hooks.
             Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
         };
-        ContainerSupervisor { state: self.state.clone(), slot, container, policy, stop: stop.clone(), turn: None }
+        ContainerSupervisor {
+            state: self.state.clone(),
+            slot,
+            container,
+            stop: self.stop.clone(),
+            turn: None,
+            hold: None,
+        }
     }
 }
 
@@ -346,7 +394,7 @@ async fn refresh_volumes(state: &Arc<PodState>) {
         let now = assignment.borrow_and_update().clone();
         let known = now.references.clone().filter(|references| references.error.is_none()).zip(now.tokens);
         // The status of a Pod changes far more often than what its files are made of.
-        let inputs = Some((known.clone(), now.pod.metadata.clone()));
+        let inputs = Some((known.clone(), now.pod.metadata.clone(), now.pending_resize.is_some()));
         if let Some((references, tokens)) = known.filter(|_| inputs != last) {
             let refresh = move |state: &PodState| {
                 if has_changed {

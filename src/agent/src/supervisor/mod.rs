@@ -12,11 +12,14 @@
 mod backoff;
 mod config;
 mod container;
+mod devices;
 mod environment;
 mod lifecycle;
 mod listening;
+pub(crate) mod observation;
 mod probe;
 mod record;
+mod resize;
 mod resources;
 mod running;
 mod sandbox;
@@ -46,12 +49,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::assignment::Assignment;
+use crate::devices::DevicePlugins;
 use crate::events::EventReporter;
+use crate::logs;
 use crate::options::RestartBackoff;
-use crate::pod::{Pod, RestartPolicy};
+use crate::pod::{Pod, Refusal, RestartPolicy};
 use crate::runtime::{Runtime, kill_and_wait};
+use crate::supervisor::observation::{Eviction, Observation, Progress};
 use crate::supervisor::record::PodRecord;
-use crate::supervisor::status::{Observation, Progress};
 use crate::supervisor::stop::Stop;
 
 /// How often what a runtime has of unknown pods is removed. A sandbox may appear after its creation was given up.
@@ -96,7 +101,10 @@ pub(crate) struct Pods {
     pub(crate) volumes: volumes::Directories,
     pub(crate) address: IpAddr,
     /// Of the node, as Kubernetes quantities.
-    pub(crate) capacity: Value,
+    pub(crate) allocatable: Value,
+    pub(crate) plugins: Arc<DevicePlugins>,
+    /// Held while devices are chosen for a container.
+    pub(crate) allocating: tokio::sync::Mutex<()>,
     pub(crate) backoff: RestartBackoff,
     pub(crate) events: EventReporter,
     pub(crate) by_name: Mutex<BTreeMap<PodName, Weak<PodState>>>,
@@ -106,11 +114,16 @@ pub(crate) struct Pods {
 }
 
 impl Pods {
-    pub(crate) fn start(self: &Arc<Self>, assignment: Assignment) -> io::Result<PodHandle> {
+    /// A pod with a `refusal` fails at once.
+    pub(crate) fn start(self: &Arc<Self>, assignment: Assignment, refusal: Option<Refusal>) -> io::Result<PodHandle> {
         if self.runtime.profile().runs_programs {
             durable::private_directory(&self.directory.join(&assignment.pod.uid))?;
         }
-        let seen = record::not_started(&assignment.pod, self.runtime.profile().has_sandboxes);
+        let seen = Observation {
+            eviction: refusal.map(Eviction::rejecting),
+            has_recursive_mounts: self.runtime.describe_handler(&assignment.pod).recursive_read_only_mounts,
+            ..record::not_started(&assignment.pod, self.runtime.profile().has_sandboxes)
+        };
         Ok(self.supervise(assignment, seen))
     }
 
@@ -145,9 +158,14 @@ impl Pods {
             volumes::delete(&directory.join(volumes::DIRECTORY))?;
             (seen.has_sandbox, seen.address, seen.sandbox) = (self.runtime.profile().has_sandboxes, None, None);
             if pod.spec.restart_policy != RestartPolicy::Never {
+                logs::shared::remove(&directory)?;
                 volumes::delete(&directory.join("containers"))?;
                 *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.has_sandbox) };
             }
+        }
+        for container in record.seen.init.iter_mut().chain(&mut record.seen.containers).filter(|it| it.is_running()) {
+            // Earlier releases have not resized containers.
+            container.sizing.get_or_insert_with(|| pod.sizing_of(&container.name));
         }
         let assignment = Assignment {
             placement_id: record.placement_id,
@@ -155,6 +173,7 @@ impl Pods {
             tokens: Assignment::first_tokens(&pod),
             pod: Arc::new(pod),
             references: None,
+            pending_resize: None,
         };
         Ok(self.supervise(assignment, record.seen))
     }
@@ -187,7 +206,8 @@ impl Pods {
         let directory = self.directory.join(uid);
         // Another runtime may have mounted claims there.
         if self.runtime.profile().runs_programs
-            && let Err(error) = volumes::delete(&directory)
+            && let Err(error) =
+                [logs::shared::remove(&directory), volumes::delete(&directory)].into_iter().collect::<io::Result<()>>()
         {
             warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
         }

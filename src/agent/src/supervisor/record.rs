@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
@@ -21,8 +22,8 @@ use crate::pod::{Container, Pod};
 use crate::runtime::Sandbox;
 use crate::runtime::profile::Profile;
 use crate::supervisor::environment::NodeFields;
+use crate::supervisor::observation::{ContainerRecord, EVICTED, Eviction, Observation, Progress, TERMINATED};
 use crate::supervisor::sandbox::SandboxState;
-use crate::supervisor::status::{ContainerRecord, EVICTED, Eviction, Observation, Progress};
 use crate::supervisor::volumes::{self, Volumes};
 use crate::supervisor::{Pods, RunningContainer};
 
@@ -76,7 +77,7 @@ pub(crate) struct PodState {
     pub(super) sandbox_state: watch::Sender<SandboxState>,
     /// Held while the sandbox is prepared.
     pub(super) preparing: tokio::sync::Mutex<()>,
-    pub(super) volumes: Volumes,
+    pub(crate) volumes: Volumes,
     /// See [`Self::change_files`].
     changing_files: Arc<tokio::sync::Mutex<()>>,
     pub(super) assignment: watch::Receiver<Assignment>,
@@ -85,7 +86,12 @@ pub(crate) struct PodState {
     /// By name. Their supervisors own them.
     running: Mutex<BTreeMap<String, Weak<RunningContainer>>>,
     observed: watch::Sender<Observation>,
+    /// How often each container had each result of each kind of probe.
+    probe_counts: Mutex<BTreeMap<ProbeResult, u64>>,
 }
+
+/// The name of the container, the kind of probe, and the result.
+pub(crate) type ProbeResult = (String, &'static str, &'static str);
 
 impl PodState {
     pub(super) fn new(pods: Arc<Pods>, assignment: watch::Receiver<Assignment>, seen: Observation) -> Self {
@@ -103,6 +109,7 @@ impl PodState {
             directory,
             running: Mutex::default(),
             observed: watch::Sender::new(seen),
+            probe_counts: Mutex::default(),
         };
         state.write(&state.observed.borrow());
         state
@@ -125,10 +132,10 @@ impl PodState {
     }
 
     pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
-        let Pods { address, capacity, volumes, .. } = &*self.pods;
+        let Pods { address, allocatable, volumes, .. } = &*self.pods;
         let volumes = volumes.root();
         let (pod_address, profile) = (self.address(), self.profile());
-        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, profile, capacity, volumes }
+        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, profile, allocatable, volumes }
     }
 
     /// Changes the volumes, in the order of the calls, also if their futures are dropped. With real containers that may
@@ -156,15 +163,26 @@ impl PodState {
     /// Kills the containers of an active pod, which then fails with the reason `Evicted` and loses its volumes. Reports
     /// the Event. Its progress is `Active` until then.
     pub(crate) fn evict(&self, message: String) {
-        self.fail(EVICTED, message);
+        self.fail(Eviction { reason: EVICTED.to_owned(), message, ..Eviction::default() });
     }
 
-    pub(super) fn fail(&self, reason: &str, message: String) {
+    /// The same for the shutdown of the host, with the Pod's grace period but at most this one.
+    pub(crate) fn terminate(&self, grace: Duration) {
+        let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
+        let grace_secs = grace.min(self.pod().grace()).as_secs();
+        self.fail(Eviction { reason: TERMINATED.to_owned(), message, grace_secs, is_rejection: false });
+    }
+
+    pub(super) fn fail(&self, eviction: Eviction) {
         self.change(|seen| {
             if seen.progress == Progress::Active {
-                seen.eviction.get_or_insert_with(|| Eviction { reason: reason.to_owned(), message });
+                seen.eviction.get_or_insert(eviction);
             }
         });
+    }
+
+    pub(crate) fn probe_counts(&self) -> MutexGuard<'_, BTreeMap<ProbeResult, u64>> {
+        self.probe_counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn running(&self, container: &str) -> Option<Arc<RunningContainer>> {
@@ -181,9 +199,15 @@ impl PodState {
         self.sandbox.dial(running, address, port).await
     }
 
-    pub(super) fn report_event(&self, event_type: EventType, reason: &'static str, message: &str) {
+    pub(super) fn report_event(&self, event_type: EventType, reason: &str, message: &str) {
         if self.profile().runs_programs {
             self.pods.events.report(&self.pod(), event_type, reason, message);
+        }
+    }
+
+    pub(super) fn report_for(&self, container: &Container, event_type: EventType, reason: &str, message: &str) {
+        if self.profile().runs_programs {
+            self.pods.events.report_for((&self.pod(), &container.name), event_type, reason, message);
         }
     }
 

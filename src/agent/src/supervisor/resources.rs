@@ -5,13 +5,13 @@ use serde_json::Value;
 
 use crate::pod::{Container, Pod, ResourceFieldRef};
 
-/// As in Kubernetes, a limit that is not set is the capacity of the node, a request that is not set is 0, and fractions
+/// As in Kubernetes, a limit that is not set is that of the Pod or else what the node can allocate, a request that is not set is 0, and fractions
 /// are rounded up. `own` is the container that `reference` means if it names none.
 pub(super) fn resource_field(
     pod: &Pod,
     own: Option<&Container>,
     reference: &ResourceFieldRef,
-    capacity: &Value,
+    allocatable: &Value,
 ) -> Result<String, String> {
     let mut containers = pod.spec.all_containers();
     let container = match reference.container_name.as_str() {
@@ -19,8 +19,11 @@ pub(super) fn resource_field(
         name => containers.find(|container| container.name == name),
     };
     let container = container.ok_or_else(|| format!("container \"{}\" not found", reference.container_name))?;
-    let (amounts, of_node, resource) = match reference.resource.split_once('.') {
-        Some(("limits", resource)) => (&container.resources.limits, capacity.get(resource), resource),
+    let (amounts, shared, resource) = match reference.resource.split_once('.') {
+        Some(("limits", resource)) => {
+            let shared = pod.spec.resources.limits.get(resource).or_else(|| allocatable.get(resource));
+            (&container.resources.limits, shared, resource)
+        }
         Some(("requests", resource)) => (&container.resources.requests, None, resource),
         _ => (&container.resources.limits, None, ""),
     };
@@ -28,7 +31,7 @@ pub(super) fn resource_field(
         return Err(format!("resource \"{}\" is not supported", reference.resource));
     }
     let parse = |value: &Value| Quantity::from_value(value).map(Quantity::nano).map_err(|error| error.to_string());
-    let amount = amounts.get(resource).or(of_node).map_or(Ok(0), parse)?;
+    let amount = amounts.get(resource).or(shared).map_or(Ok(0), parse)?;
     let divisor = reference.divisor.as_ref().map_or(Ok(0), parse)?;
     let divisor = if divisor > 0 { divisor } else { Quantity::milli(1000).nano() };
     Ok((amount.max(0) + divisor - 1).div_euclid(divisor).to_string())

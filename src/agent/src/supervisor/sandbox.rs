@@ -5,8 +5,10 @@ use std::sync::Arc;
 use tracing::warn;
 
 use crate::events::EventType;
+use crate::pod::Refusal;
 use crate::runtime::StartError;
 use crate::supervisor::backoff::Retry;
+use crate::supervisor::observation::Eviction;
 use crate::supervisor::record::PodState;
 use crate::supervisor::{stored, volumes};
 
@@ -37,7 +39,7 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
             return Err(StartError { reason: StartError::CREATING, message });
         }
         Err(StartError { reason, message }) => {
-            state.fail(reason, format!("Pod was rejected: {message}"));
+            state.fail(Eviction::rejecting(Refusal { reason: reason.to_owned(), message }));
             return Ok(false);
         }
     };

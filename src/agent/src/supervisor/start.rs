@@ -9,12 +9,12 @@ use tokio::time::sleep;
 use crate::assignment::Assignment;
 use crate::clock;
 use crate::events::EventType;
-use crate::runtime::{ContainerConfig, ContainerRun, RunId, StartError};
+use crate::runtime::{ContainerConfig, ContainerRun, PulledImage, RunId, StartError};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::config::{self, SourceError};
 use crate::supervisor::container::ContainerSupervisor;
-use crate::supervisor::status::{ContainerState, Termination};
-use crate::supervisor::{RunningContainer, changed, sandbox, stop, termination};
+use crate::supervisor::observation::{ContainerState, Termination};
+use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop, termination};
 
 /// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,6 +62,7 @@ impl ContainerSupervisor {
         let mut is_message_outdated = true;
         while !self.is_stopping() {
             let before = assignment.borrow_and_update().clone();
+            self.container.resources = before.pod.sizing_of(&self.container.name).own;
             if let Some(image) = self.new_image() {
                 self.container.image = image;
             }
@@ -139,22 +140,35 @@ impl ContainerSupervisor {
         if !sandbox::prepare(state).await? {
             stop::requested(&self.stop).await;
         }
-        tokio::select! {
+        let image = tokio::select! {
             biased;
             () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
             () = self.image_changed() => return Err(Failure::Interrupted),
-            pulled = state.sandbox.pull(container, &sources.references) => pulled.map_err(Failure::Pull)?,
-        }
+            pulled = config::pull_images(state, container, &sources) => match pulled {
+                Err(error) if error.reason == StartError::CREATING => return Err(Failure::Other(error)),
+                pulled => pulled.map_err(Failure::Pull)?,
+            },
+        };
+        let devices = devices::allocate(state, self.slot, container).await?;
         // The runtime would create a path that has vanished meanwhile.
         if checked.elapsed() > SOURCES_AGE_MAX {
             sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         }
         let mut config = config::resolve(state, container, &sources)?;
+        devices::add_to(&mut config, devices);
         if state.profile().has_mounts {
             termination::mount(state, container, number, &mut config.mounts).map_err(StartError::from)?;
         }
-        let run = state.sandbox.start(self.attempt(number), &config).await?;
-        Ok(self.record_start(run, config, number))
+        let attempt = self.attempt(number);
+        let sizing = state.profile().has_limits.then(|| attempt.pod.sizing_of(&container.name));
+        let started = state.sandbox.start(attempt, &config).await;
+        if started.as_ref().err().is_none_or(|error| error.reason == StartError::RUN) {
+            let (name, id) = image.map(|PulledImage { name, id }| (name, id)).unzip();
+            state.update(self.slot, |record| {
+                (record.image_name, record.image_id, record.sizing) = (name, id.unwrap_or_default(), sizing);
+            });
+        }
+        Ok(self.record_start(started?, config, number))
     }
 
     /// The restart count of the next run.
@@ -165,7 +179,7 @@ impl ContainerSupervisor {
     }
 
     fn record_start(&self, run: Box<dyn ContainerRun>, config: ContainerConfig, number: u32) -> Arc<RunningContainer> {
-        let (RunId { container_id, process }, image_id) = (run.id(), run.image_id());
+        let (RunId { container_id, process }, user) = (run.id(), run.user());
         let running = self.publish(run, config.into());
         let container = &self.container;
         let is_awaited = self.awaited_ports(&running).is_some();
@@ -174,19 +188,20 @@ impl ContainerSupervisor {
             record.restart_count = number;
             record.container_id = Some(container_id);
             record.image.clone_from(&container.image);
-            record.image_id = image_id;
+            record.user = user;
             record.started =
                 container.startup_probe.is_none() && container.lifecycle.post_start.is_none() && !is_awaited;
             record.ready = record.started && container.readiness_probe.is_none();
         });
-        self.state.report_event(EventType::Normal, "Created", &format!("Created container: {}", container.name));
-        self.state.report_event(EventType::Normal, "Started", &format!("Started container {}", container.name));
+        self.report(EventType::Normal, "Created", &format!("Created container: {}", container.name));
+        self.report(EventType::Normal, "Started", &format!("Started container {}", container.name));
         running
     }
 
     fn record_failed_run(&self, message: String) {
-        self.state.report_event(EventType::Normal, "Created", &format!("Created container: {}", self.container.name));
-        self.state.report_event(EventType::Warning, "Failed", &format!("Error: {message}"));
+        self.report(EventType::Normal, "Created", &format!("Created container: {}", self.container.name));
+        self.report(EventType::Warning, "Failed", &format!("Error: {message}"));
+        self.apply_restart_rules(StartError::RUN_EXIT_CODE);
         let (number, now) = (self.next_run(), clock::to_seconds(clock::now()));
         self.state.update(self.slot, |record| {
             record.enter(ContainerState::Terminated(Termination {
@@ -209,7 +224,7 @@ impl ContainerSupervisor {
             ((self.state.profile().texts.start_error)(&error), error.reason != StartError::CREATING);
         // One Event for each new error.
         if self.record_waiting(error) && is_error {
-            self.state.report_event(EventType::Warning, "Failed", &event);
+            self.report(EventType::Warning, "Failed", &event);
         }
     }
 
@@ -222,6 +237,7 @@ impl ContainerSupervisor {
         let is_new = self.state.container(self.slot).state != waiting;
         self.state.update(self.slot, |record| {
             record.enter(waiting);
+            record.image_name.take_if(|_| record.image != self.container.image);
             record.image.clone_from(&self.container.image);
             record.ready = false;
             record.started = false;

@@ -1,167 +1,21 @@
-//! [`Observation`]: the state of a pod's containers, and the [`Report`] to the control plane that results from it.
+//! The [`Report`] to the control plane that results from the [`Observation`] of a pod.
+
+mod conditions;
+mod containers;
 
 use std::net::IpAddr;
 
 use quilt_api_types::workloads::PlacementState;
-use quilt_values::condition::keep_transition_time;
+use quilt_values::amounts::List;
 use quilt_values::phase;
 use quilt_values::well_known::FAILING_REASONS;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::pod::{Container, Pod, RestartPolicy};
-use crate::runtime::{ProcessRecord, RunId};
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ContainerRecord {
-    pub(crate) name: String,
-    pub(crate) image: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(crate) image_id: String,
-    pub(crate) state: ContainerState,
-    /// The end of the previous run.
-    pub(crate) last: Option<Termination>,
-    pub(crate) restart_count: u32,
-    pub(crate) started: bool,
-    pub(crate) ready: bool,
-    pub(crate) container_id: Option<String>,
-}
-
-impl ContainerRecord {
-    pub(crate) fn waiting(container: &Container, reason: &str) -> Self {
-        Self {
-            name: container.name.clone(),
-            image: container.image.clone(),
-            image_id: String::new(),
-            state: ContainerState::Waiting { reason: reason.to_owned(), message: None },
-            last: None,
-            restart_count: 0,
-            started: false,
-            ready: false,
-            container_id: None,
-        }
-    }
-
-    pub(super) fn is_running(&self) -> bool {
-        matches!(self.state, ContainerState::Running { .. })
-    }
-
-    fn has_succeeded(&self) -> bool {
-        matches!(&self.state, ContainerState::Terminated(end) if end.exit_code == 0)
-    }
-
-    /// The current run, if the container is running.
-    pub(crate) fn run_id(&self) -> Option<RunId> {
-        let ContainerState::Running { process, .. } = &self.state else { return None };
-        Some(RunId { container_id: self.container_id.clone()?, process: process.clone() })
-    }
-
-    /// The number of the run that `lastState` describes. While the container waits for a restart, that has just ended.
-    pub(crate) fn previous_run(&self) -> Option<u32> {
-        let has_restarted = !matches!(self.state, ContainerState::Waiting { .. });
-        self.restart_count.checked_sub(has_restarted.into()).filter(|_| self.last.is_some())
-    }
-
-    /// Enters a state. If a run has just ended, it becomes the previous one.
-    pub(super) fn enter(&mut self, state: ContainerState) {
-        if let ContainerState::Terminated(end) = std::mem::replace(&mut self.state, state) {
-            self.last = Some(end);
-        }
-    }
-
-    /// The end of the last run, if the container is not running.
-    fn termination(&self) -> Option<&Termination> {
-        match &self.state {
-            ContainerState::Terminated(termination) => Some(termination),
-            ContainerState::Waiting { .. } => self.last.as_ref(),
-            ContainerState::Running { .. } => None,
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum ContainerState {
-    Waiting { reason: String, message: Option<String> },
-    Running { started_at: String, process: Option<ProcessRecord> },
-    Terminated(Termination),
-}
-
-/// The end of one run of a container.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Termination {
-    pub(crate) exit_code: i32,
-    pub(crate) signal: Option<i32>,
-    pub(crate) reason: String,
-    pub(crate) message: Option<String>,
-    pub(crate) started_at: String,
-    pub(crate) finished_at: String,
-    pub(crate) container_id: Option<String>,
-}
-
-/// Message of a Pod that was stopped at its deadline.
-pub(crate) const DEADLINE_EXCEEDED: &str = "Pod was active on the node longer than the specified deadline";
-
-pub(super) const EVICTED: &str = "Evicted";
-
-/// Why the node ends a pod: with the reason [`EVICTED`], or because it cannot run it at all.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Eviction {
-    pub(crate) reason: String,
-    pub(crate) message: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) enum Progress {
-    /// Its containers run, or will be started. The name on disk is from an earlier release.
-    #[default]
-    #[serde(rename = "Going")]
-    Active,
-    /// Its containers have exited, and will not be restarted.
-    Done,
-    /// Its containers were stopped because it was active for longer than its `activeDeadlineSeconds`.
-    DeadlineExceeded,
-    /// It was stopped, and no process is left.
-    Stopped,
-}
-
-impl Progress {
-    /// Whether the pod has ended without a stop request.
-    pub(crate) fn has_finished(self) -> bool {
-        matches!(self, Self::Done | Self::DeadlineExceeded)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub(crate) struct Observation {
-    pub(crate) init: Vec<ContainerRecord>,
-    pub(crate) containers: Vec<ContainerRecord>,
-    /// In the order in which they were added.
-    #[serde(default)]
-    pub(crate) ephemeral: Vec<ContainerRecord>,
-    pub(crate) started_at: String,
-    pub(crate) progress: Progress,
-    /// Whether its runtime has sandboxes.
-    #[serde(default, rename = "is_isolated", skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_sandbox: bool,
-    /// The id of the sandbox in which its containers run.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sandbox: Option<String>,
-    /// Its own address, if it has had one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) address: Option<IpAddr>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) eviction: Option<Eviction>,
-    /// Whether it was deleted or moved, so that the next run of the agent goes on stopping it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_removed: bool,
-}
-
-impl Observation {
-    /// The containers of all kinds.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &ContainerRecord> {
-        self.init.iter().chain(&self.containers).chain(&self.ephemeral)
-    }
-}
+pub(crate) use self::conditions::add_pending_resize;
+use crate::pod::{AfterExit, Container, Pod, Resources};
+use crate::supervisor::observation::{
+    ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Eviction, Observation, Progress,
+};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Report {
@@ -201,23 +55,36 @@ impl Reported {
 /// succeeded or failed never changes its phase.
 pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Reported, now: &str) -> Report {
     let phase = reported.ended_phase.or_else(|| pod.ended_phase()).unwrap_or_else(|| phase(pod, seen));
+    if let Some(Eviction { reason, message, is_rejection: true, .. }) = &seen.eviction {
+        let message = format!("Pod was rejected: {message}");
+        let pod_status = json!({"phase": phase, "reason": reason, "message": message, "startTime": seen.started_at,
+            "observedGeneration": pod.metadata.generation});
+        return Report { state: state(phase, seen), container_id: None, message, pod_status };
+    }
     let mut status = json!({
         "phase": phase,
-        "conditions": conditions(pod, seen, phase, &reported.conditions, now),
+        "conditions": conditions::list(pod, seen, phase, reported, now),
         "hostIP": node,
         "startTime": seen.started_at,
-        "containerStatuses": seen.containers.iter().map(container_status).collect::<Vec<_>>(),
     });
+    containers::add_statuses(&mut status, pod, seen, phase);
     if let Some(address) = seen.address.or_else(|| (!seen.has_sandbox || pod.spec.host_network).then_some(node)) {
         status["podIP"] = json!(address);
         status["podIPs"] = json!([{"ip": address}]);
     }
     if seen.has_sandbox {
         status["hostIPs"] = json!([{"ip": node}]);
+        status["observedGeneration"] = json!(pod.metadata.generation);
+        if pod.spec.resources != Resources::default() {
+            status["allocatedResources"] = List::Requests.with_overhead(&pod.object["spec"]).to_value();
+            if !is_resizing(pod, seen) {
+                status["resources"] = json!(pod.spec.resources);
+            }
+        }
     }
     let failure = match (&seen.eviction, seen.progress) {
         _ if phase != "Failed" => None,
-        (Some(Eviction { reason, message }), _) => Some((reason.as_str(), message.as_str())),
+        (Some(Eviction { reason, message, .. }), _) => Some((reason.as_str(), message.as_str())),
         (None, Progress::DeadlineExceeded) => Some(("DeadlineExceeded", DEADLINE_EXCEEDED)),
         (None, _) => None,
     };
@@ -227,30 +94,6 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
     if let Some((reason, _)) = failure {
         status["reason"] = json!(reason);
     }
-    if !seen.init.is_empty() {
-        let statuses = init_containers(pod, seen).map(|(container, record)| {
-            let mut status = container_status(record);
-            // As on a kubelet, one that has done its work is ready.
-            if seen.has_sandbox && !Pod::is_sidecar(container) {
-                status["ready"] = json!(record.has_succeeded());
-            }
-            status
-        });
-        status["initContainerStatuses"] = statuses.collect();
-    }
-    if seen.eviction.is_some() && phase == "Failed" {
-        // kubectl would show why a container waits, instead of why the Pod has failed.
-        for list in ["initContainerStatuses", "containerStatuses"] {
-            if let Some(statuses) = status.get_mut(list).and_then(Value::as_array_mut) {
-                statuses.retain(|status| status["state"]["waiting"].is_null());
-            }
-        }
-    }
-    if !seen.ephemeral.is_empty() {
-        // As on a kubelet, these are never ready: nothing waits for them.
-        let never_ready = seen.ephemeral.iter().map(|record| ContainerRecord { ready: false, ..record.clone() });
-        status["ephemeralContainerStatuses"] = never_ready.map(|record| container_status(&record)).collect();
-    }
     Report {
         state: state(phase, seen),
         container_id: status["containerStatuses"][0]["containerID"].as_str().map(str::to_owned),
@@ -259,37 +102,10 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
     }
 }
 
-fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], now: &str) -> Vec<Value> {
-    let initialized = is_initialized(pod, seen);
-    let sidecars = init_containers(pod, seen).filter(|(container, _)| seen.has_sandbox && Pod::is_sidecar(container));
-    let awaited = sidecars.map(|(_, record)| record).chain(&seen.containers);
-    let unready: Vec<&str> = awaited.filter(|record| !record.ready).map(|record| record.name.as_str()).collect();
-    let ready = phase == "Running" && initialized && unready.is_empty() && seen.progress == Progress::Active;
-    let not_ready_reason = match phase {
-        "Succeeded" => "PodCompleted",
-        "Failed" => "PodFailed",
-        _ => "ContainersNotReady",
-    };
-    let gated_reason = if ready { "ReadinessGatesNotReady" } else { not_ready_reason };
-    let mut conditions = vec![
-        condition("Initialized", initialized, "ContainersNotInitialized", reported, now),
-        condition("ContainersReady", ready, not_ready_reason, reported, now),
-        condition("Ready", ready && pod.readiness_gates_pass(), gated_reason, reported, now),
-    ];
-    if seen.has_sandbox {
-        for condition in conditions.iter_mut().filter(|condition| condition["reason"] == "ContainersNotReady") {
-            condition["message"] = json!(format!("containers with unready status: [{}]", unready.join(" ")));
-        }
-        let has_sandbox = seen.sandbox.is_some() && seen.progress == Progress::Active;
-        conditions.push(condition("PodReadyToStartContainers", has_sandbox, "", reported, now));
-    }
-    if let Some(Eviction { message, .. }) = seen.eviction.as_ref().filter(|eviction| eviction.reason == EVICTED) {
-        let mut disruption = condition("DisruptionTarget", true, "", reported, now);
-        disruption["reason"] = json!("TerminationByKubelet");
-        disruption["message"] = json!(message);
-        conditions.push(disruption);
-    }
-    conditions
+/// Whether a container that runs does not have its new requests and limits yet.
+pub(super) fn is_resizing(pod: &Pod, seen: &Observation) -> bool {
+    let mut running = seen.records().filter(|record| record.is_running());
+    running.any(|record| record.sizing.as_ref().is_some_and(|sizing| *sizing != pod.sizing_of(&record.name)))
 }
 
 /// The phase as a kubelet determines it: Pending until all containers have started, Running while any of them runs or
@@ -298,15 +114,15 @@ fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], no
 fn phase(pod: &Pod, seen: &Observation) -> &'static str {
     let failed = |record: &ContainerRecord| record.termination().is_none_or(|end| end.exit_code != 0);
     let is_evicted = seen.eviction.is_some();
-    if seen.progress == Progress::DeadlineExceeded || (is_evicted && seen.progress != Progress::Active) {
+    let has_ended = seen.progress != Progress::Active || seen.eviction.as_ref().is_some_and(|it| it.is_rejection);
+    if seen.progress == Progress::DeadlineExceeded || (is_evicted && has_ended) {
         return "Failed";
     }
     if seen.progress == Progress::Stopped {
         return if seen.containers.iter().any(failed) { "Failed" } else { "Succeeded" };
     }
-    if !is_initialized(pod, seen) {
-        let init_failed = pod.spec.restart_policy == RestartPolicy::Never
-            && seen.progress == Progress::Done
+    if !list_incomplete(pod, seen).is_empty() {
+        let init_failed = seen.progress == Progress::Done
             && init_containers(pod, seen).any(|(container, record)| {
                 let ended_badly = matches!(&record.state, ContainerState::Terminated(end) if end.exit_code != 0);
                 ended_badly && !Pod::is_sidecar(container)
@@ -324,15 +140,18 @@ fn phase(pod: &Pod, seen: &Observation) -> &'static str {
         }
     }
     let sidecars_run = seen.init.iter().any(ContainerRecord::is_running);
-    if ended < seen.containers.len() || sidecars_run || is_evicted {
+    let restarts = |record: &ContainerRecord| {
+        record.termination().is_some_and(|end| pod.after_exit(&record.name, end.exit_code) == AfterExit::Restart)
+    };
+    if ended < seen.containers.len()
+        || sidecars_run
+        || is_evicted
+        || seen.is_restarting
+        || seen.containers.iter().any(restarts)
+    {
         return "Running";
     }
-    match pod.spec.restart_policy {
-        RestartPolicy::Always => "Running",
-        _ if !seen.containers.iter().any(failed) => "Succeeded",
-        RestartPolicy::Never => "Failed",
-        RestartPolicy::OnFailure => "Running",
-    }
+    if seen.containers.iter().any(failed) { "Failed" } else { "Succeeded" }
 }
 
 fn init_containers<'a>(
@@ -371,78 +190,16 @@ fn state(phase: &str, seen: &Observation) -> PlacementState {
     }
 }
 
-/// Whether all init containers are done. A Pod stays initialized once its main containers have started, even if a
-/// sidecar exits.
-fn is_initialized(pod: &Pod, seen: &Observation) -> bool {
+/// The init containers that are not done. A Pod stays initialized once its main containers have started, even if a sidecar
+/// exits, but not while its other init containers run again.
+fn list_incomplete<'a>(pod: &'a Pod, seen: &'a Observation) -> Vec<&'a str> {
     let has_started =
         |record: &ContainerRecord| record.last.is_some() || !matches!(record.state, ContainerState::Waiting { .. });
-    seen.containers.iter().any(has_started)
-        || init_containers(pod, seen)
-            .all(|(container, record)| if Pod::is_sidecar(container) { record.started } else { record.has_succeeded() })
-}
-
-fn condition(condition_type: &str, is_true: bool, reason: &str, reported: &[Value], now: &str) -> Value {
-    let status = if is_true { "True" } else { "False" };
-    let mut condition = json!({"type": condition_type, "status": status, "lastTransitionTime": now});
-    if !is_true && !reason.is_empty() {
-        condition["reason"] = json!(reason);
-    }
-    if let Some(previous) = reported.iter().find(|previous| previous["type"] == condition_type) {
-        keep_transition_time(&mut condition, previous);
-    }
-    condition
-}
-
-fn container_status(record: &ContainerRecord) -> Value {
-    let state = match &record.state {
-        ContainerState::Waiting { reason, message } => {
-            let mut waiting = json!({"reason": reason});
-            if let Some(message) = message {
-                waiting["message"] = json!(message);
-            }
-            json!({"waiting": waiting})
-        }
-        ContainerState::Running { started_at, .. } => {
-            json!({"running": {"startedAt": started_at}})
-        }
-        ContainerState::Terminated(termination) => json!({"terminated": terminated(termination)}),
+    let has_started = seen.containers.iter().any(has_started);
+    let is_done = |(container, record): &(&Container, &ContainerRecord)| {
+        if Pod::is_sidecar(container) { record.started || has_started } else { record.has_succeeded() }
     };
-    let mut status = json!({
-        "name": record.name,
-        "image": record.image,
-        "imageID": record.image_id,
-        "ready": record.ready,
-        "started": record.started,
-        "restartCount": record.restart_count,
-        "state": state,
-        "lastState": {},
-    });
-    if let Some(last) = &record.last {
-        status["lastState"] = json!({"terminated": terminated(last)});
-    }
-    if let Some(id) = &record.container_id {
-        status["containerID"] = json!(id);
-    }
-    status
-}
-
-fn terminated(termination: &Termination) -> Value {
-    let mut status = json!({
-        "exitCode": termination.exit_code,
-        "reason": termination.reason,
-        "startedAt": termination.started_at,
-        "finishedAt": termination.finished_at,
-    });
-    if let Some(signal) = termination.signal {
-        status["signal"] = json!(signal);
-    }
-    if let Some(message) = &termination.message {
-        status["message"] = json!(message);
-    }
-    if let Some(id) = &termination.container_id {
-        status["containerID"] = json!(id);
-    }
-    status
+    init_containers(pod, seen).filter(|one| !is_done(one)).map(|(_, record)| record.name.as_str()).collect()
 }
 
 /// Describes the first container with a problem; empty if there is none.
@@ -478,8 +235,11 @@ mod tests {
 
     use serde_json::json;
 
-    use super::{ContainerRecord, ContainerState, Eviction, Observation, Progress, Reported, Termination, report};
+    use super::{Reported, report};
     use crate::pod::Pod;
+    use crate::supervisor::observation::{
+        ContainerRecord, ContainerState, Eviction, Observation, Progress, Termination,
+    };
 
     const NODE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -558,8 +318,10 @@ mod tests {
     fn an_evicted_pod_fails() {
         let pod = pod("Never");
         let mut seen = crate::supervisor::record::not_started(&pod, true);
-        (seen.eviction, seen.containers[0].state) =
-            (Some(Eviction { reason: "Evicted".into(), message: "low".into() }), ContainerState::Terminated(exited(0)));
+        (seen.eviction, seen.containers[0].state) = (
+            Some(Eviction { reason: "Evicted".into(), message: "low".into(), ..Eviction::default() }),
+            ContainerState::Terminated(exited(0)),
+        );
         let status = |seen: &Observation| {
             let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
             json!([status["phase"], status["reason"], status["message"], status["conditions"][4]["type"]])

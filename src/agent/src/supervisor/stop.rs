@@ -46,6 +46,8 @@ pub(crate) enum StopCause {
     AgentShutdown,
     /// The containers start again in a new sandbox.
     SandboxLost,
+    /// The containers start again, as the rule of one of them demands.
+    Restart,
 }
 
 /// Completes once there is a stop request.

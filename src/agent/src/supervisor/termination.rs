@@ -1,6 +1,6 @@
 //! Termination messages: what a container writes to its `terminationMessagePath`, or the end of its log.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use crate::logs::request::ReadOptions;
 use crate::logs::stream;
 use crate::pod::Container;
 use crate::runtime::Mount;
+use crate::shared_file;
 use crate::supervisor::record::PodState;
 
 /// In the directory of a pod.
@@ -38,7 +39,11 @@ pub(super) fn mount(state: &PodState, container: &Container, run: u32, mounts: &
     }
     let host_path = file(state, container, run);
     host_path.parent().map_or(Ok(()), durable::private_directory)?;
-    File::options().append(true).create(true).open(&host_path)?.set_permissions(Permissions::from_mode(0o666))?;
+    shared_file::options()
+        .append(true)
+        .create(true)
+        .open(&host_path)?
+        .set_permissions(Permissions::from_mode(0o666))?;
     mounts.push(Mount { host_path, container_path, ..Mount::default() });
     Ok(())
 }
@@ -60,7 +65,7 @@ pub(super) async fn message(state: &PodState, container: &Container, run: u32, h
 }
 
 fn read_end(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let (mut file, mut bytes) = (shared_file::options().read(true).open(path)?, Vec::new());
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(FILE_BYTES_MAX as u64)))?;
     file.take(FILE_BYTES_MAX as u64).read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -303,8 +303,7 @@ async fn events_are_reported() {
         event_type == "Warning" && message.as_str().expect("text").starts_with("Liveness probe failed: "),
         "{message}"
     );
-    let (_, message) = event("sick", "Killing").await;
-    assert!(message.as_str().expect("text").contains("liveness probe failed"), "{message}");
+    assert_eq!(event("sick", "Killing").await, normal("Container main failed liveness probe, will be restarted"));
     let (event_type, message) = event("none", "Failed").await;
     assert!(event_type == "Warning" && message.as_str().expect("text").contains("ImageNotRunnable"), "{message}");
     let (event_type, message) = event("gone", "BackOff").await;

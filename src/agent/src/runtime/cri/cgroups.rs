@@ -2,15 +2,19 @@
 //!
 //! The runtime also creates the pod's cgroup, as their parent, but neither limits nor removes it.
 
-use std::collections::BTreeSet;
+mod counters;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use quilt_values::quantity::Quantity;
 use tokio::process::Command;
 
+use crate::runtime::Resize;
 use crate::runtime::cri::api;
 use crate::runtime::cri::resources::{CPU_PERIOD, CgroupLimits};
+use crate::runtime::statistics::Counter;
 
 const MOUNT: &str = "/sys/fs/cgroup";
 /// Where `systemctl set-property --runtime` writes.
@@ -43,7 +47,7 @@ impl Cgroups {
         }
     }
 
-    fn root(&self) -> String {
+    pub(super) fn root(&self) -> String {
         format!("/{}{}", self.root, if self.uses_systemd { ".slice" } else { "" })
     }
 
@@ -62,9 +66,60 @@ impl Cgroups {
         }
     }
 
-    /// Limits a pod whose sandbox runs.
-    pub(super) async fn limit_pod(&self, uid: &str, limits: CgroupLimits) -> io::Result<()> {
-        self.limit(&self.parent(uid), limits).await
+    /// Limits a pod whose sandbox runs. A resize that waits for the pod to use less memory goes on waiting.
+    pub(super) async fn limit_pod(&self, uid: &str, mut limits: CgroupLimits) -> io::Result<()> {
+        let cgroup = self.parent(uid);
+        let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit]);
+        if let Some((used, _)) = now.get(Counter::WorkingSet).zip(now.get(Counter::MemoryLimit)) {
+            limits.memory_bytes.take_if(|limit| limit.unsigned_abs() <= used);
+        }
+        self.limit(&cgroup, limits).await
+    }
+
+    /// The same after a resize, if the pod has a cgroup.
+    pub(super) async fn resize_pod(&self, uid: &str, mut limits: CgroupLimits, step: Resize) -> io::Result<()> {
+        let cgroup = self.parent(uid);
+        let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit, Counter::Quota]);
+        let Some(used) = now.get(Counter::WorkingSet) else { return Ok(()) };
+        if step == Resize::Raise {
+            // A limit that is missing stays as it is.
+            let exceeds =
+                |limit: &i64, counter, unit| now.get(counter).is_some_and(|known| limit.unsigned_abs() > known / unit);
+            limits.cpu_quota = limits.cpu_quota.filter(|quota| exceeds(quota, Counter::Quota, 1000));
+            limits.memory_bytes = limits.memory_bytes.filter(|bytes| exceeds(bytes, Counter::MemoryLimit, 1));
+        } else if let Some(limit) = limits.memory_bytes.filter(|limit| limit.unsigned_abs() <= used)
+            && now.get(Counter::MemoryLimit).is_none_or(|known| limit.unsigned_abs() < known)
+        {
+            return Err(io::Error::other(format!(
+                "attempting to set pod memory limit ({limit}) below current usage ({used})"
+            )));
+        }
+        self.limit(&cgroup, limits).await
+    }
+
+    /// The cgroups of all containers, by their id.
+    pub(super) fn find_containers(&self) -> BTreeMap<String, String> {
+        subdirectories(&self.locate("memory", &self.root())).iter().flat_map(|pod| self.list_children(pod)).collect()
+    }
+
+    pub(super) fn find_container(&self, uid: &str, id: &str) -> Option<String> {
+        self.list_children(&self.locate("memory", &self.parent(uid)))
+            .find_map(|(found, cgroup)| (found == id).then_some(cgroup))
+    }
+
+    /// Runtimes name a cgroup `ID` or `PREFIX-ID.scope`. CRI-O has another for the process that watches the container.
+    fn list_children(&self, pod: &Path) -> impl Iterator<Item = (String, String)> + use<> {
+        let hierarchy = self.locate("memory", "");
+        subdirectories(pod).into_iter().filter_map(move |directory| {
+            let name = directory.file_name()?.to_str().filter(|name| !name.contains("conmon"))?;
+            let id = name.trim_end_matches(".scope").rsplit('-').next()?;
+            Some((id.to_owned(), format!("/{}", directory.strip_prefix(&hierarchy).ok()?.display())))
+        })
+    }
+
+    /// The directory of a cgroup, with v1 in the hierarchy of this controller.
+    fn locate(&self, controller: &str, cgroup: &str) -> PathBuf {
+        self.mount.join(if self.is_v2 { "" } else { controller }).join(cgroup.trim_start_matches('/'))
     }
 
     /// Gives all pods together the weight of all CPUs, beside the services of the host. A sandbox has to run.

@@ -4,9 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::uri::PathAndQuery;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::client::Grpc;
+use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use crate::runtime::cri::api::image_service_client::ImageServiceClient;
 use crate::runtime::cri::api::runtime_service_client::RuntimeServiceClient;
@@ -35,6 +39,18 @@ impl Client {
 
     pub(crate) fn runtime(&self) -> RuntimeServiceClient<Channel> {
         RuntimeServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Makes a call of containerd's own API, in the namespace of CRI.
+    pub(super) async fn call_containerd<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let (mut grpc, mut request) = (Grpc::new(self.channel.clone()), Request::new(message));
+        request.metadata_mut().insert("containerd-namespace", MetadataValue::from_static("k8s.io"));
+        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        once(grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default())).await
     }
 
     pub(crate) fn images(&self) -> ImageServiceClient<Channel> {

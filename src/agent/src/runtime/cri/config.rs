@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use quilt_api_types::agents::{NodeFeatures, RuntimeHandler};
 use quilt_network::HostPort;
 
-use crate::pod::{Container, MountPropagation, Pod, Port};
+use crate::devices::Device;
+use crate::pod::{MountPropagation, Pod, Port};
 use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::{api, names, resources, security};
 use crate::runtime::{Attempt, ContainerConfig, Mount, StartError};
@@ -24,6 +26,19 @@ pub(super) struct NodeSettings {
     pub(super) data_dir: PathBuf,
     pub(super) cgroups: Cgroups,
     pub(super) memory_bytes: i64,
+    pub(super) features: NodeFeatures,
+}
+
+impl NodeSettings {
+    pub(super) fn find_handler(&self, pod: &Pod) -> Option<&RuntimeHandler> {
+        self.features.runtime_handlers.iter().find(|handler| handler.name == pod.spec.runtime_class_name)
+    }
+
+    pub(super) fn compute_resources(&self, pod: &Pod, container: &str) -> api::LinuxContainerResources {
+        let mut resources = resources::of_container(pod, container, self.memory_bytes);
+        self.cgroups.complete(&mut resources);
+        resources
+    }
 }
 
 /// `directory` is that of the pod.
@@ -53,25 +68,31 @@ pub(super) fn of_sandbox(node: &NodeSettings, pod: &Pod, directory: &Path, attem
 
 pub(super) fn of_container(
     node: &NodeSettings,
-    pod: &Pod,
     directory: &Path,
     attempt: &Attempt<'_>,
     config: &ContainerConfig,
     image: &api::Image,
 ) -> Result<api::ContainerConfig, StartError> {
-    let container = attempt.container;
+    let (pod, container) = (&*attempt.pod, attempt.container);
     let target = config.target.as_deref().map(bare_id);
     let security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
-    let mut resources = resources::of_container(pod, container, node.memory_bytes);
-    node.cgroups.complete(&mut resources);
     let mut labels = labels(node, pod);
     labels.insert("io.kubernetes.container.name".to_owned(), container.name.clone());
     let variable = |(key, value): (&String, &String)| api::KeyValue { key: key.clone(), value: value.clone() };
-    let device = |path: &PathBuf| api::Device {
-        container_path: text(path),
-        host_path: text(path),
-        permissions: "rwm".to_owned(),
-    };
+    let device =
+        |Device { host_path, container_path, permissions }| api::Device { container_path, host_path, permissions };
+    let mut annotations: HashMap<_, _> = config.annotations.clone().into_iter().collect();
+    annotations.insert("io.kubernetes.container.restartCount".to_owned(), attempt.number.to_string());
+    let has_recursive_mounts = node.find_handler(pod).is_some_and(|handler| handler.recursive_read_only_mounts);
+    if let Some(mount) =
+        container.volume_mounts.iter().find(|it| it.recursive_read_only == "Enabled" && !has_recursive_mounts)
+    {
+        return Err(StartError::configuration(format!(
+            "failed to resolve recursive read-only mode: volume \"{}\" requested recursive read-only mode, but it is not \
+             supported by the runtime",
+            mount.name
+        )));
+    }
     let log = absolute(&attempt.log.file(attempt.number));
     Ok(api::ContainerConfig {
         metadata: Some(api::ContainerMetadata { name: container.name.clone(), attempt: attempt.number }),
@@ -80,16 +101,17 @@ pub(super) fn of_container(
         args: config.args.clone(),
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: config.environment.iter().map(variable).collect(),
-        mounts: mounts(pod, container, &config.mounts, directory),
-        devices: config.devices.iter().map(device).collect(),
+        mounts: mounts(&config.mounts, directory, has_recursive_mounts),
+        devices: config.devices.iter().cloned().map(device).collect(),
+        cdi_devices: config.cdi_devices.iter().map(|name| api::CdiDevice { name: name.clone() }).collect(),
         labels,
-        annotations: HashMap::from([("io.kubernetes.container.restartCount".to_owned(), attempt.number.to_string())]),
+        annotations,
         log_path: text(log.strip_prefix(directory).unwrap_or(&log)),
         stdin: container.stdin,
         stdin_once: container.stdin_once,
         tty: container.tty,
         linux: Some(api::LinuxContainerConfig {
-            resources: Some(resources),
+            resources: Some(node.compute_resources(pod, &container.name)),
             security_context: Some(security.map_err(StartError::configuration)?),
         }),
     })
@@ -131,12 +153,7 @@ fn labels(node: &NodeSettings, pod: &Pod) -> HashMap<String, String> {
     labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn mounts(pod: &Pod, container: &Container, mounts: &[Mount], directory: &Path) -> Vec<api::Mount> {
-    let is_host_path = |path: &str| {
-        let volumes = pod.spec.volumes.iter().filter(|volume| volume.host_path.is_some());
-        let mut names = volumes.map(|volume| &volume.name);
-        names.any(|name| container.volume_mounts.iter().any(|mount| mount.name == *name && mount.mount_path == path))
-    };
+fn mounts(mounts: &[Mount], directory: &Path, has_recursive_mounts: bool) -> Vec<api::Mount> {
     let hosts =
         Mount { host_path: directory.join(HOSTS_FILE), container_path: "/etc/hosts".to_owned(), ..Mount::default() };
     let hosts = mounts.iter().all(|mount| mount.container_path != hosts.container_path).then_some(&hosts);
@@ -150,8 +167,11 @@ fn mounts(pod: &Pod, container: &Container, mounts: &[Mount], directory: &Path) 
             container_path: text(&Path::new("/").join(&mount.container_path)),
             host_path: text(&absolute(&mount.host_path)),
             readonly: mount.read_only,
-            selinux_relabel: !is_host_path(&mount.container_path),
+            selinux_relabel: !mount.is_of_host,
             propagation: propagation.into(),
+            recursive_read_only: has_recursive_mounts
+                && matches!(&*mount.recursive_read_only, "Enabled" | "IfPossible"),
+            ..api::Mount::default()
         }
     };
     mounts.iter().chain(hosts).map(translate).collect()
@@ -177,7 +197,12 @@ pub(super) mod tests {
     }
 
     fn node() -> NodeSettings {
-        NodeSettings { data_dir: "/data".into(), cgroups: Cgroups::new(Path::new("/data"), false), memory_bytes: 1 }
+        NodeSettings {
+            data_dir: "/data".into(),
+            cgroups: Cgroups::new(Path::new("/data"), false),
+            memory_bytes: 1,
+            features: NodeFeatures::default(),
+        }
     }
 
     #[test]
@@ -193,14 +218,19 @@ pub(super) mod tests {
             "containers": [{"name": "a", "volumeMounts": [{"name": "host", "mountPath": "srv"}]}],
         }));
         let log = Arc::new(ContainerLog::new("/data/u-1/containers/a".into()));
-        let attempt = Attempt { container: &pod.spec.containers[0], number: 2, log };
+        let attempt = Attempt { pod: Arc::new(pod.clone()), container: &pod.spec.containers[0], number: 2, log };
         for (path, expected) in [
             ("srv", vec![("/srv", "/srv", false), ("/data/u-1/etc-hosts", "/etc/hosts", true)]),
             ("/etc/hosts", vec![("/srv", "/etc/hosts", true)]),
         ] {
-            let mount = Mount { host_path: "/srv".into(), container_path: path.to_owned(), ..Mount::default() };
+            let mount = Mount {
+                host_path: "/srv".into(),
+                container_path: path.to_owned(),
+                is_of_host: path == "srv",
+                ..Mount::default()
+            };
             let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
-            let config = of_container(&node(), &pod, Path::new("/data/u-1"), &attempt, &config, &api::Image::default());
+            let config = of_container(&node(), Path::new("/data/u-1"), &attempt, &config, &api::Image::default());
             let config = config.expect("a configuration");
             let mounts = config.mounts.iter().map(|it| (&*it.host_path, &*it.container_path, it.selinux_relabel));
             assert_eq!(mounts.collect::<Vec<_>>(), expected);

@@ -14,6 +14,7 @@ mod cgroups;
 pub(crate) mod client;
 mod config;
 pub(crate) mod containerd;
+mod image_volume;
 pub mod images;
 mod inventory;
 mod launch;
@@ -27,13 +28,16 @@ mod sandbox;
 mod security;
 mod streams;
 mod sweep;
+mod usage;
+mod user_namespace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
+use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
+use quilt_values::well_known::RESIZE_FEATURE;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 use tonic::Status;
@@ -44,7 +48,7 @@ use crate::events::EventReporter;
 use crate::host;
 use crate::network::Network;
 use crate::options::AgentOptions;
-use crate::pod::Pod;
+use crate::pod::{Pod, Refusal};
 use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::client::Client;
 use crate::runtime::cri::config::NodeSettings;
@@ -52,7 +56,8 @@ use crate::runtime::cri::containerd::Containerd;
 use crate::runtime::cri::images::Images;
 use crate::runtime::cri::sandbox::CriSandbox;
 use crate::runtime::profile::{self, Profile};
-use crate::runtime::{RunId, Runtime, Sandbox, Usage};
+use crate::runtime::statistics::AllStatistics;
+use crate::runtime::{RunId, Runtime, Sandbox, StartError, Usage};
 
 /// More at once only make each one slower.
 const SANDBOX_STARTS_MAX: u8 = 4;
@@ -83,6 +88,28 @@ struct Node {
     opened: Instant,
 }
 
+impl Node {
+    fn admit(&self, pod: &Pod) -> Result<(), StartError> {
+        security::admit(pod, self.has_apparmor, self.settings.features.supplemental_groups_policy)
+    }
+}
+
+fn describe_features(status: api::StatusResponse) -> NodeFeatures {
+    let describe = |api::RuntimeHandler { name, features }| {
+        let api::RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = features.unwrap_or_default();
+        RuntimeHandler { name, recursive_read_only_mounts, user_namespaces }
+    };
+    let mut runtime_handlers: Vec<_> = status.runtime_handlers.into_iter().map(describe).collect();
+    runtime_handlers.sort_by(|one, other| one.name.cmp(&other.name));
+    NodeFeatures {
+        declared: ["InPlacePodLevelResourcesVerticalScaling", RESIZE_FEATURE, "RestartAllContainersOnContainerExits"]
+            .map(str::to_owned)
+            .into(),
+        supplemental_groups_policy: status.features.unwrap_or_default().supplemental_groups_policy,
+        runtime_handlers,
+    }
+}
+
 impl CriRuntime {
     pub(crate) async fn open(
         options: &AgentOptions,
@@ -94,6 +121,8 @@ impl CriRuntime {
         let client = Client::new(containerd.socket());
         let version = client::repeated(|| async { client.runtime().version(api::VersionRequest::default()).await });
         let version = version.await.map_err(|status| runtime_error(containerd.socket(), &status))?;
+        let status = client::repeated(|| async { client.runtime().status(api::RuntimeStatusRequest::default()).await });
+        let features = describe_features(status.await.map_err(|status| runtime_error(containerd.socket(), &status))?);
         let memory_kib = host::memory_kib().unwrap_or(0);
         let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
         let node = Arc::new(Node {
@@ -105,6 +134,7 @@ impl CriRuntime {
                 cgroups: Cgroups::new(&data_dir, containerd.uses_systemd()),
                 memory_bytes: i64::try_from(memory_kib * 1024).unwrap_or(i64::MAX),
                 data_dir,
+                features,
             },
             runtime_name: version.runtime_name,
             has_own_containerd: options.containers.socket.is_none(),
@@ -135,6 +165,18 @@ impl Runtime for CriRuntime {
         Box::pin(async { self.node.client.runtime().version(api::VersionRequest::default()).await.is_ok() })
     }
 
+    fn features(&self) -> Option<&NodeFeatures> {
+        Some(&self.node.settings.features)
+    }
+
+    fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
+        self.node.admit(pod).map_err(|StartError { reason, message }| Refusal::new(reason, &message))
+    }
+
+    fn list_images(&self) -> BoxFuture<'_, Option<Vec<NodeImage>>> {
+        self.node.images.list().boxed()
+    }
+
     fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.node.network.retain_pods(known_uids.clone()).await;
@@ -157,23 +199,16 @@ impl Runtime for CriRuntime {
     }
 
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
-        Box::pin(async move {
-            let mut runtime = self.node.client.runtime();
-            let listed = runtime.list_container_stats(api::Empty {}).await.ok()?;
-            let mut by_id: BTreeMap<_, _> = listed.into_inner().stats.into_iter().filter_map(usage_of).collect();
-            let usage = |run: RunId| by_id.remove(config::bare_id(&run.container_id)).map(|it| (run.container_id, it));
-            Some(running.into_iter().filter_map(usage).collect())
-        })
+        usage::measure(&self.node, running).map(Some).boxed()
     }
-}
 
-fn usage_of(stats: api::ContainerStats) -> Option<(String, Usage)> {
-    let usage = Usage {
-        cpu_time: Duration::from_nanos(stats.cpu?.usage_core_nano_seconds?.value),
-        memory_kib: stats.memory?.working_set_bytes?.value / 1024,
-        disk_bytes: stats.writable_layer.and_then(|layer| layer.used_bytes).map_or(0, |bytes| bytes.value),
-    };
-    Some((stats.attributes?.id, usage))
+    fn measure_layers(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, u64>>> {
+        usage::measure_layers(&self.node.client, running).boxed()
+    }
+
+    fn read_statistics(&self, running: &[RunId]) -> AllStatistics {
+        usage::read_statistics(&self.node.settings.cgroups, running)
+    }
 }
 
 /// Kills and removes the pods of the agent with this data directory, and their cgroups. Returns their number. `socket` is

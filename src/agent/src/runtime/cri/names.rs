@@ -35,9 +35,15 @@ fn full_name(pod: &Pod) -> Option<String> {
     has_domain.then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
 }
 
-/// `server` is the name server of the cluster.
-pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr) -> DnsConfig {
-    merge_dns_config(pod, server, ResolvConf::read())
+/// `server` is the name server of the cluster. A warning follows if name servers were left out.
+pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr) -> (DnsConfig, Option<String>) {
+    let mut config = merge_dns_config(pod, server, ResolvConf::read());
+    let is_cut = config.servers.len() > SERVERS_MAX;
+    config.servers.truncate(SERVERS_MAX);
+    let warning =
+        "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is:";
+    let warning = is_cut.then(|| format!("{warning} {}", config.servers.join(" ")));
+    (config, warning)
 }
 
 fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig {
@@ -64,7 +70,7 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
     }
     let servers = base.servers.iter().map(IpAddr::to_string).chain(added.nameservers.clone());
     let searches = base.searches.into_iter().chain(added.searches.clone());
-    DnsConfig { servers: distinct(servers, SERVERS_MAX), searches: distinct(searches, SEARCHES_MAX), options }
+    DnsConfig { servers: distinct(servers, SERVERS_MAX + 1), searches: distinct(searches, SEARCHES_MAX), options }
 }
 
 fn distinct(words: impl Iterator<Item = String>, most: usize) -> Vec<String> {
@@ -80,7 +86,7 @@ fn distinct(words: impl Iterator<Item = String>, most: usize) -> Vec<String> {
 pub(super) fn hosts_file(pod: &Pod, address: IpAddr) -> String {
     let mut text = if pod.spec.host_network {
         let host = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-        format!("# Kubernetes-managed hosts file (host network).\n{host}\n")
+        format!("# Kubernetes-managed hosts file (host network).\n{host}")
     } else {
         let full_name = full_name(pod).map(|name| name + "\t").unwrap_or_default();
         format!("# Kubernetes-managed hosts file.\n{LOOPBACK_HOSTS}{address}\t{full_name}{}\n", short_name(pod))

@@ -45,11 +45,13 @@ impl ExitWatch {
     }
 
     /// Waits for the end of the process, and from then on for growing intervals: the runtime's state follows later.
-    pub(super) async fn next_poll(&mut self) {
-        if let Some(pidfd) = &self.pidfd
-            && timeout(RUNNING_POLL_INTERVAL, pidfd.exited()).await.is_err()
-        {
-            return;
+    /// `at_end` is called once, before the runtime has cleaned up.
+    pub(super) async fn next_poll(&mut self, at_end: impl FnOnce()) {
+        if let Some(pidfd) = &self.pidfd {
+            if timeout(RUNNING_POLL_INTERVAL, pidfd.exited()).await.is_err() {
+                return;
+            }
+            at_end();
         }
         self.pidfd = None;
         sleep(self.interval).await;

@@ -5,7 +5,7 @@ use quilt_values::amounts::{Amounts, List};
 use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
-use crate::pod::{Container, Pod};
+use crate::pod::Pod;
 use crate::runtime::cri::api;
 
 /// In microseconds.
@@ -59,19 +59,25 @@ pub(super) fn of_pod(pod: &Pod) -> CgroupLimits {
 }
 
 /// `memory_bytes` is that of the node.
-pub(super) fn of_container(pod: &Pod, container: &Container, memory_bytes: i64) -> api::LinuxContainerResources {
+pub(super) fn of_container(pod: &Pod, container: &str, memory_bytes: i64) -> api::LinuxContainerResources {
     let spec = &pod.object["spec"];
     // An ephemeral container has no resources.
-    let own = containers(spec).find(|own| own["name"] == *container.name).unwrap_or(&Value::Null);
+    let own = containers(spec).find(|own| own["name"] == container).unwrap_or(&Value::Null);
     let limit = |resource| [own, spec].into_iter().find_map(|holder| amount(&List::Limits.of(holder), resource));
     let request = |resource| List::Requests.of(own).get(resource).or_else(|| List::Limits.of(own).get(resource));
-    let limits = CgroupLimits::new(request("cpu").unwrap_or(Quantity::ZERO), limit("cpu"), limit("memory"));
+    let cpu = request("cpu").or_else(|| limit("cpu")).unwrap_or(Quantity::ZERO);
+    let limits = CgroupLimits::new(cpu, limit("cpu"), limit("memory"));
+    // What the Pod requests beyond its containers counts for each in equal parts.
+    let [of_pod, of_all] = [List::Requests.at_pod_level(spec), List::Requests.of_containers(spec)];
+    let rest =
+        of_pod.get("memory").map_or(0, |all| all.minus(of_all.get("memory").unwrap_or(Quantity::ZERO)).value().max(0));
+    let share = rest / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
     api::LinuxContainerResources {
         cpu_period: CPU_PERIOD,
         cpu_quota: limits.cpu_quota.unwrap_or(0),
         cpu_shares: limits.cpu_shares,
         memory_limit_in_bytes: limits.memory_bytes.unwrap_or(0),
-        oom_score_adj: oom_score(pod, request("memory").map_or(0, Quantity::value), memory_bytes),
+        oom_score_adj: oom_score(pod, request("memory").map_or(0, Quantity::value).saturating_add(share), memory_bytes),
         ..api::LinuxContainerResources::default()
     }
 }
@@ -107,7 +113,7 @@ mod tests {
             (json!({"requests": {"cpu": "1E", "memory": "1Ei"}}), json!({}), [262_144, 0, 0, 3]),
         ] {
             let pod = pod(&json!({"resources": of_pod, "containers": [{"name": "a", "resources": resources}]}));
-            let got = of_container(&pod, &pod.spec.containers[0], 1024 * MI);
+            let got = of_container(&pod, &pod.spec.containers[0].name, 1024 * MI);
             let got = [got.cpu_shares, got.cpu_quota, got.memory_limit_in_bytes, got.oom_score_adj];
             assert_eq!(got, expected, "{resources}");
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures::future::{BoxFuture, FutureExt, Shared, pending};
 use quilt_streams::Streams;
 use rustix::process::Pid;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -13,11 +14,12 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use crate::clock;
-use crate::pod::Container;
+use crate::pod::{Container, Pod};
 use crate::runtime::cri::api::{self, ContainerState};
 use crate::runtime::cri::client::{self, Client, RETRY_INTERVAL};
 use crate::runtime::cri::process::{self, ExitWatch};
 use crate::runtime::cri::{Node, lock, logs, streams};
+use crate::runtime::statistics::Counter;
 use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
 
 /// The timeout of a stop that never kills: the supervisor does that.
@@ -52,7 +54,7 @@ impl Inspection {
 pub(super) struct CriRun {
     node: Arc<Node>,
     id: String,
-    image_id: String,
+    user: Option<api::LinuxContainerUser>,
     container: Container,
     pid: Option<Pid>,
     exit: Shared<oneshot::Receiver<Exit>>,
@@ -64,6 +66,7 @@ impl CriRun {
     pub(super) fn boxed(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str, found: Inspection) -> Box<dyn ContainerRun> {
         let (client, own_id, bytes_max) = (node.client.clone(), id.to_owned(), node.log_bytes_max);
         let (log, number, watch) = (Arc::clone(&attempt.log), attempt.number, ExitWatch::new(found.pid));
+        let was_killed = watch_oom_kills(node, &attempt.pod.uid, id);
         let (sender, exit) = oneshot::channel();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
@@ -71,14 +74,14 @@ impl CriRun {
             let exit = tokio::select! {
                 biased;
                 never = rotate => never,
-                exit = wait(&client, &own_id, watch) => exit,
+                exit = wait(&client, &own_id, watch, was_killed) => exit,
             };
             let _dropped = sender.send(exit);
         });
         Box::new(Self {
             node: Arc::clone(node),
             id: id.to_owned(),
-            image_id: found.status.image_ref,
+            user: found.status.user.and_then(|user| user.linux),
             container: attempt.container.clone(),
             pid: found.pid,
             exit: exit.shared(),
@@ -104,17 +107,31 @@ impl CriRun {
     }
 }
 
-async fn wait(client: &Client, id: &str, mut watch: ExitWatch) -> Exit {
+/// Returns a function that says whether the kernel has killed a process of the container for memory since now. The runtime
+/// may miss that. Once it has removed the cgroup of the container, that of the pod still tells it with version 2.
+fn watch_oom_kills(node: &Arc<Node>, uid: &str, id: &str) -> impl Fn() -> bool + use<> {
+    let (node, pod, own) =
+        (Arc::clone(node), node.settings.cgroups.parent(uid), node.settings.cgroups.find_container(uid, id));
+    let count = move |cgroup: &str| node.settings.cgroups.read(cgroup, &[Counter::OomKills]).get(Counter::OomKills);
+    let before = count(&pod);
+    move || own.as_deref().and_then(&count).map_or_else(|| before.is_some() && count(&pod) > before, |kills| kills > 0)
+}
+
+async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl Fn() -> bool) -> Exit {
+    let mut is_out_of_memory = false;
     loop {
         match Inspection::take(client, id, false).await {
-            Ok(found) if found.status.state() == ContainerState::ContainerExited => return found.exit(),
+            Ok(found) if found.status.state() == ContainerState::ContainerExited => {
+                let is_killed = found.status.exit_code == Exit::OutOfMemory.code();
+                return if is_killed && is_out_of_memory { Exit::OutOfMemory } else { found.exit() };
+            }
             Ok(found) if found.status.state() == ContainerState::ContainerRunning => {}
             // The runtime has lost track of it. It must not run beside its successor.
             Ok(_) if stop(client, id, 0).await.is_ok() => return Exit::Unknown,
             Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
             _ => {}
         }
-        watch.next_poll().await;
+        watch.next_poll(|| is_out_of_memory = was_killed()).await;
     }
 }
 
@@ -128,8 +145,34 @@ impl ContainerRun for CriRun {
         RunId { container_id: format!("{}://{}", self.node.runtime_name, self.id), process: None }
     }
 
-    fn image_id(&self) -> String {
-        self.image_id.clone()
+    fn user(&self) -> Option<Value> {
+        let api::LinuxContainerUser { uid, gid, supplemental_groups } = self.user.as_ref()?;
+        Some(json!({"linux": {"uid": uid, "gid": gid, "supplementalGroups": supplemental_groups}}))
+    }
+
+    fn resize<'a>(&'a self, pod: &'a Pod) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let (settings, name) = (&self.node.settings, &self.container.name);
+            let resources = settings.compute_resources(pod, name);
+            let limit = resources.memory_limit_in_bytes.unsigned_abs();
+            let counters = [Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit];
+            let now = settings
+                .cgroups
+                .find_container(&pod.uid, &self.id)
+                .map(|cgroup| settings.cgroups.read(&cgroup, &counters));
+            // The kernel would kill it.
+            let lowered =
+                now.filter(|now| limit > 0 && now.get(Counter::MemoryLimit).is_none_or(|known| limit < known));
+            if let Some(used) = lowered.and_then(|now| now.get(Counter::WorkingSet)).filter(|used| *used >= limit) {
+                return Err(format!(
+                    "attempting to set container \"{name}\" memory limit ({limit}) below current usage ({used})"
+                ));
+            }
+            let request =
+                api::UpdateContainerResourcesRequest { container_id: self.id.clone(), linux: Some(resources) };
+            let updated = client::once(self.node.client.runtime().update_container_resources(request)).await;
+            updated.map(drop).map_err(|status| status.message().to_owned())
+        })
     }
 
     fn pid(&self) -> Option<i32> {

@@ -2,33 +2,37 @@
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::future::{BoxFuture, FutureExt, pending};
 use quilt_api_types::network::ClusterNetwork;
-use quilt_values::field::is_set;
 use rustix::process::Pid;
-use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 use tracing::warn;
 
 use crate::events::EventType;
+use crate::logs::shared;
 use crate::pod::{Container, Pod};
 use crate::references::References;
 use crate::runtime::cri::client::{self, RETRY_INTERVAL};
 use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};
 use crate::runtime::cri::process::{self, ExitWatch};
+use crate::runtime::cri::resources::CgroupLimits;
 use crate::runtime::cri::run::{CriRun, Inspection};
-use crate::runtime::cri::{Node, api, launch, links, lock, names, resources, security};
-use crate::runtime::{
-    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Sandbox, StartError, VolumePaths,
+use crate::runtime::cri::{
+    Node, api, image_volume, images, launch, links, lock, names, resources, security, user_namespace,
 };
+use crate::runtime::{
+    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, PulledImage, Pulling, Resize, RunId, Sandbox,
+    StartError, VolumePaths,
+};
+use crate::shared_file;
 
 /// How often a stop or a removal is tried before it is left to the sweep.
 const REMOVAL_TRIES: u32 = 25;
@@ -36,8 +40,12 @@ const REMOVAL_TRIES: u32 = 25;
 #[derive(Debug, Clone)]
 pub(super) struct CriSandbox {
     node: Arc<Node>,
-    /// As it was at first. What is read of it never changes.
+    /// The Pod when it came to this node. Only fields that cannot change are read here.
     pod: Arc<Pod>,
+    /// Those of the pod as a whole, as of its last resize.
+    limits: Arc<Mutex<CgroupLimits>>,
+    /// Its IDs on the host, if it has a user namespace.
+    ids: Arc<OnceLock<api::IdMapping>>,
     directory: PathBuf,
     current: Arc<Mutex<Option<ReadySandbox>>>,
     /// Held while a sandbox is created, stopped or removed, or a container is started in it.
@@ -59,20 +67,6 @@ fn not_created(message: String) -> StartError {
     StartError { reason: "ContainerCreating", message }
 }
 
-/// The fields of a Pod's spec that are set and have no effect.
-fn ignored_fields(spec: &Value) -> impl Iterator<Item = String> {
-    const PATHS: [&[&str]; 7] = [
-        &["containers", "restartPolicy"],
-        &["containers", "restartPolicyRules"],
-        &["containers", "lifecycle", "stopSignal"],
-        &["initContainers", "restartPolicyRules"],
-        &["initContainers", "lifecycle", "stopSignal"],
-        &["volumes", "projected", "sources", "clusterTrustBundle"],
-        &["volumes", "projected", "sources", "podCertificate"],
-    ];
-    PATHS.into_iter().filter(|path| is_set(spec, path)).map(|path| format!("spec.{}", path.join(".")))
-}
-
 /// Whether a Service sends new connections to the address.
 fn is_endpoint(cluster: &ClusterNetwork, address: Ipv4Addr) -> bool {
     let services = cluster.services.values().flatten().filter(|service| service.cluster_ip.is_some());
@@ -84,6 +78,8 @@ impl CriSandbox {
         Self {
             node: Arc::clone(node),
             pod: Arc::new(pod.clone()),
+            limits: Arc::new(Mutex::new(resources::of_pod(pod))),
+            ids: Arc::default(),
             directory: config::absolute(directory),
             current: Arc::default(),
             changing: Arc::default(),
@@ -100,7 +96,24 @@ impl CriSandbox {
     }
 
     fn config(&self, attempt: u32) -> api::PodSandboxConfig {
-        config::of_sandbox(&self.node.settings, &self.pod, &self.directory, attempt)
+        let mut config = config::of_sandbox(&self.node.settings, &self.pod, &self.directory, attempt);
+        if let Some(ids) = self.ids.get() {
+            let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
+            user_namespace::apply_to_namespaces(*ids, context.and_then(|context| context.namespace_options.as_mut()));
+        }
+        config
+    }
+
+    fn reserve_ids(&self) -> Result<(), String> {
+        if self.pod.spec.host_users != Some(false) || self.ids.get().is_some() {
+            return Ok(());
+        }
+        if !self.node.settings.find_handler(&self.pod).is_some_and(|handler| handler.user_namespaces) {
+            return Err("can't set `spec.hostUsers: false`, runtime does not support user namespaces".to_owned());
+        }
+        let ids = user_namespace::reserve(&self.directory).map_err(|error| format!("no user namespace: {error}"))?;
+        self.ids.get_or_init(|| ids);
+        Ok(())
     }
 
     async fn is_ready(&self, id: &str) -> Result<bool, Status> {
@@ -152,17 +165,15 @@ impl CriSandbox {
             }
         }
         let attempt = newest.map_or(0, |newest| attempt_of(newest) + 1);
-        let dns_config = Some(names::dns_config(&self.pod, self.node.network.dns_address()));
+        let (dns_config, omission) = names::dns_config(&self.pod, self.node.network.dns_address());
+        omission.iter().for_each(|message| self.warn("DNSConfigForming", message));
         let request = api::RunPodSandboxRequest {
-            config: Some(api::PodSandboxConfig { dns_config, ..self.config(attempt) }),
+            config: Some(api::PodSandboxConfig { dns_config: Some(dns_config), ..self.config(attempt) }),
             runtime_handler: self.pod.spec.runtime_class_name.clone(),
         };
         let id = client::once(client.runtime().run_pod_sandbox(request)).await?.id;
         if security::has_selinux_options(&self.pod) && self.node.has_own_containerd {
             self.warn("Unsupported", "seLinuxOptions are ignored: the agent's containerd does not use SELinux");
-        }
-        for field in ignored_fields(&self.pod.object["spec"]) {
-            self.warn("Unsupported", &format!("{field} is ignored: only a kubelet supports it"));
         }
         let ready = self.inspect(&id, attempt).await?;
         ready.ok_or_else(|| Status::internal("the sandbox has ended at once, or has no IPv4 address"))
@@ -182,7 +193,8 @@ impl CriSandbox {
         if let Err(error) = self.node.root_weighed.get_or_try_init(|| cgroups.weigh_root()).await {
             warn!(%error, "cannot set the CPU weight of all pods");
         }
-        if let Err(error) = cgroups.limit_pod(&self.pod.uid, resources::of_pod(&self.pod)).await {
+        let limits = *lock(&self.limits);
+        if let Err(error) = cgroups.limit_pod(&self.pod.uid, limits).await {
             self.warn("Failed", &format!("cannot apply the requests and limits of the Pod as a whole: {error}"));
         }
     }
@@ -192,9 +204,15 @@ impl CriSandbox {
         let (file, content) = (self.directory.join(HOSTS_FILE), names::hosts_file(&self.pod, address));
         // A container can make it as long as it likes.
         let has_length = file.metadata().is_ok_and(|file| file.len() == content.len() as u64);
-        let read_start = || io::read_to_string(io::Read::take(std::fs::File::open(&file)?, content.len() as u64));
+        let read_start =
+            || io::read_to_string(shared_file::options().read(true).open(&file)?.take(content.len() as u64));
         if !has_length || read_start().ok().as_ref() != Some(&content) {
-            std::fs::write(&file, content)?;
+            shared_file::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .open(&file)?
+                .write_all(content.as_bytes())?;
         }
         std::fs::set_permissions(&file, Permissions::from_mode(0o644))
     }
@@ -226,7 +244,8 @@ impl CriSandbox {
 impl Sandbox for CriSandbox {
     fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
         Box::pin(async move {
-            security::admit(&self.pod, self.node.has_apparmor)?;
+            self.node.admit(&self.pod)?;
+            self.reserve_ids().map_err(not_created)?;
             let ready = self.ensure_ready().await.map_err(|status| not_created(status.message().to_owned()))?;
             let written = self.write_hosts_file(ready.address.unwrap_or(Ipv4Addr::LOCALHOST).into());
             written.map_err(|error| not_created(format!("cannot write /etc/hosts: {error}")))?;
@@ -260,22 +279,58 @@ impl Sandbox for CriSandbox {
         let Some(current) = self.current() else { return pending().boxed() };
         Box::pin(async move {
             let mut watch = ExitWatch::new(current.pid);
-            watch.next_poll().await;
+            watch.next_poll(|| ()).await;
             while self.is_ready(&current.id).await.unwrap_or(true) {
-                watch.next_poll().await;
+                watch.next_poll(|| ()).await;
             }
         })
     }
 
-    fn pull<'a>(
-        &'a self,
-        container: &'a Container,
-        references: &'a References,
-    ) -> BoxFuture<'a, Result<(), StartError>> {
+    fn pull<'a>(&'a self, container: &'a Container, references: &'a References) -> Pulling<'a, Option<PulledImage>> {
         Box::pin(async move {
             let image = self.node.images.ensure(&self.pod, container, references).await?;
+            let described = images::describe(&image, &container.image);
             lock(&self.images).insert(container.name.clone(), image);
-            Ok(())
+            Ok(Some(described))
+        })
+    }
+
+    fn mount_image<'a>(
+        &'a self,
+        wanted: &'a Container,
+        references: &'a References,
+        target: &'a Path,
+    ) -> Pulling<'a, Result<(), String>> {
+        Box::pin(async move {
+            if self.node.runtime_name != "containerd" {
+                return Ok(Err("an agent mounts images only with containerd".to_owned()));
+            }
+            let is_mounted = || image_volume::is_mounted(&self.node.client, &self.pod.uid, target);
+            if is_mounted().await? {
+                return Ok(Ok(()));
+            }
+            let image = self.node.images.ensure(&self.pod, wanted, references).await?;
+            let changing = Arc::clone(&self.changing).lock_owned().await;
+            let sandbox = self.current().ok_or_else(|| not_created("the sandbox is not ready".to_owned()))?;
+            // Another container may have needed it too.
+            if is_mounted().await? {
+                return Ok(Ok(()));
+            }
+            let (client, config, target) = (self.node.client.clone(), self.config(sandbox.attempt), target.to_owned());
+            // Like the creation of a sandbox, it is never dropped half way.
+            let task = tokio::spawn(async move {
+                let _held = changing;
+                image_volume::mount_image(&client, (&sandbox.id, &config), &image, &target).await
+            });
+            Ok(task.await.map_err(io::Error::other)?)
+        })
+    }
+
+    fn resize<'a>(&'a self, pod: &'a Pod, step: Resize) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let (limits, _changing) = (resources::of_pod(pod), self.changing.lock().await);
+            *lock(&self.limits) = limits;
+            self.node.settings.cgroups.resize_pod(&pod.uid, limits, step).await.map_err(|error| error.to_string())
         })
     }
 
@@ -304,13 +359,14 @@ impl Sandbox for CriSandbox {
                 return Err(not_created("the sandbox is not ready".to_owned()));
             };
             let Self { node, pod, directory, .. } = self;
-            let container = config::of_container(&node.settings, pod, directory, &attempt, config, &image)?;
+            let mut container = config::of_container(&node.settings, directory, &attempt, config, &image)?;
+            self.ids.get().into_iter().for_each(|ids| user_namespace::apply_to_container(*ids, &mut container));
             let mut sandbox_config = self.config(sandbox.attempt);
             if let Some(context) = sandbox_config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
                 // An ephemeral container was not known at first.
                 context.privileged |= attempt.container.security_context.privileged;
             }
-            std::fs::create_dir_all(&attempt.log.directory)?;
+            shared::create(Path::new(shared::ROOT), pod, directory, &attempt.container.name)?;
             let request = api::CreateContainerRequest {
                 pod_sandbox_id: sandbox.id,
                 config: Some(container),
@@ -324,6 +380,9 @@ impl Sandbox for CriSandbox {
                 launch::start(&client, &uid, &request).await
             });
             let (id, found) = task.await.map_err(io::Error::other)??;
+            if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
+                warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
+            }
             Ok(CriRun::boxed(node, &attempt, &id, found))
         })
     }
@@ -343,21 +402,5 @@ impl Sandbox for CriSandbox {
             }
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container of the pod is running"))
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn fields_without_an_effect_are_named() {
-        let spec = json!({
-            "initContainers": [{"name": "sidecar", "restartPolicy": "Always"}],
-            "containers": [{"name": "a"}, {"name": "b", "lifecycle": {"stopSignal": "SIGINT"}}]
-        });
-        assert_eq!(ignored_fields(&spec).collect::<Vec<_>>(), ["spec.containers.lifecycle.stopSignal"]);
     }
 }

@@ -45,7 +45,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 /// Refuses a Pod that asks for a protection which it would not get, or for a sysctl that is not safe.
-pub(super) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), StartError> {
+pub(super) fn admit(pod: &Pod, has_apparmor: bool, has_strict_groups: bool) -> Result<(), StartError> {
     let refuse = |reason, message: &str| Err(StartError { reason, message: message.to_owned() });
     let spec = &pod.spec;
     for name in sysctls(pod).keys() {
@@ -61,11 +61,7 @@ pub(super) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), StartError> {
     if !has_apparmor && profiles.any(|profile| profile.profile_type() != ProfileType::Unconfined) {
         return refuse("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
     }
-    if spec.host_users == Some(false) {
-        // The Pod waits, as on a kubelet whose runtime has none.
-        return refuse("ContainerCreating", "this node has no user namespaces: remove spec.hostUsers");
-    }
-    if spec.security_context.supplemental_groups_policy == "Strict" {
+    if spec.security_context.supplemental_groups_policy == "Strict" && !has_strict_groups {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
         return refuse("SupplementalGroupsPolicyNotSupported", message);
     }
@@ -93,6 +89,7 @@ pub(super) fn of_sandbox(pod: &Pod) -> api::LinuxSandboxSecurityContext {
         run_as_group: process.run_as_user.and(process.run_as_group).map(number),
         readonly_rootfs: true,
         supplemental_groups: groups(pod),
+        supplemental_groups_policy: groups_policy(pod),
         privileged: pod.spec.all_containers().any(|container| container.security_context.privileged),
         seccomp: Some(api::SecurityProfile::default()),
     }
@@ -128,6 +125,7 @@ pub(super) fn of_container(
         run_as_group: process.run_as_group.map(number),
         readonly_rootfs: own.read_only_root_filesystem,
         supplemental_groups: groups(pod),
+        supplemental_groups_policy: groups_policy(pod),
         no_new_privs: own.allow_privilege_escalation == Some(false),
         masked_paths: paths(&MASKED_PATHS),
         readonly_paths: paths(&READ_ONLY_PATHS),
@@ -166,6 +164,12 @@ fn groups(pod: &Pod) -> Vec<i64> {
     context.fs_group.map(i64::from).into_iter().chain(context.supplemental_groups.iter().copied()).collect()
 }
 
+fn groups_policy(pod: &Pod) -> i32 {
+    api::SupplementalGroupsPolicy::from_str_name(&pod.spec.security_context.supplemental_groups_policy)
+        .unwrap_or_default()
+        .into()
+}
+
 fn namespaces(pod: &Pod, target: Option<&str>) -> api::NamespaceOption {
     let spec = &pod.spec;
     let shared = |with_host| if with_host { NamespaceMode::Node } else { NamespaceMode::Pod };
@@ -179,6 +183,7 @@ fn namespaces(pod: &Pod, target: Option<&str>) -> api::NamespaceOption {
         ipc: shared(spec.host_ipc).into(),
         pid: pid.into(),
         target_id: target_id.to_owned(),
+        userns_options: None,
     }
 }
 
@@ -320,15 +325,13 @@ mod tests {
             (json!({"securityContext": sysctl("net.core.somaxconn")}), Some("SysctlForbidden")),
             (apparmor("Unconfined"), None),
             (apparmor("RuntimeDefault"), Some("AppArmor")),
-            (json!({"hostUsers": true}), None),
-            (json!({"hostUsers": false}), Some("ContainerCreating")),
             (
                 json!({"securityContext": {"supplementalGroupsPolicy": "Strict"}}),
                 Some("SupplementalGroupsPolicyNotSupported"),
             ),
         ] {
-            assert_eq!(admit(&pod(&spec), false).err().map(|error| error.reason), expected, "{spec}");
+            assert_eq!(admit(&pod(&spec), false, false).err().map(|error| error.reason), expected, "{spec}");
         }
-        assert!(admit(&pod(&apparmor("RuntimeDefault")), true).is_ok());
+        assert!(admit(&pod(&apparmor("RuntimeDefault")), true, false).is_ok());
     }
 }

@@ -125,7 +125,7 @@ impl ProcessSandbox {
     }
 
     fn run_of(&self, attempt: Attempt<'_>, process: Process, output: Output) -> ProcessRun {
-        let Attempt { container, number, log } = attempt;
+        let Attempt { container, number, log, .. } = attempt;
         ProcessRun {
             container_id: format!("process://{}-{}-{number}", self.uid, container.name),
             process: process.record().clone(),
@@ -170,7 +170,7 @@ impl Sandbox for ProcessSandbox {
         config: &'a ContainerConfig,
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
         Box::pin(async move {
-            let Attempt { container, number, ref log } = attempt;
+            let Attempt { container, number, ref log, .. } = attempt;
             self.mount(container, config)?;
             let directory = self.working_directory(container);
             let launch = Launch::of_container(config, &container.image, &directory)?;

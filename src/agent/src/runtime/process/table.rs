@@ -104,7 +104,7 @@ impl Used {
 
     fn total(&self) -> Usage {
         let pages = self.private_pages + self.shared_pages;
-        Usage { cpu_time: cpu_time(self.ticks), memory_kib: pages * (page_size() as u64 / 1024), disk_bytes: 0 }
+        Usage { cpu_time: cpu_time(self.ticks), memory_kib: pages * (page_size() as u64 / 1024) }
     }
 }
 
@@ -166,11 +166,7 @@ mod tests {
         let mut used = Used::default();
         used.add(rustix::param::clock_ticks_per_second(), (2, 1));
         used.add(0, (2, 1));
-        let expected = Usage {
-            cpu_time: std::time::Duration::from_secs(1),
-            memory_kib: 3 * page_size() as u64 / 1024,
-            disk_bytes: 0,
-        };
+        let expected = Usage { cpu_time: std::time::Duration::from_secs(1), memory_kib: 3 * page_size() as u64 / 1024 };
         assert_eq!(used.total(), expected);
     }
 

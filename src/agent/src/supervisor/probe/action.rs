@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::pod::{Action, Container};
 use crate::runtime::{Exec, Exit};
 use crate::supervisor::RunningContainer;
+use crate::supervisor::environment::expand_all;
 use crate::supervisor::probe::{grpc, http};
 
 /// Of each output of a command. An Event holds no more.
@@ -33,20 +34,33 @@ pub(super) enum Failure {
     Errored(String),
 }
 
+/// A success may come with a warning.
 pub(super) async fn run(
     action: &Action,
     running: &RunningContainer,
     purpose: Purpose,
     limit: Duration,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     // Boxed, so that the tasks of containers without probes stay small.
-    match &action.exec {
-        Some(exec) => Box::pin(execute(&exec.command, running, limit)).await,
-        None => Box::pin(request(action, running, purpose, limit)).await.map_err(Failure::Failed),
-    }
+    let Some(exec) = &action.exec else {
+        return Box::pin(request(action, running, purpose, limit)).await.map_err(Failure::Failed);
+    };
+    let command = if purpose == Purpose::Probe && running.state.profile().expands_probes {
+        // As with a kubelet, only the variables that have a literal value are known, and none in a hook.
+        let literal = running.container.env.iter().map(|env| (env.name.clone(), env.value.clone().unwrap_or_default()));
+        expand_all(&exec.command, &literal.collect()).map_err(Failure::Failed)?
+    } else {
+        exec.command.clone()
+    };
+    Box::pin(execute(&command, running, limit)).await.map(|()| None)
 }
 
-async fn request(action: &Action, running: &RunningContainer, purpose: Purpose, limit: Duration) -> Result<(), String> {
+async fn request(
+    action: &Action,
+    running: &RunningContainer,
+    purpose: Purpose,
+    limit: Duration,
+) -> Result<Option<String>, String> {
     let address = |host: &str, port: u16| {
         let host = if host.is_empty() { running.state.address().to_string() } else { host.to_owned() };
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -57,17 +71,17 @@ async fn request(action: &Action, running: &RunningContainer, purpose: Purpose, 
     if let Some(tcp) = &action.tcp_socket {
         let address = address(&tcp.host, port_number(&running.container, &tcp.port)?);
         return match timeout(limit, TcpStream::connect(&address)).await {
-            Ok(Ok(_connection)) => Ok(()),
+            Ok(Ok(_connection)) => Ok(None),
             Ok(Err(error)) => Err(describe_dial(&address, &error)),
             Err(_elapsed) => Err(format!("dial tcp {address}: i/o timeout")),
         };
     }
     if let Some(health) = &action.grpc {
-        return grpc::check(&address("", health.port), &health.service, limit).await;
+        return grpc::check(&address("", health.port), &health.service, limit).await.map(|()| None);
     }
     let pause = action.sleep.as_ref().ok_or("this kind of probe is not supported by this agent")?;
     let slept = timeout(limit, sleep(Duration::from_secs(pause.seconds))).await;
-    slept.map_err(|_elapsed| format!("timeout after {} s", limit.as_secs()))
+    slept.map(|()| None).map_err(|_elapsed| format!("timeout after {} s", limit.as_secs()))
 }
 
 fn port_number(container: &Container, port: &Value) -> Result<u16, String> {

@@ -21,30 +21,34 @@ static CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|| {
     builder.danger_accept_invalid_certs(true).redirect(Policy::custom(follow_on_same_host)).referer(false).build()
 });
 
-/// As with a kubelet, a hook succeeds with any response.
+/// As with a kubelet, a hook succeeds with any response, and a redirect to another host with a warning.
 pub(super) async fn get(
     action: &HttpGetAction,
     address: &str,
     purpose: Purpose,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<Option<String>, String> {
     let scheme = if action.scheme.eq_ignore_ascii_case("https") { "https" } else { "http" };
     let url = format!("{scheme}://{address}/{}", action.path.strip_prefix('/').unwrap_or(&action.path));
     let request = CLIENT.as_ref().map_err(ToString::to_string)?.get(&url).headers(headers(action, purpose));
     let exchange = async {
         let mut response = request.send().await?;
-        let mut bytes = 0;
-        while bytes < BODY_BYTES_MAX
+        let mut body = Vec::new();
+        while body.len() < BODY_BYTES_MAX
             && let Some(chunk) = response.chunk().await?
         {
-            bytes += chunk.len();
+            body.extend_from_slice(&chunk);
         }
-        Ok::<_, reqwest::Error>(response.status().as_u16())
+        body.truncate(BODY_BYTES_MAX);
+        Ok::<_, reqwest::Error>((response.status().as_u16(), body))
     };
     let reason = match timeout(limit, exchange).await {
-        Ok(Ok(status)) if purpose == Purpose::Hook || (200..400).contains(&status) => return Ok(()),
-        Ok(Ok(status)) => return Err(format!("HTTP probe failed with statuscode: {status}")),
-        Ok(Err(error)) if error.is_connect() => describe_dial(address, &error),
+        Ok(Ok((status, _))) if purpose == Purpose::Hook || (200..300).contains(&status) => return Ok(None),
+        Ok(Ok((300..400, body))) => {
+            return Ok(Some(format!("Probe terminated redirects, Response body: {}", String::from_utf8_lossy(&body))));
+        }
+        Ok(Ok((status, _))) => return Err(format!("HTTP probe failed with statuscode: {status}")),
+        Ok(Err(error)) if error.is_connect() => quilt_tls::explain_algorithms(&describe_dial(address, &error)),
         Ok(Err(error)) => describe(&error),
         Err(_elapsed) => "context deadline exceeded".to_owned(),
     };
@@ -112,8 +116,11 @@ mod tests {
             get(&action, &address.to_string(), purpose, Duration::MAX).await
         };
         assert_eq!(get("/login", Purpose::Probe).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
-        assert_eq!(get("/login", Purpose::Hook).await, Ok(()));
-        assert_eq!(get("/away", Purpose::Probe).await, Ok(()));
+        assert_eq!(get("/login", Purpose::Hook).await, Ok(None));
+        assert_eq!(
+            get("/away", Purpose::Probe).await,
+            Ok(Some("Probe terminated redirects, Response body: ".to_owned()))
+        );
         assert!(get("/loop", Purpose::Probe).await.is_err_and(|reason| reason.ends_with("stopped after 10 redirects")));
         server.abort();
     }

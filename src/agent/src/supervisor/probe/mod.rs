@@ -20,9 +20,11 @@ use crate::supervisor::{RunningContainer, changed};
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a container must be stopped.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unhealthy {
     pub(super) error: String,
+    /// The message of the Event `Killing`.
+    pub(super) event: String,
     /// The probe's own grace period, which replaces that of the Pod.
     pub(super) grace: Option<Duration>,
 }
@@ -46,8 +48,8 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<o
         warn!(%reason, "postStart hook failed");
         // The reason may have secrets in it.
         let error = "PostStartHook failed".to_owned();
-        state.report_event(EventType::Warning, "FailedPostStartHook", &error);
-        return Unhealthy { error, grace: None };
+        state.report_for(container, EventType::Warning, "FailedPostStartHook", &error);
+        return Unhealthy { error, event: "FailedPostStartHook".to_owned(), grace: None };
     }
     drop(turn);
     // The initial delay of each probe counts from here, however long the startup probe takes.
@@ -56,7 +58,7 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<o
         if let Some(probe) = &container.startup_probe
             && let Err(reason) = Prober::new("Startup", probe, running, begun).next_verdict().await
         {
-            return unhealthy(probe, format!("startup probe failed: {reason}"));
+            return unhealthy(running, probe, "startup", &reason);
         }
         state.update(*slot, |record| {
             record.started = true;
@@ -93,13 +95,17 @@ async fn probe_liveness(running: &RunningContainer, begun: Instant) -> Unhealthy
     let mut prober = Prober::new("Liveness", probe, running, begun);
     loop {
         if let Err(reason) = prober.next_verdict().await {
-            return unhealthy(probe, format!("liveness probe failed: {reason}"));
+            return unhealthy(running, probe, "liveness", &reason);
         }
     }
 }
 
-fn unhealthy(probe: &Probe, error: String) -> Unhealthy {
-    Unhealthy { error, grace: probe.termination_grace_period_seconds.map(Duration::from_secs) }
+fn unhealthy(running: &RunningContainer, probe: &Probe, kind: &str, reason: &str) -> Unhealthy {
+    Unhealthy {
+        error: format!("{kind} probe failed: {reason}"),
+        event: format!("Container {} failed {kind} probe, will be restarted", running.container.name),
+        grace: probe.termination_grace_period_seconds.map(Duration::from_secs),
+    }
 }
 
 /// Runs a probe periodically, and counts its results.
@@ -120,6 +126,19 @@ impl<'a> Prober<'a> {
         Self { kind, probe, running, begun, due: begun + delay, successes: 0, failures: 0 }
     }
 
+    fn warn(&self, reason: &str, message: &str) {
+        self.running.state.report_for(&self.running.container, EventType::Warning, reason, message);
+    }
+
+    fn count(&self, result: &'static str) {
+        *self
+            .running
+            .state
+            .probe_counts()
+            .entry((self.running.container.name.clone(), self.kind, result))
+            .or_default() += 1;
+    }
+
     /// Never completes.
     async fn record_readiness(&mut self) -> Unhealthy {
         loop {
@@ -136,7 +155,12 @@ impl<'a> Prober<'a> {
             let limit = Duration::from_secs(self.probe.timeout_seconds.unwrap_or(1).max(1));
             let (age, warm_up) = (self.begun.elapsed(), self.running.state.profile().warm_up);
             let result = match action::run(&self.probe.action, self.running, Purpose::Probe, limit).await {
-                Ok(()) => Ok(()),
+                Ok(warning) => {
+                    warning
+                        .iter()
+                        .for_each(|it| self.warn("ProbeWarning", &format!("{} probe warning: {it}", self.kind)));
+                    Ok(())
+                }
                 Err(_) if age < warm_up => {
                     self.due = (Instant::now() + age.max(WARM_UP_INTERVAL)).min(self.begun + warm_up);
                     continue;
@@ -144,13 +168,15 @@ impl<'a> Prober<'a> {
                 Err(Failure::Failed(reason)) => Err(reason),
                 Err(Failure::Errored(reason)) => {
                     let message = format!("{} probe errored and resulted in unknown state: {reason}", self.kind);
-                    self.running.state.report_event(EventType::Warning, "Unhealthy", &message);
+                    self.warn("Unhealthy", &message);
+                    self.count("unknown");
                     continue;
                 }
             };
+            self.count(if result.is_ok() { "successful" } else { "failed" });
             let is_reached = if let Err(reason) = &result {
                 let message = format!("{} probe failed: {reason}", self.kind);
-                self.running.state.report_event(EventType::Warning, "Unhealthy", &message);
+                self.warn("Unhealthy", &message);
                 self.successes = 0;
                 self.failures = self.failures.saturating_add(1);
                 self.failures >= self.probe.failure_threshold.unwrap_or(3)
@@ -169,5 +195,5 @@ impl<'a> Prober<'a> {
 /// Runs the action of a hook, with a time limit.
 pub(super) async fn run_action(hook: &Action, running: &RunningContainer, limit: Duration) -> Result<(), String> {
     let result = action::run(hook, running, Purpose::Hook, limit).await;
-    result.map_err(|(Failure::Failed(reason) | Failure::Errored(reason))| reason)
+    result.map(drop).map_err(|(Failure::Failed(reason) | Failure::Errored(reason))| reason)
 }

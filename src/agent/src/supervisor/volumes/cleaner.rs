@@ -17,7 +17,7 @@ use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Sandbox, Signal, StartError,
     VolumePaths,
 };
-use crate::supervisor::status::Progress;
+use crate::supervisor::observation::Progress;
 use crate::supervisor::volumes::released;
 use crate::supervisor::{PodState, Pods};
 

@@ -72,7 +72,7 @@ pub(super) fn collect(
     for item in sources(volume).iter().flat_map(downward_items) {
         let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
         let value = match &item.resource_field_ref {
-            Some(reference) => resource_field(pod, None, reference, node.capacity),
+            Some(reference) => resource_field(pod, None, reference, node.allocatable),
             None => pod_field(pod, field, node).ok_or_else(|| format!("field \"{field}\" is not supported")),
         };
         let value = value.map_err(|reason| format!("volume \"{}\": {reason}", volume.name))?;

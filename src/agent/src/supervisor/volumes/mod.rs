@@ -12,6 +12,7 @@ mod tree;
 pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
 pub(crate) use directories::Directories;
+pub(super) use mount::read_beneath;
 pub(crate) use tree::{DiskUsage, delete, measure};
 
 use std::cell::Cell;
@@ -28,7 +29,7 @@ use quilt_values::references::BYTES_MAX;
 use quilt_values::well_known::LOCAL_VOLUMES;
 
 use crate::assignment::Tokens;
-use crate::pod::{Container, HostPath, Pod, Volume};
+use crate::pod::{Container, HostPath, Pod, Resources, Volume};
 use crate::references::{Claimed, References};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
 use crate::supervisor::environment::{NodeFields, expand};
@@ -40,16 +41,22 @@ pub(crate) const DIRECTORY: &str = "volumes";
 
 /// The volumes of one pod.
 #[derive(Debug)]
-pub(super) struct Volumes {
+pub(crate) struct Volumes {
     directory: PathBuf,
     /// Containers that start at the same time, and updates, write the same files.
     writing: Mutex<()>,
+    /// As of the last time that all were created.
+    paths: Mutex<VolumePaths>,
 }
 
 impl Volumes {
     /// `pod` is the directory of the pod.
     pub(super) fn new(pod: &Path) -> Self {
-        Self { directory: pod.join(DIRECTORY), writing: Mutex::new(()) }
+        Self { directory: pod.join(DIRECTORY), writing: Mutex::new(()), paths: Mutex::default() }
+    }
+
+    pub(crate) fn paths(&self) -> VolumePaths {
+        self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Creates or updates the volumes, and returns their paths. One that fails does not keep the others from being
@@ -68,8 +75,10 @@ impl Volumes {
             Ok(path) => Ok((volume.name.clone(), path)),
             Err(why) => Err((node.profile.texts.volume_error)(&volume.name, why)),
         };
-        let results: Vec<_> = pod.spec.volumes.iter().map(create).collect();
-        results.into_iter().collect()
+        let results: Vec<_> = list_needed(pod, node.profile.has_mounts).map(create).collect();
+        let paths: VolumePaths = results.into_iter().collect::<Result<_, _>>()?;
+        self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&paths);
+        Ok(paths)
     }
 
     fn create_volume(
@@ -104,14 +113,19 @@ impl Volumes {
             let path = persistent(name, node.volumes)?;
             return if cleaned_volume(pod).is_some() { Ok(path) } else { existing(path) };
         }
+        if volume.image.is_some() && node.profile.has_images {
+            // The runtime mounts the image there, once the sandbox exists.
+            let path = self.directory.join(name);
+            return std::fs::create_dir_all(&path).map(|()| path).map_err(failed);
+        }
         if volume.empty_dir.is_none() && !files::has_files(volume) {
-            let csi = volume.csi.as_ref().map(|_| "csi");
+            let csi = volume.csi.as_ref().map(|_| "csi").or_else(|| volume.image.as_ref().map(|_| "image"));
             let kind = csi.or_else(|| volume.others.keys().next().map(String::as_str)).unwrap_or("no source");
             return Err(format!("volume \"{name}\" ({kind}) is not supported by this agent"));
         }
         let path = self.directory.join(name);
         if node.profile.has_mounts {
-            create_for_containers(volume, &path, pod)
+            create_for_containers(volume, &path, pod, node)
         } else {
             durable::private_directory(&path)
         }
@@ -159,8 +173,8 @@ impl Volumes {
         node: NodeFields<'_>,
     ) -> Result<Vec<Mount>, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if node.profile.has_mounts {
-            check_supported(container)?;
+        if node.profile.has_mounts && !container.volume_devices.is_empty() {
+            return Err("volumeDevices are not supported by this agent".to_owned());
         }
         let binds = self.directory.join(".subpaths").join(&container.name);
         if binds.exists() {
@@ -171,6 +185,11 @@ impl Volumes {
             let name = &wanted.name;
             let (volume, root) = (pod.spec.volumes.iter().find(|volume| volume.name == *name).zip(volumes.get(name)))
                 .ok_or_else(|| format!("the pod has no volume \"{name}\" to mount"))?;
+            if let Some(name) =
+                find_empty_variable(&wanted.sub_path_expr, environment).filter(|_| node.profile.has_mounts)
+            {
+                return Err(format!("missing value for {name}"));
+            }
             let sub_path = wanted.sub_path.clone() + &expand(&wanted.sub_path_expr, environment)?;
             let mut host_path =
                 inside(root, &sub_path).ok_or_else(|| format!("subPath \"{sub_path}\" leads out of its volume"))?;
@@ -192,7 +211,9 @@ impl Volumes {
             mounts.push(Mount {
                 host_path,
                 container_path: wanted.mount_path.clone(),
-                read_only: wanted.read_only || has_files || is_read_only_claim,
+                read_only: wanted.read_only || has_files || is_read_only_claim || volume.image.is_some(),
+                recursive_read_only: wanted.recursive_read_only.clone(),
+                is_of_host: volume.host_path.is_some() || volume.image.is_some(),
                 propagation: wanted.mount_propagation,
             });
         }
@@ -204,19 +225,17 @@ impl Volumes {
     }
 }
 
-/// Refuses a container that would run without a device or a protection that it asks for.
-fn check_supported(container: &Container) -> Result<(), String> {
-    if !container.volume_devices.is_empty() {
-        return Err("volumeDevices are not supported by this agent".to_owned());
-    }
-    match container.volume_mounts.iter().find(|mount| mount.recursive_read_only == "Enabled") {
-        Some(mount) => Err(format!(
-            "failed to resolve recursive read-only mode: volume \"{}\" requested recursive read-only mode, but it is \
-             not supported by the runtime",
-            mount.name
-        )),
-        None => Ok(()),
-    }
+/// Charts often put only the mount of a volume under a condition. A process finds all volumes, without a mount.
+fn list_needed(pod: &Pod, has_mounts: bool) -> impl Iterator<Item = &Volume> {
+    let used = (has_mounts && cleaned_volume(pod).is_none()).then(|| pod.spec.list_used_volumes());
+    pod.spec.volumes.iter().filter(move |volume| used.as_ref().is_none_or(|used| used.contains(&*volume.name)))
+}
+
+/// A variable without a value in a `subPathExpr`. The container would get another part of its volume, or all of it.
+fn find_empty_variable(text: &str, environment: &Environment) -> Option<String> {
+    let unescaped = text.replace("$$", "");
+    let mut names = unescaped.split("$(").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+    names.find(|name| environment.get(*name).is_none_or(String::is_empty)).map(str::to_owned)
 }
 
 /// The runtime cannot create mount points in a volume that is read-only.
@@ -242,7 +261,7 @@ pub(crate) fn is_on_disk(volume: &Volume) -> bool {
 }
 
 /// Creates the directory of a volume that ends with its pod.
-fn create_for_containers(volume: &Volume, path: &Path, pod: &Pod) -> io::Result<()> {
+fn create_for_containers(volume: &Volume, path: &Path, pod: &Pod, node: NodeFields<'_>) -> io::Result<()> {
     let group = pod.spec.security_context.fs_group;
     if is_on_disk(volume) {
         return shared_directory(path, group);
@@ -251,9 +270,11 @@ fn create_for_containers(volume: &Volume, path: &Path, pod: &Pod) -> io::Result<
         return Err(io::Error::other(format!("the medium {} is not supported by this agent", source["medium"])));
     }
     // The limits of single containers say nothing about what the others may use.
-    let is_limited = pod.spec.containers.iter().all(|container| container.resources.limits.contains_key("memory"));
-    let memory = List::Limits.of_pod(&pod.object["spec"]).get("memory").filter(|_| is_limited);
-    let size = size_limit(volume).into_iter().chain(memory).map(Quantity::value).filter(|bytes| *bytes > 0).min();
+    let has_limit = |resources: &Resources| resources.limits.contains_key("memory");
+    let is_limited = has_limit(&pod.spec.resources) || pod.spec.containers.iter().all(|it| has_limit(&it.resources));
+    let memory = List::Limits.with_overhead(&pod.object["spec"]).get("memory").filter(|_| is_limited);
+    let limits = [size_limit(volume), memory, Quantity::from_value(&node.allocatable["memory"]).ok()];
+    let size = limits.into_iter().flatten().map(Quantity::value).filter(|bytes| *bytes > 0).min();
     mount::tmpfs(path, size, group)
 }
 
@@ -311,8 +332,8 @@ pub(super) fn ignored_options(references: &References, has_mounts: bool) -> impl
 }
 
 /// The claim of a pod that is not bound to a volume yet.
-pub(super) fn unbound_claim<'a>(pod: &'a Pod, references: &References) -> Option<&'a str> {
-    pod.spec.volumes.iter().find_map(|volume| {
+pub(super) fn unbound_claim<'a>(pod: &'a Pod, references: &References, has_mounts: bool) -> Option<&'a str> {
+    list_needed(pod, has_mounts).find_map(|volume| {
         let claim = volume.persistent_volume_claim.as_ref()?;
         (references.error.is_none() && !references.claims.contains_key(&volume.name))
             .then_some(claim.claim_name.as_str())
@@ -469,7 +490,8 @@ mod tests {
             NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() },
         );
         let create = |files: &serde_json::Value| {
-            let spec = json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "configMap": {"name": "c"}}]});
+            let container = json!({"name": "a", "volumeMounts": [{"name": "v"}]});
+            let spec = json!({"containers": [container], "volumes": [{"name": "v", "configMap": {"name": "c"}}]});
             let pod = json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec});
             let sent = Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": {"files": files}}));
             let sent = sent.expect("an assignment");
@@ -482,15 +504,10 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_recursive_read_only_mounts_are_refused() {
-        for (container, is_supported) in [
-            (json!({"volumeMounts": [{"name": "v", "recursiveReadOnly": "IfPossible"}]}), true),
-            (json!({"volumeMounts": [{"name": "v", "recursiveReadOnly": "Enabled"}]}), false),
-            (json!({"volumeDevices": [{"name": "v", "devicePath": "/dev/v"}]}), false),
-        ] {
-            let parsed = Container::deserialize(&container).expect("a container");
-            assert_eq!(check_supported(&parsed).is_ok(), is_supported, "{container}");
-        }
+    fn a_sub_path_needs_all_its_variables() {
+        let variables = Environment::from([("A".to_owned(), "a".to_owned()), ("EMPTY".to_owned(), String::new())]);
+        let found = ["$(A)/$$(B)/$(", "$(A)/$(B)", "$(EMPTY)"].map(|text| find_empty_variable(text, &variables));
+        assert_eq!(found.each_ref().map(Option::as_deref), [None, Some("B"), Some("EMPTY")]);
     }
 
     #[test]

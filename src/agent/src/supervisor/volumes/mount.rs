@@ -3,13 +3,13 @@
 //! The kernel's table of mounts is their only record, so an agent that was killed leaves none that is unknown.
 
 use std::ffi::CString;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use quilt_durable as durable;
-use rustix::fs::{self, FileType, Mode};
+use rustix::fs::{self, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
@@ -22,7 +22,7 @@ pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::
         return Ok(());
     }
     let access =
-        group.map_or_else(|| "mode=777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o777));
+        group.map_or_else(|| "mode=1777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o1777));
     let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     let options = CString::new(access + &size)?;
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
@@ -56,6 +56,30 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
         }
     }
     Ok(current)
+}
+
+/// Reads a regular file that a container may have put into a volume. Links may be on the way if they stay inside it.
+pub(in crate::supervisor) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Result<String> {
+    let (root, beneath) =
+        (fs::open(volume, DIRECTORY, Mode::empty())?, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS);
+    // Opening a device or a pipe would have effects.
+    let found = match fs::openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), beneath) {
+        Err(Errno::XDEV) => return Err(io::Error::other("it leads out of its volume")),
+        found => found?,
+    };
+    if file_type(&fs::fstat(&found)?) != FileType::RegularFile {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    crate::shared_file::options()
+        .read(true)
+        .open(descriptor_path(&found))?
+        .take(bytes_max + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::other(format!("it has more than {} KiB", bytes_max >> 10)));
+    }
+    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
 /// Mounts a file or directory of a volume at `target`, where no container can replace it before the runtime uses it.

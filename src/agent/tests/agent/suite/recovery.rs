@@ -80,6 +80,6 @@ async fn pods_that_cannot_start_end(plane: &Plane) {
     let _pull = tokio::time::timeout(LIMIT, registry.accept()).await.expect("a pull").expect("accepts");
     plane.terminate("pulls");
     let report = plane.report("pulls", "ended", |report| report["pod_status"]["phase"] == "Failed").await;
-    assert_eq!(container(&report)["state"]["waiting"]["reason"], "ContainerCreating", "the pull has not ended");
+    assert_eq!(container(&report)["state"]["terminated"]["reason"], "ContainerStatusUnknown", "the pull has not ended");
     agent.stop().await.expect("stops");
 }

@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ipnet::Ipv4Net;
 use quilt_durable as durable;
@@ -82,6 +82,18 @@ pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
     let HostFacts { snapshotter, environment } = facts;
     let (may_lower_oom_score, uses_systemd) = (host::may_lower_oom_score(), host::uses_systemd());
     let cni_directory = host::cni_directory().unwrap_or_default();
+    let describe = |(name, program): (&str, Option<PathBuf>)| {
+        let table = format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name}"#);
+        let (root, program) =
+            (quoted(paths.runc()), program.map(|path| format!("BinaryName = {}\n", quoted(path))).unwrap_or_default());
+        format!(
+            "[{table}]\nruntime_type = \"io.containerd.runc.v2\"\n\n\
+             [{table}.options]\nRoot = {root}\nSystemdCgroup = {uses_systemd}\n{program}\n"
+        )
+    };
+    // NVIDIA's device plugin only names the GPUs of a container, and this wrapper of runc adds them.
+    let nvidia = find_program("nvidia-container-runtime").map(|program| ("nvidia", Some(program)));
+    let runtimes: String = [("runc", None)].into_iter().chain(nvidia).map(describe).collect();
     format!(
         r#"# quiltd agent replaces this file at its start. Environment: {environment}
 version = 2
@@ -111,6 +123,7 @@ netns_mounts_under_state_dir = true
 enable_unprivileged_ports = true
 enable_unprivileged_icmp = {icmp}
 disable_apparmor = {no_apparmor}
+enable_cdi = true
 
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "{cni_directory}"
@@ -119,14 +132,7 @@ conf_dir = {cni}
 [plugins."io.containerd.grpc.v1.cri".containerd]
 snapshotter = "{snapshotter}"
 
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
-runtime_type = "io.containerd.runc.v2"
-
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
-Root = {runc}
-SystemdCgroup = {uses_systemd}
-
-[plugins."io.containerd.grpc.v1.cri".registry]
+{runtimes}[plugins."io.containerd.grpc.v1.cri".registry]
 config_path = {hosts}
 "#,
         root = quoted(paths.root()),
@@ -138,7 +144,6 @@ config_path = {hosts}
         icmp = !host::is_in_user_namespace(),
         no_apparmor = find_program("apparmor_parser").is_none(),
         cni = quoted(paths.cni()),
-        runc = quoted(paths.runc()),
         hosts = quoted(paths.registries()),
     )
 }

@@ -90,7 +90,7 @@ mod tests {
             let config =
                 json!({"cni": {"confDir": "/cni"}, "containerd": {"defaultRuntimeName": "runc", "runtimes": runtimes}});
             let info = [("config".to_owned(), config.to_string()), ("cniconfig".to_owned(), loaded.to_owned())];
-            let status = StatusResponse { status: None, info: info.into_iter().collect() };
+            let status = StatusResponse { info: info.into_iter().collect(), ..StatusResponse::default() };
             check_status(&status, Path::new("/data/quilt.conflist"), "10.42.1.0/24".parse().expect("a subnet"))
         };
         assert_eq!(check(r#"{"subnet": "10.42.1.0/24"}"#, true), Ok(true));

@@ -10,7 +10,9 @@
 //! /run/quilt/HASH/                   what ends with a reboot: the socket, mounts, the addresses of pods
 //! ```
 
+use std::fs::Permissions;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use quilt_durable as durable;
@@ -39,6 +41,10 @@ impl Paths {
     pub(super) fn create(&self, socket: &Path) -> Result<(), AgentError> {
         for directory in [&self.cni(), &self.run] {
             durable::private_directory(directory).map_err(AgentError::file(directory))?;
+        }
+        // The root of a pod with a user namespace is another user of the host, and has to reach its root file system.
+        for directory in self.run.ancestors().take(2) {
+            std::fs::set_permissions(directory, Permissions::from_mode(0o711)).map_err(AgentError::file(directory))?;
         }
         let link = self.socket_link();
         let linked = durable::remove_optional(&link).and_then(|()| std::os::unix::fs::symlink(socket, &link));

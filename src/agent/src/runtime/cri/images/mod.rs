@@ -16,6 +16,7 @@ pub use store::{ImageStore, StoredImage, import};
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quilt_api_types::agents::NodeImage;
 use quilt_values::well_known::NO_IMAGE;
 use tokio::time::Instant;
 use tracing::warn;
@@ -29,10 +30,27 @@ use crate::events::EventType::{Normal, Warning};
 use crate::options::AgentOptions;
 use crate::pod::{Container, Pod};
 use crate::references::References;
-use crate::runtime::StartError;
 use crate::runtime::cri::api;
 use crate::runtime::cri::client::{Client, repeated};
 use crate::runtime::cri::containerd::{Paths, Registries};
+use crate::runtime::{PulledImage, StartError};
+
+/// The Node lists at most so many images, and so many names of each, as with a kubelet.
+const LISTED_MAX: usize = 50;
+const NAMES_MAX: usize = 5;
+
+/// A Pod, and the name of the container that needs an image.
+type About<'a> = (&'a Pod, &'a str);
+
+/// An image may have several names. The status has the one that the container has asked for.
+pub(super) fn describe(image: &api::Image, asked: &str) -> PulledImage {
+    let tag = Reference::parse(asked)
+        .ok()
+        .map(|reference| reference.to_string())
+        .filter(|name| image.repo_tags.contains(name));
+    let name = tag.as_ref().or_else(|| image.repo_tags.first()).unwrap_or(&image.id).clone();
+    PulledImage { name, id: image.repo_digests.first().unwrap_or(&image.id).clone() }
+}
 
 /// Cheap to clone. Unused images are removed until the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -59,6 +77,21 @@ impl Images {
         }
     }
 
+    /// The largest first.
+    pub(crate) async fn list(&self) -> Option<Vec<NodeImage>> {
+        let describe = |api::Image { mut repo_digests, mut repo_tags, size, .. }| {
+            // The runtime has them in any order.
+            repo_digests.sort();
+            repo_tags.sort();
+            NodeImage { names: repo_digests.into_iter().chain(repo_tags).take(NAMES_MAX).collect(), size_bytes: size }
+        };
+        let listed = self.client.images().list_images(api::Empty {}).await.ok()?.into_inner().images;
+        let mut images: Vec<_> = listed.into_iter().map(describe).collect();
+        images.sort_by(|one, other| (other.size_bytes, &one.names).cmp(&(one.size_bytes, &other.names)));
+        images.truncate(LISTED_MAX);
+        Some(images)
+    }
+
     /// Frees disk space, before pods are evicted for it.
     pub(crate) async fn remove_unused(&self) {
         self.collector.collect(None).await;
@@ -71,34 +104,7 @@ impl Images {
         container: &Container,
         references: &References,
     ) -> Result<api::Image, StartError> {
-        let name = &container.image;
-        if name == NO_IMAGE {
-            let message = "the workload names no image, and this node runs only containers from images: set image";
-            return Err(self.fail(pod, "InspectFailed", "InvalidImageName", message.to_owned()));
-        }
-        let reference = Reference::parse(name).map_err(|error| {
-            let message =
-                format!("Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: {error}");
-            self.fail(pod, "InspectFailed", "InvalidImageName", message)
-        })?;
-        let image = if is_digest(name) { name.clone() } else { reference.to_string() };
-        let policy = match container.image_pull_policy.as_str() {
-            "" if reference.is_latest() => "Always",
-            policy => policy,
-        };
-        let present = self.inspect(pod, name, &image).await?;
-        let is_present = present.is_some();
-        if let Some(present) = present.filter(|_| policy != "Always") {
-            self.events.report(pod, Normal, "Pulled", &format!("Container image {name:?} already present on machine"));
-            return Ok(present);
-        }
-        if policy == "Never" {
-            let message = format!("Container image {name:?} is not present with pull policy of Never");
-            return Err(self.fail(pod, "ErrImageNeverPull", "ErrImageNeverPull", message));
-        }
-        let logins = logins::matching(&references.registry_logins, &reference);
-        let request = PullRequest { image, registry: reference.registry, logins };
-        self.check_backoff(pod, name, &request)?;
+        let (about, name) = ((pod, container.name.as_str()), &container.image);
         if !references.missing_pull_secrets.is_empty() {
             let message = format!(
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
@@ -106,44 +112,76 @@ impl Images {
             );
             self.events.report(pod, Warning, "FailedToRetrieveImagePullSecret", &message);
         }
-        self.pull(pod, name, request, is_present).await
+        if name == NO_IMAGE {
+            let message = "the workload names no image, and this node runs only containers from images: set image";
+            return Err(self.fail(about, "InspectFailed", "InvalidImageName", message.to_owned()));
+        }
+        let reference = Reference::parse(name).map_err(|error| {
+            let message =
+                format!("Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: {error}");
+            self.fail(about, "InspectFailed", "InvalidImageName", message)
+        })?;
+        let image = if is_digest(name) { name.clone() } else { reference.to_string() };
+        let policy = match container.image_pull_policy.as_str() {
+            "" if reference.is_latest() => "Always",
+            policy => policy,
+        };
+        let present = self.inspect(about, name, &image).await?;
+        let is_present = present.is_some();
+        if let Some(present) = present.filter(|_| policy != "Always") {
+            self.events.report_for(
+                about,
+                Normal,
+                "Pulled",
+                &format!("Container image {name:?} already present on machine"),
+            );
+            return Ok(present);
+        }
+        if policy == "Never" {
+            let message = format!("Container image {name:?} is not present with pull policy of Never");
+            return Err(self.fail(about, "ErrImageNeverPull", "ErrImageNeverPull", message));
+        }
+        let logins = logins::matching(&references.registry_logins, &reference);
+        let request = PullRequest { image, registry: reference.registry, logins };
+        self.check_backoff(about, name, &request)?;
+        self.pull(about, name, request, is_present).await
     }
 
     fn backoff(&self) -> MutexGuard<'_, PullBackoff> {
         self.backoff.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn check_backoff(&self, pod: &Pod, name: &str, request: &PullRequest) -> Result<(), StartError> {
+    fn check_backoff(&self, about: About<'_>, name: &str, request: &PullRequest) -> Result<(), StartError> {
         let mut backoff = self.backoff();
-        let Some(failed) = backoff.delaying(&pod.uid, request, Instant::now()) else { return Ok(()) };
+        let Some(failed) = backoff.delaying(&about.0.uid, request, Instant::now()) else { return Ok(()) };
         let message = format!("Back-off pulling image {name:?}");
         if !std::mem::replace(&mut failed.is_reported, true) {
-            self.events.report(pod, Normal, "BackOff", &message);
-            self.events.report(pod, Warning, "Failed", "Error: ImagePullBackOff");
+            self.events.report_for(about, Normal, "BackOff", &message);
+            self.events.report_for(about, Warning, "Failed", "Error: ImagePullBackOff");
         }
         Err(StartError { reason: "ImagePullBackOff", message: format!("{message}: ErrImagePull: {}", failed.message) })
     }
 
     async fn pull(
         &self,
-        pod: &Pod,
+        about: About<'_>,
         name: &str,
         request: PullRequest,
         is_present: bool,
     ) -> Result<api::Image, StartError> {
-        self.events.report(pod, Normal, "Pulling", &format!("Pulling image {name:?}"));
+        self.events.report_for(about, Normal, "Pulling", &format!("Pulling image {name:?}"));
         let start = Instant::now();
         let mut message = match self.pulls.pull(&request).await {
             Ok(pulled) => {
                 let total = start.elapsed();
-                if let Some(image) = self.inspect(pod, name, &pulled.image_id).await? {
-                    self.backoff().reset(&pod.uid, &request);
+                if let Some(image) = self.inspect(about, name, &pulled.image_id).await? {
+                    self.backoff().reset(&about.0.uid, &request);
                     let message = format!(
                         "Successfully pulled image {name:?} in {:.3?} ({total:.3?} including waiting). Image size: {} bytes.",
                         pulled.duration.min(total),
                         image.size
                     );
-                    self.events.report(pod, Normal, "Pulled", &message);
+                    self.events.report_for(about, Normal, "Pulled", &message);
                     return Ok(image);
                 }
                 "the image was removed right after its pull".to_owned()
@@ -156,28 +194,28 @@ impl Images {
         if is_present {
             message += ". The node has this image: to use it, set imagePullPolicy to IfNotPresent";
         }
-        self.events.report(pod, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
-        self.events.report(pod, Warning, "Failed", "Error: ErrImagePull");
-        self.backoff().record_failure(&pod.uid, request, message.clone(), Instant::now());
+        self.events.report_for(about, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
+        self.events.report_for(about, Warning, "Failed", "Error: ErrImagePull");
+        self.backoff().record_failure(&about.0.uid, request, message.clone(), Instant::now());
         Err(StartError { reason: "ErrImagePull", message })
     }
 
     /// Looks an image up, and protects it from removal until its container exists.
-    async fn inspect(&self, pod: &Pod, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
+    async fn inspect(&self, about: About<'_>, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
         let call = || {
             let (mut images, request) = (self.client.images(), store::request(image));
             async move { images.image_status(request).await }
         };
         let status = repeated(call).await.map_err(|status| {
             let message = format!("Failed to inspect image {name:?}: {}", status.message());
-            self.fail(pod, "InspectFailed", "ImageInspectError", message)
+            self.fail(about, "InspectFailed", "ImageInspectError", message)
         })?;
         Ok(status.image.inspect(|image| self.collector.record_use(image)))
     }
 
-    fn fail(&self, pod: &Pod, event: &'static str, reason: &'static str, message: String) -> StartError {
-        self.events.report(pod, Warning, event, &message);
-        self.events.report(pod, Warning, "Failed", &format!("Error: {reason}"));
+    fn fail(&self, about: About<'_>, event: &'static str, reason: &'static str, message: String) -> StartError {
+        self.events.report_for(about, Warning, event, &message);
+        self.events.report_for(about, Warning, "Failed", &format!("Error: {reason}"));
         StartError { reason, message }
     }
 }

@@ -1,0 +1,183 @@
+//! Whether a Pod fits on this node, as a kubelet decides it: a Pod can name its node without asking a scheduler. Pure.
+//!
+//! The limits are those of the Node object, which a scheduler has used too.
+
+use std::collections::BTreeMap;
+
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::node_rules::NodeRules;
+use quilt_values::quantity::Quantity;
+use quilt_values::{field, names};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::pod::{Pod, Port, Refusal};
+
+/// `others` are the Pods that run here and are not being deleted. The plugins of `devices` may be away for a moment, so a
+/// Pod that a scheduler has placed waits for these resources.
+pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn(&str) -> bool) -> Result<(), Refusal> {
+    let (spec, is_scheduled) = (&pod.object["spec"], pod.find_condition("PodScheduled") == Some("True"));
+    if field::text(spec, &["os", "name"]).is_some_and(|name| name != "linux") {
+        return Err(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
+    }
+    let allocatable = Amounts::read(node, &["status", "allocatable"]);
+    // A scheduler may know resources that no node has.
+    let is_checked =
+        |name: &str| !is_scheduled || !names::is_extended_resource(name) || allocatable.has(name) && !is_device(name);
+    if let Some(shortage) =
+        find_shortage(&list_requests(pod).filtered(|name, _| is_checked(name)), others, &allocatable)
+    {
+        return Err(Refusal::new(&format!("OutOf{}", shortage.resource), &shortage.describe()));
+    }
+    let fail = |predicate, why| Err(Refusal::new(predicate, &format!("Predicate {predicate} failed: node(s) {why}")));
+    let (rules, labels) = (NodeRules::of(spec), BTreeMap::deserialize(&node["metadata"]["labels"]).unwrap_or_default());
+    if !rules.select(&pod.spec.node_name, &labels) {
+        return fail("NodeAffinity", "didn't match Pod's node affinity/selector");
+    }
+    let taken: Vec<&Port> = others.iter().flat_map(|other| list_host_ports(other)).collect();
+    if list_host_ports(pod).any(|port| taken.iter().any(|other| overlap(port, other))) {
+        return fail("NodePorts", "didn't have free ports for the requested pod ports");
+    }
+    let is_repelled = |taint: &Value| {
+        let [key, value, effect] = ["key", "value", "effect"].map(|name| field::text_or_empty(taint, &[name]));
+        effect == "NoExecute" && !rules.tolerate(key, value, effect)
+    };
+    if !is_scheduled && field::items(node, &["spec", "taints"]).iter().any(is_repelled) {
+        return fail("TaintToleration", "had taints that the pod didn't tolerate");
+    }
+    Ok(())
+}
+
+/// The refusal is `Deferred` if the new requests would fit without the other Pods, and else `Infeasible`.
+pub(crate) fn admit_resize(pod: &Pod, before: &Pod, others: &[&Pod], node: &Value) -> Result<(), Refusal> {
+    let (allocatable, earlier) = (Amounts::read(node, &["status", "allocatable"]), list_requests(before));
+    let raised = list_requests(pod).filtered(|name, amount| earlier.get(name).is_none_or(|earlier| earlier < amount));
+    if let Some(Shortage { resource, requested, capacity, .. }) = find_shortage(&raised, &[], &allocatable) {
+        let message =
+            format!("Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}");
+        return Err(Refusal::new("Infeasible", &message));
+    }
+    find_shortage(&raised, others, &allocatable)
+        .map_or(Ok(()), |shortage| Err(Refusal::new("Deferred", &shortage.describe())))
+}
+
+/// With the Pod itself as one of the resource `pods`.
+fn list_requests(pod: &Pod) -> Amounts {
+    let mut requests = List::Requests.with_overhead(&pod.object["spec"]);
+    requests.set("pods", Quantity::milli(1000));
+    requests
+}
+
+/// CPU is in thousandths.
+struct Shortage {
+    resource: String,
+    requested: i64,
+    used: i64,
+    capacity: i64,
+}
+
+impl Shortage {
+    fn describe(&self) -> String {
+        let Self { resource, requested, used, capacity } = self;
+        format!(
+            "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
+        )
+    }
+}
+
+fn find_shortage(requests: &Amounts, others: &[&Pod], allocatable: &Amounts) -> Option<Shortage> {
+    let mut taken = Amounts::default();
+    others.iter().for_each(|other| taken.add(&list_requests(other)));
+    // In the order of a kubelet, whose reason names the first.
+    let first = ["pods", "cpu", "memory", "ephemeral-storage"];
+    first.into_iter().chain(requests.iter().map(|(name, _)| name)).find_map(|resource| {
+        let number = if resource == "cpu" { Quantity::milli_value } else { Quantity::value };
+        let [requested, used, capacity] =
+            [requests, &taken, allocatable].map(|all| all.get(resource).map_or(0, number));
+        let is_short = requested > 0 && requested > capacity.saturating_sub(used);
+        is_short.then(|| Shortage { resource: resource.to_owned(), requested, used, capacity })
+    })
+}
+
+fn list_host_ports(pod: &Pod) -> impl Iterator<Item = &Port> {
+    let lasting =
+        pod.spec.init_containers.iter().filter(|container| Pod::is_sidecar(container)).chain(&pod.spec.containers);
+    lasting.flat_map(|container| &container.ports).filter(|port| port.host_port != 0)
+}
+
+fn overlap(one: &Port, other: &Port) -> bool {
+    let is_everywhere = |port: &Port| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
+    (one.host_port, one.protocol) == (other.host_port, other.protocol)
+        && (is_everywhere(one) || is_everywhere(other) || one.host_ip == other.host_ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(container: &Value, scheduled: bool) -> Pod {
+        let mut spec = json!({"nodeName": "a", "containers": [container]});
+        spec["containers"][0]["name"] = json!("main");
+        let status =
+            json!({"conditions": [{"type": "PodScheduled", "status": if scheduled { "True" } else { "False" }}]});
+        Pod::parse(&json!({"metadata": {"namespace": "n", "name": "p", "uid": "u"}, "spec": spec, "status": status}))
+            .expect("a Pod")
+    }
+
+    fn asking(resource: &str, amount: &str) -> Value {
+        json!({"resources": {"requests": {resource: amount}}})
+    }
+
+    fn node() -> Value {
+        json!({"status": {"allocatable": {"cpu": "2", "pods": "2", "example.com/dongle": "1", "example.com/gpu": "0"}}})
+    }
+
+    #[test]
+    fn a_pod_has_to_fit_beside_the_others() {
+        let port = |address, protocol| json!({"ports": [{"hostPort": 80, "hostIP": address, "protocol": protocol}]});
+        let mut first = asking("cpu", "1500m");
+        first["ports"] = port("10.0.0.1", "TCP")["ports"].take();
+        let first = pod(&first, true);
+        // The reason for a Pod that names the node, and for one that a scheduler has placed.
+        for (container, expected) in [
+            (asking("cpu", "500m"), ["", ""]),
+            (asking("cpu", "501m"), ["OutOfcpu"; 2]),
+            (asking("example.com/dongle", "2"), ["OutOfexample.com/dongle"; 2]),
+            (asking("example.com/gpu", "1"), ["OutOfexample.com/gpu", ""]),
+            (asking("example.com/licence", "1"), ["OutOfexample.com/licence", ""]),
+            (port("", "TCP"), ["NodePorts"; 2]),
+            (port("10.0.0.2", "TCP"), ["", ""]),
+            (port("", "UDP"), ["", ""]),
+        ] {
+            let verdicts = [false, true]
+                .map(|scheduled| admit(&pod(&container, scheduled), &[&first], &node(), |name| name.ends_with("gpu")));
+            assert_eq!(verdicts.map(|verdict| verdict.err().unwrap_or_default().reason), expected, "{container}");
+        }
+        let third = admit(&first, &[&first, &first], &node(), |_| false).expect_err("two Pods fit");
+        assert_eq!(third.message, "Node didn't have enough resource: pods, requested: 1, used: 2, capacity: 2");
+    }
+
+    #[test]
+    fn only_a_taint_that_evicts_repels_a_pod() {
+        for (effect, is_admitted) in [("NoSchedule", true), ("NoExecute", false)] {
+            let mut node = node();
+            node["spec"] = json!({"taints": [{"key": "a", "effect": effect}]});
+            assert_eq!(admit(&pod(&json!({}), false), &[], &node, |_| false).is_ok(), is_admitted);
+        }
+    }
+
+    /// A node that is too full already lets a Pod shrink.
+    #[test]
+    fn a_resize_waits_for_what_it_adds() {
+        let [before, other] = ["1", "1500m"].map(|amount| pod(&asking("cpu", amount), true));
+        let reasons = ["900m", "1100m", "2100m"].map(|amount| {
+            admit_resize(&pod(&asking("cpu", amount), true), &before, &[&other], &node())
+                .err()
+                .unwrap_or_default()
+                .reason
+        });
+        assert_eq!(reasons, ["", "Deferred", "Infeasible"]);
+    }
+}

@@ -1,0 +1,165 @@
+//! [`DevicePlugins`]: the programs that offer devices such as GPUs, by the protocol of a kubelet.
+//!
+//! A plugin registers at the agent's socket, and then streams its devices. The records of pods say which are taken.
+
+mod api;
+mod registration;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quilt_api_types::agents::DeviceCount;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use self::api::device_plugin_client::DevicePluginClient;
+pub(crate) use self::registration::{DIRECTORY, serve};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const AWAY: &str = "its device plugin is not running";
+
+/// A device file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Device {
+    pub(crate) host_path: String,
+    pub(crate) container_path: String,
+    pub(crate) permissions: String,
+}
+
+impl Device {
+    /// With the same path in the container.
+    pub(crate) fn at(path: impl AsRef<Path>) -> Self {
+        let path = path.as_ref().display().to_string();
+        Self { host_path: path.clone(), container_path: path, permissions: "rwm".to_owned() }
+    }
+}
+
+/// Devices of one resource, and what a container needs to use them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Allocation {
+    pub(crate) ids: Vec<String>,
+    pub(crate) environment: BTreeMap<String, String>,
+    /// By the path in the container: that on the host, and whether it is read-only.
+    pub(crate) mounts: BTreeMap<String, (PathBuf, bool)>,
+    pub(crate) devices: Vec<Device>,
+    pub(crate) annotations: BTreeMap<String, String>,
+    pub(crate) cdi_devices: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Plugin {
+    /// `None` while it is away.
+    client: Option<DevicePluginClient<Channel>>,
+    options: api::DevicePluginOptions,
+    /// Whether each is healthy, by its id.
+    devices: BTreeMap<String, bool>,
+}
+
+#[derive(Debug)]
+pub(crate) struct DevicePlugins {
+    /// It has the resources that have ever had a plugin. After a restart, no Pod may start without their devices.
+    file: PathBuf,
+    /// By resource.
+    plugins: Mutex<BTreeMap<String, Plugin>>,
+    pub(crate) counts: watch::Sender<BTreeMap<String, DeviceCount>>,
+}
+
+impl DevicePlugins {
+    pub(crate) fn new(file: PathBuf, known: &[String]) -> Self {
+        let plugins = Self { file, plugins: Mutex::default(), counts: watch::Sender::default() };
+        known.iter().for_each(|resource| plugins.update(resource, |_| ()));
+        plugins
+    }
+
+    fn plugins(&self) -> MutexGuard<'_, BTreeMap<String, Plugin>> {
+        self.plugins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update(&self, resource: &str, change: impl FnOnce(&mut Plugin)) {
+        let mut plugins = self.plugins();
+        let plugin = plugins.entry(resource.to_owned()).or_default();
+        change(plugin);
+        let healthy = plugin.devices.values().filter(|is_healthy| **is_healthy && plugin.client.is_some());
+        let count = DeviceCount { capacity: plugin.devices.len() as u64, healthy: healthy.count() as u64 };
+        self.counts.send_if_modified(|counts| counts.insert(resource.to_owned(), count) != Some(count));
+    }
+
+    /// Whether the resource stands for devices of a plugin, which may be away.
+    pub(crate) fn provides(&self, resource: &str) -> bool {
+        self.plugins().contains_key(resource)
+    }
+
+    /// Chooses healthy devices that are not `taken`, the `reusable` ones first, and asks their plugin for them.
+    pub(crate) async fn allocate(
+        &self,
+        resource: &str,
+        count: usize,
+        taken: &BTreeSet<String>,
+        reusable: &BTreeSet<String>,
+    ) -> Result<Allocation, String> {
+        let Plugin { client, options, devices } = self.plugins().get(resource).cloned().unwrap_or_default();
+        let mut client = client.ok_or(AWAY)?;
+        let mut free: Vec<String> = devices
+            .into_iter()
+            .filter(|(id, is_healthy)| *is_healthy && !taken.contains(id))
+            .map(|(id, _)| id)
+            .collect();
+        if free.len() < count {
+            return Err(format!("requested: {count}, healthy and free: {}", free.len()));
+        }
+        if options.get_preferred_allocation_available {
+            let must_include = free.iter().filter(|id| reusable.contains(*id)).take(count).cloned().collect();
+            let size = i32::try_from(count).unwrap_or(i32::MAX);
+            let container_requests =
+                vec![api::ContainerPreferredAllocationRequest { available: free.clone(), must_include, size }];
+            let answer =
+                call(client.get_preferred_allocation(api::PreferredAllocationRequest { container_requests })).await?;
+            let preferred: BTreeSet<String> = answer.container_responses.into_iter().flat_map(|it| it.ids).collect();
+            free.sort_by_key(|id| !preferred.contains(id));
+        }
+        free.sort_by_key(|id| !reusable.contains(id));
+        free.truncate(count);
+        let request = api::AllocateRequest { container_requests: vec![api::DeviceIds { ids: free.clone() }] };
+        let answer = call(client.allocate(request))
+            .await?
+            .container_responses
+            .pop()
+            .ok_or("its device plugin has sent nothing")?;
+        let device = |api::DeviceSpec { container_path, host_path, permissions }| Device {
+            host_path,
+            container_path,
+            permissions,
+        };
+        Ok(Allocation {
+            ids: free,
+            environment: answer.envs.into_iter().collect(),
+            mounts: answer
+                .mounts
+                .into_iter()
+                .map(|it| (it.container_path, (it.host_path.into(), it.read_only)))
+                .collect(),
+            devices: answer.devices.into_iter().map(device).collect(),
+            annotations: answer.annotations.into_iter().collect(),
+            cdi_devices: answer.cdi_devices.into_iter().map(|device| device.name).collect(),
+        })
+    }
+
+    /// Lets the plugin reset the devices before each start of their container, if it has asked for that.
+    pub(crate) async fn prepare(&self, resource: &str, allocation: &Allocation) -> Result<(), String> {
+        let client =
+            self.plugins().get(resource).filter(|plugin| plugin.options.pre_start_required).map(|it| it.client.clone());
+        let Some(client) = client else { return Ok(()) };
+        call(client.ok_or(AWAY)?.pre_start_container(api::DeviceIds { ids: allocation.ids.clone() })).await.map(drop)
+    }
+}
+
+async fn call<T>(request: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
+    let answer = timeout(CALL_TIMEOUT, request).await.map_err(|_elapsed| "its device plugin does not answer")?;
+    answer.map(Response::into_inner).map_err(|status| format!("its device plugin fails: {}", status.message()))
+}

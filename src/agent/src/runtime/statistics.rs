@@ -1,0 +1,91 @@
+//! [`Statistics`]: what the kernel has counted for a container, a pod or the host.
+
+use std::collections::BTreeMap;
+
+/// Times are in nanoseconds, and sizes in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Counter {
+    CpuTime,
+    UserTime,
+    SystemTime,
+    Periods,
+    ThrottledPeriods,
+    ThrottledTime,
+    Shares,
+    Quota,
+    Period,
+    /// With the files that the kernel caches.
+    Memory,
+    /// The same without the files that were not used for a while.
+    WorkingSet,
+    InactiveFiles,
+    Resident,
+    Cache,
+    MappedFiles,
+    Swap,
+    MemoryPeak,
+    MemoryLimit,
+    /// How often the memory has reached its limit.
+    LimitHits,
+    OomKills,
+    PageFaults,
+    MajorPageFaults,
+    Threads,
+    /// What a container has written outside its volumes.
+    Layer,
+}
+
+/// A counter that the kernel lacks, or a limit that is not set, is missing.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Statistics {
+    /// The path of its cgroup.
+    pub(crate) id: String,
+    pub(crate) counters: BTreeMap<Counter, u64>,
+    /// By the path of the device: the reads, the writes, the bytes read and the bytes written.
+    pub(crate) disks: BTreeMap<String, [u64; 4]>,
+    /// By name: the bytes, packets, errors and drops that it has received, and then those that it has sent.
+    pub(crate) interfaces: BTreeMap<String, [u64; 8]>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct AllStatistics {
+    pub(crate) together: Option<Statistics>,
+    pub(crate) pods: BTreeMap<String, Statistics>,
+    pub(crate) containers: BTreeMap<String, Statistics>,
+}
+
+impl Statistics {
+    pub(crate) fn get(&self, counter: Counter) -> Option<u64> {
+        self.counters.get(&counter).copied()
+    }
+}
+
+/// The interfaces in the network of a process, without the loopback and the host's links to pods.
+pub(crate) fn read_interfaces(pid: &str) -> BTreeMap<String, [u64; 8]> {
+    parse_interfaces(&std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
+}
+
+fn parse_interfaces(table: &str) -> BTreeMap<String, [u64; 8]> {
+    let parse = |line: &str| {
+        let (name, numbers) =
+            line.trim().rsplit_once(':').filter(|(name, _)| *name != "lo" && !name.starts_with("veth"))?;
+        let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        Some((name.to_owned(), [numbers.get(..4)?, numbers.get(8..12)?].concat().try_into().ok()?))
+    };
+    // A pod may add as many as it likes to its own network, and name them.
+    let is_plain =
+        |(name, _): &(String, _)| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    table.lines().filter_map(parse).filter(is_plain).take(32).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interfaces_have_both_directions() {
+        let table = "Inter-| Receive | Transmit\n face |bytes packets\n    lo: 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9\n  \
+            eth0:1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\na\"b: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
+        assert_eq!(parse_interfaces(table), [("eth0".to_owned(), [1, 2, 3, 4, 5, 6, 7, 8])].into());
+    }
+}

@@ -1,0 +1,78 @@
+//! Gives a container the devices that it asks of device plugins. It keeps them until its pod ends.
+
+use std::collections::BTreeSet;
+
+use quilt_values::quantity::Quantity;
+
+use crate::devices::Allocation;
+use crate::events::EventType;
+use crate::pod::Container;
+use crate::runtime::{ContainerConfig, Mount, StartError};
+use crate::supervisor::observation::Progress;
+use crate::supervisor::record::{PodState, Slot};
+
+/// The container waits while a plugin is away, or has too few healthy devices.
+pub(super) async fn allocate(
+    state: &PodState,
+    slot: Slot,
+    container: &Container,
+) -> Result<Vec<Allocation>, StartError> {
+    let (plugins, mut all) = (&state.pods.plugins, Vec::new());
+    for (resource, amount) in container.resources.limits.iter().filter(|(resource, _)| plugins.provides(resource)) {
+        let count = Quantity::from_value(amount).ok().and_then(|amount| usize::try_from(amount.value()).ok());
+        let Some(count) = count.filter(|count| *count > 0) else { continue };
+        let allocation = async {
+            let allocation = find_or_allocate(state, slot, resource, count).await?;
+            plugins.prepare(resource, &allocation).await.map(|()| allocation)
+        };
+        all.push(Box::pin(allocation).await.map_err(|why| {
+            let message = format!("cannot allocate {resource}: {why}");
+            state.report_for(container, EventType::Warning, "Failed", &message);
+            StartError { reason: StartError::CREATING, message }
+        })?);
+    }
+    Ok(all)
+}
+
+async fn find_or_allocate(state: &PodState, slot: Slot, resource: &str, count: usize) -> Result<Allocation, String> {
+    if let Some(known) = state.container(slot).devices.remove(resource) {
+        return Ok(known);
+    }
+    let _only_one = state.pods.allocating.lock().await;
+    let (pod, mut taken, mut reusable) = (state.pod(), BTreeSet::new(), BTreeSet::new());
+    for other in state.pods.all() {
+        let (is_own, seen) = (other.pod().uid == pod.uid, other.seen());
+        let seen = seen.borrow();
+        for record in seen.records().filter(|_| seen.progress == Progress::Active) {
+            // An init container has ended when the next container starts.
+            let ids = if is_own && pod.spec.is_step(&record.name) { &mut reusable } else { &mut taken };
+            ids.extend(record.devices.get(resource).into_iter().flat_map(|allocation| allocation.ids.clone()));
+        }
+    }
+    let allocation = state.pods.plugins.allocate(resource, count, &taken, &reusable).await?;
+    state.update(slot, |record| drop(record.devices.insert(resource.to_owned(), allocation.clone())));
+    Ok(allocation)
+}
+
+/// As with a kubelet, the container's own variables and mounts win.
+pub(super) fn add_to(config: &mut ContainerConfig, allocations: Vec<Allocation>) {
+    for Allocation { ids: _, environment, mounts, devices, annotations, cdi_devices } in allocations {
+        for (name, value) in environment {
+            config.environment.entry(name).or_insert(value);
+        }
+        for (container_path, (host_path, read_only)) in mounts {
+            if config.mounts.iter().all(|own| own.container_path != container_path) {
+                config.mounts.push(Mount {
+                    host_path,
+                    container_path,
+                    read_only,
+                    is_of_host: true,
+                    ..Mount::default()
+                });
+            }
+        }
+        config.devices.extend(devices);
+        config.annotations.extend(annotations);
+        config.cdi_devices.extend(cdi_devices);
+    }
+}

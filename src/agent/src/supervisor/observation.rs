@@ -1,0 +1,199 @@
+//! [`Observation`]: the state of a pod and its containers, as the agent stores it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::devices::Allocation;
+use crate::pod::{Container, Refusal, Sizing};
+use crate::runtime::{ProcessRecord, RunId};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ContainerRecord {
+    pub(crate) name: String,
+    pub(crate) image: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) image_id: String,
+    /// The full name of the image of the last run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image_name: Option<String>,
+    /// The requests and limits that its cgroup has, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sizing: Option<Sizing>,
+    /// The field `user` of its status, if the runtime tells it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) user: Option<Value>,
+    /// What device plugins have given it, by resource.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) devices: BTreeMap<String, Allocation>,
+    pub(crate) state: ContainerState,
+    /// The end of the previous run.
+    pub(crate) last: Option<Termination>,
+    pub(crate) restart_count: u32,
+    pub(crate) started: bool,
+    pub(crate) ready: bool,
+    pub(crate) container_id: Option<String>,
+}
+
+impl ContainerRecord {
+    pub(crate) fn waiting(container: &Container, reason: &str) -> Self {
+        Self {
+            name: container.name.clone(),
+            image: container.image.clone(),
+            image_id: String::new(),
+            image_name: None,
+            sizing: None,
+            user: None,
+            devices: BTreeMap::new(),
+            state: ContainerState::Waiting { reason: reason.to_owned(), message: None },
+            last: None,
+            restart_count: 0,
+            started: false,
+            ready: false,
+            container_id: None,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self.state, ContainerState::Running { .. })
+    }
+
+    pub(super) fn has_succeeded(&self) -> bool {
+        matches!(&self.state, ContainerState::Terminated(end) if end.exit_code == 0)
+    }
+
+    /// The current run, if the container is running.
+    pub(crate) fn run_id(&self) -> Option<RunId> {
+        let ContainerState::Running { process, .. } = &self.state else { return None };
+        Some(RunId { container_id: self.container_id.clone()?, process: process.clone() })
+    }
+
+    /// The number of the run that `lastState` describes. While the container waits for a restart, that has just ended.
+    pub(crate) fn previous_run(&self) -> Option<u32> {
+        let has_restarted = !matches!(self.state, ContainerState::Waiting { .. });
+        self.restart_count.checked_sub(has_restarted.into()).filter(|_| self.last.is_some())
+    }
+
+    /// Enters a state. If a run has just ended, it becomes the previous one.
+    pub(super) fn enter(&mut self, state: ContainerState) {
+        if let ContainerState::Terminated(end) = std::mem::replace(&mut self.state, state) {
+            self.last = Some(end);
+        }
+    }
+
+    /// The end of the last run, if the container is not running.
+    pub(super) fn termination(&self) -> Option<&Termination> {
+        match &self.state {
+            ContainerState::Terminated(termination) => Some(termination),
+            ContainerState::Waiting { .. } => self.last.as_ref(),
+            ContainerState::Running { .. } => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum ContainerState {
+    Waiting { reason: String, message: Option<String> },
+    Running { started_at: String, process: Option<ProcessRecord> },
+    Terminated(Termination),
+}
+
+/// The end of one run of a container.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Termination {
+    pub(crate) exit_code: i32,
+    pub(crate) signal: Option<i32>,
+    pub(crate) reason: String,
+    pub(crate) message: Option<String>,
+    pub(crate) started_at: String,
+    pub(crate) finished_at: String,
+    pub(crate) container_id: Option<String>,
+}
+
+/// Message of a Pod that was stopped at its deadline.
+pub(crate) const DEADLINE_EXCEEDED: &str = "Pod was active on the node longer than the specified deadline";
+
+pub(super) const EVICTED: &str = "Evicted";
+
+pub(super) const TERMINATED: &str = "Terminated";
+
+/// Why the node ends a pod: with the reason [`EVICTED`], with [`TERMINATED`] at its shutdown, or because it cannot run it.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Eviction {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+    pub(crate) grace_secs: u64,
+    /// Whether nothing of the pod was started.
+    pub(crate) is_rejection: bool,
+}
+
+impl Eviction {
+    pub(super) fn rejecting(Refusal { reason, message }: Refusal) -> Self {
+        Self { reason, message, grace_secs: 0, is_rejection: true }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) enum Progress {
+    /// Its containers run, or will be started. The name on disk is from an earlier release.
+    #[default]
+    #[serde(rename = "Going")]
+    Active,
+    /// Its containers have exited, and will not be restarted.
+    Done,
+    /// Its containers were stopped because it was active for longer than its `activeDeadlineSeconds`.
+    DeadlineExceeded,
+    /// It was stopped, and no process is left.
+    Stopped,
+}
+
+impl Progress {
+    /// Whether the pod has ended without a stop request.
+    pub(crate) fn has_finished(self) -> bool {
+        matches!(self, Self::Done | Self::DeadlineExceeded)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(crate) struct Observation {
+    pub(crate) init: Vec<ContainerRecord>,
+    pub(crate) containers: Vec<ContainerRecord>,
+    /// In the order in which they were added.
+    #[serde(default)]
+    pub(crate) ephemeral: Vec<ContainerRecord>,
+    pub(crate) started_at: String,
+    pub(crate) progress: Progress,
+    /// Whether its runtime has sandboxes.
+    #[serde(default, rename = "is_isolated", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_sandbox: bool,
+    /// The id of the sandbox in which its containers run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sandbox: Option<String>,
+    /// Its own address, if it has had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address: Option<IpAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) eviction: Option<Eviction>,
+    /// Whether it was deleted or moved, so that the next run of the agent goes on stopping it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_removed: bool,
+    /// Whether a restart rule stops all containers, to start them again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_restarting: bool,
+    /// Whether its runtime can make the mounts below a volume read-only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_recursive_mounts: bool,
+    /// Why its cgroups do not have the new requests and limits yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) resize_error: Option<String>,
+}
+
+impl Observation {
+    /// The containers of all kinds.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &ContainerRecord> {
+        self.init.iter().chain(&self.containers).chain(&self.ephemeral)
+    }
+}

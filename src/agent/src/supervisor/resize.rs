@@ -1,0 +1,99 @@
+//! Gives the cgroups of a pod the requests and limits that the node has accepted in a resize.
+
+use std::future::pending;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::events::EventType;
+use crate::pod::{Container, Pod, Resources};
+use crate::runtime::Resize;
+use crate::supervisor::record::{PodState, Slot};
+use crate::supervisor::{changed, status};
+
+/// After an error, such as a limit below what is in use.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Whether the policy of a container that runs demands a new one for its new resources.
+pub(super) fn needs_restart(state: &PodState, slot: Slot, container: &Container) -> bool {
+    let is_outdated =
+        || Some(state.container(slot).sizing?.needs_restart(&state.pod().sizing_of(&container.name), container));
+    !container.resize_policy.is_empty() && is_outdated() == Some(true)
+}
+
+/// Never completes.
+pub(super) async fn follow(state: &PodState) {
+    if !state.profile().has_limits {
+        return pending().await;
+    }
+    let (mut assignment, mut seen) = (state.assignment.clone(), state.seen());
+    let (mut applied, mut refused) = (state.pod(), None);
+    loop {
+        let pod = assignment.borrow_and_update().pod.clone();
+        let is_due = {
+            let seen = seen.borrow_and_update();
+            seen.resize_error.is_some() || status::is_resizing(&pod, &seen) || !pod.has_resources_of(&applied)
+        };
+        if is_due {
+            let result = Box::pin(apply(state, &pod)).await;
+            if let Err(error) = result {
+                // The message has the usage of the moment, and each new one would be a write.
+                if refused.replace(pod.clone()).is_none_or(|before| !pod.has_resources_of(&before)) {
+                    state.change(|seen| seen.resize_error = Some(error));
+                }
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            refused = None;
+            state.change(|seen| seen.resize_error = None);
+            if result == Ok(true) {
+                state.report_event(EventType::Normal, "ResizeCompleted", &describe(&pod));
+                applied = pod;
+            }
+        } else {
+            applied = pod;
+        }
+        tokio::select! {
+            () = changed(&mut assignment) => {}
+            () = changed(&mut seen) => {}
+        }
+    }
+}
+
+/// Returns whether it is complete, and not waiting for the restart of a container.
+async fn apply(state: &PodState, pod: &Pod) -> Result<bool, String> {
+    state.sandbox.resize(pod, Resize::Raise).await?;
+    for container in pod.spec.all_containers() {
+        let (Some(running), sizing) = (state.running(&container.name), pod.sizing_of(&container.name)) else {
+            continue;
+        };
+        let is_outdated = state.container(running.slot).sizing.is_some_and(|known| known != sizing);
+        if is_outdated && (pod.spec.is_step(&container.name) || !needs_restart(state, running.slot, container)) {
+            running.run.resize(pod).await?;
+            // It may have been started again meanwhile.
+            let id = Some(running.run.id().container_id);
+            state.update(running.slot, |record| {
+                if record.container_id == id {
+                    record.sizing = Some(sizing);
+                }
+            });
+        }
+    }
+    if status::is_resizing(pod, &state.seen().borrow()) {
+        return Ok(false);
+    }
+    state.sandbox.resize(pod, Resize::Set).await.map(|()| true)
+}
+
+/// The message of a kubelet.
+fn describe(pod: &Pod) -> String {
+    let lists = [("initContainers", &pod.spec.init_containers), ("containers", &pod.spec.containers)];
+    let lists = lists.into_iter().filter(|(_, containers)| !containers.is_empty()).map(|(list, containers)| {
+        let containers = containers.iter().map(|it| json!({"name": it.name, "resources": it.resources}));
+        format!("\"{list}\":{}", json!(containers.collect::<Vec<_>>()))
+    });
+    let own =
+        (pod.spec.resources != Resources::default()).then(|| format!("\"resources\":{}", json!(pod.spec.resources)));
+    format!("Pod resize completed: {{{}}}", lists.chain(own).collect::<Vec<_>>().join(","))
+}
