@@ -1,4 +1,5 @@
-//! Compiles the clients the benchmark speaks with: the operator's key-value service and etcd's. No `protoc` is needed.
+//! Compiles the clients the benchmark speaks with: the operator's key-value service and etcd's, and the side of a
+//! device plugin. No `protoc` is needed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=../proto/proto/kv.proto");
@@ -7,5 +8,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let files = protox::compile([file], [directory])?;
         tonic_prost_build::configure().bytes(".").build_server(false).compile_fds(files)?;
     }
-    Ok(())
+    println!("cargo:rerun-if-changed=../src/agent/proto/device_plugin.proto");
+    Ok(tonic_prost_build::configure().compile_fds(protox::compile(["device_plugin.proto"], ["../src/agent/proto"])?)?)
 }

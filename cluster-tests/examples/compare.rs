@@ -1,4 +1,4 @@
-//! Compares the answers of quiltd with those of kube-apiserver. `cargo xtask compare` builds and runs it.
+//! Compares the answers of quiltd with those of kube-apiserver, or an agent with a kubelet. `cargo xtask compare` builds and runs it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 use cluster_tests::binary;
+use cluster_tests::compare::node::{self, Peer};
 use cluster_tests::compare::{Comparison, RECORDED, Selection};
 
 /// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ. The exit code is 1 if
@@ -15,6 +16,12 @@ use cluster_tests::compare::{Comparison, RECORDED, Selection};
 struct Arguments {
     #[command(flatten)]
     selection: Selection,
+    /// Run the same Pods on an agent and on a kubelet instead. This needs root. --cases is the number of mutants.
+    #[arg(long, conflicts_with_all = ["kinds", "verbose", "output", "upstream", "cache"])]
+    node: bool,
+    /// With --node, run only these cases. `*` stands for any text.
+    #[arg(long = "case", value_name = "NAME", value_delimiter = ',', requires = "node")]
+    names: Vec<String>,
     /// Send the cases of the recording that the tests replay.
     #[arg(long, conflicts_with_all = ["seed", "cases"])]
     recorded: bool,
@@ -28,8 +35,8 @@ struct Arguments {
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
     /// A directory with etcd and kube-apiserver. By default they are installed from conda-forge.
-    #[arg(long, value_name = "DIR")]
-    upstream: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "node")]
+    upstream: Option<PathBuf>,
     /// Keep upstream's answers here, and start it only for cases that are new.
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
@@ -41,7 +48,19 @@ struct Arguments {
 #[tokio::main(flavor = "current_thread")]
 #[expect(clippy::print_stdout, reason = "it is a command")]
 async fn main() -> Result<ExitCode> {
-    let Arguments { mut selection, recorded, record, verbose, output, upstream, cache, root } = Arguments::parse();
+    let Arguments { mut selection, node, names, recorded, record, verbose, output, upstream, cache, root } =
+        Arguments::parse();
+    if node {
+        let peer = match (record, recorded) {
+            (true, _) => Peer::Recorder,
+            (_, true) => Peer::Recording,
+            _ => Peer::Kubelet { seed: selection.seed, mutants: selection.cases as u64 },
+        };
+        let report = Box::pin(node::Comparison { root, peer, names }.run()).await?;
+        print!("{report}");
+        return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+    }
+    let upstream = upstream.unwrap_or_default();
     if recorded || record {
         selection = Selection { kinds: selection.kinds, ..RECORDED };
     }

@@ -34,6 +34,7 @@ pub const TARGETS: &[Target] = &[
     target!("cron", texts::check_cron),
     Target { name: "dns", run: dns::check, seeds: dns::seeds },
     target!("duration", texts::check_duration),
+    target!("env-file", texts::check_env_file),
     target!("field-selector", texts::check_field_selector),
     target!("json", documents::check_json),
     target!("json-patch", |input| patches::check(PatchType::Json, input)),

@@ -4,13 +4,13 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quilt_objects::views::select::FieldSelector;
 use quilt_objects::views::select::field_selector::Operator;
-use quilt_values::duration;
 use quilt_values::jsonpath::JsonPath;
 use quilt_values::jwt::{Jwt, parse_claims};
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::quantity::Quantity;
 use quilt_values::schedule::Schedule;
 use quilt_values::timestamp::Timestamp;
+use quilt_values::{duration, env_file};
 use serde_json::Value;
 
 use crate::patches::DEPLOYMENT;
@@ -31,6 +31,17 @@ pub(crate) fn check_cron(input: &[u8]) -> Option<()> {
 pub(crate) fn check_duration(input: &[u8]) -> Option<()> {
     let nanos = duration::parse(text(input)?)?;
     assert_eq!(duration::parse(&duration::format(nanos)), Some(nanos));
+    Some(())
+}
+
+/// The variables are the same when they are written again, in quotes where they have none themselves.
+pub(crate) fn check_env_file(input: &[u8]) -> Option<()> {
+    let variables = env_file::parse(text(input)?).ok()?;
+    let write = |(name, value): (&String, &String)| {
+        if value.contains('\'') { format!("{name}={value}\n") } else { format!("{name}='{value}'\n") }
+    };
+    let written: String = ["#\n".to_owned()].into_iter().chain(variables.iter().map(write)).collect();
+    assert_eq!(env_file::parse(&written), Ok(variables));
     Some(())
 }
 

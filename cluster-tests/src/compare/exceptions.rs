@@ -1,38 +1,43 @@
-//! [`Exceptions`]: the deliberate differences, read from their table in the reference.
+//! [`Differences`]: the table of deliberate differences, and which findings it excuses.
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow};
+use serde::Deserialize;
 
 use super::answer::{Class, Finding};
 use super::{matches, read};
 
-const PAGE: &str = "docs/reference/differences.md";
-const HEADER: &str = "| difference | reason | cases | findings |";
+const TABLE: &str = "src/objects/differences.yaml";
 
-#[derive(Debug)]
-struct Row {
-    difference: String,
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Differences {
+    pub api: Exceptions,
+    pub node: Exceptions,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Row {
+    pub difference: String,
+    pub reason: String,
+    pub fields: Vec<String>,
+    warning: String,
     cases: Vec<String>,
     findings: Vec<String>,
 }
 
-#[derive(Debug)]
-pub(super) struct Exceptions(Vec<Row>);
+#[derive(Debug, Deserialize)]
+pub struct Exceptions(pub Vec<Row>);
+
+impl Differences {
+    pub fn load(root: &Path) -> Result<Self> {
+        serde_saphyr::from_str(&read(&root.join(TABLE))?).map_err(|error| anyhow!("{TABLE}: {error}"))
+    }
+}
 
 impl Exceptions {
-    pub(super) fn load(root: &Path) -> Result<Self> {
-        let (page, mut rows) = (read(&root.join(PAGE))?, Vec::new());
-        ensure!(page.contains(HEADER), "{PAGE} has no table that begins with {HEADER}");
-        for line in page.lines().skip_while(|line| *line != HEADER).skip(2).take_while(|line| line.starts_with('|')) {
-            let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-            ensure!(cells.len() == 6 && !cells[1..5].contains(&""), "a row of {PAGE} needs four cells: {line}");
-            let patterns = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
-            rows.push(Row { difference: cells[1].to_owned(), cases: patterns(cells[3]), findings: patterns(cells[4]) });
-        }
-        Ok(Self(rows))
-    }
-
     fn list_rows(&self, case: &str) -> Vec<&Row> {
         self.0.iter().filter(|row| row.cases.iter().any(|pattern| matches(pattern, case))).collect()
     }
@@ -40,9 +45,12 @@ impl Exceptions {
     /// The deliberate difference that a finding is.
     pub(super) fn explain(&self, case: &str, finding: &Finding) -> Option<&str> {
         let Finding { class, place, upstream, ours } = finding;
-        let line = format!("{} {place}: {upstream} => {ours}", class.name());
+        self.explain_line(case, &format!("{} {place}: {upstream} => {ours}", class.name()))
+    }
+
+    pub(super) fn explain_line(&self, case: &str, line: &str) -> Option<&str> {
         let mut rows = self.list_rows(case).into_iter();
-        rows.find(|row| row.findings.iter().any(|pattern| matches(pattern, &line))).map(|row| row.difference.as_str())
+        rows.find(|row| row.findings.iter().any(|pattern| matches(pattern, line))).map(|row| row.difference.as_str())
     }
 
     /// Whether a row names this case at all, and could explain a finding of this class.

@@ -1,9 +1,10 @@
-//! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. `docs/reference/differences.md`
-//! says what is sent, and lists the deliberate differences.
+//! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. [`node`] does the like
+//! with an agent and a kubelet. `docs/extend/comparisons.md` describes both.
 
 mod answer;
 mod exceptions;
 mod mutation;
+pub mod node;
 mod recording;
 mod report;
 mod server;
@@ -17,7 +18,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use self::answer::Answer;
-use self::exceptions::Exceptions;
+pub use self::exceptions::{Differences, Exceptions, Row};
 pub use self::recording::{RECORDED, replay};
 pub use self::report::Report;
 use self::server::{Reply, Server};
@@ -42,7 +43,7 @@ pub struct Comparison {
 
 impl Comparison {
     pub async fn run(&self) -> Result<Report> {
-        let (suite, exceptions) = (Suite::load(&self.root, &self.selection)?, Exceptions::load(&self.root)?);
+        let (suite, exceptions) = (Suite::load(&self.root, &self.selection)?, Differences::load(&self.root)?.api);
         let (quiltd, mut upstream) = (Server::start_quiltd(&self.quiltd, &suite.setup).await?, None);
         let (mut report, mut recorded) = (Report::default(), String::new());
         for group in &suite.groups {

@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use super::answer::{Answer, Class, Digest, Finding};
-use super::exceptions::Exceptions;
+use super::exceptions::Differences;
 use super::server::Server;
 use super::suite::{Selection, Suite};
 use super::{FILES, read};
@@ -59,7 +59,7 @@ pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
     let file = read(&root.join(FILES).join(FILE))?;
     let lines = file.lines().filter(|line| !line.starts_with('#'));
     let recorded: BTreeMap<_, _> = lines.map(parse_line).collect::<Option<_>>().context("the recording is damaged")?;
-    let (suite, exceptions) = (Suite::load(root, &RECORDED)?, Exceptions::load(root)?);
+    let (suite, exceptions) = (Suite::load(root, &RECORDED)?, Differences::load(root)?.api);
     let (server, mut failures) = (Server::start_quiltd(quiltd, &suite.setup).await?, Vec::new());
     for group in &suite.groups {
         for (case, reply) in group.cases.iter().zip(server.ask(group).await?) {

@@ -65,6 +65,7 @@ impl Server {
             // Loopback is refused as its own address, and a host may have no other. Nothing connects to this one.
             "--advertise-address=192.0.2.1".to_owned(),
             "--endpoint-reconciler-type=none".to_owned(),
+            "--feature-gates=StrictIPCIDRValidation=true".to_owned(),
         ];
         Self::start(&programs.join("kube-apiserver"), flags, directory, Some(etcd), setup).await
     }

@@ -11,11 +11,13 @@
 use std::env::var_os;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
 use crate::binary;
@@ -86,6 +88,18 @@ impl Hosts {
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
+    }
+
+    /// The root directory of `host-N`, as this process reaches it.
+    pub fn root_of(&self, n: u8) -> Result<PathBuf> {
+        let pid = std::fs::read_to_string(format!("/proc/{}/root/run/hosts/10.0.0.{n}", self.pid))?;
+        Ok(format!("/proc/{}/root/proc/{}/root", self.pid, pid.trim()).into())
+    }
+
+    /// Moves the calling thread into the network of the administrator's host.
+    pub fn enter_network(&self) -> Result<()> {
+        let namespace = File::open(format!("/proc/{}/ns/net", self.pid))?;
+        Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 
     /// Runs a script on the administrator's host, and returns its standard output.

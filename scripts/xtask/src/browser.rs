@@ -54,7 +54,7 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         return Ok(dir);
     }
     eprintln!("   Installing Chromium into {}: about a minute, only once", dir.display());
-    debian::fetch_system(&PACKAGES, &dir)?;
+    debian::fetch_system(debian::RELEASE, &PACKAGES, &dir)?;
     write_launchers(&dir).with_context(|| format!("cannot set up Chromium in {}", dir.display()))?;
     run(Command::new(dir.join("chromium")).arg("--version"))?;
     std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;

@@ -1,4 +1,4 @@
-//! `cargo xtask compare`: builds quiltd and the comparison, installs kube-apiserver and etcd, and runs the comparison.
+//! `cargo xtask compare`: builds quiltd and the comparison, installs upstream's programs, and runs the comparison.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::Workspace;
-use crate::{conda, features, rocksdb};
+use crate::{conda, features, nodes, rocksdb};
 
 const PACKAGES: [&str; 2] = ["kubernetes-server==1.34.3", "etcd==3.4.16"];
 
@@ -29,7 +29,9 @@ pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()
     let mut comparison = Command::new(&program);
     comparison.env("QUILTD_BIN", dir.join("quiltd"));
     let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
-    if !has("--upstream") && !has("--help") {
+    if has("--node") {
+        comparison.env(nodes::VARIABLE, nodes::ensure()?);
+    } else if !has("--upstream") && !has("--help") {
         comparison.arg("--upstream").arg(install_upstream()?);
     }
     Err(comparison.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))

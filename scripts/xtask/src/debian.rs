@@ -21,17 +21,17 @@ pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
     let _lock = cache::lock(package)?;
     let root = directory(package)?;
     eprintln!("Downloading {package} from Debian {RELEASE}: about half a minute, only once");
-    unpack(&["download", package], root.parent().context("a directory in the cache")?)?;
+    unpack(RELEASE, &["download", package], root.parent().context("a directory in the cache")?)?;
     Ok(root)
 }
 
 /// Empties `dir`, and unpacks packages with all that they depend on into `dir/root`. Their scripts are not run.
-pub(crate) fn fetch_system(packages: &[&str], dir: &Path) -> Result<()> {
-    unpack(&[&["install", "--download-only", "--no-install-recommends"], packages].concat(), dir)
+pub(crate) fn fetch_system(release: &str, packages: &[&str], dir: &Path) -> Result<()> {
+    unpack(release, &[&["install", "--download-only", "--no-install-recommends"], packages].concat(), dir)
 }
 
 /// Unpacks what a command of apt downloads. Uses apt with its own package lists.
-fn unpack(download: &[&str], dir: &Path) -> Result<()> {
+fn unpack(release: &str, download: &[&str], dir: &Path) -> Result<()> {
     const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     if !Path::new(KEYRING).exists() {
         bail!("cannot verify Debian's packages without its keys, {KEYRING}: install debian-archive-keyring");
@@ -40,7 +40,7 @@ fn unpack(download: &[&str], dir: &Path) -> Result<()> {
     for name in ["lists/partial", "archives/partial", "root"] {
         std::fs::create_dir_all(dir.join(name)).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    let source = format!("deb [signed-by={KEYRING}] http://deb.debian.org/debian {RELEASE} main\n");
+    let source = format!("deb [signed-by={KEYRING}] http://deb.debian.org/debian {release} main\n");
     std::fs::write(dir.join("sources.list"), source).context("cannot write sources.list")?;
     std::fs::write(dir.join("status"), "").context("cannot write the list of installed packages")?;
     let set = |name: &str, path: &str| format!("{name}={}", dir.join(path).display());

@@ -139,8 +139,9 @@ const LAYERS: &[(&str, &str)] = &[
     ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store http"),
     (
         "src/agent/src/",
-        "heartbeat sync report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \
-         objects supervisor runtime network gateway assignment events session gpus options logs references pod host mounts \
+        "heartbeat sync admission shutdown report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \
+         objects supervisor runtime network gateway assignment events session devices gpus options logs references pod host \
+         mounts shared_file \
          certificate finished client replicas identity clock error",
     ),
     (
@@ -156,7 +157,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "src/values/src/",
         "summary references manifest volumes event partial workload_rebalance disruption amounts document schedule size \
-         stored label_selector node_rules condition status go_struct field_error canonical duration field int_or_string \
+         stored label_selector node_rules condition status go_struct field_error canonical duration env_file field int_or_string \
          jsonpath jwt names phase quantity scan shorten time_zone timestamp well_known",
     ),
     (

@@ -15,6 +15,7 @@ mod citations;
 mod clients;
 mod compare;
 mod conda;
+mod conformance;
 mod debian;
 mod dev;
 mod dist;
@@ -35,6 +36,7 @@ mod suites;
 mod tidy;
 mod timing;
 mod upgrade;
+mod vm;
 mod workspace;
 
 use std::process::ExitCode;
@@ -79,6 +81,10 @@ enum Command {
     Chaos(chaos::Args),
     /// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ.
     Compare(compare::Args),
+    /// Run Kubernetes' conformance suite, or our own tests of its later behaviours.
+    Conformance(conformance::Args),
+    /// Run the tests of nodes in virtual machines with cgroup v2, systemd and containerd 2.
+    Vm(vm::Args),
     /// Run the fuzz targets, and the property tests with a new seed.
     Fuzz(fuzz::Args),
     /// Test a rolling upgrade from an earlier release.
@@ -134,6 +140,8 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Bench(bench) => bench::run(&Workspace::load()?, &bench),
         Command::Chaos(args) => chaos::run(&Workspace::load()?, &args),
         Command::Compare(args) => compare::run(&Workspace::load()?, &args),
+        Command::Conformance(args) => conformance::run(&args),
+        Command::Vm(args) => vm::run(&Workspace::load()?, &args),
         Command::Fuzz(args) => fuzz::run(&Workspace::load()?, &args),
         Command::Upgrade(args) => upgrade::run(&Workspace::load()?, &args),
         Command::Rocksdb => {

@@ -30,7 +30,8 @@ pub(crate) enum Part {
 }
 
 /// The ignored tests, except those that other parts run, and tools.
-const LONG: &str = "not test(/^(upgrade|packages)::|one_page|measure_the_move|own_library_agrees|record_a_golden_log/)";
+const LONG: &str =
+    "not test(/^(upgrade|packages|cri::systemd)::|one_page|measure_the_move|own_library_agrees|record_a_golden_log/)";
 
 const SIMULATED_WORLDS: u64 = 300;
 

@@ -12,8 +12,8 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
 /// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
-    findutils grep iproute2 libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool runc sed tar \
-    util-linux";
+    findutils grep iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool rsyslog \
+    rsyslog-kubernetes runc sed tar util-linux";
 
 const CONDA: [&str; 4] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4", "seaweedfs==4.18"];
 
@@ -22,15 +22,20 @@ const CONDA_PROGRAMS: [&str; 6] = ["kubelet", "kube-proxy", "kubeadm", "kubectl"
 
 /// Returns the root of the file system.
 pub(crate) fn ensure() -> Result<PathBuf> {
-    let dir = std::path::absolute(cache::dir()?)?.join("nodes");
+    ensure_system("nodes", debian::RELEASE, "")
+}
+
+/// The same in another entry of the cache, of any release and with more packages.
+pub(crate) fn ensure_system(entry: &str, release: &str, more: &str) -> Result<PathBuf> {
+    let dir = std::path::absolute(cache::dir()?)?.join(entry);
     let (root, installed) = (dir.join("root"), dir.join("installed"));
-    let wanted = format!("{} {DEBIAN} {CONDA:?} {CONDA_PROGRAMS:?}", debian::RELEASE);
-    let _lock = cache::lock("nodes")?;
+    let wanted = format!("{release} {DEBIAN} {more}{CONDA:?} {CONDA_PROGRAMS:?}");
+    let _lock = cache::lock(entry)?;
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(root);
     }
     eprintln!("   Installing the programs of test hosts into {}: about a minute, only once", dir.display());
-    debian::fetch_system(&DEBIAN.split_whitespace().collect::<Vec<_>>(), &dir)?;
+    debian::fetch_system(release, &DEBIAN.split_whitespace().chain(more.split_whitespace()).collect::<Vec<_>>(), &dir)?;
     let work = dir.join("conda");
     conda::install(&work, &CONDA)?;
     for name in ["mnt", "usr/local/bin"] {

@@ -34,10 +34,15 @@ pub(crate) fn check_workflows(workspace: &Workspace) -> Result<()> {
 
 /// Runs the ignored tests of one module of the tests with real processes.
 pub(crate) fn run_ignored_tests(workspace: &Workspace, module: &str, variables: &[Variable]) -> Result<()> {
+    run_serially(workspace, "only", &format!("test(/^{module}::/)"), variables)
+}
+
+/// Runs some of the tests with real processes, one at a time. `ignored` is the value of nextest's `--run-ignored`.
+pub(crate) fn run_serially(workspace: &Workspace, ignored: &str, filter: &str, variables: &[Variable]) -> Result<()> {
     let runner = Runner::new(workspace)?;
     runner.build_tests()?;
-    let filter = format!("binary_id(cluster-tests::cluster) and test(/^{module}::/)");
-    let arguments = ["--run-ignored=only", "--test-threads=1", "--filterset", &filter].map(str::to_owned);
+    let filter = format!("binary_id(cluster-tests::cluster) and ({filter})");
+    let arguments = ["--run-ignored", ignored, "--test-threads=1", "--filterset", &filter].map(str::to_owned);
     let (status, summary) = runner.run_tests(&arguments, variables)?;
     eprint!("{summary}");
     ensure!(status.success(), "tests failed; each failing test and its output is above");

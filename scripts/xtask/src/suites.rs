@@ -41,6 +41,18 @@ const SUITES: &[Suite] = &[
             cluster-tests/src/workload/*",
     },
     Suite {
+        name: "kubelet",
+        budget: 160,
+        tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
+        paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
+    },
+    Suite {
+        name: "conformance",
+        budget: 220,
+        tests: &[(CLUSTER, "cri::conformance::*")],
+        paths: "cluster-tests/conformance/*",
+    },
+    Suite {
         name: "containers",
         budget: 320,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
@@ -114,7 +126,7 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/operate/keys.md", "keys::the_page_works"),
     ("docs/operate/monitoring.md", "monitoring::*"),
     ("docs/operate/support.md", "support::the_page_works"),
-    ("docs/reference/differences.md", "differences::*"),
+    ("docs/reference/compatibility.md", "differences::the_page_*"),
     ("docs/reference/metrics.md", "monitoring::*"),
     ("docs/start/containers.md", "documentation::containers::*"),
     ("docs/start/kubelets.md", "kubelets::*"),
@@ -226,7 +238,7 @@ mod tests {
     fn changes_add_their_suites() {
         for (file, suites) in [
             ("raft/src/read.rs", &["operation", "chaos", "simulation"][..]),
-            ("src/agent/src/gateway.rs", &["containers"]),
+            ("src/agent/src/gateway.rs", &["containers", "kubelet"]),
             ("src/server/console/lib/yaml.js", &["browser"]),
             ("docs/operate/access.md", &[]),
         ] {

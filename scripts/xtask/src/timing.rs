@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 /// The unit of times in `/proc`, on every architecture that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// The environment variable with a program that runs each test.
+pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
+
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many of the slowest tests are listed.
@@ -106,7 +109,10 @@ pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<Exi
     let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
     let test = variable("NEXTEST_TEST_NAME");
     let name = format!("{} {test}", variable("NEXTEST_BINARY_ID"));
-    let (ran, mut timing) = measure(&name, || run_sampled(Command::new(program).args(arguments)));
+    let wrapper = std::env::var_os(WRAPPER).filter(|_| !test.is_empty());
+    let mut command = Command::new(wrapper.as_deref().unwrap_or(program.as_os_str()));
+    command.args(wrapper.is_some().then_some(program)).args(arguments);
+    let (ran, mut timing) = measure(&name, || run_sampled(&mut command));
     let (status, sampled) = ran.with_context(|| format!("cannot run {}", program.display()))?;
     timing.cpu_seconds = timing.cpu_seconds.max(sampled);
     // Without a name, the program has listed its tests.

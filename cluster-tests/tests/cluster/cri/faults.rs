@@ -93,7 +93,10 @@ const CHECKS: [(&str, &str); 10] = [
     ),
     (
         r#"kubectl run isolated --image nginx:1.21 --overrides '{"spec": {"hostUsers": false}}' >&2
-        expect '*no user namespaces*' events FailedCreatePodSandBox; get pod/isolated .status.phase
+        why='*runtime does not support user namespaces'
+        # containerd 2 has them, but a test host hides parts of /proc, so that the Pod cannot mount one.
+        [ "$(get node/host-1 '.status.runtimeHandlers[0].features.userNamespaces')" != true ] || why='*not permitted*'
+        expect "$why" events FailedCreatePodSandBox; get pod/isolated .status.phase
         kubectl patch configmap kube-root-ca.crt -n kube-system -p '{"data": {"ca.crt": "x"}}' >&2
         expect '-----BEGIN*' kubectl get configmap kube-root-ca.crt -n kube-system -o 'jsonpath={.data.ca\.crt}'"#,
         "Pending",

@@ -1,15 +1,20 @@
 //! Real containers on `quiltd agent`: replicas on hosts 1 to 3 as the manual starts them, and agents beside the first two.
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
+mod conformance;
 mod crashes;
+mod devices;
 mod extensions;
 mod faults;
+mod features;
 mod images;
 mod isolation;
 mod life;
 mod network;
 mod specification;
 mod streams;
+mod systemd;
+mod tools;
 mod volumes;
 
 use anyhow::{Context, Result, ensure};
@@ -75,6 +80,18 @@ async fn containers_work_as_on_a_kubelet() -> Result<()> {
         extensions::check(&hosts).await.context("extensions of the API")
     };
     with_agents(&hosts, "", checks).await
+}
+
+/// The first two share host-1, and the third has host-2.
+#[tokio::test]
+async fn a_node_has_what_tools_and_plugins_expect() -> Result<()> {
+    let hosts = boot().await?;
+    let first = async {
+        tools::check(&hosts).await.context("tools")?;
+        devices::check(&hosts).await.context("device plugins")
+    };
+    let second = async { features::check(&hosts).await.context("features") };
+    with_agents(&hosts, "", Box::pin(async { tokio::try_join!(first, second).map(drop) })).await
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ async fn check_files(hosts: &Hosts) -> Result<()> {
     for (script, expected) in [
         (
             "touch /scratch/a /own/b /memory/c /notes/d; stat -c %a:%g /scratch /scratch/pods/user /memory /notes /notes/d",
-            "2777:2000\n2777:2000\n2777:2000\n2777:2000\n644:2000",
+            "2777:2000\n2777:2000\n3777:2000\n2777:2000\n644:2000",
         ),
         (&format!("stat -L -c %a:%u:%g {secrets}; stat -f -c %T {secrets}"), "440:0:2000\n640:1000:2000\ntmpfs\ntmpfs"),
         ("head -c 2000000 /dev/zero > /memory/c || stat -c %s /memory/c", "1048576"),

@@ -73,7 +73,10 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
             "metrics/resource",
             r#"container_cpu_usage_seconds_total{container="main",namespace="default",pod="web"} … …"#,
         ),
-        ("metrics/cadvisor", r#"container_memory_working_set_bytes{container="main",image="busybox",…pod="web"} …"#),
+        (
+            "metrics/cadvisor",
+            r#"container_memory_working_set_bytes{container="main",image="busybox",…pod="web",id=""} …"#,
+        ),
     ] {
         let scraped = wait_for_lines(&admin, &format!("{NODE}/proxy/{path}"), &[line]).await?;
         prometheus::lint_metrics(cluster.directory(), &scraped).await?;

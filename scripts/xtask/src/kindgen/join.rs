@@ -239,7 +239,10 @@ impl Joiner<'_> {
                 pointer: source.ty.starts_with('*'),
                 omitempty: source.omitempty,
                 sensitive: self.overrides.is_sensitive(&format!("{}.{}", self.name, source.json)),
-                enumeration: self.packages.enumeration(package, declaration, &source.ty),
+                enumeration: match self.overrides.resource(&format!("{}.{}", self.name, source.json), "enum") {
+                    Some(words) => words.split('|').map(str::to_owned).collect(),
+                    None => self.packages.enumeration(package, declaration, &source.ty),
+                },
                 ..Field::default()
             };
             self.markers(package, source, &mut field);

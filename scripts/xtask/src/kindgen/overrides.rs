@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 /// Resources are written as `group/version/plural`, or `v1/pods` for the core group.
 #[derive(Debug, Default)]
 pub(super) struct Overrides {
-    /// Attributes of resources: `short`, `categories`, `select`, `store`, `generation`, `singular`.
+    /// Attributes of resources: `short`, `categories`, `select`, `store`, `generation`, `singular`. Of fields: `enum`.
     resources: BTreeMap<(String, String), String>,
     /// Kinds of connect subresources.
     subresource_kinds: BTreeMap<String, String>,
@@ -36,7 +36,11 @@ impl Overrides {
                 ["subresource", name, kind] => {
                     all.subresource_kinds.insert((*name).to_owned(), (*kind).to_owned());
                 }
-                [key @ ("short" | "categories" | "select" | "store" | "generation" | "singular"), resource, value] => {
+                [
+                    key @ ("short" | "categories" | "select" | "store" | "generation" | "singular" | "enum"),
+                    resource,
+                    value,
+                ] => {
                     all.resources.insert(((*resource).to_owned(), (*key).to_owned()), (*value).to_owned());
                 }
                 _ => bail!("{}:{}: unknown statement {content:?}", path.display(), line + 1),

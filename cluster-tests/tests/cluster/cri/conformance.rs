@@ -1,0 +1,36 @@
+//! What Kubernetes has added to its conformance suite since 1.20, by the scripts in `cluster-tests/conformance/`.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use super::{boot, with_agents};
+
+#[tokio::test]
+async fn later_behaviours_hold() -> Result<()> {
+    check("").await
+}
+
+#[tokio::test]
+#[ignore = "takes six minutes"]
+async fn later_behaviours_hold_in_their_long_form() -> Result<()> {
+    check("--long").await
+}
+
+async fn check(options: &str) -> Result<()> {
+    let hosts = boot().await?;
+    let (scripts, home) =
+        (concat!(env!("CARGO_MANIFEST_DIR"), "/conformance"), format!("/proc/{}/root/root", hosts.pid()));
+    ensure!(Command::new("cp").args(["-r", scripts, &home]).status()?.success(), "cannot copy {scripts}");
+    let run = async {
+        // It may take longer than one script is allowed to.
+        hosts.run(&format!("(conformance/run {options} && touch passed || true; touch ended) &> report &")).await?;
+        while hosts
+            .run("timeout 100 sh -c 'until [ -e ended ]; do sleep 0.5; done' || echo runs")
+            .await?
+            .contains("runs")
+        {}
+        hosts.run("cat report; [ -e passed ]").await.map(|report| println!("{report}"))
+    };
+    with_agents(&hosts, "", run).await
+}
