@@ -65,7 +65,7 @@ async fn an_old_token_expires_and_brings_a_new_one() {
     let first = plane.get(&format!("{CONFIG_MAPS}?limit=1")).await.expect(200);
     let token = BASE64_URL_SAFE_NO_PAD.decode(first["metadata"]["continue"].as_str().expect("a token"));
     let mut token: Value = serde_json::from_slice(&token.expect("base64")).expect("JSON");
-    token["until"] = (token["until"].as_i64().expect("a time") - 301).into();
+    token["until"] = (token["until"].as_i64().expect("a time") - 301_000).into();
     let old = BASE64_URL_SAFE_NO_PAD.encode(token.to_string());
     let expired = plane.get(&format!("{CONFIG_MAPS}?limit=1&continue={old}")).await.refusal(410, "Expired");
     let fresh = expired["metadata"]["continue"].as_str().expect("a new token");

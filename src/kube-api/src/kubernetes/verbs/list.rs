@@ -37,8 +37,8 @@ const COUNT_BYTES_MAX: usize = 16 << 20;
 /// A list as YAML has to be in memory as a whole; larger ones are served as JSON only.
 const YAML_BYTES_MAX: usize = 32 << 20;
 
-/// So long after its page a token expires, as in Kubernetes, although the history reaches further back.
-const TOKEN_SECS: i64 = 300;
+/// So long after the request for its page a token expires, as in Kubernetes, although the history reaches further back.
+const TOKEN_MS: u64 = 300_000;
 
 /// The `continue` token: where the next page starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,9 +52,9 @@ struct Token {
     /// How many objects follow. The first page counts them, so that later ones need not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<u64>,
-    /// The Unix time at which its snapshot expires.
+    /// The cluster time at which its snapshot expires. The wall clocks of replicas may differ or jump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    until: Option<i64>,
+    until: Option<u64>,
 }
 
 impl Token {
@@ -90,6 +90,8 @@ struct Pages {
     /// Whether an item was written already, so that the next one needs a comma.
     begun: bool,
     state: Reading,
+    /// The cluster time at which the token for the next page expires.
+    until: u64,
 }
 
 /// How many objects follow the last one read.
@@ -136,7 +138,9 @@ pub(super) async fn respond_with_list(
     let left = (limit > 0).then_some(limit);
     let (hook, begun, state) = (request.conversion_hook(), false, Reading::More);
     let candidates = selection.candidates(request, view.clone(), prefix.clone());
-    let mut pages = Pages { view, prefix, candidates, selection, renderer, hook, after, remaining, left, begun, state };
+    let until = request.api.replica.cluster_time_ms() + TOKEN_MS;
+    let mut pages =
+        Pages { view, prefix, candidates, selection, renderer, hook, after, remaining, left, begun, state, until };
     if encoding == Encoding::Protobuf {
         return Box::pin(protobuf::respond(pages)).await;
     }
@@ -184,7 +188,7 @@ pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Resul
     if token.rv == 0 {
         return Ok(Start { view: request.view(ReadAt::Latest).await?, after, remaining });
     }
-    if token.until.is_some_and(|until| until < jiff::Timestamp::now().as_second()) {
+    if token.until.is_some_and(|until| until < request.api.replica.cluster_time_ms()) {
         return Err(Status::list_expired(Token { rv: 0, until: None, ..token }.encode()).into());
     }
     Ok(Start { view: request.view(ReadAt::Exact(token.rv)).await?, after, remaining })
@@ -193,8 +197,7 @@ pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Resul
 /// The token of a page that starts after the key `after`.
 fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
     let parts = after.parts();
-    let until = (rv > 0).then(|| jiff::Timestamp::now().as_second() + TOKEN_SECS);
-    Token { v: Token::VERSION, rv, start: (parts.namespace.to_owned(), parts.name.to_owned()), left, until }
+    Token { v: Token::VERSION, rv, start: (parts.namespace.to_owned(), parts.name.to_owned()), left, until: None }
 }
 
 impl Pages {
@@ -265,7 +268,8 @@ impl Pages {
         let mut metadata = json!({"resourceVersion": revision.to_string()});
         if let (Reading::Full, Some(after), Some(map)) = (self.state, &self.after, metadata.as_object_mut()) {
             let left = self.count_remaining()?;
-            map.insert("continue".into(), continue_after(after, revision, left).encode().into());
+            let token = Token { until: Some(self.until), ..continue_after(after, revision, left) };
+            map.insert("continue".into(), token.encode().into());
             if let Some(count) = left.filter(|count| *count > 0) {
                 map.insert("remainingItemCount".into(), count.into());
             }
