@@ -249,9 +249,6 @@ impl ContainerSupervisor {
             change = self.wait_until_outdated(), if is_replaceable => EndCause::Outdated(change),
         };
         let (event, grace) = match &cause {
-            EndCause::Unhealthy(unhealthy) if !self.restarts(Exit::Unknown.code()) => {
-                (format!("Stopping container {name}"), unhealthy.grace)
-            }
             EndCause::Unhealthy(unhealthy) => (unhealthy.event.clone(), unhealthy.grace),
             EndCause::Outdated(change) => (format!("Container {name} {change}"), None),
             EndCause::Exited | EndCause::Stopped => (format!("Stopping container {name}"), None),

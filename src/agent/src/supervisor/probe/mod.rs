@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use crate::events::EventType;
-use crate::pod::{Action, Probe};
+use crate::pod::{Action, AfterExit, Probe};
+use crate::runtime::Exit;
 use crate::supervisor::probe::action::{Failure, Purpose};
 use crate::supervisor::{RunningContainer, changed};
 
@@ -101,9 +102,15 @@ async fn probe_liveness(running: &RunningContainer, begun: Instant) -> Unhealthy
 }
 
 fn unhealthy(running: &RunningContainer, probe: &Probe, kind: &str, reason: &str) -> Unhealthy {
+    let name = &running.container.name;
+    let event = if running.state.pod().after_exit(name, Exit::Unknown.code()) == AfterExit::Restart {
+        format!("Container {name} failed {kind} probe, will be restarted")
+    } else {
+        format!("Stopping container {name}")
+    };
     Unhealthy {
         error: format!("{kind} probe failed: {reason}"),
-        event: format!("Container {} failed {kind} probe, will be restarted", running.container.name),
+        event,
         grace: probe.termination_grace_period_seconds.map(Duration::from_secs),
     }
 }
