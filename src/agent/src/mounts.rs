@@ -1,4 +1,4 @@
-//! Finds and removes the mounts below a directory.
+//! Reads the kernel's table of mounts, and removes the mounts below a directory.
 
 use std::ffi::OsString;
 use std::io;
@@ -34,11 +34,42 @@ pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
+/// A line of `/proc/PID/mountinfo`.
+struct Entry<'a> {
+    device: &'a [u8],
+    /// The mounted directory, within its file system.
+    root: PathBuf,
+    point: PathBuf,
+    options: &'a [u8],
+}
+
+impl Entry<'_> {
+    fn has(&self, option: &str) -> bool {
+        self.options.split(|byte| *byte == b',').any(|own| own == option.as_bytes())
+    }
+}
+
+fn parse_entries(mountinfo: &[u8]) -> impl Iterator<Item = Entry<'_>> {
+    mountinfo.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut fields = line.split(|byte| *byte == b' ').skip(2);
+        let (device, root, point, options) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        Some(Entry { device, root: unescape(root), point: unescape(point), options })
+    })
+}
+
+/// Those of `options` that the mount at `point` has in the table `own`, and a mount of its files lacks in the table `other`.
+pub(crate) fn find_lost_options<'a>(own: &[u8], other: &[u8], point: &Path, options: &[&'a str]) -> Vec<&'a str> {
+    let Some(source) = parse_entries(own).filter(|entry| entry.point == point).last() else { return Vec::new() };
+    let copies: Vec<Entry<'_>> = parse_entries(other)
+        .filter(|entry| entry.device == source.device && entry.root.starts_with(&source.root))
+        .collect();
+    options.iter().copied().filter(|option| source.has(option) && copies.iter().any(|copy| !copy.has(option))).collect()
+}
+
 /// The mount points below a directory that are not inside another one.
 fn outermost_mount_points(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
-    let points = mountinfo.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    let mut points: Vec<PathBuf> =
-        points.map(unescape).filter(|point| point.starts_with(directory) && point != directory).collect();
+    let points = parse_entries(mountinfo).map(|entry| entry.point);
+    let mut points: Vec<PathBuf> = points.filter(|point| point.starts_with(directory) && point != directory).collect();
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));
     points
@@ -65,5 +96,21 @@ mod tests {
             [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
         let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
         assert_eq!(outermost_mount_points(table.as_bytes(), Path::new("/a b")), ["/a b/x", r"/a b/x-\"].map(Path::new));
+    }
+
+    #[test]
+    fn only_the_options_that_a_mount_of_the_same_files_lacks_are_lost() {
+        let own = b"36 35 8:1 /db /pod/v rw,nosuid,noexec - ext4 /dev/sda1 rw\n";
+        for (other, lost) in [
+            ("8:1 /db /data rw,nosuid,noexec", &[][..]),
+            ("8:1 /db /data ro,nosuid", &["noexec"]),
+            ("8:1 /db/part /data rw", &["noexec", "nosuid"]),
+            ("8:1 /db-2 /data rw", &[]),
+            ("8:2 /db /data rw", &[]),
+        ] {
+            let table = format!("40 39 {other} - ext4 /dev/sda1 rw\n");
+            let found = find_lost_options(own, table.as_bytes(), Path::new("/pod/v"), &["noexec", "nosuid", "nodev"]);
+            assert_eq!(found, lost, "{other}");
+        }
     }
 }

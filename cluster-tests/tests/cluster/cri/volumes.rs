@@ -153,12 +153,13 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
     let local =
         |name: &str, options: &[&str]| json!({"local": {"path": format!("{DISK}/{name}")}, "mountOptions": options});
     let host = |name: &str, kind: &str| json!({"hostPath": {"path": format!("{DISK}/{name}"), "type": kind}});
-    let prepare = format!("mkdir -p {DISK}; cd {DISK}; mkdir -m 755 db; mkdir -m 777 ro noexec");
+    let prepare = format!("mkdir -p {DISK}; cd {DISK}; mkdir -m 755 db; mkdir -m 777 ro noexec both");
     hosts.run_on(1, &prepare).await?;
     let sources = [
         ("db", local("db", &[])),
         ("ro", local("ro", &["ro"])),
         ("noexec", local("noexec", &["noexec"])),
+        ("both", local("both", &["ro", "noexec"])),
         ("file", host("file", "FileOrCreate")),
     ];
     create_user_of(hosts, "present", &sources).await?;
@@ -177,9 +178,20 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
     }
     hosts.run(&format!("{KUBECTL} wait pod/present --for=condition=Ready --timeout=2m")).await?;
     let script = "touch /db/a; stat -c %a:%g /db; stat -c %F /file; cp /bin/true /noexec
-        { touch /ro/a; /noexec/true; } 2>&1 | grep -o -e Read-only -e denied";
-    let expected = "2775:2000\nregular empty file\nRead-only\ndenied";
-    expect(hosts, &format!("{KUBECTL} exec present -- sh -c '{script}'"), expected).await?;
+        touch /ro/a 2>&1 | grep -o Read-only";
+    let in_pod = |script: &str| format!("{KUBECTL} exec present -- sh -c '{script}'");
+    expect(hosts, &in_pod(script), "2775:2000\nregular empty file\nRead-only").await?;
+    // runc clears the option: on a read-only mount, and since 1.2 on every one.
+    let is_kept = hosts.run_on(1, "runc --version").await?.starts_with("runc version 1.1.");
+    if is_kept {
+        expect(hosts, &in_pod("/noexec/true 2>&1 | grep -o denied"), "denied").await?;
+    }
+    let warned = format!(
+        "{KUBECTL} get events --field-selector reason=FailedMount,involvedObject.name=present |
+        sed -n 's/.*options noexec of volume .\\(.*\\). have no effect: the container runtime clears them/\\1/p' | sort | xargs"
+    );
+    until("the lost options are named", || expect(hosts, &warned, if is_kept { "both" } else { "both noexec" }))
+        .await?;
     // The end of the Pod unmounts its volumes, and leaves their files.
     let uid = hosts.run(&format!("{KUBECTL} get pod present -o jsonpath={{.metadata.uid}}")).await?;
     hosts.run(&format!("{KUBECTL} delete pod present no-disk no-directory")).await?;

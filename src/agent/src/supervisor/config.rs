@@ -1,15 +1,18 @@
 //! Resolves the references of a container: to ConfigMaps, Secrets, fields, variables and volumes.
 
 use std::sync::Arc;
+use std::{fs, io};
+
+use tracing::debug;
 
 use crate::devices::Device;
 use crate::events::EventType;
-use crate::gpus;
 use crate::pod::Container;
 use crate::references::References;
 use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
 use crate::supervisor::record::PodState;
 use crate::supervisor::{environment, stored, volumes};
+use crate::{gpus, mounts};
 
 /// What all containers of a pod are started from.
 #[derive(Debug, Default)]
@@ -88,6 +91,42 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
         state.report_event(EventType::Warning, "FailedMount", &message);
     }
     Ok(Sources { references, volumes })
+}
+
+/// Warns of the restrictions in `mountOptions` that a started container lacks. CRI has no field for them, and runc clears
+/// them whenever it remounts a volume: a read-only one, and since its release 1.2 every one.
+pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, sources: &Sources, pid: i32) {
+    const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
+    let list_restrictions = |name: &str| {
+        let options = sources.references.mount_options(name);
+        Vec::from_iter(RESTRICTIONS.into_iter().filter(|known| options.iter().any(|option| option == known)))
+    };
+    let restricted: Vec<_> = (sources.volumes.iter())
+        .filter(|(name, _)| container.volume_mounts.iter().any(|mount| mount.name == **name))
+        .map(|(name, path)| (name.clone(), path.clone(), list_restrictions(name)))
+        .filter(|(_, _, options)| !options.is_empty())
+        .collect();
+    if restricted.is_empty() {
+        return;
+    }
+    let (state, container) = (Arc::clone(state), container.clone());
+    let report = move || -> io::Result<()> {
+        let (own, other) = (fs::read("/proc/self/mountinfo")?, fs::read(format!("/proc/{pid}/mountinfo"))?);
+        for (name, path, options) in restricted {
+            let lost = mounts::find_lost_options(&own, &other, &path.canonicalize()?, &options).join(",");
+            if !lost.is_empty() {
+                let message = format!(
+                    "the mount options {lost} of volume \"{name}\" have no effect: the container runtime clears them"
+                );
+                state.report_for(&container, EventType::Warning, "FailedMount", &message);
+            }
+        }
+        Ok(())
+    };
+    // The container may have exited already.
+    tokio::task::spawn_blocking(|| {
+        report().inspect_err(|error| debug!(%error, "cannot read the mounts of a container"))
+    });
 }
 
 /// Pulls the image of a container, and mounts those of its volumes. The sandbox must have been prepared.

@@ -168,7 +168,11 @@ impl ContainerSupervisor {
                 (record.image_name, record.image_id, record.sizing) = (name, id.unwrap_or_default(), sizing);
             });
         }
-        Ok(self.record_start(started?, config, number))
+        let running = self.record_start(started?, config, number);
+        if let Some(pid) = running.run.pid().filter(|_| state.profile().has_mounts) {
+            config::report_lost_options(state, container, &sources, pid);
+        }
+        Ok(running)
     }
 
     /// The restart count of the next run.
