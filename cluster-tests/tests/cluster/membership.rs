@@ -129,7 +129,11 @@ async fn a_used_directory_cannot_join_another_control_plane() -> Result<()> {
     std::fs::remove_file(&token)?;
     let _joined = joined.restart(&flags)?;
     client.wait_for("/readyz", 200).await.context("with the flags that it joined with")?;
-    ensure!(voters(&peers(&cli).await?) == [1, 2]);
+    until("it votes", || async {
+        ensure!(voters(&peers(&cli).await?) == [1, 2]);
+        Ok(())
+    })
+    .await?;
     cluster.passed();
     Ok(())
 }

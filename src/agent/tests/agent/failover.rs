@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quilt_agent::{AgentError, AgentOptions};
 
-use crate::support::{Agent, FakeControlPlane, Fault, State};
+use crate::support::{Agent, FakeControlPlane, Fault, State, content};
 
 /// With the first replica dead and the second without a leader, the agent joins through the third, and keeps using it.
 #[tokio::test]
@@ -159,9 +159,10 @@ async fn a_removed_node_can_join_again() {
     let plane = FakeControlPlane::start(1).await;
     let agent = Agent::start(plane.options("data"));
     let marker = plane.directory.path().join("marker");
-    let script = format!("trap 'echo ended > {}; exit 0' TERM; while :; do sleep 0.1; done", marker.display());
+    let script = format!("trap 'rm {0}; exit 0' TERM; echo up > {0}; while :; do sleep 0.1; done", marker.display());
     plane.place("p", "Always", &["/bin/sh", "-c", &script]);
     plane.report("p", "running", |report| report["state"] == "running").await;
+    content(&marker).await;
     plane.change(|state| {
         state.removed = true;
         state.names = vec!["other".to_owned()];
@@ -169,7 +170,7 @@ async fn a_removed_node_can_join_again() {
     });
     let error = agent.result().await.expect_err("removed");
     assert!(matches!(error, AgentError::NodeRemoved { .. }), "{error}");
-    assert!(marker.exists(), "the pod was stopped");
+    assert!(!marker.exists(), "the pod was stopped");
 
     let before = plane.state(|state| state.heartbeats.len());
     let agent = Agent::start(plane.options("data"));

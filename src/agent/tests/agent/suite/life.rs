@@ -8,7 +8,7 @@ use quilt_agent::RuntimeKind;
 use serde_json::{Value, json};
 
 use crate::suite::{Plane, container, is_running_with, output};
-use crate::support::{Agent, FakeControlPlane, POD_SUBNET, State};
+use crate::support::{Agent, FakeControlPlane, POD_SUBNET, State, content};
 
 every_runtime!(
     a_running_container_is_reported,
@@ -100,8 +100,9 @@ async fn heartbeats_report_usage(plane: &Plane) {
 /// A terminating pod is reported as ended only after its last container has exited.
 async fn a_pod_ends_with_its_last_container(plane: &Plane) {
     let agent = plane.start_agent();
-    let gate = plane.directory.path().join("gate");
-    let slow = format!("trap ':' TERM; until [ -e {} ]; do sleep 0.05; done", gate.display());
+    let [up, gate] = ["up", "gate"].map(|name| plane.directory.path().join(name));
+    let slow =
+        format!("trap ':' TERM; echo up > {}; until [ -e {} ]; do sleep 0.05; done", up.display(), gate.display());
     plane.place_spec(
         "p",
         json!({"containers": [
@@ -111,6 +112,7 @@ async fn a_pod_ends_with_its_last_container(plane: &Plane) {
         json!({}),
     );
     plane.report("p", "running", |report| report["state"] == "running").await;
+    content(&up).await;
     plane.terminate("p");
     // The slow container still has its grace period, so the placement is still reported as running.
     let ending = |report: &Value| report["state"] == "running" && container(report)["ready"] == false;

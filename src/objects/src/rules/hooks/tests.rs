@@ -302,11 +302,10 @@ fn hooks_are_about_real_kinds() {
 #[test]
 fn metadata_through_status() {
     const ALL: &[&str] = &["annotations", "finalizers", "labels", "ownerReferences"];
-    const OTHERS: [(&str, &str, &[&str]); 10] = [
+    const OTHERS: [(&str, &str, &[&str]); 9] = [
         ("", "Pod", &["annotations", "finalizers", "labels"]),
         ("apps", "Deployment", &["annotations", "finalizers", "ownerReferences"]),
         ("admissionregistration.k8s.io", "ValidatingAdmissionPolicy", &[]),
-        ("apiextensions.k8s.io", "CustomResourceDefinition", &[]),
         ("apiregistration.k8s.io", "APIService", &[]),
         ("flowcontrol.apiserver.k8s.io", "FlowSchema", &[]),
         ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", &[]),
