@@ -7,7 +7,7 @@ use crate::{nodes, runner, timing};
 
 /// The first release of Debian with containerd 2.
 const RELEASE: &str = "forky";
-const PACKAGES: &str = "dbus kmod liblzma5 linux-image-amd64 qemu-system-x86 systemd-sysv util-linux-extra";
+const PACKAGES: &str = "dbus kmod libfaketime liblzma5 linux-image-amd64 qemu-system-x86 systemd-sysv util-linux-extra";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -26,7 +26,7 @@ pub(crate) fn run(workspace: &Workspace, Args { name }: &Args) -> Result<()> {
     runner::run_serially(
         workspace,
         "all",
-        &format!("test(/^cri::/) and test(/{name}/) and not test(/long_/)"),
+        &format!("test(/^cri::/) and test(/{name}/) and not test(/long_|later_/)"),
         &variables,
     )
 }

@@ -17,6 +17,12 @@ async fn later_behaviours_hold_in_their_long_form() -> Result<()> {
     check("--long").await
 }
 
+#[tokio::test]
+#[ignore = "the part of later_behaviours_hold that cargo xtask vm runs"]
+async fn the_behaviours_of_nodes_hold() -> Result<()> {
+    check("^node/").await
+}
+
 async fn check(options: &str) -> Result<()> {
     let hosts = boot().await?;
     let (scripts, home) =

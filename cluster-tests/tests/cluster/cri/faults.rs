@@ -61,15 +61,18 @@ END
 
 /// Scripts, with what they print.
 const CHECKS: [(&str, &str); 10] = [
-    // A container that cannot reach the shim of its sandbox gets its own. The last check sees whether it has survived.
+    // A container that cannot reach the shim of its sandbox gets its own from containerd 1, and does not start with 2.
+    // The last check sees whether it has survived.
     (
-        r#"id=$(get pod/shim '.status.containerStatuses[0].containerID')
-        on 2 "rm \$(sed s,unix://,, /run/quilt/*/state/*/k8s.io/${id##*/}/address)"
+        r#"id=$(get pod/shim '.status.containerStatuses[0].containerID') own=0
+        if [[ $(get node/host-2 .status.nodeInfo.containerRuntimeVersion) = containerd://1.* ]]; then
+            own=1; on 2 "rm \$(sed s,unix://,, /run/quilt/*/state/*/k8s.io/${id##*/}/address)"
+        fi
         kubectl exec shim -- touch /tmp/end || true
         expect '1 true' get pod/shim ".status.containerStatuses[0]['restartCount', 'ready']"
-        id=$(get pod/shim '.status.containerStatuses[0].containerID'); on 2 "pgrep -cf '[-]id ${id##*/}'"
+        id=$(get pod/shim '.status.containerStatuses[0].containerID'); expect $own on 2 "pgrep -cf '[-]id ${id##*/}'"
         on 2 'echo nobody > $(dirname $(find /run /var/lib/quilt-agent -name "last_reserved_ip*"))/192.0.2.1'"#,
-        "1",
+        "",
     ),
     (
         "await_results; expect '*10.244.*' on 1 nft list map ip quilt standby_with_1
@@ -92,14 +95,14 @@ const CHECKS: [(&str, &str); 10] = [
         "",
     ),
     (
-        r#"kubectl run isolated --image nginx:1.21 --overrides '{"spec": {"hostUsers": false}}' >&2
-        why='*runtime does not support user namespaces'
-        # containerd 2 has them, but a test host hides parts of /proc, so that the Pod cannot mount one.
-        [ "$(get node/host-1 '.status.runtimeHandlers[0].features.userNamespaces')" != true ] || why='*not permitted*'
-        expect "$why" events FailedCreatePodSandBox; get pod/isolated .status.phase
+        r#"if [ "$(get node/host-1 '.status.runtimeHandlers[0].features.userNamespaces')" != true ]; then
+            kubectl run isolated --image nginx:1.21 --overrides '{"spec": {"hostUsers": false}}' >&2
+            expect '*runtime does not support user namespaces' events FailedCreatePodSandBox
+            [ $(get pod/isolated .status.phase) = Pending ]
+        fi
         kubectl patch configmap kube-root-ca.crt -n kube-system -p '{"data": {"ca.crt": "x"}}' >&2
         expect '-----BEGIN*' kubectl get configmap kube-root-ca.crt -n kube-system -o 'jsonpath={.data.ca\.crt}'"#,
-        "Pending",
+        "",
     ),
     (
         "serving() { kubectl get endpointslices -l kubernetes.io/service-name=web -o \"jsonpath={..conditions['terminating', 'serving']}\"; }

@@ -5,10 +5,8 @@ use anyhow::Result;
 use super::features::PRELUDE;
 use super::{boot, run_checks, with_agents};
 
-/// A user namespace can mount only a /proc and a /sys of which its host has a whole one.
 const START: &str = r#"kubectl create namespace features
-ssh -n root@10.0.0.2 "mkdir /run/proc /run/sys; mount -t proc proc /run/proc; mount -t sysfs sysfs /run/sys
-    mkdir -p /srv/outer/inner /srv/log; mount -t tmpfs tmpfs /srv/outer/inner
+ssh -n root@10.0.0.2 "mkdir -p /srv/outer/inner /srv/log; mount -t tmpfs tmpfs /srv/outer/inner
     sed -i 's/--runtime cri/& --shutdown-grace-period 30s --system-reserved cpu=100m/' /etc/systemd/system/quiltd-agent.service"
 cpus=$(field node/host-2 capacity.cpu)
 ssh -n root@10.0.0.2 systemctl restart quiltd-agent; await node/host-2 allocatable.cpu $((cpus * 1000 - 100))m
