@@ -1,7 +1,8 @@
 //! Resolves the references of a container: to ConfigMaps, Secrets, fields, variables and volumes.
 
+use std::fs;
+use std::io::{self, Read};
 use std::sync::Arc;
-use std::{fs, io};
 
 use tracing::debug;
 
@@ -97,6 +98,8 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
 /// them whenever it remounts a volume: a read-only one, and since its release 1.2 every one.
 pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, sources: &Sources, pid: i32) {
     const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
+    // A container may be able to add mounts of its own.
+    const TABLE_BYTES_MAX: u64 = 1 << 20;
     let list_restrictions = |name: &str| {
         let options = sources.references.mount_options(name);
         Vec::from_iter(RESTRICTIONS.into_iter().filter(|known| options.iter().any(|option| option == known)))
@@ -111,7 +114,8 @@ pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, 
     }
     let (state, container) = (Arc::clone(state), container.clone());
     let report = move || -> io::Result<()> {
-        let (own, other) = (fs::read("/proc/self/mountinfo")?, fs::read(format!("/proc/{pid}/mountinfo"))?);
+        let (own, mut other) = (fs::read("/proc/self/mountinfo")?, Vec::new());
+        fs::File::open(format!("/proc/{pid}/mountinfo"))?.take(TABLE_BYTES_MAX).read_to_end(&mut other)?;
         for (name, path, options) in restricted {
             let lost = mounts::find_lost_options(&own, &other, &path.canonicalize()?, &options).join(",");
             if !lost.is_empty() {
