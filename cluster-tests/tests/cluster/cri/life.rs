@@ -87,7 +87,7 @@ const CHECKS: [(&str, &str); 7] = [
         "init\nstarted 1.21\nstopping\nmain ends\nstarted 1.22",
     ),
     (
-        r#"uid=$(kubectl get pod order -o jsonpath={.metadata.uid})
+        r#"uid=$(kubectl get pod order -o jsonpath={.metadata.uid} | tr - .)
         ssh -n root@10.0.0.1 "for pid in \$(busybox pidof pause); do if grep -q $uid /proc/\$pid/cgroup; then kill -9 \$pid; fi; done"
         await pod/order 'containerStatuses[0].restartCount' 2; await pod/order 'containerStatuses[0].ready' true
         field pod/order 'initContainerStatuses[*].restartCount'
