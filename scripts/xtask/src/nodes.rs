@@ -12,8 +12,8 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
 /// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
-    findutils grep iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool rsyslog \
-    rsyslog-kubernetes runc sed tar util-linux";
+    findutils grep iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool restic \
+    rsyslog rsyslog-kubernetes runc sed tar util-linux";
 
 const CONDA: [&str; 4] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4", "seaweedfs==4.18"];
 
