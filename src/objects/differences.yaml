@@ -173,10 +173,9 @@ node:
     reason: groups of Pods are an alpha feature
     fields: [schedulingGroup]
     warning: 'has no effect here yet: Pods are scheduled one by one'
-  - difference: CSI, NFS, raw block devices and the older kinds of volumes are missing
-    reason: use a claim of `local-path`, or a `local` volume on a file system that the host mounts
-    fields: [volumes.csi, volumes.nfs, containers.volumeDevices, initContainers.volumeDevices,
-      ephemeralContainers.volumeDevices, volumes.awsElasticBlockStore, volumes.azureDisk, volumes.azureFile, volumes.cephfs,
+  - difference: The older kinds of volumes are missing
+    reason: use their CSI drivers
+    fields: [volumes.awsElasticBlockStore, volumes.azureDisk, volumes.azureFile, volumes.cephfs,
       volumes.cinder, volumes.fc, volumes.flexVolume, volumes.flocker, volumes.gcePersistentDisk, volumes.gitRepo,
       volumes.glusterfs, volumes.iscsi, volumes.photonPersistentDisk, volumes.portworxVolume, volumes.quobyte, volumes.rbd,
       volumes.scaleIO, volumes.storageos, volumes.vsphereVolume]

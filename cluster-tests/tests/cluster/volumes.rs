@@ -1,4 +1,4 @@
-//! A StatefulSet keeps its data while its Pods come and go, and the data is deleted with its claim.
+//! A StatefulSet keeps its data while its Pods come and go, and the data is deleted with its volume.
 
 mod model;
 
@@ -62,6 +62,10 @@ async fn a_stateful_set_keeps_its_data() -> Result<()> {
     kubectl.run(&["delete", "pod", "db-0"]).await?;
     has_run(&kubectl, "2").await?;
     kubectl.run(&["delete", "statefulset/db", "persistentvolumeclaim/data-db-0", "--timeout=60s"]).await?;
+    let volume = format!("persistentvolume/{}", text(&claim["spec"]["volumeName"]));
+    kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Released", &volume, "--timeout=60s"]).await?;
+    ensure!(data.join("db/runs").is_file(), "the data of a deleted claim is not kept");
+    kubectl.run(&["delete", &volume, "--wait=false"]).await?;
     until("the end of the volume and its data", || async {
         let left = kubectl.json(&["get", "persistentvolumes"]).await?;
         ensure!(items(&left).next().is_none() && !data.exists(), "{left}");

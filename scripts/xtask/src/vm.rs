@@ -7,7 +7,8 @@ use crate::{nodes, runner, timing};
 
 /// The first release of Debian with containerd 2.
 const RELEASE: &str = "forky";
-const PACKAGES: &str = "dbus kmod libfaketime liblzma5 linux-image-amd64 qemu-system-x86 systemd-sysv util-linux-extra";
+const PACKAGES: &str =
+    "dbus kmod libfaketime liblzma5 linux-image-amd64 nfs-kernel-server qemu-system-x86 systemd-sysv util-linux-extra";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -9,6 +9,7 @@
 //!                     ├─► tokens      of service accounts, for the volumes of pods
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
 //!                     ├─► devices     with real containers: the device plugins
+//!                     ├─► csi         with real containers: the CSI drivers
 //!                     ├─► eviction    with real containers: of pods, when the node is short of something
 //!                     ├─► gateway     the API, as containers reach it
 //!                     └─► kubelet     HTTPS endpoint
@@ -35,6 +36,7 @@ mod assignment;
 mod certificate;
 mod client;
 mod clock;
+mod csi;
 mod devices;
 mod error;
 mod events;
@@ -87,12 +89,13 @@ use std::sync::{Arc, Mutex};
 use futures::future::OptionFuture;
 use quilt_tls::crypto_provider;
 use tokio::net::TcpListener;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::client::{ControlPlane, parse_server};
+use crate::csi::Csi;
 use crate::devices::DevicePlugins;
 use crate::events::EventReporter;
 use crate::finished::Finished;
@@ -108,7 +111,8 @@ use crate::runtime::cri::CriRuntime;
 use crate::runtime::{ProcessRuntime, Runtime, SimulatedRuntime};
 use crate::session::Session;
 use crate::supervisor::Pods;
-use crate::supervisor::volumes::Directories;
+use crate::supervisor::volumes::usage::{Sizes, watch_sizes};
+use crate::supervisor::volumes::{Directories, remote};
 use crate::sync::Sync;
 use crate::trust::{Authority, Trust};
 
@@ -168,6 +172,16 @@ async fn open_runtime(
         return Ok(Arc::new(SimulatedRuntime));
     }
     Ok(Arc::new(ProcessRuntime::new(options, api)))
+}
+
+/// Serves device plugins and CSI drivers until it is dropped, unless a kubelet or another agent of this host does.
+async fn serve_plugins(pods: Arc<Pods>) {
+    match devices::listen().await {
+        Ok((_lock, listener)) => {
+            tokio::join!(devices::serve(Arc::clone(&pods.plugins), listener), csi::serve(Arc::clone(&pods.csi)));
+        }
+        Err(error) => warn!(%error, directory = devices::DIRECTORY, "this node takes no device plugins or CSI drivers"),
+    }
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpListener, AgentError> {
@@ -231,6 +245,11 @@ async fn serve(
         runtime,
         directory: data.join("pods"),
         volumes: Directories::new(data.join("volumes"), session.clone()),
+        sizes: Sizes::default(),
+        csi: Arc::new(
+            Csi::open(data.join(csi::RECORDS), session.clone()).map_err(AgentError::file(data.join(csi::RECORDS)))?,
+        ),
+        is_stopping: watch::Sender::default(),
         address,
         allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
         plugins: Arc::new(DevicePlugins::new(
@@ -266,7 +285,11 @@ async fn serve(
     sync.restore();
     if has_containers {
         // From here on, the records of all pods say which devices are taken.
-        tasks.spawn(devices::serve(Arc::clone(&pods.plugins), devices::DIRECTORY.into()));
+        tasks.spawn(serve_plugins(Arc::clone(&pods)));
+        tasks.spawn(remote::unmount_orphans(Arc::clone(&pods)));
+    }
+    if pods.runtime.profile().runs_programs {
+        tasks.spawn(watch_sizes(Arc::clone(&pods), session.clone()));
     }
     tasks.spawn(pods.clone().clean_up());
     tasks.spawn(pods.volumes.clone().catch_up_directories());

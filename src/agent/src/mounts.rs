@@ -10,20 +10,41 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
 /// Unmounts all that is below a directory, which need not exist.
 pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
+    unmount_selected(directory, is_below)
+}
+
+fn is_below(point: &Path, directory: &Path) -> bool {
+    point.starts_with(directory) && point != directory
+}
+
+/// Unmounts what is at a path. That itself is not looked up, since its file system may be broken.
+pub(crate) fn unmount_at(path: &Path) -> io::Result<()> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    unmount_selected(parent, |point, parent| point.starts_with(parent.join(name)))
+}
+
+/// `is_selected` gets a mount point, and the directory without links.
+fn unmount_selected(directory: &Path, is_selected: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         directory => directory?,
     };
     // Mounts may hide others.
     loop {
-        let points = outermost_mount_points(&std::fs::read("/proc/self/mountinfo")?, &directory);
+        let points =
+            outermost_mount_points(&std::fs::read("/proc/self/mountinfo")?, |point| is_selected(point, &directory));
         if points.is_empty() {
             return Ok(());
         }
         for point in points {
             // Otherwise the mounts inside a bind mount would be unmounted at their origin too.
-            rustix::mount::mount_change(&point, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
-                .and_then(|()| rustix::mount::unmount(&point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))
+            let detach = || {
+                rustix::mount::mount_change(&point, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+                rustix::mount::unmount(&point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+            };
+            // The first way needs no answer from the file system, whose server may be gone.
+            rustix::mount::unmount(&point, UnmountFlags::NOFOLLOW)
+                .or_else(|_is_busy| detach())
                 .map_err(|error| io::Error::other(format!("cannot unmount {}: {error}", point.display())))?;
         }
     }
@@ -32,6 +53,21 @@ pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
 pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
     let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
     Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// The same by the table of mounts, without asking a file system whose server may be gone.
+pub(crate) fn is_listed(path: &Path) -> io::Result<bool> {
+    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+    let Some(path) = parent.zip(path.file_name()).map(|(parent, name)| parent.join(name)) else { return Ok(false) };
+    Ok(parse_entries(&std::fs::read("/proc/self/mountinfo")?).any(|entry| entry.point == path))
+}
+
+/// Creates a directory to mount something on. One that exists may have a file system that is broken or slow.
+pub(crate) async fn create_directory(path: &Path) -> io::Result<()> {
+    match tokio::fs::DirBuilder::new().recursive(true).mode(0o750).create(path).await {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created,
+    }
 }
 
 /// A line of `/proc/PID/mountinfo`.
@@ -66,10 +102,10 @@ pub(crate) fn find_lost_options<'a>(own: &[u8], other: &[u8], point: &Path, opti
     options.iter().copied().filter(|option| source.has(option) && copies.iter().any(|copy| !copy.has(option))).collect()
 }
 
-/// The mount points below a directory that are not inside another one.
-fn outermost_mount_points(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
+/// The selected mount points that are not inside another one.
+fn outermost_mount_points(mountinfo: &[u8], is_selected: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let points = parse_entries(mountinfo).map(|entry| entry.point);
-    let mut points: Vec<PathBuf> = points.filter(|point| point.starts_with(directory) && point != directory).collect();
+    let mut points: Vec<PathBuf> = points.filter(|point| is_selected(point)).collect();
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));
     points
@@ -95,7 +131,8 @@ mod tests {
         let points =
             [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
         let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
-        assert_eq!(outermost_mount_points(table.as_bytes(), Path::new("/a b")), ["/a b/x", r"/a b/x-\"].map(Path::new));
+        let found = outermost_mount_points(table.as_bytes(), |point| is_below(point, Path::new("/a b")));
+        assert_eq!(found, ["/a b/x", r"/a b/x-\"].map(Path::new));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! [`References`]: what a Pod takes from other objects. They are stored with the Pod, and those of 0.3.0 are read too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
@@ -19,6 +19,8 @@ pub(crate) struct References {
     files: BTreeMap<String, BTreeMap<String, Content>>,
     pub(crate) claims: BTreeMap<String, Claimed>,
     mount_options: BTreeMap<String, Vec<String>>,
+    /// The volumes whose claims are block devices.
+    pub(crate) devices: BTreeSet<String>,
     /// When it changes, the tokens of the pod have to be replaced.
     pub(crate) token_key: String,
     pub(crate) registry_logins: Vec<RegistryLogin>,
@@ -42,6 +44,15 @@ pub(crate) enum Claimed {
     },
     /// One of these two, as 0.3.0 has stored it.
     Path(String),
+    Nfs {
+        server: String,
+        path: String,
+    },
+    /// With the driver of this PersistentVolume, which may have to expand it.
+    Csi {
+        volume: String,
+        expands_to: Option<i64>,
+    },
     /// Somewhere that the agent cannot reach.
     Unsupported,
 }
@@ -83,8 +94,11 @@ impl References {
                 }
                 Location::Local { path } => Claimed::Local(path),
                 Location::HostPath { path, kind } => Claimed::HostPath { path, kind },
+                Location::Nfs { server, path } => Claimed::Nfs { server, path },
+                Location::Csi => Claimed::Csi { volume: volume.name, expands_to: volume.expands_to },
                 Location::Unsupported => Claimed::Unsupported,
             };
+            references.devices.extend(volume.is_block.then(|| name.clone()));
             references.claims.insert(name.clone(), claimed);
             references.mount_options.insert(name, volume.mount_options);
         }

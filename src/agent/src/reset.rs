@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use quilt_durable as durable;
 use tracing::warn;
 
+use crate::csi;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::logs;
@@ -18,7 +19,7 @@ use crate::supervisor::{self, volumes};
 const LOCK: &str = "agent.lock";
 
 /// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
-const OWN_NAMES: &str = "ca.json cni containerd devices.json finished gateway.port host.json identity.json \
+const OWN_NAMES: &str = "ca.json cni containerd csi devices.json finished gateway.port host.json identity.json \
     identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart volumes";
 
 /// The data directory of an agent that does not run, and cannot start until this is dropped.
@@ -123,7 +124,9 @@ pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Resul
     let pods = data_dir.join("pods");
     let mut directories = std::fs::read_dir(&pods).into_iter().flatten().flatten();
     directories.try_for_each(|pod| logs::shared::remove(&pod.path())).map_err(AgentError::file(logs::shared::ROOT))?;
-    mounts::unmount_all(&pods).map_err(AgentError::file(pods))
+    mounts::unmount_all(&pods).map_err(AgentError::file(pods))?;
+    let records = data_dir.join(csi::RECORDS);
+    csi::remove_mounts(records.clone()).map_err(AgentError::file(records))
 }
 
 /// Returns the names of the other files.

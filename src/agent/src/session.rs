@@ -11,6 +11,8 @@ use quilt_api_types::agents::{
 use quilt_api_types::network::ClusterNetwork;
 use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
 use quilt_api_types::service::Success;
+use quilt_api_types::storage::{CsiVolume, MeasuredClaim, NodeStorage, PodVolume, StorageAccepted, VolumeSize};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
@@ -140,6 +142,31 @@ impl Session {
     pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
         Ok(self.send(request.of_new_route()).await?.body)
+    }
+
+    pub(crate) async fn report_storage(&self, body: &NodeStorage) -> Result<StorageAccepted, SessionError> {
+        self.post_to_new_route("/storage", body).await
+    }
+
+    pub(crate) async fn describe_volume(&self, placement: &str, volume: &str) -> Result<CsiVolume, SessionError> {
+        let body = PodVolume { volume: volume.to_owned() };
+        self.post_to_new_route(&format!("/placements/{placement}/csi-volume"), &body).await
+    }
+
+    pub(crate) async fn record_expansion(&self, placement: &str, body: &VolumeSize) -> Result<(), SessionError> {
+        self.post_to_new_route::<Success>(&format!("/placements/{placement}/expansion"), body).await.map(drop)
+    }
+
+    pub(crate) async fn record_usage(&self, placement: &str, body: &VolumeSize) -> Result<MeasuredClaim, SessionError> {
+        self.post_to_new_route(&format!("/placements/{placement}/claim-usage"), body).await
+    }
+
+    async fn post_to_new_route<T: DeserializeOwned + Default>(
+        &self,
+        tail: &str,
+        body: &impl Serialize,
+    ) -> Result<T, SessionError> {
+        Ok(self.send(ApiRequest::post(self.path(tail), body).of_new_route()).await?.body)
     }
 
     pub(crate) async fn report(&self, placement: &str, body: &PlacementReport) -> Result<(), SessionError> {

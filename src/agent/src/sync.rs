@@ -320,6 +320,7 @@ impl Sync {
 
     /// Stops all pods, and waits for them. If it `reports`, the control plane learns that their containers have ended.
     pub(crate) async fn stop_all(&mut self, reports: bool) {
+        self.supervisor.is_stopping.send_replace(true);
         for managed in self.pods.values() {
             managed.reporter.abort();
             let grace = managed.handle.assignment.borrow().pod.grace().min(SHUTDOWN_GRACE_MAX);

@@ -23,6 +23,7 @@ pub mod restart;
 pub mod restore;
 pub mod service;
 pub mod status;
+pub mod storage;
 pub mod support;
 pub mod tenants;
 mod verbatim;

@@ -64,6 +64,7 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 
 use self::admin::keys::Keys;
+use self::agent::claims::PodCall;
 use self::agent::known_lists::KnownLists;
 use self::agent::listing::Listings;
 use self::agent::network::Network;
@@ -414,6 +415,18 @@ impl Quilt {
             }
             Route::Agent { cluster, node, verb: AgentVerb::Tokens { placement } } => {
                 agent::tokens::create(self, call, cluster, node, placement).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::CsiVolume { placement } } => {
+                agent::csi::describe_volume(PodCall { quilt: self, call, cluster, node, placement }, body).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::Expansion { placement } } => {
+                agent::claims::record_expansion(PodCall { quilt: self, call, cluster, node, placement }, body).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::ClaimUsage { placement } } => {
+                agent::claims::record_usage(PodCall { quilt: self, call, cluster, node, placement }, body).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::Storage } => {
+                agent::csi_node::report(call, cluster, node, body).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::VolumeCreation { volume } } => {
                 agent::volumes::record_creation(call, cluster, node, volume, body).await

@@ -37,7 +37,7 @@ pub struct PendingEvent {
 }
 
 /// Reasons that nodes use in Events about their Pods, as kubelets do.
-pub const REASONS_OF_NODES: [&str; 42] = [
+pub const REASONS_OF_NODES: [&str; 47] = [
     "Created",
     "Started",
     "Killing",
@@ -57,6 +57,9 @@ pub const REASONS_OF_NODES: [&str; 42] = [
     "SandboxChanged",
     "NetworkNotReady",
     "FailedMount",
+    "FailedUnMount",
+    "FileSystemResizeSuccessful",
+    "FileSystemResizeFailed",
     "FailedSync",
     "FailedValidation",
     "ProbeWarning",
@@ -82,6 +85,9 @@ pub const REASONS_OF_NODES: [&str; 42] = [
     "SupplementalGroupsPolicyNotSupported",
     // No kubelet has this one: the runtime of the node ignores a field of the Pod.
     "Unsupported",
+    // Nor these, about the directory of a claim.
+    "ClaimOverSize",
+    "DiskAlmostFull",
 ];
 
 /// Reasons of the Events that a replica makes of the heartbeats of a Node.

@@ -306,9 +306,21 @@ pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     })
 }
 
+/// The name of a CSI volume in the status of a Node.
+#[must_use]
+pub fn name_in_use(driver: &str, handle: &str) -> String {
+    format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
 /// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a mark
 /// that the agent has chosen.
 pub const CREATED: &str = "volumes.quilt.sh/created";
+
+/// Annotation of a claim of [`LOCAL_VOLUMES`]: about how much its files take on the disk.
+pub const USED: &str = "volumes.quilt.sh/used";
+
+/// Condition of a claim: its resizer has expanded the volume, and a node has to do the rest.
+pub const RESIZE_PENDING: &str = "FileSystemResizePending";
 
 /// The PersistentVolume of a bound claim, as a node mounts it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -317,6 +329,10 @@ pub struct BoundVolume {
     pub location: Location,
     /// With `ro` if the volume is read-only.
     pub mount_options: Vec<String>,
+    /// Whether it is a device without a file system.
+    pub is_block: bool,
+    /// The size to which its node has to expand it, which only its claim can say.
+    pub expands_to: Option<i64>,
 }
 
 /// Where the data of a volume is.
@@ -328,6 +344,10 @@ pub enum Location {
     Local { path: String },
     /// At a path of the host, which `kind` checks or creates.
     HostPath { path: String, kind: String },
+    /// In an export of an NFS server.
+    Nfs { server: String, path: String },
+    /// Wherever its CSI driver keeps it.
+    Csi,
     /// Somewhere that an agent cannot reach.
     Unsupported,
 }
@@ -348,15 +368,19 @@ impl BoundVolume {
             Location::Local { path: text(&["local", "path"]) }
         } else if field::map(spec, &["hostPath"]).is_some() {
             Location::HostPath { path: text(&["hostPath", "path"]), kind: text(&["hostPath", "type"]) }
+        } else if field::map(spec, &["nfs"]).is_some() {
+            Location::Nfs { server: text(&["nfs", "server"]), path: text(&["nfs", "path"]) }
+        } else if field::map(spec, &["csi"]).is_some() {
+            Location::Csi
         } else {
             Location::Unsupported
         };
+        let is_read_only = ["csi", "nfs"].iter().any(|source| field::flag(spec, &[source, "readOnly"]));
         let options = field::items(spec, &["mountOptions"]).iter().filter_map(Value::as_str);
-        let options = options
-            .flat_map(|options| options.split(','))
-            .chain((field::get(spec, &["csi", "readOnly"]) == Some(&Value::Bool(true))).then_some("ro"));
+        let options = options.flat_map(|options| options.split(',')).chain(is_read_only.then_some("ro"));
         let name = field::text_or_empty(volume, &["metadata", "name"]).to_owned();
-        Self { name, location, mount_options: options.map(str::to_owned).collect() }
+        let is_block = text(&["volumeMode"]) == "Block";
+        Self { name, location, mount_options: options.map(str::to_owned).collect(), is_block, expands_to: None }
     }
 
     /// About how much memory it takes.
@@ -366,7 +390,8 @@ impl BoundVolume {
                 handle.len() + node.len() + mark.as_ref().map_or(0, String::len)
             }
             Location::Local { path } | Location::HostPath { path, .. } => path.len(),
-            Location::Unsupported => 0,
+            Location::Nfs { server, path } => server.len() + path.len(),
+            Location::Csi | Location::Unsupported => 0,
         };
         self.name.len()
             + location

@@ -1,8 +1,10 @@
 //! Real containers on `quiltd agent`: replicas on hosts 1 to 3 as the manual starts them, and agents beside the first two.
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
+mod claims;
 mod conformance;
 mod crashes;
+mod csi;
 mod devices;
 mod extensions;
 mod faults;
@@ -92,6 +94,25 @@ async fn a_node_has_what_tools_and_plugins_expect() -> Result<()> {
     };
     let second = async { features::check(&hosts).await.context("features") };
     with_agents(&hosts, "", Box::pin(async { tokio::try_join!(first, second).map(drop) })).await
+}
+
+async fn check_storage(rounds: usize) -> Result<()> {
+    let hosts = boot().await?;
+    claims::prepare(&hosts).await?;
+    let first = async { csi::check(&hosts, rounds).await.context("CSI") };
+    let second = async { claims::check(&hosts).await.context("claims") };
+    with_agents(&hosts, "", Box::pin(async { tokio::try_join!(first, second).map(drop) })).await
+}
+
+#[tokio::test]
+async fn volumes_of_drivers_and_servers_are_mounted() -> Result<()> {
+    check_storage(2).await
+}
+
+#[tokio::test]
+#[ignore = "takes ten minutes"]
+async fn no_mount_leaks_through_long_outages() -> Result<()> {
+    check_storage(100).await
 }
 
 #[tokio::test]

@@ -199,7 +199,7 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
     until("only the files are left", || hosts.run_on(1, &left)).await.map(drop)
 }
 
-/// Nothing stays mounted, and the data of the claim goes with it.
+/// Nothing stays mounted, and the data of the claim goes with its volume.
 async fn check_removal(hosts: &Hosts) -> Result<()> {
     let uid = hosts.run(&format!("{KUBECTL} get pod user -o jsonpath={{.metadata.uid}}")).await?;
     let volume = hosts.run(&format!("{KUBECTL} get pvc notes -o jsonpath={{.spec.volumeName}}")).await?;
@@ -214,7 +214,7 @@ async fn check_removal(hosts: &Hosts) -> Result<()> {
             ),
         )
         .await?;
-    hosts.run(&format!("{KUBECTL} delete pvc notes; kubectl wait --for=delete pv/{volume} --timeout=2m")).await?;
+    hosts.run(&format!("{KUBECTL} delete pvc notes; kubectl delete pv/{volume} --timeout=2m")).await?;
     hosts.run_on(1, &format!("! ls {data}")).await.map(drop)
 }
 

@@ -250,6 +250,9 @@ impl Model {
             }
             (Step::DeleteClaim, Some(claim)) if data.content != Content::Unknown => {
                 self.delete_pod(&mut data).await?;
+                // So that its deletion begins at once, and races with the next steps.
+                let patch = json!({"metadata": {"annotations": {"volumes.quilt.sh/keep-deleted": "false"}}});
+                self.api.patch(&data.path(), &patch).await?.expect(200)?;
                 self.delete(&format!("{CLAIMS}/{claim}")).await?;
                 data.claim = None;
             }

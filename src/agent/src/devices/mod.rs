@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use self::api::device_plugin_client::DevicePluginClient;
-pub(crate) use self::registration::{DIRECTORY, serve};
+pub(crate) use self::registration::{DIRECTORY, listen, serve};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const AWAY: &str = "its device plugin is not running";

@@ -27,12 +27,8 @@ pub(crate) const DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
 
-/// Serves plugins until it is dropped, unless a kubelet or another agent of this host does.
-pub(crate) async fn serve(plugins: Arc<DevicePlugins>, directory: PathBuf) {
-    let (_lock, listener) = match listen(&directory).await {
-        Ok(listening) => listening,
-        Err(error) => return warn!(%error, directory = %directory.display(), "this node takes no device plugins"),
-    };
+/// Serves plugins until it is dropped.
+pub(crate) async fn serve(plugins: Arc<DevicePlugins>, listener: UnixListener) {
     let (registered, mut requests) = mpsc::channel(16);
     let incoming = stream::poll_fn(move |context| {
         listener.poll_accept(context).map(|accepted| Some(accepted.map(|(stream, _)| stream)))
@@ -44,7 +40,7 @@ pub(crate) async fn serve(plugins: Arc<DevicePlugins>, directory: PathBuf) {
         while let Some(api::RegisterRequest { endpoint, resource_name, .. }) = requests.recv().await {
             let task = streams.entry(resource_name.clone()).or_default();
             task.shutdown().await;
-            task.spawn(follow(Arc::clone(&plugins), resource_name, directory.join(endpoint)));
+            task.spawn(follow(Arc::clone(&plugins), resource_name, Path::new(DIRECTORY).join(endpoint)));
         }
     };
     tokio::select! {
@@ -53,8 +49,9 @@ pub(crate) async fn serve(plugins: Arc<DevicePlugins>, directory: PathBuf) {
     }
 }
 
-/// Plugins register again when their own socket vanishes, or when this one is new.
-async fn listen(directory: &Path) -> io::Result<(File, UnixListener)> {
+/// Plugins register again when their own socket vanishes, or when this one is new. The file locks the directory.
+pub(crate) async fn listen() -> io::Result<(File, UnixListener)> {
+    let directory = Path::new(DIRECTORY);
     directory.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if !directory.exists() {
         durable::private_directory(directory)?;

@@ -118,14 +118,16 @@ impl Monitor {
         }
     }
 
-    /// Removes images or evicts one pod, if the node is still short of something.
+    /// Removes images and the data of deleted claims, or evicts one pod, if the node is still short of something.
     async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
         // Without the runtime the wrong pods would be chosen, one after the other, and none would end.
         if !is_runtime_up(pods).await {
             return;
         }
-        if self.shortages().first().is_some_and(|shortage| shortage.resource.pressure() == Pressure::Disk) {
+        let is_short = || self.shortages().first().is_some_and(|it| it.resource.pressure() == Pressure::Disk);
+        if is_short() {
             let _slow = timeout(EVICTION_TIMEOUT, pods.runtime.reclaim_disk()).await;
+            let _slow = timeout(EVICTION_TIMEOUT, volumes::reclaim_released(pods, is_short)).await;
         }
         let Some(&shortage) = self.shortages().first() else { return };
         let measured = consumption::measure(pods, candidates(pods), shortage.resource).await;

@@ -9,11 +9,12 @@ use serde_json::{Map, Value, json};
 
 use super::process::boot_time;
 use super::sample::{Depth, PodSample, Sample};
-use super::volumes::{FIGURES, Figures, measure_disk};
+use super::volumes::FIGURES;
 use crate::clock;
 use crate::host::read_text;
 use crate::runtime::statistics::{Counter, Statistics};
 use crate::supervisor::Pods;
+use crate::supervisor::volumes::usage::{Figures, measure_disk};
 use crate::supervisor::volumes::{self, DiskUsage};
 use crate::usage::cpu_nano;
 

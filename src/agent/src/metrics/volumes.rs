@@ -1,13 +1,14 @@
-//! How full the volumes of pods are. A claim shares its disk with others, so its figures are those of the disk.
+//! How full the volumes of pods are. A directory shares its disk with others, so its capacity is that of the disk.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use super::resources::Series;
 use crate::pod::Volume;
+use crate::references::Claimed;
 use crate::supervisor::PodState;
-use crate::supervisor::volumes::{self, DiskUsage};
+use crate::supervisor::volumes::usage::{Figures, measure_disk};
+use crate::supervisor::volumes::{self, remote};
 
 /// The names in the summary, and the ends of the names of the metrics.
 pub(super) const FIGURES: [(&str, &str); 6] = [
@@ -19,33 +20,21 @@ pub(super) const FIGURES: [(&str, &str); 6] = [
     ("inodesUsed", "inodes_used"),
 ];
 
-/// In the order of [`FIGURES`].
-pub(super) type Figures = [u64; 6];
-
-/// Those of the file system that has the path. With `own`, only that counts as used.
-pub(super) fn measure_disk(path: &Path, own: Option<DiskUsage>) -> Option<Figures> {
-    let disk = rustix::fs::statvfs(path).ok()?;
-    let whole = DiskUsage {
-        bytes: disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize,
-        inodes: disk.f_files.saturating_sub(disk.f_ffree),
-    };
-    let used = own.unwrap_or(whole);
-    Some([
-        disk.f_blocks * disk.f_frsize,
-        disk.f_bavail * disk.f_frsize,
-        used.bytes,
-        disk.f_files,
-        disk.f_ffree,
-        used.inodes,
-    ])
-}
-
 /// The volumes that are `wanted`, without paths of the host and images.
 pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec<(Volume, Figures)> {
-    let (pod, paths) = (state.pod(), state.volumes.paths());
+    let (pod, paths, references) = (state.pod(), state.volumes.paths(), state.references().unwrap_or_default());
     let measure = |volume: &Volume| {
+        if remote::find_source(volume, &references).is_some() {
+            return Some((volume.clone(), state.volumes.remote.figures(&volume.name)?));
+        }
         let path = paths.get(&volume.name).filter(|_| volume.host_path.is_none() && volume.image.is_none())?;
-        let own = volume.persistent_volume_claim.is_none().then(|| volumes::measure(path));
+        let own = match references.claims.get(&volume.name) {
+            Some(Claimed::Directory(directory)) => Some(state.pods.sizes.find(&directory.name).unwrap_or_default()),
+            _ if references.devices.contains(&volume.name) => return None,
+            Some(_) => None,
+            None if volume.persistent_volume_claim.is_some() => return None,
+            None => Some(volumes::measure(path)),
+        };
         Some((volume.clone(), measure_disk(path, own)?))
     };
     pod.spec.volumes.iter().filter(|volume| wanted(volume)).filter_map(measure).collect()
@@ -67,7 +56,7 @@ pub(super) fn encode_claims(pods: &[Arc<PodState>]) -> String {
         for ((_, name), value) in FIGURES.into_iter().zip(figures) {
             let labels = vec![("namespace", namespace.clone()), ("persistentvolumeclaim", claim.clone())];
             series.add(
-                (&format!("kubelet_volume_stats_{name}"), "Of the file system that has the claim"),
+                (&format!("kubelet_volume_stats_{name}"), "Of the claim, or of the disk that it shares"),
                 labels,
                 value,
                 1.0,

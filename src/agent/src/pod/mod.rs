@@ -156,7 +156,9 @@ impl PodSpec {
     pub(crate) fn list_used_volumes(&self) -> BTreeSet<&str> {
         let mounted = self.all_containers().flat_map(|container| &container.volume_mounts).map(|mount| &*mount.name);
         let variables = self.all_containers().flat_map(|container| &container.env);
+        let devices = self.all_containers().flat_map(|container| &container.volume_devices).map(|it| &*it.name);
         mounted
+            .chain(devices)
             .chain(variables.filter_map(|env| Some(&*env.value_from.as_ref()?.file_key_ref.as_ref()?.volume_name)))
             .collect()
     }
@@ -187,8 +189,7 @@ pub(crate) struct Container {
     pub(crate) env_from: Vec<Value>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volume_mounts: Vec<VolumeMount>,
-    /// Real containers that have any are refused.
-    pub(crate) volume_devices: Vec<Value>,
+    pub(crate) volume_devices: Vec<VolumeDevice>,
     pub(crate) resources: Resources,
     pub(crate) resize_policy: Vec<resize::ResizePolicy>,
     pub(crate) restart_policy: Option<RestartPolicy>,
@@ -302,9 +303,19 @@ pub(crate) struct Volume {
     pub(crate) downward_api: Option<DownwardApi>,
     pub(crate) persistent_volume_claim: Option<ClaimSource>,
     pub(crate) csi: Option<CsiSource>,
+    pub(crate) nfs: Option<NfsSource>,
     pub(crate) image: Option<ImageSource>,
     #[serde(flatten)]
     pub(crate) others: BTreeMap<String, Value>,
+}
+
+impl Volume {
+    /// Whether its source says so.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only)
+            || self.nfs.as_ref().is_some_and(|nfs| nfs.read_only)
+            || self.csi.as_ref().is_some_and(|csi| csi.read_only)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -312,6 +323,21 @@ pub(crate) struct Volume {
 pub(crate) struct ImageSource {
     pub(crate) reference: String,
     pub(crate) pull_policy: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct NfsSource {
+    pub(crate) server: String,
+    pub(crate) path: String,
+    pub(crate) read_only: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct VolumeDevice {
+    pub(crate) name: String,
+    pub(crate) device_path: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -325,6 +351,7 @@ pub(crate) struct ClaimSource {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct CsiSource {
     pub(crate) driver: String,
+    pub(crate) read_only: bool,
     pub(crate) volume_attributes: BTreeMap<String, String>,
 }
 

@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use tracing::debug;
 
+use crate::assignment::Tokens;
 use crate::devices::Device;
 use crate::events::EventType;
 use crate::pod::Container;
 use crate::references::References;
 use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
 use crate::supervisor::record::PodState;
+use crate::supervisor::volumes::remote;
 use crate::supervisor::{environment, stored, volumes};
 use crate::{gpus, mounts};
 
@@ -52,8 +54,7 @@ fn report_failed_mount(state: &PodState, message: String) -> StartError {
 
 /// Creates the directories of claims that have never had one.
 pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
-    let references =
-        state.assignment.borrow().references.clone().filter(|_| state.profile().runs_programs).unwrap_or_default();
+    let references = state.references().filter(|_| state.profile().runs_programs).unwrap_or_default();
     for directory in references.directories() {
         let created = state.pods.volumes.create_once(directory, state.profile().has_mounts).await;
         let failed =
@@ -63,6 +64,21 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
     Ok(())
 }
 
+/// Mounts the volumes of CSI drivers and NFS servers.
+pub(super) async fn mount_remote(state: &PodState) -> Result<(), StartError> {
+    if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(remote::may_be_remote) {
+        return Ok(());
+    }
+    let Some(references) = state.references().or_else(|| Some(Arc::new(read_stored(state)?.0))) else { return Ok(()) };
+    Box::pin(remote::mount_all(state, &references)).await.map_err(|message| report_failed_mount(state, message))
+}
+
+/// What the previous run of the agent had got for the pod, once the control plane has had its time to answer.
+fn read_stored(state: &PodState) -> Option<(References, Tokens)> {
+    let is_alone = state.profile().control_plane_timeout.is_some_and(|timeout| state.pods.started.elapsed() >= timeout);
+    is_alone.then(|| stored::read(state.directory())).flatten()
+}
+
 /// Also creates the volumes of the pod.
 pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     if !state.profile().runs_programs {
@@ -70,11 +86,11 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     }
     let assignment = state.assignment.borrow().clone();
     let pod = &assignment.pod;
-    let is_alone = state.profile().control_plane_timeout.is_some_and(|timeout| state.pods.started.elapsed() >= timeout);
-    let stored = || is_alone.then(|| stored::read(state.directory())).flatten();
     let known = match (assignment.references, assignment.tokens) {
         (Some(references), Some(tokens)) => Some((references, tokens)),
-        (references, _) => stored().map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens)),
+        (references, _) => {
+            read_stored(state).map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens))
+        }
     };
     let Some((references, tokens)) = known else {
         return Err(SourceError::NotSent);
@@ -188,6 +204,8 @@ pub(super) fn resolve(
     if state.profile().has_mounts {
         config.devices =
             gpus::devices(&pod, container).map_err(StartError::configuration)?.into_iter().map(Device::at).collect();
+        let claimed = volumes::list_devices(&pod, container, (references, volumes));
+        config.devices.extend(claimed.map_err(StartError::configuration)?);
     }
     if state.profile().has_sandboxes {
         config.target = target(state, &container.target_container_name)?;

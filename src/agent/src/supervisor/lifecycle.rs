@@ -20,6 +20,7 @@ use crate::supervisor::observation::{ContainerRecord, ContainerState, DEADLINE_E
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::sandbox::{self, SandboxState};
 use crate::supervisor::stop::{self, Stop, StopCause};
+use crate::supervisor::volumes::remote;
 use crate::supervisor::{changed, resize, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
@@ -32,6 +33,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         () = refresh_volumes(&state) => {}
         () = state.pods.volumes.record_found(state.assignment.clone()) => {}
         () = resize::follow(&state) => {}
+        () = Box::pin(remote::maintain(&state)) => {}
         () = run_containers(&state, &stop) => {}
     }
     if state.profile().has_sandboxes && state.seen().borrow().progress != Progress::Active {

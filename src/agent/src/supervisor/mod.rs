@@ -49,6 +49,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::assignment::Assignment;
+use crate::csi::Csi;
 use crate::devices::DevicePlugins;
 use crate::events::EventReporter;
 use crate::logs;
@@ -99,6 +100,10 @@ pub(crate) struct Pods {
     /// Contains a directory for each pod, named by its uid.
     pub(crate) directory: PathBuf,
     pub(crate) volumes: volumes::Directories,
+    pub(crate) sizes: volumes::usage::Sizes,
+    pub(crate) csi: Arc<Csi>,
+    /// Set once the agent stops with its pods, among which are the CSI drivers.
+    pub(crate) is_stopping: watch::Sender<bool>,
     pub(crate) address: IpAddr,
     /// Of the node, as Kubernetes quantities.
     pub(crate) allocatable: Value,

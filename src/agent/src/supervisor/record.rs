@@ -19,6 +19,7 @@ use crate::clock;
 use crate::events::EventType;
 use crate::logs::PodLogs;
 use crate::pod::{Container, Pod};
+use crate::references::References;
 use crate::runtime::Sandbox;
 use crate::runtime::profile::Profile;
 use crate::supervisor::environment::NodeFields;
@@ -72,7 +73,7 @@ pub(super) enum Slot {
 
 #[derive(Debug)]
 pub(crate) struct PodState {
-    pub(super) pods: Arc<Pods>,
+    pub(crate) pods: Arc<Pods>,
     pub(crate) sandbox: Box<dyn Sandbox>,
     pub(super) sandbox_state: watch::Sender<SandboxState>,
     /// Held while the sandbox is prepared.
@@ -117,6 +118,11 @@ impl PodState {
 
     pub(crate) fn pod(&self) -> Arc<Pod> {
         self.assignment.borrow().pod.clone()
+    }
+
+    /// `None` until the control plane has sent them.
+    pub(crate) fn references(&self) -> Option<Arc<References>> {
+        self.assignment.borrow().references.clone()
     }
 
     pub(crate) fn seen(&self) -> watch::Receiver<Observation> {

@@ -51,6 +51,9 @@ resource_kinds! {
     PRIORITY_CLASSES = "scheduling.k8s.io" "priorityclasses" "scheduling.k8s.io/v1" "PriorityClass";
     PERSISTENT_VOLUME_CLAIMS = "" "persistentvolumeclaims" "v1" "PersistentVolumeClaim";
     PERSISTENT_VOLUMES = "" "persistentvolumes" "v1" "PersistentVolume";
+    CSI_DRIVERS = "storage.k8s.io" "csidrivers" "storage.k8s.io/v1" "CSIDriver";
+    CSI_NODES = "storage.k8s.io" "csinodes" "storage.k8s.io/v1" "CSINode";
+    VOLUME_ATTACHMENTS = "storage.k8s.io" "volumeattachments" "storage.k8s.io/v1" "VolumeAttachment";
     WORKLOADS = "quilt.sh" "workloads" "quilt.sh/v1" "Workload";
     DEPLOYMENTS = "apps" "deployments" "apps/v1" "Deployment";
     REPLICA_SETS = "apps" "replicasets" "apps/v1" "ReplicaSet";

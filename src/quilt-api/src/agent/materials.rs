@@ -207,6 +207,6 @@ fn locate(volume: BoundVolume) -> ClaimLocation {
         Location::Local { path } | Location::HostPath { path, .. } => {
             ClaimLocation { path: Some(path), ..ClaimLocation::default() }
         }
-        Location::Unsupported => ClaimLocation::default(),
+        Location::Nfs { .. } | Location::Csi | Location::Unsupported => ClaimLocation::default(),
     }
 }

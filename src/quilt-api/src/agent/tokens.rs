@@ -20,7 +20,7 @@ use crate::{Quilt, refuse};
 const TTL_SECS_MIN: u64 = 600;
 const TTL_SECS: u64 = 3600;
 /// The most tokens of a Pod.
-const TOKENS_MAX: usize = 32;
+pub(super) const TOKENS_MAX: usize = 32;
 
 pub(crate) async fn create(
     quilt: &Quilt,
@@ -61,6 +61,11 @@ pub(super) fn needs_tokens(pod: &Value) -> bool {
     Wanted::of(pod).next().is_some()
 }
 
+/// How long the token is valid that a volume or a CSI driver asks for.
+pub(super) fn read_ttl_secs(request: &Value) -> u64 {
+    field::int(request, &["expirationSeconds"]).map_or(TTL_SECS, i64::unsigned_abs).clamp(TTL_SECS_MIN, TTL_SECS_MAX)
+}
+
 /// A token that a projected volume asks for.
 struct Wanted<'a> {
     volume: &'a str,
@@ -82,9 +87,7 @@ impl<'a> Wanted<'a> {
                     .map(str::to_owned)
                     .into_iter()
                     .collect(),
-                ttl_secs: field::int(token, &["expirationSeconds"])
-                    .map_or(TTL_SECS, i64::unsigned_abs)
-                    .clamp(TTL_SECS_MIN, TTL_SECS_MAX),
+                ttl_secs: read_ttl_secs(token),
             })
         })
     }

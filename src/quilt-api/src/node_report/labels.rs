@@ -38,6 +38,11 @@ fn is_label(name: &str, value: &str) -> bool {
     !own && names::qualified_name(name).is_empty() && names::label_value(value).is_empty()
 }
 
+/// Whether a node may give itself the label.
+pub(crate) fn is_own_label(name: &str, value: &str) -> bool {
+    is_label(name, value) && !is_restricted_label(name)
+}
+
 pub(super) fn restricted<'a>(sent: &'a Strings, node: &Value) -> Option<&'a str> {
     let before: Strings = accepted_before(node, well_known::LABELS);
     let is_new = |name: &String, value: &String| before.get(name) != Some(value) && label(node, name) != Some(value);

@@ -15,8 +15,9 @@ use bytes::Bytes;
 pub use pull_secrets::Login;
 use serde_json::Value;
 
+use crate::condition;
 use crate::field::{self, items, text_or_empty};
-use crate::volumes::{BoundVolume, ephemeral_claim_name};
+use crate::volumes::{self, BoundVolume, RESIZE_PENDING, ephemeral_claim_name};
 
 /// What the references of one Pod may add up to.
 pub const BYTES_MAX: usize = 32 << 20;
@@ -149,6 +150,28 @@ pub fn references(pod: &Value) -> BTreeSet<(Referred, String)> {
     found
 }
 
+/// The claim behind a volume of a Pod and its PersistentVolume, if they are bound to each other.
+pub fn find_claim(
+    pod: &Value,
+    volume: &Value,
+    find: &mut dyn FnMut(Referred, &str) -> Option<Arc<Value>>,
+) -> Option<[Arc<Value>; 2]> {
+    let own_name = || ephemeral_claim_name(text_or_empty(pod, &["metadata", "name"]), text_or_empty(volume, &["name"]));
+    let ephemeral = field::get(volume, &["ephemeral"]).map(|_| own_name());
+    let named = text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
+    let claim = find(Referred::Claim, ephemeral.as_deref().unwrap_or(named))?;
+    let is_pod = |owner: &Value| {
+        field(owner, &["controller"]) == true && field(owner, &["uid"]) == field(pod, &["metadata", "uid"])
+    };
+    let is_foreign = ephemeral.is_some() && !items(&claim, &["metadata", "ownerReferences"]).iter().any(is_pod);
+    if is_foreign || field(&claim, &["status", "phase"]) != "Bound" {
+        return None;
+    }
+    // A claim can name any volume, also one with the data of another namespace.
+    let bound = find(Referred::Volume, text_or_empty(&claim, &["spec", "volumeName"]))?;
+    (field(&bound, &["spec", "claimRef", "uid"]) == field(&claim, &["metadata", "uid"])).then_some([claim, bound])
+}
+
 /// Null if it is absent.
 fn field<'a>(parent: &'a Value, path: &[&str]) -> &'a Value {
     field::get(parent, path).unwrap_or(&Value::Null)
@@ -241,29 +264,14 @@ impl Resolver<'_> {
     }
 
     fn add_claim(&mut self, pod: &Value, volume: &Value) -> Result<(), TooLarge> {
-        let Some(bound) = self.find_bound_volume(pod, volume) else { return Ok(()) };
-        let bound = BoundVolume::read(&bound);
+        let find = &mut |kind, name: &str| self.object(kind, name);
+        let Some([claim, bound]) = find_claim(pod, volume, find) else { return Ok(()) };
+        let size = volumes::bytes(&bound, &["spec", "capacity", "storage"]);
+        let expands_to = size.filter(|_| condition::is_true(&claim, RESIZE_PENDING));
+        let bound = BoundVolume { expands_to, ..BoundVolume::read(&bound) };
         self.count(bound.bytes())?;
         self.resolved.claims.insert(text_or_empty(volume, &["name"]).to_owned(), bound);
         Ok(())
-    }
-
-    fn find_bound_volume(&mut self, pod: &Value, volume: &Value) -> Option<Arc<Value>> {
-        let own_name =
-            || ephemeral_claim_name(text_or_empty(pod, &["metadata", "name"]), text_or_empty(volume, &["name"]));
-        let ephemeral = field::get(volume, &["ephemeral"]).map(|_| own_name());
-        let named = text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
-        let claim = self.object(Referred::Claim, ephemeral.as_deref().unwrap_or(named))?;
-        let is_pod = |owner: &Value| {
-            field(owner, &["controller"]) == true && field(owner, &["uid"]) == field(pod, &["metadata", "uid"])
-        };
-        let is_foreign = ephemeral.is_some() && !items(&claim, &["metadata", "ownerReferences"]).iter().any(is_pod);
-        if is_foreign || field(&claim, &["status", "phase"]) != "Bound" {
-            return None;
-        }
-        // A claim can name any volume, also one with the data of another namespace.
-        let bound = self.object(Referred::Volume, text_or_empty(&claim, &["spec", "volumeName"]))?;
-        (field(&bound, &["spec", "claimRef", "uid"]) == field(&claim, &["metadata", "uid"])).then_some(bound)
     }
 
     fn add_logins(&mut self, name: &str) -> Result<(), TooLarge> {

@@ -46,10 +46,13 @@ impl std::fmt::Debug for Cleaner {
     }
 }
 
-/// Whether a Pod may still write to a directory. It may have been deleted by force, so that its claim could go.
-fn uses(state: &PodState, handle: &str) -> bool {
-    let references = state.assignment.borrow().references.clone().unwrap_or_default();
-    state.seen().borrow().progress == Progress::Active && references.directories().any(|it| it.name == handle)
+/// A Pod that may still write to a directory. It may have been deleted by force, so that its claim could go.
+pub(super) fn find_user(pods: &Pods, handle: &str) -> Option<String> {
+    let uses = |state: &Arc<PodState>| {
+        let references = state.references().unwrap_or_default();
+        state.seen().borrow().progress == Progress::Active && references.directories().any(|it| it.name == handle)
+    };
+    pods.all().into_iter().find(uses).map(|state| state.pod().name.clone())
 }
 
 impl Sandbox for Cleaner {
@@ -62,8 +65,7 @@ impl Sandbox for Cleaner {
         _attempt: Attempt<'a>,
         _config: &'a ContainerConfig,
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
-        let find_user =
-            |handle: &str| self.pods.all().into_iter().find(|it| uses(it, handle)).map(|it| it.pod().name.clone());
+        let find_user = |handle: &str| find_user(&self.pods, handle);
         Box::pin(async move {
             let waits = |error| StartError {
                 reason: StartError::CREATING,

@@ -168,7 +168,7 @@ pub(super) fn publish(directory: &Path, files: &Files, access: impl Fn(&str) -> 
 
 fn has_exactly(version: &Path, files: &Files) -> bool {
     let mut count = 0;
-    let counted = tree::walk(version, |_, _, stat| {
+    let counted = tree::walk(version, false, |_, _, stat| {
         count += usize::from(tree::file_type(stat) != FileType::Directory);
         Ok(())
     });

@@ -7,12 +7,17 @@ mod cleaner;
 mod directories;
 mod files;
 mod mount;
+mod nfs;
+mod reclaim;
+pub(crate) mod remote;
 mod tree;
+pub(crate) mod usage;
 
 pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
 pub(crate) use directories::Directories;
 pub(super) use mount::read_beneath;
+pub(crate) use reclaim::reclaim_released;
 pub(crate) use tree::{DiskUsage, delete, measure};
 
 use std::cell::Cell;
@@ -29,7 +34,8 @@ use quilt_values::references::BYTES_MAX;
 use quilt_values::well_known::LOCAL_VOLUMES;
 
 use crate::assignment::Tokens;
-use crate::pod::{Container, HostPath, Pod, Resources, Volume};
+use crate::devices::Device;
+use crate::pod::{Container, HostPath, Pod, Resources, Volume, VolumeDevice};
 use crate::references::{Claimed, References};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
 use crate::supervisor::environment::{NodeFields, expand};
@@ -47,12 +53,18 @@ pub(crate) struct Volumes {
     writing: Mutex<()>,
     /// As of the last time that all were created.
     paths: Mutex<VolumePaths>,
+    pub(crate) remote: remote::Remote,
 }
 
 impl Volumes {
     /// `pod` is the directory of the pod.
     pub(super) fn new(pod: &Path) -> Self {
-        Self { directory: pod.join(DIRECTORY), writing: Mutex::new(()), paths: Mutex::default() }
+        Self {
+            directory: pod.join(DIRECTORY),
+            writing: Mutex::new(()),
+            paths: Mutex::default(),
+            remote: remote::Remote::default(),
+        }
     }
 
     pub(crate) fn paths(&self) -> VolumePaths {
@@ -93,7 +105,13 @@ impl Volumes {
         if let Some(host) = &volume.host_path {
             return on_host(host);
         }
+        if node.profile.has_mounts && remote::find_source(volume, references).is_some() {
+            return self.remote.find(name);
+        }
         if let Some(claim) = &volume.persistent_volume_claim {
+            if node.profile.has_mounts && references.devices.contains(name) {
+                return claimed_device(references.claims.get(name));
+            }
             let path = claimed(volume, references, node)?;
             let options = references.mount_options(name);
             if !node.profile.has_mounts
@@ -119,8 +137,10 @@ impl Volumes {
             return std::fs::create_dir_all(&path).map(|()| path).map_err(failed);
         }
         if volume.empty_dir.is_none() && !files::has_files(volume) {
-            let csi = volume.csi.as_ref().map(|_| "csi").or_else(|| volume.image.as_ref().map(|_| "image"));
-            let kind = csi.or_else(|| volume.others.keys().next().map(String::as_str)).unwrap_or("no source");
+            let known =
+                [("csi", volume.csi.is_some()), ("nfs", volume.nfs.is_some()), ("image", volume.image.is_some())];
+            let known = known.into_iter().find_map(|(kind, is_set)| is_set.then_some(kind));
+            let kind = known.or_else(|| volume.others.keys().next().map(String::as_str)).unwrap_or("no source");
             return Err(format!("volume \"{name}\" ({kind}) is not supported by this agent"));
         }
         let path = self.directory.join(name);
@@ -157,9 +177,7 @@ impl Volumes {
         let context = &pod.spec.security_context;
         let marker = self.directory.join(format!(".group-{volume}"));
         let Some(group) = context.fs_group.filter(|_| !marker.exists()) else { return Ok(()) };
-        if context.fs_group_change_policy != "OnRootMismatch" || !tree::belongs_to_group(path, group) {
-            tree::give_to_group(path, group)?;
-        }
+        tree::choose_policy(&context.fs_group_change_policy)(path, group)?;
         durable::private_directory(&marker)
     }
 
@@ -173,9 +191,6 @@ impl Volumes {
         node: NodeFields<'_>,
     ) -> Result<Vec<Mount>, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if node.profile.has_mounts && !container.volume_devices.is_empty() {
-            return Err("volumeDevices are not supported by this agent".to_owned());
-        }
         let binds = self.directory.join(".subpaths").join(&container.name);
         if binds.exists() {
             delete(&binds).map_err(|error| format!("cannot remove the subPaths of the last run: {error}"))?;
@@ -207,11 +222,10 @@ impl Volumes {
             }
             let has_files = node.profile.has_mounts && files::has_files(volume);
             with_files.extend(has_files.then_some(index));
-            let is_read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only);
             mounts.push(Mount {
                 host_path,
                 container_path: wanted.mount_path.clone(),
-                read_only: wanted.read_only || has_files || is_read_only_claim || volume.image.is_some(),
+                read_only: wanted.read_only || has_files || volume.is_read_only() || volume.image.is_some(),
                 recursive_read_only: wanted.recursive_read_only.clone(),
                 is_of_host: volume.host_path.is_some() || volume.image.is_some(),
                 propagation: wanted.mount_propagation,
@@ -223,6 +237,44 @@ impl Volumes {
         }
         Ok(mounts)
     }
+}
+
+/// The block devices of a container. Each volume must be used as what it is: the runtime takes a directory for all the
+/// devices in it, which a container may have made.
+pub(super) fn list_devices(
+    pod: &Pod,
+    container: &Container,
+    (references, volumes): (&References, &VolumePaths),
+) -> Result<Vec<Device>, String> {
+    if let Some(mount) = container.volume_mounts.iter().find(|mount| references.devices.contains(&mount.name)) {
+        return Err(format!("volume {} has volumeMode Block, but is specified in volumeMounts", mount.name));
+    }
+    let describe = |VolumeDevice { name, device_path }: &VolumeDevice| {
+        let path = volumes.get(name).filter(|_| references.devices.contains(name));
+        let path =
+            path.ok_or_else(|| format!("volume {name} has volumeMode Filesystem, but is specified in volumeDevices"))?;
+        let is_read_only = pod.spec.volumes.iter().any(|volume| volume.name == *name && volume.is_read_only())
+            || references.mount_options(name).iter().any(|option| option == "ro");
+        Ok(Device {
+            host_path: existing_device(path)?.display().to_string(),
+            container_path: device_path.clone(),
+            permissions: if is_read_only { "r" } else { "rwm" }.to_owned(),
+        })
+    };
+    container.volume_devices.iter().map(describe).collect()
+}
+
+fn claimed_device(claimed: Option<&Claimed>) -> Result<PathBuf, String> {
+    match claimed {
+        Some(Claimed::Local(path)) => existing_device(Path::new(path)),
+        _ => Err("only volumes of CSI drivers and local volumes can have volumeMode Block".to_owned()),
+    }
+}
+
+fn existing_device(path: &Path) -> Result<PathBuf, String> {
+    let found =
+        path.canonicalize().ok().filter(|path| path.metadata().is_ok_and(|it| it.file_type().is_block_device()));
+    found.ok_or_else(|| format!("path \"{}\" is not a block device", path.display()))
 }
 
 /// Charts often put only the mount of a volume under a condition. A process finds all volumes, without a mount.
@@ -315,7 +367,9 @@ fn on_host(host: &HostPath) -> Result<PathBuf, String> {
 pub(super) fn ignored_options(references: &References, has_mounts: bool) -> impl Iterator<Item = String> {
     references.claims.iter().filter_map(move |(volume, claimed)| {
         let options = references.mount_options(volume);
-        let (ignored, why) = if has_mounts && matches!(claimed, Claimed::HostPath { .. }) {
+        let (ignored, why) = if matches!(claimed, Claimed::Nfs { .. } | Claimed::Csi { .. }) {
+            return None;
+        } else if has_mounts && matches!(claimed, Claimed::HostPath { .. }) {
             let others = options.iter().map(String::as_str).filter(|option| *option != "ro");
             (Vec::from_iter(others).join(","), "a hostPath takes only ro, so use the source local")
         } else if has_mounts {
@@ -384,7 +438,7 @@ fn claimed(volume: &Volume, references: &References, node: NodeFields<'_>) -> Re
         Some(Claimed::HostPath { path, kind }) => on_host(&HostPath { path: path.clone(), kind: kind.clone() }),
         Some(Claimed::Path(path)) if Path::new(path).exists() => Ok(path.into()),
         Some(Claimed::Path(path)) => existing(path.into()),
-        Some(Claimed::Unsupported) => {
+        Some(Claimed::Nfs { .. } | Claimed::Csi { .. } | Claimed::Unsupported) => {
             Err(format!("the PersistentVolume of volume \"{name}\" is not supported by this agent"))
         }
         None => Err(format!("the claim of volume \"{name}\" is not bound")),

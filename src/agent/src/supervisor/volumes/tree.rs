@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat};
+use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 
 use crate::mounts::unmount_all;
@@ -52,9 +52,18 @@ pub(super) fn descriptor_path(file: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
+fn is_mount_root(directory: &OwnedFd) -> bool {
+    let found = fs::statx(directory, c"", AtFlags::EMPTY_PATH, StatxFlags::empty());
+    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
 /// Visits all that is below `root`, a directory after its content. `visit` gets the parent and the name. Files that
-/// vanish meanwhile are skipped.
-pub(super) fn walk(root: &Path, mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) -> Result<(), Errno>) -> io::Result<()> {
+/// vanish meanwhile are skipped, and so are directories with a mount, unless it `enters_mounts`.
+pub(super) fn walk(
+    root: &Path,
+    enters_mounts: bool,
+    mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) -> Result<(), Errno>,
+) -> io::Result<()> {
     let mut current = fs::open(root, DIRECTORY, Mode::empty())?;
     let mut levels = vec![Level::read(CString::default(), &current)?];
     while let Some(level) = levels.last_mut() {
@@ -62,6 +71,7 @@ pub(super) fn walk(root: &Path, mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) ->
             match fs::statat(&current, &name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) if file_type(&stat) != FileType::Directory => visit(&current, &name, &stat),
                 Ok(_) => match fs::openat(&current, &name, DIRECTORY, Mode::empty()) {
+                    Ok(directory) if !enters_mounts && is_mount_root(&directory) => Ok(()),
                     Ok(directory) => {
                         levels.push(Level::read(name, &directory)?);
                         current = directory;
@@ -91,7 +101,7 @@ pub(super) fn walk(root: &Path, mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) ->
 /// What is below a directory, as far as it can be read.
 pub(crate) fn measure(directory: &Path) -> DiskUsage {
     let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
-    let _incomplete = walk(directory, |_, _, stat| {
+    let _incomplete = walk(directory, false, |_, _, stat| {
         if stat.st_nlink == 1 || file_type(stat) == FileType::Directory || linked.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
             usage.inodes += 1;
@@ -104,7 +114,8 @@ pub(crate) fn measure(directory: &Path) -> DiskUsage {
 /// Deletes a directory, if it exists. What is mounted in it is unmounted first, and keeps its files.
 pub(crate) fn delete(directory: &Path) -> io::Result<()> {
     unmount_all(directory)?;
-    let emptied = walk(directory, |parent, name, stat| {
+    // A `mount.nfs` of an agent that was killed may finish only now.
+    let emptied = walk(directory, false, |parent, name, stat| {
         let flags = if file_type(stat) == FileType::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         fs::unlinkat(parent, name, flags)
     });
@@ -114,8 +125,18 @@ pub(crate) fn delete(directory: &Path) -> io::Result<()> {
     }
 }
 
+/// How an `fsGroupChangePolicy` gives a directory to a group.
+pub(super) fn choose_policy(policy: &str) -> fn(&Path, u32) -> io::Result<()> {
+    match policy {
+        "OnRootMismatch" => {
+            |path, group| if belongs_to_group(path, group) { Ok(()) } else { give_to_group(path, group) }
+        }
+        _ => give_to_group,
+    }
+}
+
 /// Whether [`give_to_group`] has been completed for the directory.
-pub(super) fn belongs_to_group(directory: &Path, group: u32) -> bool {
+fn belongs_to_group(directory: &Path, group: u32) -> bool {
     let mode = SET_GROUP | 0o770;
     fs::lstat(directory).is_ok_and(|stat| stat.st_gid == group && stat.st_mode & mode == mode)
 }
@@ -132,7 +153,7 @@ pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
         };
         fs::chmod(descriptor_path(&file), Mode::from_raw_mode(stat.st_mode | added))
     };
-    walk(directory, |parent, name, _| give(fs::openat(parent, name, REFERENCE, Mode::empty())?))?;
+    walk(directory, true, |parent, name, _| give(fs::openat(parent, name, REFERENCE, Mode::empty())?))?;
     Ok(give(fs::open(directory, DIRECTORY, Mode::empty())?)?)
 }
 

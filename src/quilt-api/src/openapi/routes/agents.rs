@@ -6,6 +6,7 @@ use quilt_api_types::agents::{
 };
 use quilt_api_types::network::ClusterNetwork;
 use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
+use quilt_api_types::storage::{CsiVolume, MeasuredClaim, NodeStorage, PodVolume, StorageAccepted, VolumeSize};
 use quilt_kube_api::http::problem::Code;
 use serde_json::json;
 
@@ -104,6 +105,47 @@ pub(super) static GROUP: Group = Group {
             operations: &[action("createPodTokens", "Create the service-account tokens for the volumes of a Pod")
                 .answers::<PodTokens>(200)
                 .refuses(&[Code::NotFound])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/csi-volume",
+            route: |[cluster, node, placement]| Route::Agent {
+                cluster,
+                node,
+                verb: AgentVerb::CsiVolume { placement },
+            },
+            operations: &[post::<PodVolume>("describeCsiVolume", "Get what the CSI driver of a Pod's volume needs")
+                .answers::<CsiVolume>(200)
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/expansion",
+            route: |[cluster, node, placement]| Route::Agent {
+                cluster,
+                node,
+                verb: AgentVerb::Expansion { placement },
+            },
+            operations: &[post::<VolumeSize>("recordExpansion", "Report that the node has expanded a Pod's claim")
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/claim-usage",
+            route: |[cluster, node, placement]| Route::Agent {
+                cluster,
+                node,
+                verb: AgentVerb::ClaimUsage { placement },
+            },
+            operations: &[post::<VolumeSize>("recordClaimUsage", "Report how much the files of a Pod's claim take")
+                .answers::<MeasuredClaim>(200)
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/storage",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Storage },
+            operations: &[post::<NodeStorage>(
+                "reportStorage",
+                "Report the node's CSI drivers, and the volumes in use",
+            )
+            .answers::<StorageAccepted>(200)],
         },
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/events",

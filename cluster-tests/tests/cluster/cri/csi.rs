@@ -1,0 +1,170 @@
+//! Volumes of a CSI driver on host-1. The driver is the example `csi_driver`, in a Pod. A script plays its attacher and resizer.
+
+use anyhow::{Context, Result};
+use cluster_tests::binary;
+use cluster_tests::hosts::Hosts;
+use quilt_test_support::Rng;
+
+use super::run_checks;
+
+/// `claim NAME MODE` creates a volume with its claim. `run POD VOLUME USE` creates a Pod with the volume `v`.
+const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
+    on() { ssh -n root@10.0.0.1 "set -e; $1"; }
+    eventually() { until eval "$1" &> /dev/null; do sleep 0.2; done; }
+    ready() { kubectl wait --for=condition=Ready --timeout=3m "${@/#/pod/}" > /dev/null; }
+    remove() { kubectl delete pod --timeout=3m "$@" > /dev/null; }
+    warned() { eventually "kubectl events --for pod/$1 | grep -F '$2'"; }
+    status() { kubectl get node host-1 -o "jsonpath={.status.$1}"; }
+    mounts() { on 'grep /var/lib/kubelet/ /proc/mounts | grep -c csi || true'; }
+    create() { kubectl create -f - > /dev/null; }
+    claim() {
+        create <<END
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Mi},
+  volumeMode: $2, storageClassName: disks, mountOptions: [noatime],
+  csi: {driver: disks.example.com, volumeHandle: $1, fsType: ext4, volumeAttributes: {tier: fast},
+    nodeStageSecretRef: {namespace: csi, name: key}}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1}, spec: {accessModes: [ReadWriteOnce], volumeMode: $2,
+  volumeName: $1, storageClassName: disks, resources: {requests: {storage: 1Mi}}}}
+END
+    }
+    run() {
+        create <<END
+{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {nodeName: host-1, terminationGracePeriodSeconds: 1,
+  securityContext: {runAsUser: 1000, fsGroup: 2000},
+  volumes: [{name: v, ${2:-$files}}],
+  containers: [{name: main, image: "nginx:1.21", command: [sh, -c, "trap exit TERM; sleep 999 & wait"], ${3:-$mounted}}]}}
+END
+    }
+    files='persistentVolumeClaim: {claimName: files}'
+    mounted='volumeMounts: [{name: v, mountPath: /v}, {name: v, mountPath: /part, subPath: part}]'
+    device='volumeDevices: [{name: v, devicePath: /dev/xvda}]'"#;
+
+const INSTALL: &str = r#"kubectl create namespace csi; kubectl create secret generic key --from-literal=password=open
+    on 'mkdir -p /var/lib/disks/files; mknod /var/lib/disks/raw b 60 5'
+    create <<END
+{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: disks.example.com}, spec: {podInfoOnMount: true,
+  volumeLifecycleModes: [Persistent, Ephemeral], tokenRequests: [{audience: vault}], requiresRepublish: true}}
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: disks}, provisioner: disks.example.com, allowVolumeExpansion: true}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: driver}, spec: {nodeName: host-1, hostNetwork: true, terminationGracePeriodSeconds: 0,
+  containers: [{name: main, image: "nginx:1.21", securityContext: {privileged: true},
+    command: [sh, -c, "while :; do LD_LIBRARY_PATH=/libraries/$(uname -m)-linux-gnu /var/lib/disks/csi_driver; done"],
+    volumeMounts: [{name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional},
+      {name: disks, mountPath: /var/lib/disks}, {name: libraries, mountPath: /libraries}]}],
+  volumes: [{name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}, {name: disks, hostPath: {path: /var/lib/disks}},
+    {name: libraries, hostPath: {path: /usr/lib}}]}}
+END
+    claim files Filesystem; claim raw Block; claim absent Filesystem"#;
+
+const ATTACHER: &str = r#"kubectl get volumeattachments --watch -o name | while read -r name; do
+        kubectl patch $name --subresource=status --type=merge -p '{"status": {"attached": true, "attachmentMetadata": {"device": "x"}}}' || true
+    done &> /dev/null &"#;
+
+/// Waits until nothing is left of any volume, except its data.
+const NOTHING_LEFT: &str = r#"eventually '[ -z "$(status volumesInUse)$(kubectl get volumeattachments -o name)" ]'
+    mounts; on 'cd /var/lib; find kubelet/pods quilt-agent/csi -mindepth 1; find kubelet/plugins -name globalmount
+        cat disks/files/note; [ ! -e disks/wrong ] || cat disks/wrong'"#;
+
+const KILL_AGENT: &str = "systemctl kill --signal=KILL quiltd-agent; systemctl restart quiltd-agent";
+
+const BEFORE_ATTACHING: [(&str, &str); 3] = [
+    (
+        r"eventually 'kubectl get csinode host-1'; kubectl get csinode host-1 -o 'jsonpath={.spec.drivers[0]}'",
+        r#"{"allocatable":{"count":9},"name":"disks.example.com","nodeID":"id-1","topologyKeys":["disks.example.com/rack"]}"#,
+    ),
+    ("kubectl get nodes -l disks.example.com/rack=r1 -o name", "node/host-1"),
+    (
+        "run one; warned one 'the volume is not attached yet'; status volumesInUse; mounts",
+        r#"["kubernetes.io/csi/disks.example.com^files"]0"#,
+    ),
+];
+
+const USING: [(&str, &str); 9] = [
+    (
+        "run two; ready one two; kubectl exec one -- sh -c 'echo kept > /v/note; stat -c %a:%g /v'; mounts",
+        "2775:2000\n3",
+    ),
+    (
+        r#"on 'cat /var/lib/disks/files.stage' | tr -d '"' | grep -oE 'fs_type: ext4|noatime|password: open|tier: fast' | xargs"#,
+        "fs_type: ext4 noatime password: open tier: fast",
+    ),
+    (
+        r#"run inline 'csi: {driver: disks.example.com, nodePublishSecretRef: {name: key}}'; ready inline
+        kubectl exec inline -- cat /v/request | tr -d '"\\' | grep -oE 'password: open|pod.name: inline|vault:.(exp|token)' | xargs
+        first=$(on 'stat -c %y /var/lib/disks/csi-*.publish')
+        eventually '[ "$(on "stat -c %y /var/lib/disks/csi-*.publish")" != "$first" ]'"#,
+        "password: open pod.name: inline vault:{exp",
+    ),
+    (
+        r#"run raw 'persistentVolumeClaim: {claimName: raw}' "$device"; ready raw; kubectl exec raw -- stat -c '%F %t:%T' /dev/xvda"#,
+        "block special file 3c:5",
+    ),
+    (
+        r#"run mixed "$files" "$device"; warned mixed 'volume v has volumeMode Filesystem, but is specified in volumeDevices'
+        run absent 'persistentVolumeClaim: {claimName: absent}'
+        warned absent 'MountVolume.MountDevice failed for volume "absent" : rpc error: code = NotFound desc = no such disk'
+        run unknown 'csi: {driver: other.example.com}'; warned unknown 'volume mode "Ephemeral" not supported by driver'
+        remove mixed absent unknown inline raw"#,
+        "",
+    ),
+    (
+        r#"metrics() { kubectl get --raw /api/v1/nodes/host-1/proxy/metrics | grep '^kubelet_volume_stats_used_bytes.*"files"'; }
+        eventually metrics; metrics | cut -d ' ' -f 2"#,
+        "300.0",
+    ),
+    (
+        r#"kubectl patch pvc files -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}' > /dev/null
+        kubectl patch pv files -p '{"spec": {"capacity": {"storage": "2Mi"}}}' > /dev/null
+        kubectl patch pvc files --subresource=status -p '{"status": {"conditions": [{"type": "FileSystemResizePending", "status": "True"}]}}' > /dev/null
+        kubectl wait pvc/files --for=jsonpath={.status.capacity.storage}=2Mi --timeout=3m -o 'jsonpath={.status.conditions}'
+        on 'grep -o "required_bytes: [0-9]*" /var/lib/disks/files.expand'"#,
+        "required_bytes: 2097152",
+    ),
+    // As after a restart of the host: the containers and all mounts are gone, and only the agent's records are left.
+    (
+        r#"on 'systemctl kill --signal=KILL quiltd-agent; pkill -KILL -f "^sh -c trap"; while pgrep -f "^sleep 999"; do sleep 0.1; done
+            grep -oE "/var/lib/kubelet/[^ ]*(/mount|globalmount) " /proc/mounts | xargs umount; systemctl restart quiltd-agent' > /dev/null
+        kubectl wait pod/one pod/two --for='jsonpath={.status.containerStatuses[0].restartCount}=1' --timeout=3m > /dev/null
+        ready one two; kubectl exec two -- cat /v/note; mounts"#,
+        "kept\n3",
+    ),
+    // A Pod is not gone before its volume is unmounted.
+    (
+        r#"remove one; mounts; on 'mv /var/lib/kubelet/plugins_registry/*.sock /var/lib/kubelet/away'
+        remove two --wait=false; warned two 'not found in the list of registered CSI drivers'; kubectl get pod two -o name
+        eventually '[ "$(kubectl get csinode host-1 -o "jsonpath={.spec.drivers[*].name}")" = "" ]'
+        on 'pkill -x csi_driver'; kubectl wait --for=delete pod/two --timeout=3m > /dev/null"#,
+        "2\npod/two",
+    ),
+];
+
+pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
+    let disks = hosts.root_of(1)?.join("var/lib/disks");
+    std::fs::create_dir(&disks)?;
+    std::fs::copy(binary::example("csi_driver")?, disks.join("csi_driver"))?;
+    run_checks(hosts, PRELUDE, INSTALL, &BEFORE_ATTACHING).await?;
+    run_checks(hosts, PRELUDE, ATTACHER, &USING).await?;
+    let nothing_left = [(NOTHING_LEFT, "0\nkept")];
+    run_checks(hosts, PRELUDE, "", &nothing_left).await?;
+
+    let mut rng = Rng::new(1);
+    for round in 0..rounds {
+        let victim = [KILL_AGENT, "pkill -KILL -x csi_driver"][round % 2];
+        // Each kill comes shortly after the first step that it can interrupt.
+        let [starting, ending] = [("-ge 1", rng.below(150)), ("-le 2", rng.below(150))].map(|(count, ms)| {
+            format!("on 'until [ $(grep /var/lib/kubelet/ /proc/mounts | grep -c csi) {count} ]; do :; done; sleep {ms}e-3; {victim}'")
+        });
+        let script = format!(
+            "{starting} & run one; run two; wait $!; ready one two; kubectl exec two -- cat /v/note; mounts
+            {ending} & remove one two; wait $!"
+        );
+        let checks = [(&*script, "kept\n3"), nothing_left[0]];
+        run_checks(hosts, PRELUDE, "", &checks).await.with_context(|| format!("round {round}"))?;
+    }
+
+    let reset = "run one; ready one; on 'systemctl stop quiltd-agent; quiltd agent reset --yes' > /dev/null; mounts
+        on 'ls /var/lib/kubelet/pods; cat /var/lib/disks/files/note'";
+    run_checks(hosts, PRELUDE, "", &[(reset, "0\nkept")]).await
+}

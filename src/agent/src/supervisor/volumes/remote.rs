@@ -1,0 +1,230 @@
+//! The volumes of a pod whose data is not on this node: those of CSI drivers and NFS servers. They are mounted before a
+//! container starts, expanded and measured while the pod runs, and unmounted before it is reported as gone.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quilt_values::well_known::LOCAL_VOLUMES;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::warn;
+
+use super::usage::{Figures, measure_disk};
+use super::{list_needed, nfs, tree};
+use crate::csi::{Failure, Group, Wanted};
+use crate::events::EventType;
+use crate::pod::{Pod, Volume};
+use crate::references::{Claimed, References};
+use crate::supervisor::backoff::Retry;
+use crate::supervisor::observation::Progress;
+use crate::supervisor::{PodState, Pods, changed};
+
+/// Of measurements, and of repeated calls to a driver. The interval doubles from the first to the second.
+const INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// How long a pod still waits for its drivers once the agent stops.
+const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// By volume.
+#[derive(Debug, Default)]
+pub(crate) struct Remote {
+    mounted: Mutex<BTreeMap<String, (PathBuf, Option<Figures>)>>,
+    /// Held while volumes are mounted, since containers start at the same time.
+    mounting: tokio::sync::Mutex<()>,
+}
+
+impl Remote {
+    fn mounted(&self) -> MutexGuard<'_, BTreeMap<String, (PathBuf, Option<Figures>)>> {
+        self.mounted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The runtime would create a path where nothing is mounted, so there is none before that.
+    pub(super) fn find(&self, volume: &str) -> Result<PathBuf, String> {
+        self.mounted().get(volume).map(|(path, _)| path.clone()).ok_or_else(|| "it is not mounted yet".to_owned())
+    }
+
+    /// The last figures of a volume that is mounted, if it has any.
+    pub(crate) fn figures(&self, volume: &str) -> Option<Figures> {
+        self.mounted().get(volume)?.1
+    }
+}
+
+pub(crate) enum Source<'a> {
+    Nfs { server: &'a str, path: &'a str },
+    Csi { persistent: Option<&'a String>, expands_to: Option<i64> },
+}
+
+pub(crate) fn find_source<'a>(volume: &'a Volume, references: &'a References) -> Option<Source<'a>> {
+    match (references.claims.get(&volume.name), &volume.nfs, &volume.csi) {
+        (Some(Claimed::Nfs { server, path }), ..) => Some(Source::Nfs { server, path }),
+        (Some(Claimed::Csi { volume, expands_to }), ..) => {
+            Some(Source::Csi { persistent: Some(volume), expands_to: *expands_to })
+        }
+        (_, Some(nfs), _) => Some(Source::Nfs { server: &nfs.server, path: &nfs.path }),
+        (_, _, Some(csi)) if csi.driver != LOCAL_VOLUMES => Some(Source::Csi { persistent: None, expands_to: None }),
+        _ => None,
+    }
+}
+
+/// Whether the volume is, or may turn out to be, one of these.
+pub(crate) fn may_be_remote(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.nfs.is_some() || volume.csi.is_some()
+}
+
+fn list<'a>(pod: &'a Pod, references: &'a References) -> Vec<(&'a Volume, Source<'a>)> {
+    list_needed(pod, true).filter_map(|volume| Some((volume, find_source(volume, references)?))).collect()
+}
+
+fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> Wanted {
+    let assignment = state.assignment.borrow();
+    let context = &assignment.pod.spec.security_context;
+    Wanted {
+        placement: assignment.placement_id.clone(),
+        pod: assignment.pod.uid.clone(),
+        volume: volume.name.clone(),
+        persistent: persistent.cloned(),
+        group: context.fs_group.map(|id| Group { id, apply: tree::choose_policy(&context.fs_group_change_policy) }),
+    }
+}
+
+/// Mounts what is not mounted, as after a restart of the host.
+pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &References) -> Result<(), String> {
+    let (pod, remote) = (state.pod(), &state.volumes.remote);
+    let (_only_one, mut result) = (remote.mounting.lock().await, Ok(()));
+    for (volume, source) in list(&pod, references) {
+        let (name, mounted) = match source {
+            Source::Nfs { server, path } => {
+                let target = state.volumes.directory.join(&volume.name);
+                let mut options = references.mount_options(&volume.name).to_vec();
+                options.extend(volume.is_read_only().then(|| "ro".to_owned()));
+                (
+                    &volume.name,
+                    nfs::mount(server, path, &options, &target).await.map(|()| target).map_err(Failure::from),
+                )
+            }
+            Source::Csi { persistent, .. } => {
+                (persistent.unwrap_or(&volume.name), state.pods.csi.mount(describe(state, volume, persistent)).await)
+            }
+        };
+        match mounted {
+            Ok(path) => drop(remote.mounted().entry(volume.name.clone()).or_insert((path, None))),
+            Err(Failure { step, why }) => {
+                remote.mounted().remove(&volume.name);
+                result = result.and_then(|()| Err(describe_outcome(step, name, Some(why))));
+            }
+        }
+    }
+    result
+}
+
+/// Expands, republishes and measures the volumes of a running pod. Never completes.
+pub(in crate::supervisor) async fn maintain(state: &PodState) {
+    let mut assignment = state.assignment.clone();
+    if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(may_be_remote) {
+        return std::future::pending().await;
+    }
+    let (mut interval, mut due, mut last) = (INTERVALS[0], Instant::now(), None);
+    loop {
+        let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
+        let pod = state.pod();
+        let volumes = list(&pod, &references);
+        if volumes.is_empty() || state.seen().borrow().progress != Progress::Active {
+            changed(&mut assignment).await;
+            continue;
+        }
+        if last.as_ref() != Some(&references.claims) {
+            (interval, due, last) = (INTERVALS[0], Instant::now(), Some(references.claims.clone()));
+        }
+        if due <= Instant::now() {
+            let is_running = state.seen().borrow().records().any(|record| record.is_running());
+            if is_running && volumes.iter().any(|(volume, _)| state.volumes.remote.find(&volume.name).is_err()) {
+                // The previous run of the agent has mounted them. The next start of a container reports an error.
+                let _is_reported_later = mount_all(state, &references).await;
+            }
+            for (volume, source) in volumes {
+                maintain_volume(state, volume, source).await;
+            }
+            (due, interval) = (Instant::now() + interval, INTERVALS[1].min(interval * 2));
+        }
+        tokio::select! {
+            () = sleep_until(due) => {}
+            () = changed(&mut assignment) => {}
+        }
+    }
+}
+
+async fn maintain_volume(state: &PodState, volume: &Volume, source: Source<'_>) {
+    let (csi, remote) = (&state.pods.csi, &state.volumes.remote);
+    let Ok(path) = remote.find(&volume.name) else { return };
+    let figures = match source {
+        // While its server is down, this holds up only this pod's next measurement.
+        Source::Nfs { .. } => tokio::task::spawn_blocking(move || measure_disk(&path, None)).await.ok().flatten(),
+        Source::Csi { persistent, expands_to } => {
+            let wanted = describe(state, volume, persistent);
+            if let Some(bytes) = expands_to {
+                let (kind, reason, outcome) = match csi.expand(&wanted, bytes).await {
+                    Ok(()) => (EventType::Normal, "FileSystemResizeSuccessful", None),
+                    Err(failure) => (EventType::Warning, "FileSystemResizeFailed", Some(failure.why)),
+                };
+                state.report_event(kind, reason, &describe_outcome("NodeExpandVolume", wanted.name(), outcome));
+            }
+            if let Err(Failure { step, why }) = csi.republish(wanted.clone()).await {
+                state.report_event(
+                    EventType::Warning,
+                    "FailedMount",
+                    &describe_outcome(step, wanted.name(), Some(why)),
+                );
+            }
+            csi.measure(&wanted).await
+        }
+    };
+    remote.mounted().entry(volume.name.clone()).and_modify(|(_, last)| *last = figures);
+}
+
+/// In the words of a kubelet.
+fn describe_outcome(step: &str, volume: &str, error: Option<String>) -> String {
+    match error {
+        None => format!("MountVolume.{step} succeeded for volume \"{volume}\""),
+        Some(why) => format!("MountVolume.{step} failed for volume \"{volume}\" : {why}"),
+    }
+}
+
+/// Waits until the drivers have unmounted the volumes of a pod. An agent that stops leaves that to its next run.
+pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
+    state.volumes.remote.mounted().clear();
+    let unmount = async {
+        let (uid, mut retry) = (state.pod().uid.clone(), Retry::from(state.profile().retry));
+        while let Err(message) = state.pods.csi.unmount_all(&uid, || false).await {
+            state.report_event(EventType::Warning, "FailedUnMount", &message);
+            sleep(retry.next_delay()).await;
+        }
+    };
+    let give_up = async {
+        let _never_closed = state.pods.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.is_ok();
+        sleep(LAST_UNMOUNT_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        () = unmount => {}
+        () = give_up => {}
+    }
+}
+
+/// Unmounts the volumes of pods that are gone without that, as when the agent was stopped before their driver answered.
+pub(crate) async fn unmount_orphans(pods: Arc<Pods>) {
+    let mut interval = INTERVALS[0];
+    loop {
+        sleep(interval).await;
+        interval = INTERVALS[1].min(interval * 2);
+        // Their containers are removed first.
+        drop(pods.cleaning.read().await);
+        for uid in pods.csi.list_pods() {
+            let is_needed = || pods.all().iter().any(|state| state.pod().uid == uid);
+            if !is_needed()
+                && let Err(error) = pods.csi.unmount_all(&uid, is_needed).await
+            {
+                warn!(pod = uid, error, "cannot unmount the volumes of a pod that is gone");
+            }
+        }
+    }
+}

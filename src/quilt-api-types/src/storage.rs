@@ -1,0 +1,111 @@
+//! What agents send and receive for the volumes of CSI drivers, and about the size of claims.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::Strings;
+
+/// Most CSI drivers of a node.
+pub const DRIVERS_MAX: usize = 32;
+/// Most volumes that a node has attached.
+pub const VOLUMES_IN_USE_MAX: usize = 1_024;
+
+/// The CSI drivers of a node, and the attached volumes that it may write to. Both replace what it has sent before.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"drivers": [{"name": "disks.example.com", "node_id": "n-1"}], "volumes_in_use": []}]))]
+pub struct NodeStorage {
+    #[schemars(length(min = 0, max = DRIVERS_MAX))]
+    pub drivers: Vec<CsiDriver>,
+    /// As in the status of the Node. They are not detached.
+    #[schemars(length(min = 0, max = VOLUMES_IN_USE_MAX))]
+    pub volumes_in_use: Vec<String>,
+}
+
+/// What a CSI driver says about its node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct CsiDriver {
+    pub name: String,
+    pub node_id: String,
+    /// They become labels of the Node.
+    pub topology: Option<Strings>,
+    /// How many volumes the node can have.
+    pub volumes_max: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct StorageAccepted {
+    /// Why drivers were left out of the CSINode, by their names. One whose id or topology keys have changed is left out once.
+    pub refused: Strings,
+}
+
+/// A volume of a Pod.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"volume": "data"}]))]
+pub struct PodVolume {
+    /// Its name in the Pod.
+    pub volume: String,
+}
+
+/// What a node has to tell the driver of a volume.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CsiVolume {
+    pub driver: String,
+    pub handle: String,
+    /// Of its PersistentVolume. Null for a volume that exists only in its Pod.
+    pub name: Option<String>,
+    pub is_block: bool,
+    pub is_read_only: bool,
+    pub fs_type: String,
+    /// Such as `ReadWriteOnce`.
+    pub access_mode: String,
+    pub mount_options: Vec<String>,
+    pub attributes: Strings,
+    /// What is added to `attributes` when it is published: the Pod, and its tokens.
+    pub pod_attributes: Strings,
+    /// Whether the driver's `fsGroupPolicy` lets the node change the group of its files.
+    pub takes_fs_group: bool,
+    pub requires_republish: bool,
+    /// Null if it needs no attachment.
+    pub attachment: Option<CsiAttachment>,
+    pub stage_secrets: Strings,
+    pub publish_secrets: Strings,
+    pub expand_secrets: Strings,
+}
+
+impl std::fmt::Debug for CsiVolume {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} of {}", self.handle, self.driver)
+    }
+}
+
+/// The state of a VolumeAttachment.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CsiAttachment {
+    /// The name of the volume in `volumes_in_use`.
+    pub name_in_use: String,
+    /// Why it must not be mounted yet. Null once it is attached and in use.
+    pub waits_for: Option<String>,
+    /// What the attacher has recorded.
+    pub context: Strings,
+}
+
+/// The size of the claim behind a volume of a Pod.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"volume": "data", "bytes": 1_073_741_824}]))]
+pub struct VolumeSize {
+    /// Its name in the Pod.
+    pub volume: String,
+    pub bytes: u64,
+}
+
+/// The claim whose files were measured.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct MeasuredClaim {
+    pub name: String,
+    /// Its size, which nothing enforces.
+    pub capacity_bytes: u64,
+}

@@ -1,0 +1,135 @@
+//! `POST .../placements/{p}/expansion` and `.../claim-usage`: what a node records on the claims of its Pods.
+
+use std::sync::Arc;
+
+use quilt_api_types::storage::{MeasuredClaim, VolumeSize};
+use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::{self, PERSISTENT_VOLUME_CLAIMS, StoredObject};
+use quilt_kube_api::write::admission::Part;
+use quilt_proto::Key;
+use quilt_raft::View;
+use quilt_values::quantity::{Format, Quantity};
+use quilt_values::references::find_claim;
+use quilt_values::volumes::{self, BoundVolume, Location, RESIZE_PENDING, USED};
+use quilt_values::{condition, field};
+use serde_json::{Map, Value};
+
+use super::assignments::find;
+use super::materials::key_of;
+use crate::call::{Agent, Call};
+use crate::fields::{self, clip};
+use crate::objects::Target;
+use crate::reply::Reply;
+use crate::{Quilt, refuse};
+
+/// A request of a node about one of its Pods.
+#[derive(Clone, Copy)]
+pub(crate) struct PodCall<'a> {
+    pub(crate) quilt: &'a Quilt,
+    pub(crate) call: &'a Call<'a>,
+    pub(crate) cluster: &'a str,
+    pub(crate) node: &'a str,
+    pub(crate) placement: &'a str,
+}
+
+/// A volume of that Pod.
+pub(super) struct FoundVolume {
+    pub(super) agent: Agent,
+    pub(super) pod: StoredObject,
+    /// As the Pod has it.
+    pub(super) source: Value,
+}
+
+impl PodCall<'_> {
+    /// Checks the credential, which comes before the body.
+    pub(super) async fn authenticate(self) -> Result<(), Problem> {
+        self.call.check(|view| self.call.agent(view, self.cluster, self.node).map(drop)).await?;
+        self.call.build_index(&self.quilt.bound, self.cluster, self.node).await
+    }
+
+    pub(super) fn find_volume(self, view: &View, name: &str) -> Result<FoundVolume, Problem> {
+        let agent = self.call.agent(view, self.cluster, self.node)?;
+        let found = find(&self.quilt.bound, view, self.cluster, &agent.node, self.placement)?;
+        // To an agent, 404 means that a replica is too old for the route.
+        let pod = found.ok_or_else(|| conflict("the node has no such placement"))?.pod;
+        let source = field::items(&pod.value, &["spec", "volumes"]).iter().find(|volume| volume["name"] == name);
+        let source = source.ok_or_else(|| conflict(format!("the Pod has no volume \"{}\"", clip(name))))?.clone();
+        Ok(FoundVolume { agent, pod, source })
+    }
+
+    fn target(self, found: &FoundVolume, claim: &Value) -> Target {
+        let name = field::text_or_empty(claim, &["metadata", "name"]);
+        Target::new(self.call, found.agent.authorized(), PERSISTENT_VOLUME_CLAIMS.kind(), found.pod.namespace(), name)
+    }
+}
+
+pub(super) fn conflict(message: impl Into<String>) -> Problem {
+    refuse::with(Code::Conflict, message)
+}
+
+impl FoundVolume {
+    /// Its claim and its PersistentVolume.
+    pub(super) fn read_claim(&self, view: &View) -> Result<[Arc<Value>; 2], Problem> {
+        let read = |key: Key| view.get(&key)?.map(|record| store::parse(&key, &record)).transpose();
+        let mut failure = None;
+        let found = find_claim(&self.pod.value, &self.source, &mut |kind, name| {
+            let object = read(key_of(self.pod.key.cluster(), kind, self.pod.namespace(), name)?);
+            Some(Arc::new(object.map_err(|error| failure = Some(error)).ok()??.value))
+        });
+        failure.map_or(Ok(()), Err)?;
+        found.ok_or_else(|| conflict("the volume has no claim that is bound"))
+    }
+}
+
+/// Gives a claim the size of its volume, unless that has grown again since the node has expanded it.
+pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
+    request.authenticate().await?;
+    let VolumeSize { volume, bytes } = fields::read(body)?;
+    let written = request.call.write(|view| {
+        let found = request.find_volume(view, &volume)?;
+        let [claim, volume] = found.read_claim(view)?;
+        let size = volumes::bytes(&volume, &["spec", "capacity", "storage"]).unwrap_or_default();
+        if !condition::is_true(&claim, RESIZE_PENDING) || bytes < size.unsigned_abs() {
+            return Ok(WritePlan::Unchanged(()));
+        }
+        let finish = |claim: &mut Value| {
+            field::set(claim, &["status", "capacity", "storage"], volume["spec"]["capacity"]["storage"].clone());
+            field::remove(claim, &["status", "allocatedResourceStatuses"]);
+            for kind in [RESIZE_PENDING, "Resizing", "ControllerResizeError", "NodeResizeError"] {
+                condition::remove(claim, kind);
+            }
+            Ok(())
+        };
+        let plan = request.target(&found, &claim).update(view, Part::Status, finish)?;
+        request.call.record_reply(plan.map(drop), |()| Reply::success())
+    });
+    written.await.map(|_| Reply::success())
+}
+
+/// Shows on a claim how much its directory takes, in whole MiB.
+pub(crate) async fn record_usage(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
+    request.authenticate().await?;
+    let VolumeSize { volume, bytes } = fields::read(body)?;
+    let used = Quantity::whole(i64::try_from(bytes).unwrap_or(i64::MAX) >> 20 << 20, Format::BinarySi);
+    let written = request.call.write(|view| {
+        let found = request.find_volume(view, &volume)?;
+        let [claim, volume] = found.read_claim(view)?;
+        let location = BoundVolume::read(&volume).location;
+        if !matches!(location, Location::Directory { node, .. } if node == found.agent.node.name()) {
+            return Err(conflict("the claim is no directory of this node"));
+        }
+        let annotate = |claim: &mut Value| {
+            let text = (used > Quantity::ZERO).then(|| used.to_string().into());
+            field::set_or_remove(claim, &["metadata", "annotations", USED], text);
+            Ok(())
+        };
+        let measured = MeasuredClaim {
+            name: field::text_or_empty(&claim, &["metadata", "name"]).to_owned(),
+            capacity_bytes: volumes::bytes(&claim, &["status", "capacity", "storage"]).map_or(0, i64::unsigned_abs),
+        };
+        let plan = request.target(&found, &claim).update(view, Part::Whole, annotate)?;
+        request.call.record_reply(plan.map(|_| measured), Reply::ok)
+    });
+    Ok(Reply::ok(&written.await?.answer))
+}
