@@ -407,6 +407,8 @@ pub struct Settings {
     pub upstream_objects: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,
+    /// For how long the data of a deleted claim is kept.
+    pub history_window_secs: u64,
 }
 
 impl Default for Settings {
@@ -422,6 +424,7 @@ impl Default for Settings {
             storage_protocol: true,
             upstream_objects: true,
             pod_security_floor: Some(Level::Privileged),
+            history_window_secs: 3_600,
         }
     }
 }

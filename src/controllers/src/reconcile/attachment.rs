@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
-use quilt_values::volumes::attachment_name;
+use quilt_values::volumes::{attachment_name, name_in_use};
 use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ impl<'a> CsiVolume<'a> {
     }
 
     fn name_in_status(self) -> String {
-        format!("{PLUGIN}{}^{}", self.driver, self.handle)
+        name_in_use(self.driver, self.handle)
     }
 }
 

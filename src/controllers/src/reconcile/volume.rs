@@ -1,24 +1,27 @@
-//! PersistentVolumes: their phase, and what happens once their claim is gone. For a directory that its class has deleted
-//! then, a Pod on its node removes it.
+//! PersistentVolumes: their phase, and what happens once their claim is gone. A directory with the policy `Delete` stays
+//! for as long as the history can bring its claim back. Then a Pod on its node removes it.
 
 use quilt_proto::Key;
-use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
-use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION};
+use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION, class_name};
 use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
 use crate::deletion::{delete_pod, remove_finalizer};
 use crate::object::{Facts, Object, Phase};
-use crate::plan::Plan;
+use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{controller_reference, from_template};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Annotation: the provisioner that has made the volume, and deletes it.
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// Annotation of a volume or its class: with `false` its data is deleted with its claim, at once.
+const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
+const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
 /// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
 
@@ -26,7 +29,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
     let relation = relation(view, &volume);
-    if !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {
+    let is_left = matches!(relation, Relation::Left) && is_deleted(&volume);
+    let kept_until = if is_left { find_end_of_keeping(view, &volume, context.now)? } else { None };
+    let is_kept = kept_until.is_some() && !volume.is_terminating();
+    if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {
         // The volume was rescued before its node has deleted the data.
         if let Some(pod) = find_cleaner(view, &volume).filter(|pod| pod.deletion.is_none()) {
             delete_pod(&mut plan, view, pod, context.now)?;
@@ -43,7 +49,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             plan.update(volume);
             return Ok(plan);
         }
-        Relation::Unwanted | Relation::Left if is_deleted(&volume) => return clean(view, volume, context),
+        Relation::Left if is_kept => {
+            kept_until.into_iter().for_each(|end| plan.requeue(end));
+            "Released"
+        }
+        Relation::Unwanted | Relation::Left if is_deleted(&volume) => {
+            return clean(view, volume, kept_until.is_some(), context);
+        }
         Relation::Unwanted | Relation::Left => "Released",
     };
     if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {
@@ -80,7 +92,7 @@ pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: T
     let is_changed = typed::PersistentVolume(volume).status_phase() != Some(phase);
     field::set(volume, &["status", "phase"], phase);
     if is_changed && view.settings.storage_protocol {
-        field::set(volume, &["status", "lastPhaseTransitionTime"], now.rfc3339());
+        field::set(volume, &PHASE_TIME, now.rfc3339());
     }
     is_changed
 }
@@ -129,6 +141,20 @@ fn is_deleted(volume: &StoredObject) -> bool {
         && typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
 }
 
+/// When the data of a volume whose claim is gone is to be deleted, if that is still to come.
+fn find_end_of_keeping(view: &View<'_>, volume: &StoredObject, now: Timestamp) -> Result<Option<Timestamp>, LoadError> {
+    let class =
+        class_name(&volume.value).and_then(|name| view.cluster.key("storage.k8s.io", "storageclasses", "", name));
+    let class = class.map_or(Ok(None), |key| view.load(&key))?;
+    let wish = volume.annotation(KEEP_DELETED).or_else(|| class.as_ref()?.annotation(KEEP_DELETED));
+    if wish == Some("false") || !view.settings.storage_protocol {
+        return Ok(None);
+    }
+    let is_released = typed::PersistentVolume(&volume.value).status_phase() == Some("Released");
+    let since = if is_released { Timestamp::parse(volume.text(&PHASE_TIME)) } else { Some(now) };
+    Ok(since.map(|since| since.plus_secs(view.settings.history_window_secs)).filter(|end| now < *end))
+}
+
 fn cleaner_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
     view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
 }
@@ -156,8 +182,13 @@ fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObje
 }
 
 /// Has the node remove the directory, and removes the volume after that, or at once if the node is gone or another volume
-/// has the directory.
-fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+/// has the directory. It `is_early` if a user or the node has deleted a volume that would still be kept.
+fn clean(
+    view: &View<'_>,
+    mut volume: StoredObject,
+    is_early: bool,
+    context: &mut ReconcileContext,
+) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let node = typed::PersistentVolume(&volume.value).csi_volume_attributes_node();
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
@@ -174,6 +205,16 @@ fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileConte
         let pod = from_template(&cleaner(volume.name(), node), NAMESPACE, key.parts().name, &owner, context);
         plan.rely_on(&volume.key, volume.revision);
         plan.create(key, pod);
+        let host = view.cluster.node(node).filter(|_| is_early).map_or(Ok(None), |node| view.load(&node.key))?;
+        if host.is_some_and(|host| condition::is_true(&host.value, "DiskPressure")) {
+            let [namespace, name] = ["namespace", "name"].map(|field| volume.text(&["spec", "claimRef", field]));
+            let message = format!(
+                "Node {node} has disk pressure, so the data of the deleted claim {namespace}/{name} is deleted early: \
+                 an undo no longer brings it back"
+            );
+            let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+            plan.record_event(regarding, EventType::Warning, "DataDeletedEarly", message);
+        }
     }
     if set_phase(view, &mut volume.value, "Released", context.now) {
         plan.update(volume);

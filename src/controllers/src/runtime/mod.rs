@@ -51,6 +51,7 @@ pub struct Controllers {
     metric_reader: Option<MetricReader>,
     reviewers: Reviewers,
     root_ca: RootCa,
+    history_window: Option<Duration>,
     /// They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<PendingEvent>>,
 }
@@ -68,6 +69,7 @@ impl Controllers {
             metric_reader: None,
             reviewers: Arc::new(|_, _| Ok(None)),
             root_ca: Arc::new(|| None),
+            history_window: None,
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
         let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
@@ -94,6 +96,12 @@ impl Controllers {
     #[must_use]
     pub fn publishing_ca(self, root_ca: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static) -> Self {
         Self { root_ca: Arc::new(root_ca), ..self }
+    }
+
+    /// Keeps the data of a deleted claim for as long as the history has that claim.
+    #[must_use]
+    pub fn keeping_data_for(self, history_window: Duration) -> Self {
+        Self { history_window: Some(history_window), ..self }
     }
 
     /// Runs no other controllers than these.
@@ -158,6 +166,7 @@ impl Controllers {
             replica: self.replica.clone(),
             leader,
             enabled: self.enabled,
+            history_window: self.history_window,
             heartbeats: Arc::clone(&self.heartbeats),
             metrics: Arc::clone(&self.metrics),
             metric_reader: self.metric_reader.clone(),

@@ -66,6 +66,7 @@ pub(super) struct Shared {
     pub(super) metric_reader: Option<MetricReader>,
     pub(super) reviewers: super::Reviewers,
     pub(super) root_ca: super::RootCa,
+    pub(super) history_window: Option<Duration>,
 }
 
 /// What stays the same while a key is reconciled again for the answers of a reviewer: time, names and uids.
@@ -143,7 +144,7 @@ impl ClusterRunner for Runner {
                 }
                 Some(event) = self.inbox.messages.recv() => self.node_recorder.add("quilt-agent", event),
                 Ok(()) = self.inbox.record.changed() => {
-                    let settings = read_settings(&self.shared.replica, &self.inbox.record.borrow_and_update());
+                    let settings = read_settings(&self.shared, &self.inbox.record.borrow_and_update());
                     if settings != self.settings {
                         self.settings = settings;
                         self.queue_everything();
@@ -151,7 +152,7 @@ impl ClusterRunner for Runner {
                 }
                 () = activation(&self.shared.replica, awaited(&self.settings)) => {
                     // All at once: a Job that starts to run needs the tokens of service accounts.
-                    self.settings = read_settings(&self.shared.replica, &self.inbox.record.borrow());
+                    self.settings = read_settings(&self.shared, &self.inbox.record.borrow());
                     self.queue_everything();
                 }
             }
@@ -161,7 +162,7 @@ impl ClusterRunner for Runner {
 
 impl Runner {
     pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<PendingEvent>) -> Self {
-        let settings = read_settings(&shared.replica, &inbox.record.borrow());
+        let settings = read_settings(&shared, &inbox.record.borrow());
         let scaling = ScalingHistory::new(shared.metric_reader.clone());
         Self {
             shared,
@@ -548,7 +549,7 @@ fn write_time(objects: usize, bytes: usize) -> Duration {
 }
 
 /// Reads the settings from the cluster's record and the feature level. Uses defaults for what the record omits.
-fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
+fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8]) -> Settings {
     #[derive(Default, Deserialize)]
     struct ClusterRecord {
         node_timeout_secs: Option<u64>,
@@ -575,6 +576,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         pod_security_floor: replica
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
+        history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
     }
 }
 

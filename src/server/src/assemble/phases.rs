@@ -67,7 +67,7 @@ pub(super) async fn serve(
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
     let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
     let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
-    start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate());
+    start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone(), ui_origins));
@@ -207,9 +207,11 @@ fn start_controllers(
     memory: &Arc<ClusterMemory>,
     threads: &Handle,
     has_own_certificate: bool,
+    history_window: Duration,
 ) {
     let (writer, ca) = (Arc::clone(&api.writer), api.options.serving_ca.clone());
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
+        .keeping_data_for(history_window)
         .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
     let (reader, runtime) = (Arc::clone(api), Handle::current());

@@ -70,6 +70,9 @@ fn a_claim_gets_a_directory_of_a_node() {
     assert!(world.get(&claim).is_none());
     assert_eq!(phase(&world, &key), "Released");
     let cleaner = World::key("", "pods", "kube-system", &format!("delete-{name}"));
+    world.pass(world.settings.history_window_secs - 1, &["n1"]);
+    assert!(world.get(&cleaner).is_none(), "an undo can still bring the claim back");
+    world.pass(1, &["n1"]);
     assert_eq!(world.get(&cleaner).expect("present")["spec"]["nodeName"], "n1");
     world.change(&cleaner, |pod| pod["status"]["phase"] = json!("Succeeded"));
     world.settle();
@@ -95,7 +98,7 @@ fn a_volume_belongs_to_one_node() {
     world.settle();
     assert_eq!(world.all("", "persistentvolumes").len(), 1);
     world.delete(&node);
-    world.settle();
+    world.pass(world.settings.history_window_secs, &[]);
     assert!(world.all("", "persistentvolumes").is_empty());
 }
 
@@ -116,17 +119,54 @@ fn a_data_source_or_a_selector_is_refused() {
     }
 }
 
-/// A volume whose claim is deleted, and the Pod that is to delete its data.
-fn released_volume() -> (World, Key, Key) {
+/// A volume whose claim is about to be deleted, and that claim.
+fn bound_volume() -> (World, Key, Key) {
     let mut world = World::new();
     world.node("n1");
     add_default_class(&mut world);
     let claim = claim(&mut world, "ReadWriteOnce", "1Gi");
     select_node(&mut world, &claim, "n1");
+    let volume = world.all("", "persistentvolumes").remove(0).0;
+    (world, volume, claim)
+}
+
+/// A volume whose claim is deleted, and the Pod that is to delete its data.
+fn released_volume() -> (World, Key, Key) {
+    let (mut world, volume, claim) = bound_volume();
     world.delete(&claim);
     world.settle();
-    let (volume, cleaner) = (world.all("", "persistentvolumes").remove(0).0, world.all("", "pods").remove(0).0);
+    world.pass(world.settings.history_window_secs, &["n1"]);
+    let cleaner = world.all("", "pods").remove(0).0;
     (world, volume, cleaner)
+}
+
+#[test]
+fn data_that_is_not_wanted_is_deleted_at_once() {
+    for is_class in [true, false] {
+        let (mut world, volume, claim) = bound_volume();
+        let key = if is_class { World::key("storage.k8s.io", "storageclasses", "", "local-path") } else { volume };
+        world.change(&key, |it| it["metadata"]["annotations"]["volumes.quilt.sh/keep-deleted"] = json!("false"));
+        world.delete(&claim);
+        world.settle();
+        assert_eq!(world.all("", "pods").len(), 1, "{is_class}");
+    }
+}
+
+/// A user or the agent deletes a volume that is kept.
+#[test]
+fn an_early_deletion_under_disk_pressure_has_an_event() {
+    for (pressure, expected) in [("True", &["DataDeletedEarly"][..]), ("False", &[])] {
+        let (mut world, volume, claim) = bound_volume();
+        world.delete(&claim);
+        world.settle();
+        let (node, now) = (World::key("", "nodes", "", "n1"), world.now.rfc3339());
+        let condition = json!({"type": "DiskPressure", "status": pressure});
+        world.change(&node, |node| quilt_values::field::push(node, &["status", "conditions"], condition));
+        world.change(&volume, |volume| volume["metadata"]["deletionTimestamp"] = json!(now));
+        let plan = world.plan(Controller::Volume, &volume);
+        assert_eq!(Vec::from_iter(plan.events.iter().map(|event| event.reason)), expected);
+        assert!(plan.creates_objects());
+    }
 }
 
 #[test]
