@@ -97,6 +97,10 @@ impl Node for Driver {
         let data = record(&request.volume_id, "stage", &request)?;
         require(request.publish_context.contains_key("device"), "staged before it was attached")?;
         match data.metadata() {
+            Ok(_) if request.volume_id == "failing" => {
+                bind(&data, &request.staging_target_path).await?;
+                Err(Status::internal("mounted, but failed"))
+            }
             Ok(found) if found.is_dir() => bind(&data, &request.staging_target_path).await,
             Ok(_) => Ok(Response::new(Empty {})),
             Err(_) => Err(Status::not_found("no such disk")),
@@ -126,7 +130,9 @@ impl Node for Driver {
 
     async fn node_unstage_volume(&self, request: Request<api::VolumePath>) -> Answer {
         let api::VolumePath { volume_id, path } = request.into_inner();
-        let others = count_mounts(|root, point| root.starts_with(&format!("/disks/{volume_id}")) && point != path)?;
+        let others = count_mounts(|root, point| {
+            root.starts_with(&format!("/disks/{volume_id}")) && point != path && !point.starts_with(DISKS)
+        })?;
         require(others == 0, "unstaged while it was published")?;
         unbind(&path).await
     }

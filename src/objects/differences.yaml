@@ -218,6 +218,10 @@ node:
     findings: ['kubelet: event Warning Unhealthy *: Liveness probe failed:', 'agent: event Warning Unhealthy *: the command exited with code 1',
       '*: event Warning Unhealthy *: Startup probe failed: *failed to connect service *', '*environment variable key "*" not found in file *',
       '*invalid reference format: repository name *must be lowercase']
+  - difference: The Event about a CSI, NFS or block volume that cannot be mounted may have other words
+    reason: an agent names what is missing, such as a package
+    cases: ['unmounted-*']
+    findings: ['*: event Warning FailedMount : *']
   - difference: A Pod that is deleted before it has started ends with the reason `PodFailed` in its conditions
     reason: a kubelet leaves the reason that they had before
     cases: ['*']

@@ -296,6 +296,18 @@ cases:
     spec: {nodeName: null, nodeSelector: {kubernetes.io/hostname: NODE}, volumes: [{name: v, ephemeral: {volumeClaimTemplate: {spec: *claim}}}]}
     main: {volumeMounts: *v}
     alone: true
+  # Neither node has a driver or `mount.nfs`. `cluster-tests/tests/cluster/cri/` has the volumes that are mounted.
+  unmounted-csi: {spec: {volumes: [{name: v, csi: {driver: absent.example.com, fsType: ext4, readOnly: true,
+     volumeAttributes: {a: b}, nodePublishSecretRef: {name: login}}}]}, main: {volumeMounts: *v}, alone: true}
+  unmounted-nfs: {spec: {volumes: [{name: v, nfs: {server: 127.0.0.1, path: /, readOnly: true}}]}, main: {volumeMounts: *v}, alone: true}
+  unmounted-device:
+    objects:
+      - {kind: PersistentVolume, metadata: {name: CASE-NODE}, spec: {capacity: {storage: 1Mi}, accessModes: [ReadWriteOnce],
+         storageClassName: CASE-NODE, hostPath: {path: /var/lib/CASE-claim, type: DirectoryOrCreate}}}
+      - {kind: PersistentVolumeClaim, metadata: {name: CASE}, spec: *claim}
+    spec: {volumes: [{name: v, persistentVolumeClaim: {claimName: CASE}}]}
+    main: {volumeDevices: [{name: v, devicePath: /dev/xvda}]}
+    alone: true
 
   # Ends and restarts
   success: {spec: {restartPolicy: OnFailure}, main: {args: [exit 0]}}

@@ -89,7 +89,7 @@ use std::sync::{Arc, Mutex};
 use futures::future::OptionFuture;
 use quilt_tls::crypto_provider;
 use tokio::net::TcpListener;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -249,7 +249,6 @@ async fn serve(
         csi: Arc::new(
             Csi::open(data.join(csi::RECORDS), session.clone()).map_err(AgentError::file(data.join(csi::RECORDS)))?,
         ),
-        is_stopping: watch::Sender::default(),
         address,
         allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
         plugins: Arc::new(DevicePlugins::new(

@@ -32,6 +32,7 @@ const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(10);
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the agent says that it waits for an upgrade.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -173,6 +174,7 @@ impl Sync {
             if !desired_uids.contains(uid.as_str()) {
                 let grace = managed.handle.assignment.borrow().pod.grace();
                 managed.stop(grace, &self.finished, self.node);
+                managed.handle.abandon_volumes();
             }
         }
         // What ends or shrinks makes room for what grows, and then for what is new.
@@ -320,12 +322,12 @@ impl Sync {
 
     /// Stops all pods, and waits for them. If it `reports`, the control plane learns that their containers have ended.
     pub(crate) async fn stop_all(&mut self, reports: bool) {
-        self.supervisor.is_stopping.send_replace(true);
         for managed in self.pods.values() {
             managed.reporter.abort();
             let grace = managed.handle.assignment.borrow().pod.grace().min(SHUTDOWN_GRACE_MAX);
             let cause = if self.session.is_removed() { StopCause::Removed } else { StopCause::AgentShutdown };
             managed.handle.stop(grace, cause);
+            managed.handle.abandon_volumes();
         }
         let mut last = Vec::new();
         for (uid, ManagedPod { handle, .. }) in std::mem::take(&mut self.pods) {
@@ -351,6 +353,10 @@ impl Sync {
             let ends = group.into_iter().map(|state| async move {
                 state.terminate(grace);
                 let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
+                // CSI drivers are critical. A volume that stays in use cannot be attached elsewhere for six minutes.
+                while self.supervisor.csi.list_pods().contains(&state.pod().uid) {
+                    tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
+                }
             });
             let _are_killed = timeout(grace, join_all(ends)).await;
         }

@@ -22,7 +22,7 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Mi},
   volumeMode: $2, storageClassName: disks, mountOptions: [noatime],
   csi: {driver: disks.example.com, volumeHandle: $1, fsType: ext4, volumeAttributes: {tier: fast},
-    nodeStageSecretRef: {namespace: csi, name: key}}}}
+    nodeStageSecretRef: {namespace: csi, name: key}, nodeExpandSecretRef: {namespace: csi, name: later}}}}
 ---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1}, spec: {accessModes: [ReadWriteOnce], volumeMode: $2,
   volumeName: $1, storageClassName: disks, resources: {requests: {storage: 1Mi}}}}
@@ -41,7 +41,8 @@ END
     device='volumeDevices: [{name: v, devicePath: /dev/xvda}]'"#;
 
 const INSTALL: &str = r#"kubectl create namespace csi; kubectl create secret generic key --from-literal=password=open
-    on 'mkdir -p /var/lib/disks/files; mknod /var/lib/disks/raw b 60 5'
+    on 'mkdir -p /var/lib/disks/{files,failing,locked}; mount --bind -o ro /var/lib/disks/locked{,}
+        mknod /var/lib/disks/raw b 60 5'
     create <<END
 {apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: disks.example.com}, spec: {podInfoOnMount: true,
   volumeLifecycleModes: [Persistent, Ephemeral], tokenRequests: [{audience: vault}], requiresRepublish: true}}
@@ -56,7 +57,7 @@ const INSTALL: &str = r#"kubectl create namespace csi; kubectl create secret gen
   volumes: [{name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}, {name: disks, hostPath: {path: /var/lib/disks}},
     {name: libraries, hostPath: {path: /usr/lib}}]}}
 END
-    claim files Filesystem; claim raw Block; claim absent Filesystem"#;
+    claim files Filesystem; claim raw Block; claim absent Filesystem; claim failing Filesystem; claim locked Filesystem"#;
 
 const ATTACHER: &str = r#"kubectl get volumeattachments --watch -o name | while read -r name; do
         kubectl patch $name --subresource=status --type=merge -p '{"status": {"attached": true, "attachmentMetadata": {"device": "x"}}}' || true
@@ -106,8 +107,10 @@ const USING: [(&str, &str); 9] = [
         run absent 'persistentVolumeClaim: {claimName: absent}'
         warned absent 'MountVolume.MountDevice failed for volume "absent" : rpc error: code = NotFound desc = no such disk'
         run unknown 'csi: {driver: other.example.com}'; warned unknown 'volume mode "Ephemeral" not supported by driver'
-        remove mixed absent unknown inline raw"#,
-        "",
+        run failing 'persistentVolumeClaim: {claimName: failing}'; warned failing 'mounted, but failed'
+        run locked 'persistentVolumeClaim: {claimName: locked}' 'volumeMounts: [{name: v, mountPath: /v}]'; ready locked
+        remove mixed absent unknown inline raw failing locked; mounts"#,
+        "3",
     ),
     (
         r#"metrics() { kubectl get --raw /api/v1/nodes/host-1/proxy/metrics | grep '^kubelet_volume_stats_used_bytes.*"files"'; }
@@ -115,7 +118,8 @@ const USING: [(&str, &str); 9] = [
         "300.0",
     ),
     (
-        r#"kubectl patch pvc files -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}' > /dev/null
+        r#"kubectl create secret generic later > /dev/null
+        kubectl patch pvc files -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}' > /dev/null
         kubectl patch pv files -p '{"spec": {"capacity": {"storage": "2Mi"}}}' > /dev/null
         kubectl patch pvc files --subresource=status -p '{"status": {"conditions": [{"type": "FileSystemResizePending", "status": "True"}]}}' > /dev/null
         kubectl wait pvc/files --for=jsonpath={.status.capacity.storage}=2Mi --timeout=3m -o 'jsonpath={.status.conditions}'
@@ -130,12 +134,12 @@ const USING: [(&str, &str); 9] = [
         ready one two; kubectl exec two -- cat /v/note; mounts"#,
         "kept\n3",
     ),
-    // A Pod is not gone before its volume is unmounted.
+    // A Pod is not gone before its volume is unmounted, unless it is deleted by force.
     (
         r#"remove one; mounts; on 'mv /var/lib/kubelet/plugins_registry/*.sock /var/lib/kubelet/away'
         remove two --wait=false; warned two 'not found in the list of registered CSI drivers'; kubectl get pod two -o name
         eventually '[ "$(kubectl get csinode host-1 -o "jsonpath={.spec.drivers[*].name}")" = "" ]'
-        on 'pkill -x csi_driver'; kubectl wait --for=delete pod/two --timeout=3m > /dev/null"#,
+        remove two --force 2> /dev/null; run two 'emptyDir: {}'; ready two; remove two; on 'pkill -x csi_driver'"#,
         "2\npod/two",
     ),
 ];

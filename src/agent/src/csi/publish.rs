@@ -202,9 +202,10 @@ impl Csi {
             call(driver.client.clone().node_stage_volume(with_deadline(request))).await
         };
         let staged = self.call_recorded([&before, &record], stage).await;
-        if staged.is_err() && users.is_empty() && self.records.find(&before.pod, &before.name).as_ref() == Some(&before)
-        {
-            let _is_mounted = record.remove_staging();
+        let is_undone = users.is_empty() && self.records.find(&before.pod, &before.name).as_ref() == Some(&before);
+        // A driver may report a failure although it has mounted the volume.
+        if is_undone && record.remove_staging().is_err() {
+            self.records.store(&record)?;
         }
         staged.map(|()| record).map_err(|failure| Failure { step: "MountDevice", ..failure })
     }

@@ -127,7 +127,7 @@ impl Monitor {
         let is_short = || self.shortages().first().is_some_and(|it| it.resource.pressure() == Pressure::Disk);
         if is_short() {
             let _slow = timeout(EVICTION_TIMEOUT, pods.runtime.reclaim_disk()).await;
-            let _slow = timeout(EVICTION_TIMEOUT, volumes::reclaim_released(pods, is_short)).await;
+            let _slow = timeout(EVICTION_TIMEOUT, volumes::reclaim_released(pods, &self.data_dir, is_short)).await;
         }
         let Some(&shortage) = self.shortages().first() else { return };
         let measured = consumption::measure(pods, candidates(pods), shortage.resource).await;

@@ -65,11 +65,14 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
 }
 
 /// Mounts the volumes of CSI drivers and NFS servers.
-pub(super) async fn mount_remote(state: &PodState) -> Result<(), StartError> {
+pub(super) async fn mount_remote(state: &PodState, container: &Container) -> Result<(), StartError> {
     if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(remote::may_be_remote) {
         return Ok(());
     }
     let Some(references) = state.references().or_else(|| Some(Arc::new(read_stored(state)?.0))) else { return Ok(()) };
+    if let Some((volume, why)) = volumes::find_wrong_mode(container, &references) {
+        return Err(report_failed_mount(state, (state.profile().texts.volume_error)(volume, why)));
+    }
     Box::pin(remote::mount_all(state, &references)).await.map_err(|message| report_failed_mount(state, message))
 }
 

@@ -77,6 +77,11 @@ pub(crate) struct PodHandle {
 }
 
 impl PodHandle {
+    /// Lets the pod end even if a CSI driver is gone: the control plane no longer waits for it, or the agent stops.
+    pub(crate) fn abandon_volumes(&self) {
+        self.state.volumes.remote.abandon();
+    }
+
     /// Stops the pod. Another call can shorten the grace period.
     pub(crate) fn stop(&self, grace: Duration, cause: StopCause) {
         if cause == StopCause::Removed && self.state.profile().has_sandboxes {
@@ -102,8 +107,6 @@ pub(crate) struct Pods {
     pub(crate) volumes: volumes::Directories,
     pub(crate) sizes: volumes::usage::Sizes,
     pub(crate) csi: Arc<Csi>,
-    /// Set once the agent stops with its pods, among which are the CSI drivers.
-    pub(crate) is_stopping: watch::Sender<bool>,
     pub(crate) address: IpAddr,
     /// Of the node, as Kubernetes quantities.
     pub(crate) allocatable: Value,

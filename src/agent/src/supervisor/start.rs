@@ -125,7 +125,7 @@ impl ContainerSupervisor {
         let Self { state, container, .. } = self;
         let number = self.next_run();
         config::create_directories(state).await?;
-        config::mount_remote(state).await?;
+        config::mount_remote(state, container).await?;
         let mut sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         let checked = tokio::time::Instant::now();
         if is_message_outdated {
@@ -153,7 +153,7 @@ impl ContainerSupervisor {
         let devices = devices::allocate(state, self.slot, container).await?;
         // The runtime would create a path that has vanished meanwhile.
         if checked.elapsed() > SOURCES_AGE_MAX {
-            config::mount_remote(state).await?;
+            config::mount_remote(state, container).await?;
             sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         }
         let mut config = config::resolve(state, container, &sources)?;

@@ -2,11 +2,11 @@
 //! for as long as the history can bring its claim back. Then a Pod on its node removes it.
 
 use quilt_proto::Key;
+use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION, class_name};
 use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
-use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
@@ -205,12 +205,11 @@ fn clean(
         let pod = from_template(&cleaner(volume.name(), node), NAMESPACE, key.parts().name, &owner, context);
         plan.rely_on(&volume.key, volume.revision);
         plan.create(key, pod);
-        let host = view.cluster.node(node).filter(|_| is_early).map_or(Ok(None), |node| view.load(&node.key))?;
-        if host.is_some_and(|host| condition::is_true(&host.value, "DiskPressure")) {
+        if is_early {
             let [namespace, name] = ["namespace", "name"].map(|field| volume.text(&["spec", "claimRef", field]));
             let message = format!(
-                "Node {node} has disk pressure, so the data of the deleted claim {namespace}/{name} is deleted early: \
-                 an undo no longer brings it back"
+                "The volume was deleted by a user, or by node {node} because its disk is short. So an undo no longer brings \
+                 back the data of the claim {namespace}/{name}"
             );
             let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
             plan.record_event(regarding, EventType::Warning, "DataDeletedEarly", message);

@@ -11,8 +11,9 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{CSI_DRIVERS, SECRETS, SERVICE_ACCOUNTS, StoredObject, VOLUME_ATTACHMENTS};
 use quilt_raft::View;
+use quilt_values::condition;
 use quilt_values::field::{self, text_or_empty};
-use quilt_values::volumes::{attachment_name, name_in_use};
+use quilt_values::volumes::{RESIZE_PENDING, attachment_name, name_in_use};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -40,7 +41,9 @@ pub(crate) async fn describe_volume(request: PodCall<'_>, body: &Map<String, Val
         let read = |reference: &str| read_secret(request, view, &found.pod, &source[reference]);
         volume.stage_secrets = read("nodeStageSecretRef")?;
         volume.publish_secrets = read("nodePublishSecretRef")?;
-        volume.expand_secrets = read("nodeExpandSecretRef")?;
+        if claimed.as_ref().is_some_and(|[claim, _]| condition::is_true(claim, RESIZE_PENDING)) {
+            volume.expand_secrets = read("nodeExpandSecretRef")?;
+        }
         if persistent.is_some() && driver["attachRequired"] != false {
             volume.attachment = Some(read_attachment(view, &found.agent.node, &volume)?);
         }

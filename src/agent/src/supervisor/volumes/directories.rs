@@ -132,6 +132,11 @@ impl Directories {
         delete_tree(deleted).await
     }
 
+    /// Completes when the deletions that have begun have freed their room.
+    pub(super) async fn await_deletions(&self) {
+        drop(self.deleting.lock().await);
+    }
+
     /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded, since no Pod may
     /// use one of 0.3.0 before it is lost.
     pub(crate) async fn catch_up_directories(self) {

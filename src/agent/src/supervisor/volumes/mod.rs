@@ -239,20 +239,27 @@ impl Volumes {
     }
 }
 
-/// The block devices of a container. Each volume must be used as what it is: the runtime takes a directory for all the
-/// devices in it, which a container may have made.
+/// A container must use each volume as what it is: the runtime takes a directory for all the devices in it, which a container
+/// may have made. Returns the volume that it does not, and why.
+pub(super) fn find_wrong_mode<'a>(container: &'a Container, references: &References) -> Option<(&'a str, String)> {
+    let mounts = container.volume_mounts.iter().map(|mount| (&mount.name, true, "Block", "volumeMounts"));
+    let devices = container.volume_devices.iter().map(|device| (&device.name, false, "Filesystem", "volumeDevices"));
+    let mut claimed = mounts.chain(devices).filter(|(name, ..)| references.claims.contains_key(*name));
+    let (name, _, mode, field) =
+        claimed.find(|(name, is_block, ..)| references.devices.contains(*name) == *is_block)?;
+    Some((name, format!("volume {name} has volumeMode {mode}, but is specified in {field}")))
+}
+
+/// The block devices of a container.
 pub(super) fn list_devices(
     pod: &Pod,
     container: &Container,
     (references, volumes): (&References, &VolumePaths),
 ) -> Result<Vec<Device>, String> {
-    if let Some(mount) = container.volume_mounts.iter().find(|mount| references.devices.contains(&mount.name)) {
-        return Err(format!("volume {} has volumeMode Block, but is specified in volumeMounts", mount.name));
-    }
+    find_wrong_mode(container, references).map_or(Ok(()), |(_, why)| Err(why))?;
     let describe = |VolumeDevice { name, device_path }: &VolumeDevice| {
         let path = volumes.get(name).filter(|_| references.devices.contains(name));
-        let path =
-            path.ok_or_else(|| format!("volume {name} has volumeMode Filesystem, but is specified in volumeDevices"))?;
+        let path = path.ok_or_else(|| format!("volume {name} is no block device"))?;
         let is_read_only = pod.spec.volumes.iter().any(|volume| volume.name == *name && volume.is_read_only())
             || references.mount_options(name).iter().any(|option| option == "ro");
         Ok(Device {

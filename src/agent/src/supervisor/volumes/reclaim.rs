@@ -1,21 +1,40 @@
-//! Under disk pressure, deletes the data of deleted claims before its time, so that no Pod is evicted for it.
+//! Deletes the data of deleted claims before its time when their disk is short, so that no Pod is evicted for it, and no replica
+//! on the same disk refuses writes.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use tracing::debug;
 
 use super::cleaner::find_user;
+use super::usage::measure_disk;
 use crate::session::SessionError;
 use crate::supervisor::Pods;
 
-/// Asks for each directory without a Pod whether its claim is deleted, beginning with the one that has changed least
-/// recently. Ends when the disk `is_short` no longer.
-pub(crate) async fn reclaim_released(pods: &Pods, is_short: impl Fn() -> bool) {
-    let entries = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten();
-    let dated =
-        entries.filter_map(|it| Some((it.metadata().ok()?.modified().ok()?, it.file_name().into_string().ok()?)));
+/// Twice the reserve of a replica.
+const FREE_BYTES_MIN: u64 = 2 << 30;
+
+/// Makes room on the disk of the claims if it is nearly full, whatever the thresholds of eviction are.
+pub(super) async fn keep_room(pods: &Pods) {
+    let root = pods.volumes.root();
+    let is_short = || measure_disk(root, None).is_some_and(|[total, free, ..]| free < FREE_BYTES_MIN.min(total / 4));
+    if is_short() {
+        reclaim_released(pods, root, is_short).await;
+    }
+}
+
+/// Asks for each directory without a Pod on the disk of `path` whether its claim is deleted, beginning with the one that has
+/// changed least recently. Ends when that disk `is_short` no longer.
+pub(crate) async fn reclaim_released(pods: &Pods, path: &Path, is_short: impl Fn() -> bool) {
+    let disk = path.metadata().map(|found| found.dev()).ok();
+    let dated = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten().filter_map(|entry| {
+        let found = entry.metadata().ok().filter(|found| Some(found.dev()) == disk)?;
+        Some((found.modified().ok()?, entry.file_name().into_string().ok()?))
+    });
     // The directory of a provisioned volume has its name.
     for (_, volume) in BTreeSet::from_iter(dated.filter(|(_, name)| name.starts_with("pvc-"))) {
+        pods.volumes.await_deletions().await;
         if !is_short() {
             return;
         }

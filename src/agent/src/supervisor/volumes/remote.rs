@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quilt_values::well_known::LOCAL_VOLUMES;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
@@ -22,7 +23,7 @@ use crate::supervisor::{PodState, Pods, changed};
 
 /// Of measurements, and of repeated calls to a driver. The interval doubles from the first to the second.
 const INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-/// How long a pod still waits for its drivers once the agent stops.
+/// How long a pod still waits for its drivers once it is abandoned.
 const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// By volume.
@@ -31,6 +32,7 @@ pub(crate) struct Remote {
     mounted: Mutex<BTreeMap<String, (PathBuf, Option<Figures>)>>,
     /// Held while volumes are mounted, since containers start at the same time.
     mounting: tokio::sync::Mutex<()>,
+    is_abandoned: watch::Sender<bool>,
 }
 
 impl Remote {
@@ -41,6 +43,11 @@ impl Remote {
     /// The runtime would create a path where nothing is mounted, so there is none before that.
     pub(super) fn find(&self, volume: &str) -> Result<PathBuf, String> {
         self.mounted().get(volume).map(|(path, _)| path.clone()).ok_or_else(|| "it is not mounted yet".to_owned())
+    }
+
+    /// Lets the pod end without waiting for its drivers. [`unmount_orphans`] asks them later.
+    pub(in crate::supervisor) fn abandon(&self) {
+        self.is_abandoned.send_replace(true);
     }
 
     /// The last figures of a volume that is mounted, if it has any.
@@ -189,7 +196,7 @@ fn describe_outcome(step: &str, volume: &str, error: Option<String>) -> String {
     }
 }
 
-/// Waits until the drivers have unmounted the volumes of a pod. An agent that stops leaves that to its next run.
+/// Waits until the drivers have unmounted the volumes of a pod.
 pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
     state.volumes.remote.mounted().clear();
     let unmount = async {
@@ -200,7 +207,7 @@ pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
         }
     };
     let give_up = async {
-        let _never_closed = state.pods.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.is_ok();
+        let _never_closed = state.volumes.remote.is_abandoned.subscribe().wait_for(|it| *it).await.is_ok();
         sleep(LAST_UNMOUNT_TIMEOUT).await;
     };
     tokio::select! {
@@ -210,12 +217,11 @@ pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
     }
 }
 
-/// Unmounts the volumes of pods that are gone without that, as when the agent was stopped before their driver answered.
+/// Unmounts the volumes of pods that are gone without that, as when they were deleted by force while their driver was down.
 pub(crate) async fn unmount_orphans(pods: Arc<Pods>) {
-    let mut interval = INTERVALS[0];
+    let mut retry = Retry::from(INTERVALS[0]);
     loop {
-        sleep(interval).await;
-        interval = INTERVALS[1].min(interval * 2);
+        sleep(retry.next_delay()).await;
         // Their containers are removed first.
         drop(pods.cleaning.read().await);
         for uid in pods.csi.list_pods() {

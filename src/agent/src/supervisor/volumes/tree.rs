@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
+use tracing::warn;
 
 use crate::mounts::unmount_all;
 
@@ -141,7 +142,8 @@ fn belongs_to_group(directory: &Path, group: u32) -> bool {
     fs::lstat(directory).is_ok_and(|stat| stat.st_gid == group && stat.st_mode & mode == mode)
 }
 
-/// Lets a group read and write a directory and all that is in it, as `fsGroup` demands.
+/// Lets a group read and write a directory and all that is in it, as `fsGroup` demands. As with a kubelet, what a file
+/// server or a read-only mount refuses stays as it is.
 pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
     let give = |file: OwnedFd| {
         let stat = fs::fstat(&file)?;
@@ -153,8 +155,23 @@ pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
         };
         fs::chmod(descriptor_path(&file), Mode::from_raw_mode(stat.st_mode | added))
     };
-    walk(directory, true, |parent, name, _| give(fs::openat(parent, name, REFERENCE, Mode::empty())?))?;
-    Ok(give(fs::open(directory, DIRECTORY, Mode::empty())?)?)
+    let mut refused = 0_u64;
+    let mut allow_refusal = |result| match result {
+        Err(Errno::PERM | Errno::ACCESS | Errno::ROFS) => {
+            refused += 1;
+            Ok(())
+        }
+        other => other,
+    };
+    let walked = walk(directory, true, |parent, name, _| {
+        allow_refusal(fs::openat(parent, name, REFERENCE, Mode::empty()).and_then(give))
+    });
+    walked.or_else(|error| Ok::<_, io::Error>(allow_refusal(Err(Errno::from_io_error(&error).ok_or(error)?))?))?;
+    allow_refusal(fs::open(directory, DIRECTORY, Mode::empty()).and_then(give))?;
+    if refused > 0 {
+        warn!(directory = %directory.display(), refused, "the file system refuses the fsGroup for some files");
+    }
+    Ok(())
 }
 
 #[cfg(test)]

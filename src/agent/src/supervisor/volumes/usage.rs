@@ -9,7 +9,7 @@ use quilt_api_types::storage::{MeasuredClaim, VolumeSize};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-use super::{DiskUsage, measure, persistent};
+use super::{DiskUsage, measure, persistent, reclaim};
 use crate::events::EventType;
 use crate::references::Claimed;
 use crate::session::{Session, SessionError};
@@ -90,6 +90,7 @@ impl Sizes {
 pub(crate) async fn watch_sizes(pods: Arc<Pods>, session: Session) {
     loop {
         sleep(INTERVAL).await;
+        Box::pin(reclaim::keep_room(&pods)).await;
         let mut users = BTreeMap::new();
         for state in pods.all().into_iter().filter(|state| state.seen().borrow().progress == Progress::Active) {
             for (volume, claimed) in state.references().iter().flat_map(|references| &references.claims) {

@@ -154,18 +154,17 @@ fn data_that_is_not_wanted_is_deleted_at_once() {
 
 /// A user or the agent deletes a volume that is kept.
 #[test]
-fn an_early_deletion_under_disk_pressure_has_an_event() {
-    for (pressure, expected) in [("True", &["DataDeletedEarly"][..]), ("False", &[])] {
-        let (mut world, volume, claim) = bound_volume();
-        world.delete(&claim);
-        world.settle();
-        let (node, now) = (World::key("", "nodes", "", "n1"), world.now.rfc3339());
-        let condition = json!({"type": "DiskPressure", "status": pressure});
-        world.change(&node, |node| quilt_values::field::push(node, &["status", "conditions"], condition));
-        world.change(&volume, |volume| volume["metadata"]["deletionTimestamp"] = json!(now));
+fn an_early_deletion_has_an_event() {
+    let (mut world, volume, claim) = bound_volume();
+    world.delete(&claim);
+    world.settle();
+    let now = world.now.rfc3339();
+    world.change(&volume, |volume| volume["metadata"]["deletionTimestamp"] = json!(now));
+    for expected in [&["DataDeletedEarly"][..], &[]] {
         let plan = world.plan(Controller::Volume, &volume);
         assert_eq!(Vec::from_iter(plan.events.iter().map(|event| event.reason)), expected);
         assert!(plan.creates_objects());
+        world.suspend(world.settings.history_window_secs);
     }
 }
 
