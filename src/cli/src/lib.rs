@@ -102,6 +102,8 @@ enum Command {
     Export(manifest::Export),
     History(history::History),
     Restore(restore::Restore),
+    #[command(rename_examples("quiltd operator snapshot", "quiltd backup"))]
+    Backup(operator::Snapshot),
     Ui(ui::Ui),
     Token(token::Token),
     Kubeconfig(kubeconfig::Kubeconfig),
@@ -110,6 +112,19 @@ enum Command {
     Completions(completions::Completions),
     ManPages(man_pages::ManPages),
     Version(version::Version),
+}
+
+/// Lets a command have a second name.
+trait RenameExamples {
+    /// Replaces `old` with `new` in the examples of this command and of those below it.
+    fn rename_examples(self, old: &str, new: &str) -> Self;
+}
+
+impl RenameExamples for clap::Command {
+    fn rename_examples(self, old: &str, new: &str) -> Self {
+        let examples = self.get_after_help().map(|help| help.to_string().replace(old, new));
+        self.after_help(examples.unwrap_or_default()).mut_subcommands(|command| command.rename_examples(old, new))
+    }
 }
 
 impl Cli {
@@ -153,7 +168,7 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     {
         return cli.check().and_then(|()| require_data(data_dir));
     }
-    let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_));
+    let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_) | Command::Backup(_));
     let result = dispatch(cli, inner, servers);
     if opens_data
         && let Some(data_dir) = data_dir
@@ -206,6 +221,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, servers: Servers) -> anyhow::Result<
         Command::Export(command) => command.run(),
         Command::History(command) => command.run(),
         Command::Restore(command) => command.run(),
+        Command::Backup(command) => command.run(),
         Command::Ui(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Kubeconfig(command) => command.run(),

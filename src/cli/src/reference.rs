@@ -34,6 +34,12 @@ fn renamed_flags_are_still_accepted() {
 fn page() -> Result<String, std::fmt::Error> {
     let (mut commands, mut shared, mut own) = (String::new(), Vec::new(), String::new());
     each(&super::Cli::command(), "quiltd", &mut |words, command| {
+        if let Some(verb) = words.strip_prefix("quiltd operator snapshot") {
+            if verb.is_empty() {
+                commands.push_str(&format!("| `{words}` | Another name of `quiltd backup` |\n"));
+            }
+            return;
+        }
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         if !command.is_subcommand_required_set() {
             let names = command.get_positionals().map(|it| format!(" {}", it.get_id().as_str().to_uppercase()));

@@ -22,6 +22,7 @@ mod token_keys;
 use clap::Subcommand;
 
 pub(super) use self::backup_cluster::BackupCluster;
+pub(super) use self::snapshot::Snapshot;
 
 /// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the loss
 /// of a majority.
@@ -39,7 +40,7 @@ enum Area {
     Raft(raft::Raft),
     Restart(restart::Restart),
     Finalize(restart::finalize::Finalize),
-    Snapshot(snapshot::Snapshot),
+    Snapshot(Snapshot),
     Recover(recover::Recover),
     Data(data::Data),
     Certs(certs::Certs),
