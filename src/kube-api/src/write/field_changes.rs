@@ -2,6 +2,8 @@
 //!
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
 
+mod lines;
+
 use quilt_api_types::manifests::FieldChange;
 use quilt_objects::kinds::Kind;
 use quilt_values::field;
@@ -15,7 +17,10 @@ pub const MASK: &str = "***";
 
 /// Longer texts are cut.
 const CHARACTERS_MAX: usize = 1_000;
-/// Longer lists are compared as a whole: finding the items of two lists takes time for each pair of them.
+/// Of a longer text or list without keys, only the changed lines or items are shown, and only so many of them.
+const WHOLE_BYTES_MAX: usize = 200;
+const PLACES_MAX: usize = 100;
+/// Longer lists are compared without keys: finding the items of two lists takes time for each pair of them.
 const ITEMS_MAX: usize = 500;
 
 /// Metadata that the control plane writes with each change.
@@ -121,6 +126,9 @@ impl Walk {
                 let sent = versions.sent.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
                 self.items(old, new, sent, versions);
             }
+            (Some(Value::String(old)), Some(Value::String(new))) if self.is_long(old.len().max(new.len())) => {
+                self.lines(old, new);
+            }
             // Nobody asked for a new value that is not in the manifest.
             (None, Some(_)) if known(versions.sent).is_none() => {}
             _ => self.note(versions),
@@ -129,10 +137,8 @@ impl Walk {
 
     fn items(&mut self, old: &[Value], new: &[Value], sent: &[Value], versions: Versions<'_>) {
         let is_short = [old, new, sent].into_iter().all(|list| list.len() <= ITEMS_MAX);
-        let identifies_all = |keys: &&[&str]| is_short && identifies(keys, old) && identifies(keys, new);
-        let Some(identity) = IDENTITIES.into_iter().find(identifies_all) else {
-            self.note(versions);
-            return;
+        let Some(identity) = is_short.then(|| find_identity(&[old, new])).flatten() else {
+            return self.items_without_keys(old, new, versions);
         };
         let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
         // The order matters in many lists, such as those of init containers and of variables.
@@ -150,6 +156,52 @@ impl Walk {
                 sent: find(sent).and_then(|at| sent.get(at)),
             };
             self.below(&format!("[{}]", label(identity, item)), members);
+        }
+    }
+
+    /// The places of a change would tell something about a secret value.
+    const fn is_long(&self, bytes: usize) -> bool {
+        bytes > WHOLE_BYTES_MAX && !self.is_masked
+    }
+
+    fn items_without_keys(&mut self, old: &[Value], new: &[Value], versions: Versions<'_>) {
+        let texts = [old, new].map(|list| Vec::from_iter(list.iter().map(Value::to_string)));
+        if !texts.iter().any(|texts| self.is_long(texts.iter().map(String::len).sum())) {
+            return self.note(versions);
+        }
+        self.visit_places(&lines::compare(&texts[0], &texts[1]), |walk, from, to| {
+            let (old, new) = (from.map(|at| &old[at]), to.map(|at| &new[at]));
+            walk.below(&format!("[{}]", to.or(from).unwrap_or_default()), Versions { old, new, sent: new });
+        });
+    }
+
+    fn lines(&mut self, old: &str, new: &str) {
+        let [old, new] = [old, new].map(|text| Vec::from_iter(text.split('\n')));
+        self.visit_places(&lines::compare(&old, &new), |walk, from, to| {
+            let [from_text, to_text] = match (from.map(|at| old[at]), to.map(|at| new[at])) {
+                (Some(old), Some(new)) if walk.is_long(old.len().max(new.len())) => {
+                    lines::trim_common(old, new).map(|text| Some(Value::from(text)))
+                }
+                (old, new) => [old, new].map(|line| line.map(Value::from)),
+            };
+            let length = walk.path.len();
+            if old.len().max(new.len()) > 1 {
+                walk.path.push_str(&format!(" line {}", to.or(from).unwrap_or_default() + 1));
+            }
+            walk.note(Versions { old: from_text.as_ref(), new: to_text.as_ref(), sent: None });
+            walk.path.truncate(length);
+        });
+    }
+
+    fn visit_places(
+        &mut self,
+        places: &[(Option<usize>, Option<usize>)],
+        mut each: impl FnMut(&mut Self, Option<usize>, Option<usize>),
+    ) {
+        places.iter().take(PLACES_MAX).for_each(|(from, to)| each(self, *from, *to));
+        if let rest @ 1.. = places.len().saturating_sub(PLACES_MAX) {
+            let (old, new) = (Value::from("…"), Value::from(format!("… ({rest} more changes)")));
+            self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
         }
     }
 
@@ -180,8 +232,14 @@ fn keys<'a>(old: Option<&'a Value>, new: Option<&'a Value>) -> impl Iterator<Ite
     keys.into_iter()
 }
 
-fn step(key: &str) -> String {
+/// The part of a path that leads to a member.
+pub(crate) fn step(key: &str) -> String {
     if key.contains(['.', '/']) { format!("[{key}]") } else { format!(".{key}") }
+}
+
+/// The keys that distinguish the items in each of the lists.
+pub(crate) fn find_identity(lists: &[&[Value]]) -> Option<&'static [&'static str]> {
+    IDENTITIES.into_iter().find(|keys| lists.iter().all(|items| identifies(keys, items)))
 }
 
 /// Whether these keys distinguish all items of a list.
@@ -199,7 +257,8 @@ fn is_same(keys: &[&str], one: &Value, other: &Value) -> bool {
     })
 }
 
-fn label(keys: &[&str], item: &Value) -> String {
+/// The values of the `keys` of an item.
+pub(crate) fn label(keys: &[&str], item: &Value) -> String {
     let values = keys.iter().filter_map(|key| item.get(*key));
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     values.map(text).collect::<Vec<_>>().join("/")
@@ -322,6 +381,31 @@ mod tests {
         let long = json!({"data": {"a": "ä".repeat(5_000)}});
         let changes = shown("", "ConfigMap", &json!({"data": {"a": "x"}}), &long, &long);
         assert_eq!(changes[0].2, format!("{}… (10000 bytes)", "ä".repeat(1_000)));
+    }
+
+    #[test]
+    fn long_values_show_their_changed_lines_and_items() {
+        let mut lines = Vec::from_iter((1..=200).map(|n| format!("option {n} = on")));
+        let old = json!({"data": {"file": lines.join("\n"), "line": format!("{0}a{0}", "x".repeat(2_000))}});
+        lines[149] = "option 150 = off".into();
+        lines.remove(9);
+        let new = json!({"data": {"file": lines.join("\n"), "line": format!("{0}b{0}", "x".repeat(2_000))}});
+        let part = |letter: &str| json!(format!("…{0}{letter}{0}…", "x".repeat(30)));
+        let expected = [
+            ("data.file line 10".into(), json!("option 10 = on"), Value::Null),
+            ("data.file line 149".into(), json!("option 150 = on"), json!("option 150 = off")),
+            ("data.line".into(), part("a"), part("b")),
+        ];
+        assert_eq!(shown("", "ConfigMap", &old, &new, &new), expected);
+        assert_eq!(shown("", "Secret", &old, &new, &new)[0], ("data.file".into(), json!(MASK), json!(MASK)));
+
+        let rule = |name: &str| json!({"apiGroups": [name], "resources": [name], "verbs": [name]});
+        let mut rules = Vec::from_iter((0..40).map(|n| rule(&n.to_string())));
+        let old = json!({"rules": rules});
+        rules.push(rule("*"));
+        let new = json!({"rules": rules});
+        let expected = ("rules[40]".to_owned(), Value::Null, rule("*"));
+        assert_eq!(shown("rbac.authorization.k8s.io", "ClusterRole", &old, &new, &new), [expected]);
     }
 
     #[test]

@@ -1,0 +1,89 @@
+//! The places at which two long texts or lists differ.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
+
+/// Of a long line, before and after what has changed.
+const CONTEXT_CHARACTERS: usize = 30;
+
+/// The positions of what was changed, removed or added. It takes linear time, so it need not find the fewest.
+pub(super) fn compare<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<(Option<usize>, Option<usize>)> {
+    let same_end = old.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
+    let (old, new) = (&old[..old.len() - same_end], &new[..new.len() - same_end]);
+    let (mut in_old, mut in_new) = (Positions::of(old), Positions::of(new));
+    let (mut at_old, mut at_new, mut places) = (0, 0, Vec::new());
+    while at_old < old.len() || at_new < new.len() {
+        let (one, other) = (old.get(at_old), new.get(at_new));
+        let (is_removed, is_added) = match (one, other) {
+            (Some(one), Some(other)) if one == other => {
+                (at_old, at_new) = (at_old + 1, at_new + 1);
+                continue;
+            }
+            (Some(one), Some(other))
+                if old.get(at_old + 1) != new.get(at_new + 1) || old.len() - at_old != new.len() - at_new =>
+            {
+                // The side is skipped on which a match is nearer.
+                match (in_new.find_distance(one, at_new), in_old.find_distance(other, at_old)) {
+                    (None, None) => (true, true),
+                    (Some(added), Some(removed)) => (removed <= added, removed > added),
+                    (added, removed) => (removed.is_some(), added.is_some()),
+                }
+            }
+            _ => (one.is_some(), other.is_some()),
+        };
+        places.push((is_removed.then_some(at_old), is_added.then_some(at_new)));
+        (at_old, at_new) = (at_old + usize::from(is_removed), at_new + usize::from(is_added));
+    }
+    places
+}
+
+struct Positions<'a, T>(HashMap<&'a T, VecDeque<usize>>);
+
+impl<'a, T: Eq + Hash> Positions<'a, T> {
+    fn of(items: &'a [T]) -> Self {
+        let mut positions = HashMap::<_, VecDeque<usize>>::new();
+        items.iter().enumerate().for_each(|(at, item)| positions.entry(item).or_default().push_back(at));
+        Self(positions)
+    }
+
+    /// How far after `from` the item comes next. `from` must not decrease between calls.
+    fn find_distance(&mut self, item: &T, from: usize) -> Option<usize> {
+        let positions = self.0.get_mut(item)?;
+        while positions.pop_front_if(|at| *at < from).is_some() {}
+        positions.front().map(|at| at - from)
+    }
+}
+
+/// Both texts without most of what they have in common at the beginning and at the end.
+pub(super) fn trim_common(old: &str, new: &str) -> [String; 2] {
+    let same = |(one, other): &(char, char)| one == other;
+    let start = old.chars().zip(new.chars()).take_while(same).count();
+    let shorter = old.chars().count().min(new.chars().count());
+    let end = old.chars().rev().zip(new.chars().rev()).take(shorter - start).take_while(same).count();
+    let [start, end] = [start, end].map(|count| count.saturating_sub(CONTEXT_CHARACTERS));
+    let mark = |count: usize| if count > 0 { "…" } else { "" };
+    [old, new].map(|text| {
+        let middle: String = text.chars().skip(start).take(text.chars().count() - start - end).collect();
+        format!("{}{middle}{}", mark(start), mark(end))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_test_support::Rng;
+
+    use super::*;
+
+    #[test]
+    fn what_is_not_listed_is_the_same() {
+        let mut rng = Rng::new(1);
+        for _ in 0..2_000 {
+            let [old, new] = [(); 2].map(|()| Vec::from_iter((0..rng.below(9)).map(|_| rng.below(4))));
+            let (removed, added): (Vec<_>, Vec<_>) = compare(&old, &new).into_iter().unzip();
+            let rest = |items: &[_], listed: Vec<Option<usize>>| {
+                Vec::from_iter((0..items.len()).filter(|at| !listed.contains(&Some(*at))).map(|at| items[at]))
+            };
+            assert_eq!(rest(&old, removed), rest(&new, added), "{old:?}, {new:?}");
+        }
+    }
+}
