@@ -87,6 +87,7 @@ page_tests! {
     operate_copies: "docs/operate/copies.md",
     operate_failover: "docs/operate/failover.md",
     operate_history: "docs/operate/history.md",
+    operate_undo: "docs/operate/undo.md",
     operate_logins: "docs/operate/logins.md",
     operate_one_address: "docs/operate/one-address.md",
     operate_pod_security: "docs/operate/pod-security.md",

@@ -1,7 +1,8 @@
-//! `quiltd restore` and `quiltd cluster export`.
+//! `quiltd undo`, `quiltd restore` and `quiltd cluster export`.
 
 mod backups;
 mod clones;
+mod commands;
 
 use std::fs;
 use std::path::Path;
@@ -79,13 +80,14 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     expect(&stranger, &format!("restore cm/web -n shop --cluster {id} --yes"), 3, "no cluster").await?;
     expect(&Cli::of(&cluster, 1)?, "restore -n shop --cluster prod --yes", 2, "2 clusters 'prod'").await?;
     ensure!(read_shop(&admin, &id).await? == changed);
-    expect(&cli, "restore -n shop --yes", 0, "updated secret/web at 20").await?;
     ensure!(cli.run("restore cm/web -n shop --yes -o name").await? == "configmap/web");
+    expect(&cli, "restore secret/web -n shop --yes", 0, "updated secret/web at 20").await?;
     ensure!(read_shop(&admin, &id).await? == before);
 
     admin.post(&maps, &json!({"metadata": {"name": "new"}})).await?.expect(201)?;
-    expect(&cli, "restore cm/new -n shop --yes", 0, "1 to keep (--prune would delete)").await?;
-    let revision = cli.run("restore cm/new -n shop --yes --prune -o jsonpath={.undo_revision}").await?;
+    let at = cli.run("history cm/new -n shop -o jsonpath={.changes[0].undo_revision}").await?;
+    expect(&cli, &format!("restore cm/new -n shop --at {at} --yes"), 0, "1 to keep (--prune would delete)").await?;
+    let revision = cli.run("restore cm/new -n shop --yes -o jsonpath={.undo_revision}").await?;
     admin.get(&format!("{maps}/new")).await?.expect(404)?;
     expect(&cli, &format!("restore --at {revision} --yes"), 0, "restored 1 object;").await?;
     admin.get(&format!("{maps}/new")).await?.expect(200)?;

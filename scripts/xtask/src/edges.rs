@@ -150,7 +150,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/cli/src/",
-        "reference man_pages completions setup config arguments cluster restore operator init dev ui envtest login \
+        "reference man_pages completions setup config arguments cluster undo restore operator init dev ui envtest login \
          setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement manifest \
          history token status backup_status image version listing follow scope find confirm format client discovery",
     ),

@@ -12,6 +12,10 @@ pub(crate) struct Confirm {
 }
 
 impl Confirm {
+    pub(crate) const fn is_given(self) -> bool {
+        self.yes
+    }
+
     /// Succeeds if `--yes` was given or the user confirms. Without a terminal the answer is no.
     pub(crate) fn ask(self, question: &str) -> anyhow::Result<()> {
         if self.yes {

@@ -117,7 +117,7 @@ fn row(change: &ObjectChange) -> Vec<String> {
     ]
 }
 
-fn whole_seconds(time: &str) -> String {
+pub(super) fn whole_seconds(time: &str) -> String {
     time.split_once('.').map_or_else(|| time.to_owned(), |(seconds, _)| format!("{seconds}Z"))
 }
 

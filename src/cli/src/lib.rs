@@ -41,6 +41,7 @@ mod status;
 mod tenant;
 mod token;
 mod ui;
+mod undo;
 mod version;
 mod wait;
 mod workload;
@@ -101,6 +102,7 @@ enum Command {
     Diff(manifest::Diff),
     Export(manifest::Export),
     History(history::History),
+    Undo(undo::Undo),
     Restore(restore::Restore),
     #[command(rename_examples("quiltd operator snapshot", "quiltd backup"))]
     Backup(operator::Snapshot),
@@ -220,6 +222,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, servers: Servers) -> anyhow::Result<
         Command::Diff(command) => command.run(),
         Command::Export(command) => command.run(),
         Command::History(command) => command.run(),
+        Command::Undo(command) => command.run(),
         Command::Restore(command) => command.run(),
         Command::Backup(command) => command.run(),
         Command::Ui(command) => command.run(),

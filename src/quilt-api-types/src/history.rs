@@ -1,4 +1,4 @@
-//! `GET /clusters/{id}/quilt/history`: who changed which object, and when.
+//! `GET /clusters/{id}/quilt/history` and `…/quilt/commands`: who changed which object, when, and with which command.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -53,6 +53,12 @@ pub struct ObjectChange {
     /// In RFC 3339. Changes from before feature level 2 have neither time nor user.
     pub time: Option<String>,
     pub user: Option<String>,
+    /// Whether a controller, a node or a program with a service account made it, other than kubectl or Helm.
+    #[serde(default)]
+    pub automatic: bool,
+    /// Whether the object was being deleted already.
+    #[serde(default)]
+    pub was_deleting: bool,
     pub action: Action,
     pub api_version: String,
     pub kind: String,
@@ -61,8 +67,44 @@ pub struct ObjectChange {
     /// Empty if the kind has no namespaces.
     pub namespace: String,
     pub name: String,
-    /// What an update changed.
+    /// What an update changed. If the query names a kind, also what a creation set.
     pub fields: Vec<FieldChange>,
+}
+
+/// The query parameters of a list of commands.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
+pub struct CommandsQuery {
+    /// Selects the commands that wrote in this namespace, or the Namespace itself.
+    pub namespace: Option<String>,
+    /// Most commands: 20 unless given, 1,000 at most.
+    pub limit: Option<usize>,
+    /// Includes those of programs with a service account, such as operators.
+    pub automatic: bool,
+}
+
+/// The last commands that changed kinds which the caller may list, the newest first.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
+pub struct Commands {
+    pub commands: Vec<Command>,
+    /// Whether the history may have older ones.
+    pub has_more: bool,
+}
+
+/// One run of writes of one user.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
+#[schemars(rename = "HistoryCommand")]
+pub struct Command {
+    /// The revision of its first write.
+    pub id: u64,
+    /// Of its first write, in RFC 3339.
+    pub time: Option<String>,
+    pub user: Option<String>,
+    /// What the client called itself, such as `kubectl apply` or `Helm`. Empty before feature level 3.
+    pub program: String,
+    /// In a list: one change for each of its first ten objects.
+    pub changes: Vec<ObjectChange>,
+    /// Whether it may have changed more objects.
+    pub has_more: bool,
 }
 
 words! {

@@ -6,10 +6,11 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::clusters::Cluster;
+use crate::history::Command;
 use crate::manifests::FieldChange;
 use crate::words::words;
 
-/// What to restore. It has either `at` or `objects`. Without `resource` and `namespace`, it is about the whole cluster.
+/// What to restore. It has one of `at`, `objects` and `undo`. Without `resource` and `namespace`, it is about the whole cluster.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -25,6 +26,18 @@ pub struct RestoreRequest {
     /// The `items` of an export.
     #[schemars(with = "Option<Vec<crate::Object>>")]
     pub objects: Option<Box<RawValue>>,
+    /// The revision of a change. The command that made it is taken back, and what others have written since stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<u64>,
+    /// Undoes in spite of `conflicts`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+    /// Skips the `waiting` objects, if the restore brings back the server of their webhook.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub defer: bool,
+    /// Only these of the selected objects: the `waiting` ones of an earlier restore.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub only: Vec<String>,
     /// Deletes the selected objects that the source does not have.
     pub prune: bool,
     pub dry_run: bool,
@@ -50,6 +63,14 @@ pub struct Restore {
     pub notes: Vec<String>,
     /// Only in a dry run: why the restore would be refused. Each names its object.
     pub errors: Vec<String>,
+    /// The command that an undo takes back.
+    pub command: Option<Command>,
+    /// Why an undo is refused without `force`. Each names its object. There are at most 1,000.
+    pub conflicts: Vec<String>,
+    /// How many of the conflicts `force` leaves as they are.
+    pub missed: usize,
+    /// The objects whose webhook cannot be called, and their dependents.
+    pub waiting: Vec<String>,
 }
 
 /// Numbers of objects, by what is done with them.

@@ -81,10 +81,12 @@ pub enum Feature {
     /// Ambiguous addresses, Secrets that a service account does not list, and a deletion time in an update are refused. Earlier
     /// releases would accept them.
     StrictRules,
+    /// The user of a transaction also names the program and its run. Earlier releases would show them as a part of the name.
+    Commands,
 }
 
 impl Feature {
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -113,6 +115,7 @@ impl Feature {
         Self::ClusterTtl,
         Self::ConsoleTokens,
         Self::StrictRules,
+        Self::Commands,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -146,7 +149,7 @@ impl Feature {
             | Self::Undelete
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
-            Self::StrictRules => 3,
+            Self::StrictRules | Self::Commands => 3,
         }
     }
 

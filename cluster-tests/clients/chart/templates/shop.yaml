@@ -19,6 +19,7 @@ metadata:
   name: {{ .Release.Name }}
 spec:
   replicas: {{ .Values.replicas }}
+  minReadySeconds: {{ .Values.minReadySeconds }}
   selector: {matchLabels: {app: {{ .Release.Name }}}}
   template:
     metadata:

@@ -1,4 +1,4 @@
-//! Finds the change that `quiltd restore` undoes if it has no `--at`.
+//! Finds the change whose command `quiltd restore` undoes if it has no `--at`.
 
 use quilt_api_types::history::{Action, HistoryQuery, ObjectChange};
 use quilt_api_types::restore::RestoreRequest;
@@ -8,7 +8,7 @@ use crate::format::resource;
 use crate::history;
 use crate::scope::TenantCluster;
 
-const PAGE: usize = 20;
+const PAGE: usize = 100;
 const SYSTEM_USERS: [&str; 4] = ["system:control-plane", "system:controller:", "system:node:", "quilt:node:"];
 
 pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<ObjectChange> {
@@ -35,35 +35,46 @@ pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> a
         .hint("check the name and --namespace with quiltd history; for older changes, use --from BACKUP")
 }
 
+/// What a program with a service account has changed counts only if no person has changed anything.
 async fn search(cluster: &TenantCluster, mut query: HistoryQuery) -> anyhow::Result<Option<ObjectChange>> {
+    let (is_named, mut automatic) = (query.name.is_some(), None);
     loop {
         let page = history::read(cluster, query.clone(), PAGE).await?;
-        let found = page.changes.into_iter().find(is_undone);
-        if found.is_some() || page.next.is_none() {
-            return Ok(found);
+        for change in page.changes.into_iter().filter(is_undone) {
+            if !change.automatic || is_named && change.action == Action::Delete {
+                return Ok(Some(change));
+            }
+            automatic.get_or_insert(change);
+        }
+        if page.next.is_none() {
+            return Ok(automatic);
         }
         query.before = page.next;
     }
 }
 
-/// The deletion of a named object counts whoever made it. The steps that complete a deletion do not.
+/// A deletion counts whoever made it. The steps that complete a deletion do not.
 fn is_undone(change: &ObjectChange) -> bool {
     let is_by_user = change.user.as_ref().is_none_or(|user| !SYSTEM_USERS.iter().any(|it| user.starts_with(it)));
     match change.action {
         Action::Delete => true,
         Action::Finalize => false,
-        Action::Create => is_by_user,
-        Action::Update => is_by_user && !change.fields.iter().all(|it| it.path.starts_with("metadata.finalizers")),
+        Action::Create | Action::Update => is_by_user && !change.was_deleting,
     }
 }
 
-pub(super) fn describe(change: &ObjectChange) -> String {
+/// Such as `deleted namespace/shop`.
+pub(crate) fn describe_change(change: &ObjectChange) -> String {
     let verb = match change.action {
         Action::Create => "created",
         Action::Update => "updated",
         Action::Delete | Action::Finalize => "deleted",
     };
-    let (user, kind) = (change.user.as_deref().unwrap_or("<unknown>"), resource(&change.api_version, &change.kind));
+    format!("{verb} {}/{}", resource(&change.api_version, &change.kind), change.name)
+}
+
+pub(super) fn describe(change: &ObjectChange) -> String {
+    let user = change.user.as_deref().unwrap_or("<unknown>");
     let time = change.time.as_ref().map(|time| format!(" at {time}")).unwrap_or_default();
-    format!("{user} {verb} {kind}/{}{time} (revision {})", change.name, change.revision)
+    format!("{user} {}{time} (revision {})", describe_change(change), change.revision)
 }

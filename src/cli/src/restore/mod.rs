@@ -1,19 +1,23 @@
 //! `quiltd restore`: undo, one cluster from a backup, and clones.
 
+mod apply;
 mod clone;
 mod export;
 mod last_change;
+mod leftovers;
 mod plan;
 mod source;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
-use quilt_api_types::restore::{self, RestoreRequest};
+use quilt_api_types::history::Action;
+use quilt_api_types::restore::RestoreRequest;
 
+pub(crate) use self::apply::Applier;
 pub(crate) use self::export::Export;
+pub(crate) use self::last_change::describe_change;
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 
@@ -21,15 +25,15 @@ use crate::client::{block_on, duration};
 use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::history::parse_object;
-use crate::scope::{Scope, TenantCluster, is_missing};
+use crate::scope::{Scope, is_missing};
 
 /// What the server may need to read or admit the objects of a large cluster.
 const SERVER_TIME: Duration = Duration::from_secs(300);
 
-/// Undo changes, restore one cluster from a backup, or clone it, while the control plane serves.
+/// Go back to an earlier point, restore one cluster from a backup, or clone it, while the control plane serves.
 ///
-/// It shows its plan and asks for confirmation. The objects are written with your rights, all or none. The contents of
-/// volumes do not come back. For a whole control plane, see quiltd operator snapshot restore.
+/// It shows its plan and asks for confirmation. The objects are written with your rights, all or none. The plan says which
+/// claims get their data back. To take back a command, see quiltd undo; for a whole control plane, quiltd backup restore.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd restore --namespace shop\n  \
                         quiltd restore deployment/web --namespace shop --at 10m\n  \
@@ -42,8 +46,8 @@ pub(crate) struct Restore {
     /// Only this namespace; by default all, or for an object the namespace default.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// The state at a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision. By default that before
-    /// the last change of the object or namespace by a user; with --into, the present one.
+    /// The state at a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision. Without it, the last
+    /// command that changed the object or namespace is undone; with --into, the state is the present one.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "POINT")]
     at: Option<String>,
     /// The state in a file of quiltd cluster export (- for standard input), or with the admin key in a backup: a file, or
@@ -103,61 +107,34 @@ impl Restore {
             }
             found => found?,
         };
+        let applier = self.build_applier();
         if let Some(from) = &self.from {
             source::add_objects(&mut request, self.read_source(from, Some(&target)).await?)?;
         } else if undoes_last_change {
             let change = last_change::find(&cluster, &request).await?;
             self.say(&format!("undo: {}", last_change::describe(&change)));
-            request.at = Some(change.undo_revision.to_string());
-        }
-        self.plan_and_execute(&cluster.with_extra_time(SERVER_TIME)?, &target.name, request).await
-    }
-
-    async fn plan_and_execute(
-        &self,
-        cluster: &TenantCluster,
-        name: &str,
-        mut request: RestoreRequest,
-    ) -> anyhow::Result<()> {
-        request.dry_run = true;
-        let planned = plan::send(cluster, &request).await?;
-        plan::describe(&planned, self.output.detail()).iter().for_each(|line| self.say(line));
-        if self.dry_run || planned.counts.written() == 0 || !planned.errors.is_empty() {
-            let shown = self.output.show(&planned, |_| {});
-            ensure!(planned.errors.is_empty(), "nothing was changed, because:\n  {}", planned.errors.join("\n  "));
-            self.say("nothing was changed");
-            return shown;
-        }
-        self.confirm.ask(&format!("change {} in cluster '{name}'?", count_objects(planned.counts.written())))?;
-        (request.dry_run, request.plan) = (false, Some(planned.id.clone()));
-        match plan::execute(cluster, &request).await {
-            Err(error) if exit::is_temporary(&error) => {
-                let at = planned.source_revision.map(|at| format!(" with --at {at}")).unwrap_or_default();
-                let hint = format!("it takes effect completely or not at all, and is safe to repeat{at}");
-                Err(exit::reworded(error, |text| format!("{text}\nhint: {hint}")))
+            // A command is taken back as a whole, unless a kind or an object is named.
+            let namespace = request.namespace.clone().filter(|_| request.resource.is_some());
+            let undo = RestoreRequest { undo: Some(change.revision), namespace, ..request.clone() };
+            match applier.apply(&cluster, &target.name, undo).await {
+                // Release 0.3.0 can only go back to before the change.
+                Err(error) if exit::first_line(&error).contains("unknown field `undo`") => {
+                    output::note("warning: this replica is of an earlier release, and takes back only the last write");
+                    request.at = Some(change.undo_revision.to_string());
+                    request.prune |= change.action == Action::Create;
+                }
+                outcome => return outcome,
             }
-            done => self.report(planned, done?),
         }
+        applier.apply(&cluster, &target.name, request).await
     }
 
-    fn report(&self, planned: restore::Restore, mut done: restore::Restore) -> anyhow::Result<()> {
-        if done.changes.is_empty() {
-            done.changes = planned.changes;
-        }
-        for note in done.notes.iter().filter(|note| !planned.notes.contains(note)) {
-            output::note(&format!("warning: {note}"));
-        }
-        let count = count_objects(done.counts.written());
-        self.say(&format!("restored {count}; the state before is revision {}", done.undo_revision));
-        self.output.show(&done, |_| {})?;
-        let missed = done.counts.skip.saturating_sub(planned.counts.skip);
-        ensure!(missed == 0, "{} of the plan could not be restored: see the warnings", count_objects(missed));
-        Ok(())
+    const fn build_applier(&self) -> Applier<'_> {
+        Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output }
     }
 
-    /// Prints a line for people: to standard error if a program reads the output.
     fn say(&self, line: &str) {
-        if self.output.detail().is_some() { output::line(&output::printable(line)) } else { output::note(line) }
+        self.build_applier().say(line);
     }
 }
 

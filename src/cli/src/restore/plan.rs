@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quilt_api_types::history::Command;
 use quilt_api_types::restore::{Action, PlannedChange, Restore, RestoreRequest, State};
 use quilt_host::exit::Failure;
 use quilt_host::output::{self, Table};
@@ -44,7 +45,8 @@ pub(super) async fn execute(cluster: &TenantCluster, request: &RestoreRequest) -
 
 /// The lines of a plan. Without `detail` it has only notes and numbers.
 pub(super) fn describe(plan: &Restore, detail: Option<Detail>) -> Vec<String> {
-    let mut lines = detail.map(|detail| list_changes(&plan.changes, detail)).unwrap_or_default();
+    let mut lines = Vec::from_iter(plan.command.as_ref().map(name_command));
+    lines.extend(detail.map(|detail| list_changes(&plan.changes, detail)).unwrap_or_default());
     lines.extend(plan.notes.iter().map(|note| format!("note: {note}")));
     let counts = &plan.counts;
     let numbers = [
@@ -58,6 +60,12 @@ pub(super) fn describe(plan: &Restore, detail: Option<Detail>) -> Vec<String> {
     let numbers = numbers.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}, "));
     lines.push(format!("plan: {}{} unchanged", numbers.collect::<String>(), counts.unchanged));
     lines
+}
+
+fn name_command(Command { id, time, user, program, .. }: &Command) -> String {
+    let program = if program.is_empty() { String::new() } else { format!("{program} ") };
+    let time = time.as_ref().map(|time| format!(" at {time}")).unwrap_or_default();
+    format!("command {id}: {program}by {}{time}", user.as_deref().unwrap_or("<unknown>"))
 }
 
 pub(super) fn list_changes(changes: &[PlannedChange], detail: Detail) -> Vec<String> {

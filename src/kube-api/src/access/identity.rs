@@ -115,10 +115,11 @@ impl Identity {
     /// How the history names this user: with the name of their key, and cut, since each change stores it.
     #[must_use]
     pub fn author(&self) -> String {
-        match self.extra.get(KEY_NAME).and_then(|names| names.first()) {
+        let name = match self.extra.get(KEY_NAME).and_then(|names| names.first()) {
             Some(key) => format!("{:.200} ({key:.64})", self.user),
             None => format!("{:.200}", self.user),
-        }
+        };
+        name.replace(super::author::SEPARATOR, "\u{fffd}")
     }
 
     /// For writes that no client asked for.

@@ -5,12 +5,17 @@ use std::sync::Arc;
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Kind, Verb};
+use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::View;
 
+use super::point::above_floor;
 use crate::http::problem::Problem;
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::store::cluster_kinds::{GROUP, RESOURCE, kinds_of_group};
+
+/// In a longer history, a deleted definition is found only by its full name.
+const CHANGES_MAX: usize = 200_000;
 
 /// The stored kind that `typed` names, such as `deploy`, `Deployment` or `deployments.apps`. Built-in kinds come first.
 pub(crate) fn find_kind(request: &ClusterRequest, view: &View, typed: &str) -> Result<Arc<Kind>, Problem> {
@@ -31,12 +36,24 @@ pub(crate) fn find_kind(request: &ClusterRequest, view: &View, typed: &str) -> R
     Err(Problem::bad_request(format!("the server doesn't have a resource type \"{typed:.253}\"")))
 }
 
-/// As [`find_kind`]. The full name of a definition is found even after its deletion.
+/// As [`find_kind`], and also a kind whose definition was deleted within the history.
 pub(super) fn find_former_kind(request: &ClusterRequest, view: &View, typed: &str) -> Result<Arc<Kind>, Problem> {
     find_kind(request, view, typed).or_else(|unknown| {
-        let Ok(key) = Key::new(request.cluster.id.as_str(), GROUP, RESOURCE, "", typed) else { return Err(unknown) };
-        let (deleted, _) = view.last_change(&key)?.ok_or(unknown)?;
-        find_kind(request, &view.at(Revision::new(deleted.get() - 1))?, typed)
+        let cluster = request.cluster.id.as_str();
+        let prefix = KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|_| Problem::no_such_path())?;
+        let written = above_floor(view, cluster, |floor| view.written_keys(&prefix, floor, CHANGES_MAX))?;
+        let full_name = Key::new(cluster, GROUP, RESOURCE, "", typed).ok();
+        for key in full_name.into_iter().chain(written.into_iter().flatten()) {
+            let Some((deleted, _)) = view.last_change(&key)?.filter(|(_, it)| it.kind() == ChangeKind::Delete) else {
+                continue;
+            };
+            let (past, group) = (view.at(Revision::new(deleted.get() - 1))?, key.parts().name.split_once('.'));
+            let kinds = kinds_of_group(&request.api.store, &past, cluster, group.unwrap_or_default().1)?;
+            if let Some(kind) = choose(kinds.into_iter().map(|(kind, _)| kind), typed) {
+                return Ok(kind);
+            }
+        }
+        Err(unknown)
     })
 }
 

@@ -7,22 +7,23 @@ use std::sync::Arc;
 use quilt_api_types::history::{Action, History, HistoryQuery, ObjectChange};
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
-use quilt_proto::state::Change;
+use quilt_proto::state::{Change, ChangeKind};
 use quilt_proto::{Key, Revision};
 use quilt_raft::{HistoryRows, ReadError, View};
 use quilt_values::field;
 use quilt_values::well_known::INTERNAL_GROUP;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::kinds::find_former_kind;
 use super::point::{above_floor, find_revision, format_time, oldest_time_ms};
 use crate::access::Authorized;
+use crate::access::author::Author;
 use crate::access::authz::{self, Attributes};
 use crate::access::earlier_namespace::choose_scope;
-use crate::history::restore::{is_restorable, qualify};
+use crate::history::restore::{is_restorable, namespace_of, qualify};
 use crate::http::problem::Problem;
 use crate::kubernetes::cluster_request::ClusterRequest;
-use crate::store::{cluster_kinds, records};
+use crate::store::{self, cluster_kinds, records};
 use crate::write::field_changes::between_masking;
 
 const CHANGES_DEFAULT: usize = 100;
@@ -35,9 +36,8 @@ const WORK_OF_READ: usize = 2_048;
 
 /// Shown for changes without a user, such as expiry.
 const CONTROL_PLANE: &str = "system:control-plane";
-const SYSTEM_USERS: [&str; 3] = ["system:controller:", "system:node:", "quilt:node:"];
 /// Programs write these all the time, so they are shown only if they are asked for.
-const NOISY: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
+pub(super) const NOISY: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
 
 pub(super) async fn read(
     request: &ClusterRequest,
@@ -61,10 +61,10 @@ pub(super) async fn read(
     while upto > since.max(view.floor(cluster)) {
         let (rows, rest) = above_floor(view, cluster, |floor| reader.read_rows(since.max(floor), upto))?;
         for (revision, change) in rows.into_iter().rev() {
-            if page.changes.len() >= query.limit.unwrap_or(CHANGES_DEFAULT) || reader.work > WORK_MAX {
+            if page.changes.len() >= query.limit.unwrap_or(CHANGES_DEFAULT) || reader.is_exhausted() {
                 return Ok(History { next: Some(revision.get() + 1), ..page });
             }
-            match reader.describe(revision, change) {
+            match reader.describe(revision, &change) {
                 Ok(shown) => page.changes.extend(shown),
                 // The rest has just left the history.
                 Err(_) if revision <= view.floor(cluster) => return Ok(page),
@@ -81,7 +81,13 @@ fn previous(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 
-struct Reader<'a> {
+/// `None` for a change from before feature level 2.
+pub(super) fn name_user(change: &Change) -> Option<String> {
+    let user = Author::parse(&change.user).user;
+    (change.wall_ms != 0).then(|| if user.is_empty() { CONTROL_PLANE } else { user }.to_owned())
+}
+
+pub(super) struct Reader<'a> {
     request: &'a ClusterRequest,
     view: &'a View,
     authorized: &'a Authorized,
@@ -98,7 +104,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Refuses a query for a kind that the user may not list: an empty answer would say that nothing has changed.
-    fn new(
+    pub(super) fn new(
         request: &'a ClusterRequest,
         view: &'a View,
         authorized: &'a Authorized,
@@ -119,6 +125,11 @@ impl<'a> Reader<'a> {
             }
         }
         Ok(Self { request, view, authorized, query, kind, namespace, key, custom_kinds: BTreeMap::new(), work: 0 })
+    }
+
+    /// Whether one request has done as much work as it may.
+    pub(super) const fn is_exhausted(&self) -> bool {
+        self.work > WORK_MAX
     }
 
     /// The last few rows after `since` up to `upto`, and the revision up to which the others are.
@@ -149,16 +160,22 @@ impl<'a> Reader<'a> {
     fn selects(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let resource = (parts.group, parts.resource);
-        let namespace = if resource == ("", "namespaces") { parts.name } else { parts.namespace };
-        let is_by_system = change.wall_ms != 0
-            && (change.user.is_empty() || SYSTEM_USERS.iter().any(|prefix| change.user.starts_with(prefix)));
+        let namespace = namespace_of(key);
         let is_wanted = self.namespace.is_none_or(|wanted| wanted == namespace)
-            && self.query.name.as_ref().map_or(self.query.system || !is_by_system, |name| name == parts.name);
+            && self.query.name.as_ref().is_none_or(|name| name == parts.name);
         let is_of_kind = self.kind.as_ref().map_or_else(
             || parts.group != INTERNAL_GROUP && !NOISY.contains(&resource),
             |kind| resource == (&*kind.storage_group, &*kind.plural),
         );
         if !is_wanted || !is_of_kind {
+            return Ok(false);
+        }
+        let is_by_system = change.wall_ms != 0 && Author::parse(&change.user).is_system();
+        if is_by_system
+            && !self.query.system
+            && self.query.name.is_none()
+            && !self.goes_with_definition(key, revision, change)?
+        {
             return Ok(false);
         }
         // The deletion of a Namespace belongs to it, although it is gone at that revision.
@@ -181,11 +198,25 @@ impl<'a> Reader<'a> {
         Ok(authz::allows(&self.request.api.writer.authorizer, self.view, cluster, identity, &listing)?.is_some())
     }
 
+    /// Whether it deletes a custom resource whose definition is being deleted. Nothing else in a namespace would show that.
+    fn goes_with_definition(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
+        let parts = key.parts();
+        if change.kind() != ChangeKind::Delete || registry().stored(parts.group, parts.resource).is_some() {
+            return Ok(false);
+        }
+        let name = qualify((parts.group, parts.resource));
+        let Ok(key) = Key::new(key.cluster(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", &name) else {
+            return Ok(false);
+        };
+        let definition = self.view.at(previous(revision))?.get(&key)?;
+        Ok(definition.is_some_and(|record| store::contains(&record.value, br#""deletionTimestamp":""#)))
+    }
+
     /// `None` if the change is not selected, or has changed no field that is shown.
-    fn describe(&mut self, revision: Revision, change: Change) -> Result<Option<ObjectChange>, Problem> {
+    pub(super) fn describe(&mut self, revision: Revision, change: &Change) -> Result<Option<ObjectChange>, Problem> {
         self.work += WORK_OF_ROW;
         let key = Key::from_bytes(change.key.clone()).map_err(|error| Problem::internal(&error.to_string()))?;
-        if !self.selects(&key, revision, &change)? {
+        if !self.selects(&key, revision, change)? {
             return Ok(None);
         }
         let parts = key.parts();
@@ -199,15 +230,17 @@ impl<'a> Reader<'a> {
         let (old, new) =
             (self.read_object(built_in, &key, previous(revision))?, self.read_object(built_in, &key, revision)?);
         let is_marked = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
+        let sensitive = built_in.map(records::sensitive).unwrap_or_default();
         let (action, object, fields) = match (&old, &new) {
             (None, None) => return Ok(None),
+            (None, Some(new)) if self.kind.is_some() => {
+                let named = json!({"metadata": {"name": parts.name, "namespace": new["metadata"]["namespace"]}});
+                (Action::Create, new, between_masking(&sensitive, &named, new, self.query.status))
+            }
             (None, Some(new)) => (Action::Create, new, Vec::new()),
             (Some(old), None) => (if is_marked(old) { Action::Finalize } else { Action::Delete }, old, Vec::new()),
             (Some(old), Some(new)) if is_marked(new) && !is_marked(old) => (Action::Delete, new, Vec::new()),
-            (Some(old), Some(new)) => {
-                let sensitive = built_in.map(records::sensitive).unwrap_or_default();
-                (Action::Update, new, between_masking(&sensitive, old, new, self.query.status))
-            }
+            (Some(old), Some(new)) => (Action::Update, new, between_masking(&sensitive, old, new, self.query.status)),
         };
         let is_known = change.wall_ms != 0;
         Ok((action != Action::Update || !fields.is_empty()).then(|| ObjectChange {
@@ -215,7 +248,9 @@ impl<'a> Reader<'a> {
             undo_revision: revision.get().saturating_sub(change.txn_offset + 1),
             restorable: is_restorable(&key, object),
             time: is_known.then(|| format_time(change.wall_ms)),
-            user: is_known.then(|| if change.user.is_empty() { CONTROL_PLANE.to_owned() } else { change.user }),
+            user: name_user(change),
+            automatic: is_known && Author::parse(&change.user).is_automatic(),
+            was_deleting: old.as_ref().is_some_and(is_marked),
             action,
             api_version: field::text_or_empty(object, &["apiVersion"]).to_owned(),
             kind,

@@ -54,6 +54,8 @@ pub enum Target {
     OpenIdKeys,
     /// `/quilt/history`.
     History,
+    /// `/quilt/commands`.
+    Commands,
     /// `/quilt/restore`.
     Restore,
     /// `/quilt/export`.
@@ -146,6 +148,7 @@ fn target(segments: &[String]) -> Result<Target, RouteError> {
         [".well-known", "openid-configuration"] => Ok(Target::OpenIdConfiguration),
         ["openid", "v1", "jwks"] => Ok(Target::OpenIdKeys),
         ["quilt", "history"] => Ok(Target::History),
+        ["quilt", "commands"] => Ok(Target::Commands),
         ["quilt", "restore"] => Ok(Target::Restore),
         ["quilt", "export"] => Ok(Target::Export),
         ["quilt", "scheduling"] => Ok(Target::Scheduling),

@@ -162,6 +162,7 @@ async fn document(request: &ClusterRequest, target: Target) -> Result<Response<B
         Target::Metrics
         | Target::HealthMetrics
         | Target::History
+        | Target::Commands
         | Target::Restore
         | Target::Export
         | Target::Scheduling

@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use quilt_objects::admission::review::Operation;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Key, KeyPrefix, Record};
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::cluster_request::ClusterRequest;
 use super::field_manager;
-use crate::access::Authorized;
+use crate::access::{Authorized, author};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::cluster_kinds::DefinitionVersion;
@@ -97,7 +97,8 @@ impl KubeRequest {
             };
             let Authorized { identity, cluster } = &*authorized;
             let author = self.author(view, identity)?;
-            attempts.set_author(|| author);
+            let names_runs = self.api.replica.is_active(Feature::Commands);
+            attempts.set_author(|| if names_runs { author::of_request(author, &self.headers) } else { author });
             self.check_definition(view)?;
             let write = ObjectWrite {
                 writer: &self.api.writer,

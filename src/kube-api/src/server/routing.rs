@@ -80,7 +80,7 @@ async fn route_request(
     match parsed.map(|route| route.target) {
         Ok(Target::Resource(resource)) => kubernetes::serve_resource(request, resource, &parts, body, labels).await,
         Ok(target @ (Target::Metrics | Target::HealthMetrics)) if is_get => metrics::serve(&request, &target).await,
-        Ok(Target::History) if is_get => Box::pin(history::serve(request)).await,
+        Ok(target @ (Target::History | Target::Commands)) if is_get => Box::pin(history::serve(request, target)).await,
         Ok(Target::Export) if is_get => Box::pin(restore::export(request)).await,
         Ok(Target::Scheduling) if is_get => Box::pin(scheduling::serve(request)).await,
         Ok(Target::Restore) => Box::pin(restore::serve(request, &parts.method, body)).await,

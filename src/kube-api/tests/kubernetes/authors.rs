@@ -6,7 +6,7 @@ use http::Method;
 use quilt_proto::{Key, Op, Txn};
 use serde_json::{Value, json};
 
-use crate::custom::{DATABASES, MERGE};
+use crate::custom::{DATABASES, DEFINITIONS, MERGE};
 use crate::history::version;
 use crate::roles::{bind, by, cluster_role, get, rule};
 use crate::support::{CONFIG_MAPS, DEPLOYMENTS, OTHER, Plane, config_map, deployment};
@@ -121,8 +121,16 @@ async fn custom_resources_outlive_their_definition() {
     assert_eq!(lines(&read(&plane, "resource=database").await), expected);
     let definition =
         Key::new("default", "apiextensions.k8s.io", "customresourcedefinitions", "", "databases.example.com");
+    let (path, finalizer) =
+        (format!("{DEFINITIONS}/databases.example.com"), quilt_objects::rules::custom::establish::FINALIZER);
+    plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": [finalizer]}})).await.expect(200);
+    plane.delete(&path, &Value::Null).await.expect(200);
+    let object = Key::new("default", "example.com", "databases", "default", "a").expect("a key");
+    propose(&plane, "system:controller:test", vec![Op::delete(&object)]).await;
     propose(&plane, "", vec![Op::delete(&definition.expect("a key"))]).await;
-    for query in ["resource=databases.example.com", "name=a"] {
+    let expected = ["system:controller:test delete databases.example.com a", expected[0]];
+    assert_eq!(lines(&read(&plane, "namespace=default").await)[..2], expected);
+    for query in ["resource=databases.example.com", "resource=database", "name=a"] {
         let history = read(&plane, query).await;
         assert_eq!(lines(&history), expected);
         assert_eq!(["api_version", "kind"].map(|field| &history["changes"][0][field]), ["example.com/v1", "Database"]);
@@ -163,7 +171,7 @@ async fn a_time_selects_the_later_changes() {
     let time = |change: &Value| change["time"].as_str().expect("a time").to_owned();
     for since in changes.iter().map(time) {
         let later: Vec<&Value> = changes.iter().filter(|change| time(change) > since).collect();
-        assert_eq!(read(&plane, &format!("since={since}")).await["changes"], json!(later));
+        assert_eq!(read(&plane, &format!("resource=cm&since={since}")).await["changes"], json!(later));
     }
     plane.post("/quilt/restore", &json!({"at": "1h", "prune": true})).await.refusal(410, "Expired");
     plane.compact().await;

@@ -367,6 +367,25 @@ async fn updates_migrate_to_the_storage_version() {
     assert_eq!(again["metadata"]["resourceVersion"], migrated["metadata"]["resourceVersion"]);
 }
 
+/// A new cluster has no node on which the server of the webhook could run.
+#[tokio::test]
+async fn a_clone_keeps_the_stored_version() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    plane.replica.activation(quilt_raft::Feature::Restores).await;
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    let mut versions = hook.definition()["spec"]["versions"].clone();
+    (versions[0]["storage"], versions[1]["storage"]) = (json!(false), json!(true));
+    plane.redefine(&json!({"spec": {"versions": versions}})).await;
+    let export = plane.get("/quilt/export").await.expect(200);
+    hook.calls();
+    plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
+    assert_eq!(plane.get(&format!("/clusters/c1{DATABASES}/a")).await.expect(200)["spec"], v1("a")["spec"]);
+    assert_eq!(hook.calls(), 0);
+    let definition = "/clusters/c1/apis/apiextensions.k8s.io/v1/customresourcedefinitions/databases.example.com";
+    assert_eq!(plane.get(definition).await.expect(200)["status"]["storedVersions"], json!(["v1", "v2"]));
+}
+
 /// The control plane only connects to what its operator allows, and the refusal names the option.
 #[tokio::test]
 async fn other_hosts_are_not_called() {

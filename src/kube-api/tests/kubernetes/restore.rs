@@ -1,9 +1,11 @@
 //! Restore and export. No controllers run here, so the tests delete what those would.
 
 mod access;
+mod commands;
 mod kinds;
 mod large;
 mod property;
+mod undo_property;
 
 use std::collections::BTreeMap;
 
@@ -246,7 +248,7 @@ async fn bad_requests_say_what_is_wrong() {
         (json!({"at": at, "namespace": "", "prune": true}), 400, "is empty"),
         (json!({"at": at, "name": "a"}), 400, "needs a resource"),
         (json!({"at": at, "resource": "things"}), 400, "resource type"),
-        (json!({"at": at, "resource": "nodes"}), 400, "never restored"),
+        (json!({"at": at, "resource": "leases"}), 400, "never restored"),
         (json!({"at": at, "plan": "running"}), 400, "id from a dry run"),
         (json!({"at": at, "namespace": "typo"}), 404, "nothing to restore"),
         (json!({"objects": [7]}), 400, "objects[0]: expected an object"),

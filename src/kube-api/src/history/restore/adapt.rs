@@ -2,15 +2,19 @@
 
 use std::net::Ipv4Addr;
 
+use quilt_objects::codec::record::put_back;
 use quilt_objects::kinds::Kind;
-use quilt_proto::Key;
+use quilt_proto::state::ChangeKind;
+use quilt_proto::{Key, Revision};
 use quilt_raft::View;
+use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
-use quilt_values::well_known::{APPLICATION, PREFIX, UPDATED_AT};
+use quilt_values::well_known::{APPLICATION, LOCAL_VOLUMES, PREFIX, UPDATED_AT};
 use quilt_values::{condition, field, phase};
 use serde_json::Value;
 
-use super::rules::{self, CLAIMS, JOBS, NAMESPACES, PODS, SERVICES, UID, VOLUMES, resource_of};
+use super::draft::Draft;
+use super::rules::{self, CLAIMS, JOBS, NAMESPACES, NODES, PODS, SERVICES, UID, VOLUMES, resource_of};
 use crate::access::authn::token::internal;
 use crate::access::authz::GROUP as RBAC;
 use crate::http::problem::Problem;
@@ -33,14 +37,25 @@ const COUNTERS: [&str; 3] =
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
 
+/// Of one object, which are read to learn whether it has ended.
+const VERSIONS_MAX: usize = 10_000;
+
+pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data that is on it now";
+pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
+
 pub(super) fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
 /// What users have written of an object.
 pub(super) fn content(kind: &Kind, object: &Value) -> Value {
+    without_bookkeeping(has_status(kind), object)
+}
+
+/// As [`content`], where the kind is not at hand.
+pub(super) fn without_bookkeeping(has_status: bool, object: &Value) -> Value {
     let mut content = object.clone();
-    if has_status(kind) {
+    if has_status {
         field::remove(&mut content, &["status"]);
     }
     for field in OWN_METADATA {
@@ -93,6 +108,56 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     }
 }
 
+/// The `current` Node with the labels, the taints and the cordon of an earlier version. The taints for its conditions stay.
+pub(super) fn to_existing_node(earlier: &Value, current: &Value) -> Value {
+    const TAINTS: [&str; 2] = ["spec", "taints"];
+    let mut node = current.clone();
+    field::keep(&mut node, earlier, &["metadata", "labels"]);
+    field::keep(&mut node, earlier, &["spec", "unschedulable"]);
+    let is_automatic = |taint: &&Value| field::text_or_empty(taint, &["key"]).starts_with("node.kubernetes.io/");
+    let set_by_users = |node| Vec::from_iter(field::items(node, &TAINTS).iter().filter(|it| !is_automatic(it)));
+    if set_by_users(earlier) != set_by_users(current) {
+        let taints = field::items(current, &TAINTS).iter().filter(is_automatic).chain(set_by_users(earlier));
+        field::set(&mut node, &TAINTS, Vec::from_iter(taints.cloned()));
+    }
+    node
+}
+
+/// Whether the history knows that this Job or Pod has ended, which may have been after the version in `object`.
+pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<bool, Problem> {
+    if !matches!(resource_of(key), JOBS | PODS) {
+        return Ok(false);
+    }
+    let mut upto = view.revision();
+    for _ in 0..VERSIONS_MAX {
+        let past = view.at(upto)?;
+        let last = past.last_change(key)?;
+        if last.as_ref().is_none_or(|(_, change)| change.kind() != ChangeKind::Delete)
+            && let Some((version, _)) = record(&past, key)?
+            && field::get(&version, &UID) == field::get(object, &UID)
+        {
+            if resource_of(key) == JOBS {
+                return Ok(is_finished(&version));
+            }
+            // A Pod also ends because it is deleted.
+            if !metadata::is_deleting(&version) {
+                return Ok(has_ended(&version));
+            }
+        }
+        let Some((revision, _)) = last.filter(|(revision, _)| *revision > view.floor(key.cluster())) else { break };
+        upto = Revision::new(revision.get() - 1);
+    }
+    Ok(false)
+}
+
+pub(super) fn is_finished(job: &Value) -> bool {
+    condition::is_true(job, "Complete") || condition::is_true(job, "Failed")
+}
+
+fn has_ended(pod: &Value) -> bool {
+    phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some()
+}
+
 fn keep_placement(pod: &mut Value, current: &Value) {
     for part in ["labels", "annotations"] {
         let names = [&*pod, current].into_iter().filter_map(|pod| field::map(pod, &["metadata", part])).flatten();
@@ -109,9 +174,8 @@ fn keep_placement(pod: &mut Value, current: &Value) {
 /// Why an object that is gone is not created again.
 pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<&'static str> {
     match resource_of(key) {
-        PODS if phase::terminal(field::text_or_empty(object, &["status", "phase"])).is_some() => {
-            Some("it had ended, and would run again")
-        }
+        PODS if has_ended(object) => Some(HAS_ENDED),
+        NODES => Some("a deleted Node comes back when its host joins again, with a new join token"),
         VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim"),
         _ => None,
     }
@@ -124,14 +188,13 @@ fn goes_with_claim(volume: &Value) -> bool {
 /// Prepares an object for its creation, in place of `current` if there is one. Only a status that it keeps is left in it, and only
 /// a uid that it may have again. Returns a note for the plan.
 pub(super) fn to_new(
-    view: &View,
+    draft: &mut Draft,
     cluster: &Cluster,
     (key, kind): (&Key, &Kind),
     object: &mut Value,
     current: Option<&Value>,
 ) -> Result<Option<&'static str>, Problem> {
     let same = current.filter(|current| field::get(current, &UID) == field::get(object, &UID));
-    let is_finished = |job: &Value| condition::is_true(job, "Complete") || condition::is_true(job, "Failed");
     if let Some(same) = same {
         let is_storage = matches!(resource_of(key), CLAIMS | VOLUMES);
         if is_storage {
@@ -146,7 +209,7 @@ pub(super) fn to_new(
         JOBS if is_finished(object) => (true, None),
         JOBS => (false, Some("it had not finished, and starts from the beginning")),
         SERVICES if field::items(object, &["status", "loadBalancer", "ingress"]).is_empty() => (false, None),
-        SERVICES if has_free_balancer(view, cluster, object)? => (true, None),
+        SERVICES if has_free_balancer(&draft.view, cluster, object)? => (true, None),
         SERVICES => (false, Some("the address of its load balancer is assigned anew")),
         PODS => {
             keep_placement(object, &Value::Null);
@@ -161,8 +224,20 @@ pub(super) fn to_new(
             field::remove(object, &UID);
             (false, Some("it starts anew, with another uid"))
         }
-        CLAIMS | VOLUMES if same.is_some() => (true, None),
-        CLAIMS => bind_claim(view, key, object)?,
+        CLAIMS if same.is_some() => (true, is_bound(object).then_some(DATA_IS_KEPT)),
+        VOLUMES if same.is_some() => (true, None),
+        CLAIMS => bind_claim(draft, key, object)?,
+        VOLUMES if lacks_node(&draft.view, key, object)? => {
+            (false, Some("it is on a node that this cluster does not have, so Pods that use it stay pending"))
+        }
+        // Its operator may have noted there what it made outside of the cluster.
+        other if rules::is_custom(other) => {
+            if has_status(kind) {
+                // The generation starts anew.
+                field::remove(object, &["status", "observedGeneration"]);
+            }
+            (true, None)
+        }
         _ => (false, None),
     };
     if has_status(kind) && !keeps_status {
@@ -171,20 +246,64 @@ pub(super) fn to_new(
     Ok(note)
 }
 
+/// Whether a volume is a directory of a node that is not there, as in a clone.
+fn lacks_node(view: &View, key: &Key, volume: &Value) -> Result<bool, Problem> {
+    let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"]).filter(|_| is_directory(volume));
+    let Some(node) = node.and_then(|node| Key::new(key.cluster(), NODES.0, NODES.1, "", node).ok()) else {
+        return Ok(false);
+    };
+    Ok(view.revision_of(&node)?.is_none())
+}
+
+fn is_directory(volume: &Value) -> bool {
+    field::text(volume, &["spec", "csi", "driver"]) == Some(LOCAL_VOLUMES)
+}
+
+pub(super) fn is_bound(claim: &Value) -> bool {
+    field::text(claim, &["status", "phase"]) == Some("Bound")
+}
+
+/// The volume at `key`, unless its data is being deleted. The transaction requires that this does not begin before it.
+fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<Value>, Problem> {
+    let Some((volume, _)) = record(&draft.view, key)?.filter(|(volume, _)| !metadata::is_deleting(volume)) else {
+        return Ok(None);
+    };
+    if goes_with_claim(&volume) {
+        // Other provisioners delete at once. Ours keeps a directory until it starts this Pod to remove it.
+        let cleaner = Key::new(key.cluster(), PODS.0, PODS.1, "kube-system", &format!("delete-{}", key.parts().name));
+        let Some(cleaner) = cleaner.ok().filter(|_| is_directory(&volume)) else { return Ok(None) };
+        if draft.view.revision_of(&cleaner)?.is_some() {
+            return Ok(None);
+        }
+        draft.rely_on(&cleaner)?;
+    }
+    draft.rely_on(key)?;
+    Ok(Some(volume))
+}
+
 /// Returns whether the claim is still bound, and a note.
-fn bind_claim(view: &View, key: &Key, claim: &mut Value) -> Result<(bool, Option<&'static str>), Problem> {
-    let named = rules::volume_of(key, claim);
-    let volume = named.as_ref().map(|volume| record(view, volume)).transpose()?.flatten();
-    if let Some((volume, _)) = volume.filter(|(volume, _)| !metadata::is_deleting(volume) && !goes_with_claim(volume)) {
+fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, Option<&'static str>), Problem> {
+    if let Some(named) = rules::volume_of(key, claim)
+        && let Some(mut volume) = find_intact_volume(draft, &named)?
+    {
+        // Nothing is known about the storage of a volume that is created too.
+        let note = (!draft.view.is_pending(&named)).then_some(DATA_IS_KEPT);
         match field::text(&volume, &["spec", "claimRef", "uid"]) {
-            None => return Ok((false, None)),
-            holder if holder == field::text(claim, &UID) => return Ok((true, None)),
+            None => return Ok((false, note)),
+            holder if holder == field::text(claim, &UID) => {
+                // The write refuses a controller that has just decided to delete the data.
+                if goes_with_claim(&volume) {
+                    field::set(&mut volume, &["status", "phase"], "Bound");
+                    draft.add(Vec::new(), vec![put_back(&StoredObject::new(named, volume)).into()])?;
+                }
+                return Ok((true, note));
+            }
             Some(_) => {}
         }
     }
     // Provisioners name storage after the uid. The old storage may be in deletion, or belong to the original of a clone.
     field::remove(claim, &UID);
-    let was_bound = field::text(claim, &["status", "phase"]) == Some("Bound");
+    let was_bound = is_bound(claim);
     if was_bound {
         field::remove(claim, &["spec", "volumeName"]);
     }

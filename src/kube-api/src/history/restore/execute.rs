@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use quilt_api_types::restore::{Restore, RestoreRequest, State};
 use quilt_proto::{Compare, Op, Revision, Txn};
-use quilt_raft::{Decision, Meter, ProposeError, View};
+use quilt_raft::{Decision, Feature, Meter, ProposeError, View};
 
 use super::plan::{Plan, Task, plan};
 use super::select::Scope;
 use super::slot::Slot;
 use super::source::Source;
 use super::staged::{Receipt, Running};
+use super::undo::Undo;
 use super::{conflict, rules};
-use crate::history::{find_kind, revision_at};
+use crate::access::author;
+use crate::history::{commands, find_kind, revision_at};
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
 use crate::kubernetes::cluster_request::ClusterRequest;
@@ -41,30 +43,19 @@ pub(super) async fn execute(
 ) -> Result<Restore, Problem> {
     let (view, _) = request.authorized_view(ReadAt::Latest).await?;
     let (api, cluster) = (&request.api, request.cluster.id.as_str());
-    let shown = body.plan.as_deref().map(parse_id).transpose()?;
+    let shown = body.plan.as_deref().map(parse_id).transpose()?.map(|(source, _)| source);
     // The history may have lost the source since.
     if let Some(id) = &body.plan
         && let Some(receipt) = Receipt::find(&view, cluster, id)?
     {
         return Ok(receipt.report);
     }
-    let (source, revision) = match (&body.at, body.objects.take()) {
-        (Some(at), None) => {
-            let at = shown
-                .filter(|_| at.parse::<u64>().is_err())
-                .map_or_else(|| at.clone(), |(source, _)| source.to_string());
-            let revision = revision_at(&view, cluster, &at, api.replica.wall_ms())?;
-            (Source::stored(&view.at(revision)?, &api.store.root_key, cluster)?, Some(revision))
-        }
-        (None, Some(objects)) => (Source::sent(&view, cluster, &objects)?, None),
-        _ => {
-            return Err(Problem::bad_request(
-                "expected either at, a point in the history, or objects, the items of an export",
-            ));
-        }
-    };
-    let scope = read_scope(&request, &view, &source, &body)?;
-    request.attributes = Arc::new(scope.permission());
+    let (source, undo) = read_source(&request, &view, &mut body, shown)?;
+    let (scope, revision) = (read_scope(&request, &view, &source, &body)?, source.revision());
+    // Each object of a command is authorized by itself.
+    if undo.is_none() || scope.resource.is_some() || scope.namespace.is_some() {
+        request.attributes = Arc::new(scope.permission());
+    }
     let sent = Sent { in_progress: request.in_progress.clone(), ..Sent::default() };
     let task = Task {
         writer: Arc::clone(&api.writer),
@@ -72,7 +63,9 @@ pub(super) async fn execute(
         source,
         scope,
         slot,
-        prune: body.prune,
+        prune: body.prune || undo.is_some(),
+        undo,
+        defer: body.defer,
         dry_run: if body.dry_run { DryRun::All } else { DryRun::Off },
     };
     for _ in 0..PLANS_MAX {
@@ -83,6 +76,35 @@ pub(super) async fn execute(
     Err(conflict("others kept changing the same objects; nothing was changed: try again, or restore fewer at once"))
 }
 
+/// `shown` is the revision of the source in a dry run.
+fn read_source(
+    request: &ClusterRequest,
+    view: &View,
+    body: &mut RestoreRequest,
+    shown: Option<u64>,
+) -> Result<(Source, Option<Undo>), Problem> {
+    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    if body.force && body.undo.is_none() {
+        return Err(Problem::bad_request("force is only for undo: other restores have no conflicts"));
+    }
+    match (&body.at, body.objects.take(), body.undo) {
+        (Some(at), None, None) => {
+            let at = shown.filter(|_| at.parse::<u64>().is_err()).map_or_else(|| at.clone(), |it| it.to_string());
+            let revision = revision_at(view, cluster, &at, api.replica.wall_ms())?;
+            Ok((Source::stored(&view.at(revision)?, &api.store.root_key, cluster)?, None))
+        }
+        (None, Some(objects), None) => Ok((Source::sent(view, cluster, &objects)?, None)),
+        (None, None, Some(asked)) => {
+            let found = commands::find(view, cluster, asked)?;
+            let source = Source::since(&view.at(found.before)?, view, &api.store.root_key, cluster)?;
+            Ok((source, Some(Undo { found, asked, force: body.force })))
+        }
+        _ => Err(Problem::bad_request(
+            "expected either at, a point in the history, or objects, the items of an export, or undo, the revision of a change",
+        )),
+    }
+}
+
 fn read_scope(request: &ClusterRequest, view: &View, source: &Source, body: &RestoreRequest) -> Result<Scope, Problem> {
     // An unset variable in a script must not select the whole cluster.
     let is_empty = |field: &Option<String>| field.as_deref() == Some("");
@@ -90,24 +112,25 @@ fn read_scope(request: &ClusterRequest, view: &View, source: &Source, body: &Res
         return Err(Problem::bad_request("resource, namespace or name is empty: give it a value, or leave it out"));
     }
     let (namespace, name) = (body.namespace.clone().filter(|name| !name.is_empty()), body.name.clone());
+    let only = body.only.iter().cloned().collect();
     let Some(typed) = &body.resource else {
         if name.is_some() {
             return Err(Problem::bad_request("name needs a resource, such as deployments.apps"));
         }
-        return Ok(Scope { resource: None, namespace, name });
+        return Ok(Scope { resource: None, namespace, name, only });
     };
     let (group, plural, is_namespaced) = match find_kind(request, view, typed) {
         Ok(kind) => (kind.storage_group.to_string(), kind.plural.to_string(), kind.is_namespaced()),
         Err(unknown) => source.find_custom(typed).ok_or(unknown)?,
     };
-    if !rules::is_restored((&group, &plural)) {
+    if !rules::is_restored((&group, &plural)) && (&*group, &*plural) != rules::NODES {
         return Err(Problem::bad_request(format!(
             "{plural} are never restored: the cluster and its nodes make them anew"
         )));
     }
     let namespace =
         if name.is_some() { is_namespaced.then(|| namespace.unwrap_or_else(|| "default".into())) } else { namespace };
-    Ok(Scope { resource: Some((group, plural)), namespace, name })
+    Ok(Scope { resource: Some((group, plural)), namespace, name, only })
 }
 
 /// `None` if another write came first.
@@ -138,6 +161,10 @@ async fn attempt(
         status.message = format!("nothing was restored: {}{others}", plan.report.errors[0]);
         return Err(status.into());
     }
+    let is_forced = task.undo.as_ref().is_some_and(|undo| undo.force);
+    if !plan.report.conflicts.is_empty() && !is_forced && task.dry_run == DryRun::Off {
+        return Err(conflict(&format!("nothing was undone:\n{}", plan.report.conflicts.join("\n"))));
+    }
     if parse_id(&plan.report.id)?.1 != digest {
         return Err(conflict(
             "objects have changed since the plan was made; nothing was restored: look at the plan again",
@@ -156,7 +183,12 @@ async fn attempt(
     if plan.report.counts.written() == 0 {
         return Ok(Some(plan.report));
     }
-    commit(request, &view, request.author(&view, &authorized.identity)?, plan, is_large).await
+    let mut author = request.author(&view, &authorized.identity)?;
+    if request.api.replica.is_active(Feature::Commands) {
+        let program = if task.undo.is_some() { "quiltd undo" } else { "quiltd restore" };
+        author = author::of_restore(&author, program, &plan.report.id);
+    }
+    commit(request, &view, author, plan, is_large).await
 }
 
 async fn commit(
@@ -168,7 +200,7 @@ async fn commit(
 ) -> Result<Option<Restore>, Problem> {
     let (api, cluster) = (&request.api, request.cluster.id.as_str());
     let Plan { mut report, draft, steps, grants, .. } = plan;
-    let changes = std::mem::take(&mut report.changes);
+    let (changes, conflicts) = (std::mem::take(&mut report.changes), std::mem::take(&mut report.conflicts));
     if is_large {
         report.state = State::Running;
     }
@@ -198,5 +230,5 @@ async fn commit(
     }
     txn.compares.extend(guards);
     let decision = api.replica.propose(txn, request.deadline).await?;
-    Ok(matches!(decision, Decision::Applied { .. }).then_some(Restore { changes, ..report }))
+    Ok(matches!(decision, Decision::Applied { .. }).then_some(Restore { changes, conflicts, ..report }))
 }

@@ -13,7 +13,7 @@ use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
 use quilt_values::field;
 
 use super::draft::Draft;
-use super::rules::{self, CLAIMS, DEFINITIONS, SERVICES, UID, resource_of};
+use super::rules::{self, CLAIMS, DEFINITIONS, FINALIZERS, SERVICES, UID, resource_of};
 use super::select::is_gone;
 use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
 use super::{adapt, conflict, count_of};
@@ -161,7 +161,7 @@ fn plan_step(
     notes: &mut Vec<String>,
 ) -> Result<(), Problem> {
     let key = step.key(&cluster.id)?;
-    let Step { action, seen, mut object, is_endangered, .. } = step;
+    let Step { action, seen, mut object, is_endangered, sets_finalizers, .. } = step;
     if action == Some(Action::Delete) && is_gone(&draft.view, &key)? {
         return Ok(());
     }
@@ -177,7 +177,11 @@ fn plan_step(
         (None, _) if seen.is_some() && !is_endangered => return Err(conflict("it was deleted during the restore")),
         (Some(live), Some(Action::Delete)) => return draft.delete(&write, field::text_or_empty(live, &UID)),
         (Some(live), Some(Action::Update)) => {
+            let finalizers = field::get(&object, &FINALIZERS).cloned();
             adapt::to_existing(&key, &mut object, live);
+            if sets_finalizers {
+                field::set_or_remove(&mut object, &FINALIZERS, finalizers);
+            }
             // An update of a definition adds to the stored versions in its status.
             if adapt::has_status(&kind) && resource_of(&key) != DEFINITIONS {
                 field::keep(&mut object, live, &["status"]);
@@ -188,9 +192,10 @@ fn plan_step(
             require_parents(draft, &key)?;
             if let Some(current) = &current {
                 draft.remove(&write, current)?;
-            } else if resource_of(&key) == CLAIMS && action != Some(Action::Create) {
-                // It has gone since the plan, and its volume may have gone with it.
-                notes.extend(adapt::to_new(&draft.view, cluster, (&key, &kind), &mut object, None)?.map(str::to_owned));
+            } else if resource_of(&key) == CLAIMS && (action != Some(Action::Create) || adapt::is_bound(&object)) {
+                // Its volume may have gone since the plan.
+                let note = adapt::to_new(draft, cluster, (&key, &kind), &mut object, None)?;
+                notes.extend(note.filter(|note| *note != adapt::DATA_IS_KEPT).map(str::to_owned));
                 field::fill(&mut object["metadata"], "uid", fresh_id());
                 field::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
             }

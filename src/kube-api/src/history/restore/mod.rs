@@ -5,12 +5,16 @@ mod adapt;
 mod draft;
 mod execute;
 mod finish;
+mod merge;
 mod plan;
+mod replay;
 mod rules;
 mod select;
 mod slot;
 mod source;
 mod staged;
+mod undo;
+mod waiting;
 
 use std::sync::Arc;
 
@@ -23,7 +27,7 @@ use quilt_values::status::{Reason, Status};
 use serde_json::json;
 
 pub use self::finish::{Finisher, run};
-pub(super) use self::rules::{is_restorable, qualify};
+pub(super) use self::rules::{is_restorable, is_side_effect, namespace_of, qualify};
 use self::select::{Reader, Scope, Selection};
 use self::slot::{BYTES_MAX, Size, Slot};
 use self::source::Source;

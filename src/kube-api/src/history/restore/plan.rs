@@ -18,17 +18,23 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::draft::Draft;
-use super::rules::{self, ACCOUNTS, CLAIMS, DEFINITIONS, OWNERS, UID, VOLUMES, resource_of};
-use super::select::{Reader, Scope, Selection, is_gone};
+use super::replay::written_part;
+use super::rules::{
+    self, ACCOUNTS, CLAIMS, DEFINITIONS, FINALIZERS, JOBS, NODES, OWNERS, PODS, UID, VOLUMES, resource_of,
+};
+use super::select::{Reader, Scope, Selection, is_gone, list_contents};
 use super::slot::Slot;
 use super::source::Source;
 use super::staged::{Step, fingerprint};
+use super::undo::{Findings, Undo};
+use super::waiting::Waiting;
 use super::{adapt, not_found};
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::outbound::webhook;
+use crate::store::cluster_kinds::DefinitionVersion;
 use crate::store::commit::{Compares, WritePlan};
 use crate::store::{self, Head};
 use crate::write::admission::Part;
@@ -36,7 +42,11 @@ use crate::write::admission::reviews::review_deletion;
 use crate::write::conversion::Hook;
 use crate::write::{Attempts, ObjectWrite, Writer, create, definitions, field_changes, metadata, update};
 
+const STORED_VERSIONS: [&str; 2] = ["status", "storedVersions"];
 const ERRORS_MAX: usize = 100;
+const CONFLICTS_MAX: usize = 1_000;
+/// Of what a deleted Namespace or definition contains, in its note.
+const CONTENTS_MAX: usize = 20;
 const ERROR_CHARS_MAX: usize = 8_000;
 
 /// What stays the same when a restore is planned again.
@@ -47,6 +57,9 @@ pub(super) struct Task {
     pub(super) scope: Scope,
     pub(super) slot: Slot,
     pub(super) prune: bool,
+    pub(super) undo: Option<Undo>,
+    /// Whether objects may be skipped until the server of their webhook is back.
+    pub(super) defer: bool,
     pub(super) dry_run: DryRun,
 }
 
@@ -66,16 +79,34 @@ pub(super) struct Plan {
 }
 
 pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<Plan, Problem> {
+    let first = plan_without(task, view, authorized, Waiting::default())?;
+    if !task.defer || first.waiting.refused == 0 || first.waiting.refused < first.plan.refused {
+        return Ok(first.plan);
+    }
+    let cluster = &authorized.cluster.id;
+    let written = first.plan.steps.iter().filter(|step| step.action.is_some()).map(|step| step.key(cluster));
+    if !first.waiting.is_helped_by(view, cluster, &written.collect::<Result<_, _>>()?)? {
+        return Ok(first.plan);
+    }
+    // A refused object may have left a part of its writes in the first draft.
+    Ok(plan_without(task, view, authorized, first.waiting)?.plan)
+}
+
+/// Plans all objects but those that are `waiting`.
+fn plan_without<'a>(
+    task: &'a Task,
+    view: &'a View,
+    authorized: &'a Authorized,
+    waiting: Waiting,
+) -> Result<Planner<'a>, Problem> {
     let (store, cluster) = (&task.writer.store, &authorized.cluster.id);
     let reader = Reader { authorizer: &task.writer.authorizer, view, authorized, slot: &task.slot };
-    let mut selection = Selection::read(&task.source, &task.scope, Some(reader), Some(view))?;
-    let surplus = selection.surplus(&Source::stored(view, &store.root_key, cluster)?)?;
-    if selection.objects.is_empty() && surplus.is_empty() {
-        return Err(not_found(
-            "there is nothing to restore: the source has no such object, or only one that was being deleted, a credential, or \
-             one that a controller makes, such as the Pod of a Deployment",
-        ));
-    }
+    let present = Source::stored(view, &store.root_key, cluster)?;
+    let (selection, mut findings) = match &task.undo {
+        Some(undo) => undo.select(&task.source, &task.scope, reader)?,
+        None => select(task, reader, &present)?,
+    };
+    let surplus = std::mem::take(&mut findings.surplus);
     let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &store.root_key.bytes()), b"restore plan");
     let plan = Plan {
         report: Restore { notes: selection.notes(), undo_revision: view.revision().get(), ..Restore::default() },
@@ -90,8 +121,12 @@ pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<
     let mut planner = Planner {
         task,
         reader,
+        present,
         plan,
+        findings,
+        waiting,
         unplanned: selection.objects.keys().cloned().collect(),
+        surplus: surplus.iter().map(|(key, _)| key.clone()).collect(),
         created: HashSet::new(),
         refused: HashSet::new(),
         uids: if task.source.is_sent() { uids_in_use(view, cluster)? } else { HashSet::new() },
@@ -106,23 +141,20 @@ pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<
         planner.visit(&key, object, Planner::restore)?;
     }
     task.attempts.require_complete()?;
-    let notes = planner.created.iter().filter_map(|key| match resource_of(key) {
-        CLAIMS | VOLUMES => Some("The contents of volumes are not restored."),
-        ACCOUNTS if !rules::is_default_account(key) => Some(
-            "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
-                 tokens are not restored.",
-        ),
-        _ => None,
-    });
-    planner.plan.report.notes.extend(notes.collect::<BTreeSet<_>>().into_iter().map(str::to_owned));
-    if let count @ 1.. = task.source.count_left_out() {
-        planner
-            .plan
-            .report
-            .notes
-            .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
+    planner.complete_report();
+    Ok(planner)
+}
+
+fn select<'a>(task: &'a Task, reader: Reader<'a>, present: &Source) -> Result<(Selection<'a>, Findings), Problem> {
+    let mut selection = Selection::read(&task.source, &task.scope, Some(reader), Some(reader.view))?;
+    let surplus = selection.surplus(present)?;
+    if selection.objects.is_empty() && surplus.is_empty() {
+        return Err(not_found(
+            "there is nothing to restore: the source has no such object, or only one that was being deleted, a credential, or \
+             one that a controller makes, such as the Pod of a Deployment",
+        ));
     }
-    Ok(planner.plan)
+    Ok((selection, Findings { surplus, ..Findings::default() }))
 }
 
 fn uids_in_use(view: &View, cluster: &str) -> Result<HashSet<String>, Problem> {
@@ -139,8 +171,13 @@ fn uids_in_use(view: &View, cluster: &str) -> Result<HashSet<String>, Problem> {
 struct Planner<'a> {
     task: &'a Task,
     reader: Reader<'a>,
+    present: Source,
     plan: Plan,
+    findings: Findings,
+    waiting: Waiting,
     unplanned: HashSet<Key>,
+    /// What the source does not have.
+    surplus: HashSet<Key>,
     created: HashSet<Key>,
     refused: HashSet<Key>,
     /// No two objects may have the same, as they would after an export was edited.
@@ -152,8 +189,54 @@ struct Planner<'a> {
 type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Problem>;
 
 impl Planner<'_> {
+    fn complete_report(&mut self) {
+        let (report, findings) = (&mut self.plan.report, std::mem::take(&mut self.findings));
+        let keeps_data = |change: &PlannedChange| change.notes.iter().any(|note| note == adapt::DATA_IS_KEPT);
+        let is_new_storage = |change: &PlannedChange| {
+            matches!(change.action, Action::Create | Action::Replace)
+                && [CLAIMS.1, VOLUMES.1].contains(&change.resource.as_str())
+        };
+        if report.changes.iter().any(|change| is_new_storage(change) && !keeps_data(change)) {
+            report.notes.push("The contents of volumes are not restored.".into());
+        }
+        if self.created.iter().any(|key| resource_of(key) == ACCOUNTS && !rules::is_default_account(key)) {
+            report.notes.push(
+                "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
+                 tokens are not restored."
+                    .into(),
+            );
+        }
+        if let count @ 1.. = self.task.source.count_left_out() {
+            report
+                .notes
+                .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
+        }
+        report.notes.extend(findings.notes);
+        report.counts.unchanged += findings.unchanged;
+        (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
+        report.conflicts.truncate(CONFLICTS_MAX);
+        report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
+        report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
+    }
+
+    /// Whether the command that is undone has written this very object.
+    fn is_undone(&self, key: &Key) -> bool {
+        self.task.undo.as_ref().is_some_and(|undo| undo.found.writes.contains_key(key))
+    }
+
+    /// Whether the object or something that it needs has to wait for a webhook.
+    fn has_to_wait(&self, key: &Key, object: &Value) -> bool {
+        let owners = field::items(object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
+        let mut needed = owners.chain(rules::parents(key)).chain(rules::prerequisite(key, object));
+        self.waiting.objects.contains(key) || needed.any(|needed| self.waiting.objects.contains(&needed))
+    }
+
     /// Plans one object. If it is refused, the others still show what else is wrong, and which reviews are needed.
     fn visit(&mut self, key: &Key, object: Value, plan: Visitor<Self>) -> Result<(), Problem> {
+        let has_to_wait = self.has_to_wait(key, &object);
+        if has_to_wait {
+            self.waiting.objects.insert(key.clone());
+        }
         if rules::parents(key).any(|parent| self.refused.contains(&parent)) {
             return Ok(());
         }
@@ -162,11 +245,20 @@ impl Planner<'_> {
         self.notes.clear();
         attempts.take_warnings();
         let planned = self.plan.draft.kind(key, &object).and_then(|(mut kind, definition)| {
-            if let Some(definition) = definition {
-                self.plan.draft.add(vec![definition.unchanged()], Vec::new())?;
-                if let Some(hook) = Hook::new(writer, &cluster.id, &kind, &definition, webhook::TIMEOUT) {
-                    kind = attempts.converted_kind(hook, false);
-                }
+            self.plan.draft.add(definition.iter().map(DefinitionVersion::unchanged).collect(), Vec::new())?;
+            if kind.has_webhook() && object["apiVersion"] == kind.api_version() && is_gone(&self.plan.draft.view, key)?
+            {
+                // It stays in the version in which it was stored: the webhook may have no server yet.
+                kind = Arc::new(Kind { storage_version: kind.version.clone(), ..Kind::clone(&kind) });
+            } else if let Some(hook) =
+                definition.and_then(|it| Hook::new(writer, &cluster.id, &kind, &it, webhook::TIMEOUT))
+            {
+                kind = attempts.converted_kind(hook, false);
+            }
+            if has_to_wait {
+                let action = self.skip("it is written when its webhook answers again");
+                self.report(action, &kind, key, None);
+                return Ok(());
             }
             let (namespace, name, dry_run) = (key.parts().namespace, key.parts().name, *dry_run);
             // The fields get back the managers that they had, so the next apply has no conflict.
@@ -191,6 +283,7 @@ impl Planner<'_> {
             Err(problem) => {
                 self.reader.view.check_readable(&cluster.id)?;
                 self.refused.insert(key.clone());
+                self.waiting.note(key, &problem);
                 if self.plan.errors.len() < ERRORS_MAX {
                     self.plan.errors.push(format!(
                         "{}: {:.ERROR_CHARS_MAX$}",
@@ -240,7 +333,7 @@ impl Planner<'_> {
         if self.task.prune {
             self.allow("delete", write)?;
             self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
-            self.notes.extend(rules::has_contents(key).then(|| "what it contains may be deleted with it".to_owned()));
+            self.note_contents(key)?;
             let version = fingerprint(write.kind, &current);
             self.digest(key, "delete", &version);
             let object = json!({"apiVersion": current["apiVersion"]});
@@ -250,16 +343,52 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Says what is deleted with an object. For an undo, what the command has not created is a conflict.
+    fn note_contents(&mut self, key: &Key) -> Result<(), Problem> {
+        if matches!(resource_of(key), CLAIMS | VOLUMES) {
+            self.notes.push("its data may be deleted with it".to_owned());
+        }
+        let mut names = Vec::new();
+        for content in list_contents(&self.present, key)?.iter().filter(|it| !self.surplus.contains(it)) {
+            names.push(match self.reader.may_read(content, false, None)? {
+                true => rules::describe(content),
+                false => "an object that you may not list".to_owned(),
+            });
+        }
+        if names.is_empty() {
+            return Ok(());
+        }
+        names.dedup();
+        self.digest(key, "contents", &names.concat());
+        if self.task.undo.is_some() {
+            let conflict =
+                |name| format!("{name}: it was created since, and would be deleted with {}", rules::describe(key));
+            self.findings.conflicts.extend(names.iter().map(conflict));
+        }
+        if names.len() > CONTENTS_MAX {
+            let rest = names.drain(CONTENTS_MAX..).count();
+            names.push(format!("{rest} more"));
+        }
+        self.notes.push(format!("this also deletes {}", names.join(", ")));
+        Ok(())
+    }
+
     fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
         let kind = write.kind;
-        self.digest(key, "source", &object.to_string());
+        // An undo has the status of the present in its objects.
+        let source = if self.task.undo.is_some() { fingerprint(kind, &object) } else { object.to_string() };
+        self.digest(key, "source", &source);
         let current = self.plan.draft.get(key, kind)?;
         let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
         let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
         let owner_returns = owners.into_iter().any(|owner| self.created.contains(&owner));
         // Controllers may be deleting it right now.
         let is_endangered = owner_returns || rules::parents(key).any(|parent| self.created.contains(&parent));
-        if rules::is_derived(key, &object) && !self.task.scope.names(key) {
+        let is_asked_for = self.task.scope.names(key) || self.is_undone(key) || !self.task.scope.only.is_empty();
+        if let Some(live) = live.filter(|_| resource_of(key) == NODES && self.task.undo.is_none()) {
+            object = adapt::to_existing_node(&object, live);
+        }
+        if rules::is_derived(key, &object) && !is_asked_for {
             let is_wanted =
                 is_endangered && self.reader.may(&Attributes::object("create", kind, write.namespace, ""))?;
             if !is_wanted {
@@ -272,8 +401,11 @@ impl Planner<'_> {
         };
         let Some(action) = action else { return self.leave(kind, key, current.unwrap_or_default(), is_endangered) };
         if action == Action::Skip {
+            if self.is_undone(key) && self.notes != [adapt::HAS_ENDED] {
+                self.findings.miss(format!("{}: {}", rules::describe(key), self.notes.join("; ")));
+            }
             // The note of its claim says that a volume is gone.
-            if resource_of(key) != VOLUMES || current.is_some() || self.task.scope.names(key) {
+            if resource_of(key) != VOLUMES || current.is_some() || is_asked_for {
                 self.report(action, kind, key, None);
             }
             return Ok(());
@@ -287,7 +419,10 @@ impl Planner<'_> {
         }
         self.report(action, kind, key, live.map(|live| (live, &new)));
         let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
-        self.plan.steps.push(Step::new(key, Some(action), version, new, is_endangered || has_owners));
+        let sets_finalizers = live.is_some_and(|live| metadata::finalizers(live) != metadata::finalizers(&new));
+        let mut step = Step::new(key, Some(action), version, new, is_endangered || has_owners);
+        step.sets_finalizers = sets_finalizers;
+        self.plan.steps.push(step);
         Ok(())
     }
 
@@ -302,7 +437,7 @@ impl Planner<'_> {
         if !is_endangered {
             return Ok(());
         }
-        let is_only_marked = !metadata::finalizers(&current).is_empty() || resource_of(key) == rules::PODS;
+        let is_only_marked = !metadata::finalizers(&current).is_empty() || resource_of(key) == PODS;
         self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, &current)), current, true));
         // Its status may change all the time.
         if is_only_marked {
@@ -346,26 +481,38 @@ impl Planner<'_> {
         if rules::is_left_out(key, live) {
             return Ok(Some(self.skip("a credential or the object of a controller has its name now")));
         }
-        let (mut new, before) = (object.clone(), adapt::content(kind, live));
+        let content = |object: &Value| written_part(adapt::has_status(kind), object);
+        let (mut new, before) = (object.clone(), content(live));
         adapt::to_existing(key, &mut new, live);
-        if adapt::content(kind, &new) == before {
-            return Ok(None);
+        let is_same = field::get(&object, &UID) == field::get(live, &UID);
+        if self.is_undone(key) && is_same {
+            field::keep(&mut new, &object, &FINALIZERS);
+        }
+        if self.task.undo.is_some() && !is_same && resource_of(key) == CLAIMS && adapt::is_bound(&object) {
+            return Ok(Some(
+                self.skip("another claim has its name now: to get its volume back, delete that one first"),
+            ));
+        }
+        if content(&new) == before {
+            let is_missed = self.is_undone(key) && is_same && content(&object) != before;
+            return Ok(is_missed.then(|| self.skip("controllers have acted on the change, so it cannot be taken back")));
         }
         self.allow("update", write)?;
         let mut new = self.decode(kind, new)?;
         let update = |new: &Value| update::plan(write, &self.plan.draft.view, Part::Main, &|_| Ok(new.clone()));
         match adapt::with_free_addresses(key, &mut new, &mut self.notes, update) {
-            Ok(WritePlan::Commit(change)) if adapt::content(kind, &change.answer) != before => {
+            Ok(WritePlan::Commit(change)) if content(&change.answer) != before => {
                 self.plan.draft.add(change.compares, change.ops)?;
                 Ok(Some(Action::Update))
             }
+            Ok(_) if self.is_undone(key) && is_same => Ok(Some(self.skip("admission puts the change back"))),
             Ok(_) => Ok((!self.notes.is_empty()).then_some(Action::Skip)),
             // What a webhook or a policy refuses is not tried in another way.
             Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
                 let causes = problem.status().details.iter().flat_map(|details| &details.causes);
                 let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
                 self.notes = vec![format!("{} cannot be changed back", Vec::from_iter(fields).join(", "))];
-                if rules::has_contents(key) || !metadata::finalizers(live).is_empty() {
+                if rules::has_contents(key) || resource_of(key) == NODES || !metadata::finalizers(live).is_empty() {
                     return Ok(Some(self.skip("to replace it, delete it first")));
                 }
                 self.create(write, key, object, current).map(Some)
@@ -393,8 +540,23 @@ impl Planner<'_> {
         if let Some(why) = adapt::reason_to_skip(key, &object, current.is_none()) {
             return Ok(self.skip(why));
         }
+        let is_same = current.is_some_and(|current| field::get(current, &UID) == field::get(&object, &UID));
+        // A Job that is known to have finished comes back as such.
+        let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
+        if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
+            return Ok(self.skip(adapt::HAS_ENDED));
+        }
         self.allow("create", write)?;
         let mut object = self.decode(write.kind, object)?;
+        let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
+        // The operator of a copy would take over what that of the original has made.
+        if self.task.source.is_sent()
+            && rules::is_custom(resource_of(key))
+            && adapt::has_status(write.kind)
+            && field::remove(&mut object, &["status"]).is_some()
+        {
+            self.notes.push("its status starts empty, so its operator sees a new object".to_owned());
+        }
         if let Some(current) = current {
             self.allow("delete", write)?;
             if metadata::is_deleting(current) {
@@ -412,9 +574,8 @@ impl Planner<'_> {
             field::remove(&mut object, &UID);
         }
         let draft = &mut self.plan.draft;
-        self.notes.extend(
-            adapt::to_new(&draft.view, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned),
-        );
+        self.notes
+            .extend(adapt::to_new(draft, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned));
         let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
         if let WritePlan::Commit(change) = adapt::with_free_addresses(key, &mut object, &mut self.notes, create)? {
             draft.add(change.compares, change.ops)?;
@@ -425,6 +586,10 @@ impl Planner<'_> {
                     field::set(&mut new, &["status"], status.clone());
                 } else {
                     definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
+                    // Its objects come back in the versions in which they were stored.
+                    if !stored_versions.is_empty() {
+                        field::set(&mut new, &STORED_VERSIONS, stored_versions);
+                    }
                 }
                 draft.put(write, Some(&change.answer), new)?;
             }

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::access::authn::bootstrap_token;
 use crate::access::authz::GROUP as RBAC;
+use crate::history::page::NOISY;
 use crate::store::cluster_kinds;
 use crate::write::bootstrap::NAMESPACE_NAMES;
 
@@ -24,10 +25,12 @@ pub(super) const NAMESPACES: Resource<'_> = ("", "namespaces");
 pub(super) const ACCOUNTS: Resource<'_> = ("", "serviceaccounts");
 pub(super) const CLAIMS: Resource<'_> = ("", "persistentvolumeclaims");
 pub(super) const VOLUMES: Resource<'_> = ("", "persistentvolumes");
+pub(super) const NODES: Resource<'_> = ("", "nodes");
 pub(super) const PODS: Resource<'_> = ("", "pods");
 pub(super) const SERVICES: Resource<'_> = ("", "services");
 pub(super) const JOBS: Resource<'_> = ("batch", "jobs");
 
+pub(super) const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
 pub(super) const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
 pub(super) const UID: [&str; 2] = ["metadata", "uid"];
 
@@ -35,7 +38,7 @@ pub(super) const UID: [&str; 2] = ["metadata", "uid"];
 const LEFT_OUT: [Resource<'_>; 10] = [
     ("", "componentstatuses"),
     ("", "events"),
-    ("", "nodes"),
+    NODES,
     ("certificates.k8s.io", "certificatesigningrequests"),
     ("coordination.k8s.io", "leases"),
     ("resource.k8s.io", "resourceslices"),
@@ -48,6 +51,17 @@ const LEFT_OUT: [Resource<'_>; 10] = [
 pub(super) fn resource_of(key: &Key) -> Resource<'_> {
     let parts = key.parts();
     (parts.group, parts.resource)
+}
+
+/// A Namespace is in itself.
+pub(crate) fn namespace_of(key: &Key) -> &str {
+    if resource_of(key) == NAMESPACES { key.parts().name } else { key.parts().namespace }
+}
+
+/// Whether a write of it is no part of a command: it comes with other writes, or programs make it all the time.
+pub(crate) fn is_side_effect(key: &Key) -> bool {
+    let resource = resource_of(key);
+    resource.0 == INTERNAL_GROUP || resource == IP_ADDRESSES || NOISY.contains(&resource)
 }
 
 /// Such as `deployments.apps`.
@@ -66,8 +80,9 @@ pub(super) fn is_restored(resource: Resource<'_>) -> bool {
     resource.0 != INTERNAL_GROUP && !LEFT_OUT.contains(&resource)
 }
 
+/// What users have set on a Node is restored only if the request is about Nodes, or a command has set it.
 pub(crate) fn is_restorable(key: &Key, object: &Value) -> bool {
-    is_restored(resource_of(key)) && !is_left_out(key, object)
+    (is_restored(resource_of(key)) || resource_of(key) == NODES) && !is_left_out(key, object)
 }
 
 pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {

@@ -7,7 +7,7 @@ use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
 
-use super::rules::{self, NAMESPACES, OWNERS, PODS, Resource, resource_of};
+use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, OWNERS, PODS, Resource, namespace_of, resource_of};
 use super::slot::{Size, Slot};
 use super::source::Source;
 use crate::access::Authorized;
@@ -23,25 +23,27 @@ pub(super) struct Scope {
     pub(super) resource: Option<(String, String)>,
     pub(super) namespace: Option<String>,
     pub(super) name: Option<String>,
-}
-
-/// A Namespace is in itself.
-fn namespace_of(key: &Key) -> &str {
-    if resource_of(key) == NAMESPACES { key.parts().name } else { key.parts().namespace }
+    /// Unless it is empty, only these objects are written.
+    pub(super) only: BTreeSet<String>,
 }
 
 impl Scope {
     /// The keys in the scope. Those of other kinds and namespaces are not read.
     fn keys(&self, source: &Source) -> Result<Vec<Key>, Problem> {
         let is_selected = |resource: Resource<'_>| {
-            self.resource.as_ref().is_none_or(|(group, plural)| resource == (group.as_str(), plural.as_str()))
+            let is_named = |(group, plural): &(String, String)| resource == (group.as_str(), plural.as_str());
+            self.resource.as_ref().map_or_else(|| rules::is_restored(resource), is_named)
         };
         let mut keys = source.keys(self.namespace.as_deref(), is_selected)?;
         keys.retain(|key| self.contains(key));
         Ok(keys)
     }
 
-    fn contains(&self, key: &Key) -> bool {
+    pub(super) fn is_among_only(&self, key: &Key) -> bool {
+        self.only.is_empty() || self.only.contains(&rules::describe(key))
+    }
+
+    pub(super) fn contains(&self, key: &Key) -> bool {
         self.resource.as_ref().is_none_or(|(group, plural)| resource_of(key) == (group.as_str(), plural.as_str()))
             && self.namespace.as_ref().is_none_or(|namespace| namespace == namespace_of(key))
             && self.name.as_ref().is_none_or(|name| name == key.parts().name)
@@ -82,7 +84,7 @@ impl Reader<'_> {
     }
 
     /// Whether the caller may read an object as it was `at` a revision. `get` is enough if the caller knows its name.
-    fn may_read(&self, key: &Key, is_known: bool, at: Option<Revision>) -> Result<bool, Problem> {
+    pub(super) fn may_read(&self, key: &Key, is_known: bool, at: Option<Revision>) -> Result<bool, Problem> {
         let (parts, own) = (key.parts(), namespace_of(key));
         let scope = at.map_or(Ok(own), |at| choose_scope(self.view, &self.authorized.cluster.id, own, at))?;
         let attributes = |verb: &str, namespace: &str, name: &str| Attributes {
@@ -105,18 +107,23 @@ pub(super) fn is_gone(view: &View, key: &Key) -> Result<bool, Problem> {
 }
 
 pub(super) struct Selection<'a> {
-    source: &'a Source,
+    pub(super) source: &'a Source,
     scope: &'a Scope,
     /// `None` reads everything.
     reader: Option<Reader<'a>>,
     pub(super) objects: BTreeMap<Key, Value>,
     /// Whether a Namespace or a definition is being deleted in the source.
     ending: HashMap<Key, bool>,
-    unreadable: BTreeSet<String>,
+    pub(super) unreadable: BTreeSet<String>,
     size: Size,
 }
 
 impl<'a> Selection<'a> {
+    pub(super) fn new(source: &'a Source, scope: &'a Scope, reader: Option<Reader<'a>>) -> Self {
+        let (objects, ending, unreadable) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
+        Self { source, scope, reader, objects, ending, unreadable, size: Size::default() }
+    }
+
     /// The objects in `scope`, and what they need unless `target` has it.
     pub(super) fn read(
         source: &'a Source,
@@ -124,20 +131,30 @@ impl<'a> Selection<'a> {
         reader: Option<Reader<'a>>,
         target: Option<&View>,
     ) -> Result<Self, Problem> {
-        let (objects, ending, unreadable) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
-        let mut selection = Self { source, scope, reader, objects, ending, unreadable, size: Size::default() };
+        let mut selection = Self::new(source, scope, reader);
         for key in scope.keys(source)? {
             selection.add(&key)?;
         }
         if let Some(target) = target.filter(|_| scope.resource.is_some()) {
             selection.add_dependents(target)?;
         }
-        for key in selection.needed() {
-            if target.map(|target| target.revision_of(&key)).transpose()?.flatten().is_none() {
-                selection.add(&key)?;
+        selection.add_needed(target, |_| true)?;
+        selection.objects.retain(|key, _| scope.is_among_only(key));
+        Ok(selection)
+    }
+
+    /// Adds those of [`Self::needed`] that are wanted, unless `target` has them.
+    pub(super) fn add_needed(
+        &mut self,
+        target: Option<&View>,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<(), Problem> {
+        for key in self.needed().iter().filter(|key| is_wanted(key)) {
+            if target.map(|target| target.revision_of(key)).transpose()?.flatten().is_none() {
+                self.add(key)?;
             }
         }
-        Ok(selection)
+        Ok(())
     }
 
     /// The Namespaces, definitions and volumes of the selected objects.
@@ -157,15 +174,20 @@ impl<'a> Selection<'a> {
 
     fn load(&mut self, from: &Source, key: &Key) -> Result<Option<Value>, Problem> {
         let Some((object, size)) = from.restorable(key)? else { return Ok(None) };
+        Ok(self.admit(from, key, size)?.then_some(object))
+    }
+
+    /// Counts an object of this size, if the caller may read it.
+    pub(super) fn admit(&mut self, from: &Source, key: &Key, size: Size) -> Result<bool, Problem> {
         if !self.may_read(from, key)? {
             self.unreadable.insert(rules::qualify(resource_of(key)));
-            return Ok(None);
+            return Ok(false);
         }
         self.size.add(size)?;
         if let Some(reader) = self.reader {
             reader.slot.cover(self.size)?;
         }
-        Ok(Some(object))
+        Ok(true)
     }
 
     fn may_read(&self, from: &Source, key: &Key) -> Result<bool, Problem> {
@@ -191,25 +213,13 @@ impl<'a> Selection<'a> {
     fn add_dependents(&mut self, target: &View) -> Result<(), Problem> {
         let mut open = Vec::new();
         for key in self.objects.keys() {
-            open.extend(is_gone(target, key)?.then(|| key.clone()));
+            // The second part of a restore finds the owners in place.
+            open.extend((!self.scope.only.is_empty() || is_gone(target, key)?).then(|| key.clone()));
         }
-        let namespaces: BTreeSet<&str> = open.iter().map(namespace_of).collect();
-        if namespaces.is_empty() {
-            return Ok(());
-        }
-        let only = namespaces.first().copied().filter(|name| namespaces.len() == 1 && !name.is_empty());
-        // An owner makes its Pods itself.
-        let has_pods = open.iter().any(|key| resource_of(key) == NAMESPACES);
-        let keys = self.source.keys(only, |resource| has_pods || resource != PODS)?;
-        let mut dependents: HashMap<Key, Vec<&Key>> = HashMap::new();
-        for key in keys.iter().filter(|key| namespaces.contains("") || namespaces.contains(key.parts().namespace)) {
-            let Some((object, _)) = self.source.restorable(key)? else { continue };
-            let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
-            owners.chain(rules::parents(key)).for_each(|owner| dependents.entry(owner).or_default().push(key));
-        }
+        let mut dependents = map_dependents(self.source, &open)?;
         while let Some(owner) = open.pop() {
             for key in dependents.remove(&owner).unwrap_or_default() {
-                open.extend(self.add(key)?.then(|| key.clone()));
+                open.extend(self.add(&key)?.then_some(key));
             }
         }
         Ok(())
@@ -220,7 +230,9 @@ impl<'a> Selection<'a> {
         let (needed, mut surplus) = (self.needed(), Vec::new());
         for key in self.scope.keys(target)? {
             if !self.objects.contains_key(&key)
+                && self.scope.is_among_only(&key)
                 && !needed.contains(&key)
+                && resource_of(&key) != NODES
                 && let Some(object) = self.load(target, &key)?
                 && self.may_read(self.source, &key)?
                 && (self.scope.names(&key) || rules::is_pruned(&key, &object))
@@ -266,6 +278,44 @@ impl<'a> Selection<'a> {
         }
         ordered
     }
+}
+
+/// What is deleted with each object, as far as it may be reached from the `roots`.
+pub(super) fn map_dependents(source: &Source, roots: &[Key]) -> Result<HashMap<Key, Vec<Key>>, Problem> {
+    let namespaces: BTreeSet<&str> = roots.iter().map(namespace_of).collect();
+    let mut dependents: HashMap<Key, Vec<Key>> = HashMap::new();
+    if namespaces.is_empty() {
+        return Ok(dependents);
+    }
+    let only = namespaces.first().copied().filter(|name| namespaces.len() == 1 && !name.is_empty());
+    // An owner makes its Pods itself.
+    let has_pods = roots.iter().any(|key| resource_of(key) == NAMESPACES);
+    let keys = source.keys(only, |resource| rules::is_restored(resource) && (has_pods || resource != PODS))?;
+    for key in keys.iter().filter(|key| namespaces.contains("") || namespaces.contains(key.parts().namespace)) {
+        let Some((object, _)) = source.restorable(key)? else { continue };
+        let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| source.owner_key(key, owner));
+        owners.chain(rules::parents(key)).for_each(|owner| dependents.entry(owner).or_default().push(key.clone()));
+    }
+    Ok(dependents)
+}
+
+/// The objects of a Namespace or a definition, without those that come and go with others.
+pub(super) fn list_contents(source: &Source, key: &Key) -> Result<Vec<Key>, Problem> {
+    let name = key.parts().name;
+    let keys = match resource_of(key) {
+        NAMESPACES => source.keys(Some(name), |resource| resource != NAMESPACES && rules::is_restored(resource))?,
+        DEFINITIONS => source.keys(None, |resource| rules::qualify(resource) == name)?,
+        _ => Vec::new(),
+    };
+    let mut contents = Vec::new();
+    for key in keys.into_iter().filter(|key| !rules::is_default_account(key)) {
+        let is_listed = |object: &Value| resource_of(&key) == rules::CLAIMS || field::items(object, &OWNERS).is_empty();
+        if source.restorable(&key)?.is_some_and(|(object, _)| is_listed(&object)) {
+            contents.push(key);
+        }
+    }
+    contents.sort_by_key(|key| resource_of(key) != rules::CLAIMS);
+    Ok(contents)
 }
 
 /// Whether a controller would make another such object, unless this one is in the transaction of its owner or Namespace.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Verb, split_api_version};
@@ -31,6 +32,14 @@ struct Definition {
     group: String,
     scope: String,
     names: Names,
+    #[serde(default)]
+    versions: Vec<Version>,
+}
+
+#[derive(Clone, Deserialize)]
+struct Version {
+    #[serde(default)]
+    subresources: Value,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -74,14 +83,43 @@ enum Objects {
 
 pub(super) struct Source {
     cluster: String,
-    definitions: Definitions,
+    definitions: Arc<Definitions>,
     objects: Objects,
 }
 
 impl Source {
     pub(super) fn stored(view: &View, root: &RootKey, cluster: &str) -> Result<Self, Problem> {
         let objects = Objects::Stored(view.clone(), root.clone());
-        Ok(Self { cluster: cluster.to_owned(), definitions: Definitions::read(view, cluster)?, objects })
+        Ok(Self { cluster: cluster.to_owned(), definitions: Definitions::read(view, cluster)?.into(), objects })
+    }
+
+    /// As [`Self::stored`], and it also knows the kinds that were defined between `past` and `now`.
+    pub(super) fn since(past: &View, now: &View, root: &RootKey, cluster: &str) -> Result<Self, Problem> {
+        let mut definitions = Definitions::read(past, cluster)?;
+        for (group, later) in Definitions::read(now, cluster)?.0 {
+            definitions.0.entry(group).or_default().extend(later);
+        }
+        let objects = Objects::Stored(past.clone(), root.clone());
+        Ok(Self { cluster: cluster.to_owned(), definitions: definitions.into(), objects })
+    }
+
+    /// The same kinds at another revision.
+    pub(super) fn at(&self, revision: Revision) -> Result<Self, Problem> {
+        let Objects::Stored(view, root) = &self.objects else {
+            return Err(Problem::internal("sent objects have no past"));
+        };
+        let objects = Objects::Stored(view.at(revision)?, root.clone());
+        Ok(Self { cluster: self.cluster.clone(), definitions: Arc::clone(&self.definitions), objects })
+    }
+
+    /// Whether the status of an object is a subresource.
+    pub(super) fn has_status(&self, key: &Key) -> bool {
+        let (group, plural) = resource_of(key);
+        let custom = || {
+            let definition = self.definitions.find(group, |names| names.plural == plural);
+            definition.is_some_and(|found| found.versions.iter().any(|it| it.subresources.get("status").is_some()))
+        };
+        registry().stored(group, plural).map_or_else(custom, |kind| kind.subresource("status").is_some())
     }
 
     /// The definition of a custom resource is among the `objects`, or in `view`.
@@ -93,6 +131,7 @@ impl Source {
             }
             Ok(())
         })?;
+        let definitions = Arc::new(definitions);
         let source = Self { cluster: cluster.to_owned(), definitions, objects: Objects::Sent(BTreeMap::new()) };
         let mut by_key = BTreeMap::new();
         visit_sent(objects, |text, object| {
@@ -163,14 +202,13 @@ impl Source {
         found.map(|found| (found.group.clone(), found.names.plural.clone(), found.scope == "Namespaced")).min()
     }
 
-    /// The keys of the selected kinds, as far as they are restored. With a `namespace`, those outside of it may be missing, except
+    /// The keys of the wanted kinds. With a `namespace`, those outside of it may be missing, except
     /// for Namespaces.
     pub(super) fn keys(
         &self,
         namespace: Option<&str>,
-        is_selected: impl Fn(Resource<'_>) -> bool,
+        is_wanted: impl Fn(Resource<'_>) -> bool,
     ) -> Result<Vec<Key>, Problem> {
-        let is_wanted = |resource: Resource<'_>| rules::is_restored(resource) && is_selected(resource);
         let view = match &self.objects {
             Objects::Sent(objects) => {
                 return Ok(objects.keys().filter(|key| is_wanted(resource_of(key))).cloned().collect());

@@ -49,6 +49,9 @@ pub(super) struct Step {
     pub(super) object: Value,
     /// Whether controllers may delete it before its turn, because its Namespace, definition or owner is deleted.
     pub(super) is_endangered: bool,
+    /// Whether an update undoes a change of the finalizers. Otherwise they stay as they are.
+    #[serde(default)]
+    pub(super) sets_finalizers: bool,
 }
 
 impl Step {
@@ -61,7 +64,7 @@ impl Step {
     ) -> Self {
         let parts = key.parts();
         let place = [parts.group, parts.resource, parts.namespace, parts.name].map(str::to_owned);
-        Self { place, action, seen, object, is_endangered }
+        Self { place, action, seen, object, is_endangered, sets_finalizers: false }
     }
 
     pub(super) fn key(&self, cluster: &str) -> Result<Key, Problem> {

@@ -3,17 +3,19 @@
 use quilt_objects::kinds::Verb;
 use quilt_objects::kinds::registry::registry;
 
+use quilt_values::well_known::LOCAL_VOLUMES;
+
 use super::*;
 use crate::crud::minimal;
 use crate::custom::DEFINITIONS;
 
-fn smallest(group: &str, plural: &str, name: &str) -> Value {
+pub(super) fn smallest(group: &str, plural: &str, name: &str) -> Value {
     let mut object = minimal(registry().stored(group, plural).expect("a kind"));
     object["metadata"] = json!({"name": name});
     object
 }
 
-fn owned_by(mut object: Value, owner: &Value) -> Value {
+pub(super) fn owned_by(mut object: Value, owner: &Value) -> Value {
     object["metadata"]["ownerReferences"] = json!([{"apiVersion": owner["apiVersion"], "kind": owner["kind"],
         "name": owner["metadata"]["name"], "uid": owner["metadata"]["uid"], "controller": true}]);
     object
@@ -64,7 +66,7 @@ async fn a_service_keeps_its_addresses_unless_they_are_taken() {
 #[tokio::test]
 async fn what_had_finished_does_not_run_again() {
     let (plane, jobs) = (Plane::restoring().await, "/apis/batch/v1/namespaces/default/jobs");
-    for name in ["done", "open"] {
+    for name in ["done", "late", "open"] {
         plane.post(jobs, &smallest("batch", "jobs", name)).await.expect(201);
         plane.post(PODS, &pod(name)).await.expect(201);
         let binding = json!({"metadata": {"name": name}, "target": {"name": "node"}});
@@ -75,41 +77,70 @@ async fn what_had_finished_does_not_run_again() {
     let done = plane.patch(&format!("{jobs}/done/status"), MERGE, &status).await.expect(200);
     plane.patch(&format!("{PODS}/done/status"), MERGE, &json!({"status": {"phase": "Succeeded"}})).await.expect(200);
     let at = plane.revision();
+    plane.patch(&format!("{jobs}/late/status"), MERGE, &status).await.expect(200);
+    plane.patch(&format!("{PODS}/late/status"), MERGE, &json!({"status": {"phase": "Succeeded"}})).await.expect(200);
     plane.remove(jobs).await;
     plane.remove(PODS).await;
     let mut watch = plane.watch(&format!("{jobs}?watch=1&resourceVersion={}", plane.revision())).await;
     let expected = [
         "Skip Pod done: it had ended, and would run again",
+        "Skip Pod late: it had ended, and would run again",
         "Replace Pod open: its deletion is stopped: it starts anew, with another uid",
         "Create Job done",
+        "Skip Job late: it had ended, and would run again",
         "Create Job open: it had not finished, and starts from the beginning",
     ];
     assert_eq!(lines(&plane.restore(json!({"at": at})).await), expected);
     assert_eq!(watch.next().await.expect("an event")["object"]["status"], done["status"], "from its first version on");
     assert_eq!(plane.get(&format!("{PODS}/open")).await.expect(200)["spec"]["nodeName"], Value::Null);
+    assert_eq!(plane.plan(&json!({"at": at, "resource": "job", "name": "late"})).await.counts.create, 1);
 }
 
 #[tokio::test]
 async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
     let (claims, volumes) = ("/api/v1/namespaces/default/persistentvolumeclaims", "/api/v1/persistentvolumes");
-    for (policy, is_removed, is_kept) in [("Retain", true, true), ("Delete", true, false), ("Delete", false, true)] {
+    for (policy, driver, meanwhile, is_kept) in [
+        ("Retain", "example.com", "released", true),
+        ("Delete", "example.com", "released", false),
+        ("Delete", "example.com", "nothing", true),
+        ("Delete", LOCAL_VOLUMES, "released", true),
+        ("Retain", LOCAL_VOLUMES, "released", true),
+        ("Delete", LOCAL_VOLUMES, "terminating", false),
+        ("Delete", LOCAL_VOLUMES, "being cleaned", false),
+    ] {
         let (plane, path) = (Plane::restoring().await, format!("{claims}/c"));
         let mut claim = smallest("", "persistentvolumeclaims", "c");
         claim["spec"]["volumeName"] = json!("v");
         let uid = plane.post(claims, &claim).await.expect(201)["metadata"]["uid"].take();
         let mut volume = smallest("", "persistentvolumes", "v");
-        volume["metadata"]["annotations"] = json!({"pv.kubernetes.io/provisioned-by": "example.com"});
+        volume["metadata"]["annotations"] = json!({"pv.kubernetes.io/provisioned-by": driver});
+        field::remove(&mut volume, &["spec", "hostPath"]);
+        volume["spec"]["csi"] = json!({"driver": driver, "volumeHandle": "v", "volumeAttributes": {"node": "n"}});
         volume["spec"]["persistentVolumeReclaimPolicy"] = json!(policy);
         volume["spec"]["claimRef"] = json!({"namespace": "default", "name": "c", "uid": uid});
         plane.post(volumes, &volume).await.expect(201);
         plane.patch(&format!("{path}/status"), MERGE, &json!({"status": {"phase": "Bound"}})).await.expect(200);
         let (at, export) = (plane.revision(), plane.get("/quilt/export?namespace=default").await.expect(200));
         plane.remove(&path).await;
-        if is_removed {
+        if meanwhile != "nothing" {
             plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
+            let released = json!({"status": {"phase": "Released"}});
+            plane.patch(&format!("{volumes}/v/status"), MERGE, &released).await.expect(200);
+        }
+        match meanwhile {
+            "terminating" => plane.remove(&format!("{volumes}/v")).await,
+            "being cleaned" => {
+                plane.post("/api/v1/namespaces/kube-system/pods", &pod("delete-v")).await.expect(201);
+            }
+            _ => {}
         }
         let done = plane.restore(json!({"at": at, "namespace": "default"})).await;
-        assert_eq!(done.notes, ["The contents of volumes are not restored."]);
+        let said = if is_kept { "with the data that is on it now" } else { "without the data" };
+        assert!(lines(&done).concat().ends_with(said), "{policy}, {driver}, {meanwhile}: {done:?}");
+        assert_eq!(done.notes.concat(), if is_kept { "" } else { "The contents of volumes are not restored." });
+        if (policy, driver, is_kept) == ("Delete", LOCAL_VOLUMES, true) {
+            assert_eq!(plane.get(&format!("{volumes}/v")).await.expect(200)["status"]["phase"], "Bound");
+        }
         let claim = plane.get(&path).await.expect(200);
         let kept =
             [claim["metadata"]["uid"] == uid, claim["spec"]["volumeName"] == "v", claim["status"]["phase"] == "Bound"];
@@ -117,7 +148,9 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
 
         // A clone must not delete the storage of its original.
         let clone = plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
-        assert_eq!(report(clone).counts.skip, 0);
+        let clone = report(clone);
+        let is_noted = lines(&clone).concat().contains("a node that this cluster does not have");
+        assert_eq!((clone.counts.skip, is_noted), (0, (policy, driver) == ("Retain", LOCAL_VOLUMES)));
         plane.get(&format!("/clusters/c1{volumes}/v")).await.expect(if policy == "Retain" { 200 } else { 404 });
     }
 }
@@ -152,7 +185,11 @@ async fn dependents_follow_their_owner() {
 async fn a_custom_resource_comes_back_with_its_definition() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;
-    let (at, database) = (plane.revision(), "/apis/example.com/v1/namespaces/shop/databases/web");
+    let database = "/apis/example.com/v1/namespaces/shop/databases/web";
+    plane.patch(&format!("{database}/status"), MERGE, &json!({"status": {"replicas": 7}})).await.expect(200);
+    let (at, export) = (plane.revision(), plane.get("/quilt/export").await.expect(200));
+    let clone = plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
+    assert!(lines(&report(clone)).concat().contains("Database web: its status starts empty"));
     plane.remove(database).await;
     plane.remove(DEFINITIONS).await;
     let expected = ["Create CustomResourceDefinition databases.example.com", "Create Database web"];
@@ -164,7 +201,7 @@ async fn a_custom_resource_comes_back_with_its_definition() {
         lines(&plane.restore(json!({"at": at, "resource": "database", "namespace": "shop", "name": "web"})).await),
         expected
     );
-    plane.get(database).await.expect(200);
+    assert_eq!(plane.get(database).await.expect(200)["status"]["replicas"], 7);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use quilt_api_types::admin_keys::{
     SavedRootKey,
 };
 use quilt_api_types::backups::{BackupClusters, BackupList, Prune, Schedule, ScheduleChange};
-use quilt_api_types::history::History;
+use quilt_api_types::history::{Commands, History};
 use quilt_api_types::operators::{
     ChangedReplica, CreatedReplicaToken, Endpoint, JoinRequest, Joined, LimitChanges, NewName, NewReplica,
     NewReplicaToken, NewRule, NewVip, Promotion, ReplicaTokens, Revoked, Transfer, Transferred,
@@ -49,6 +49,11 @@ const CLUSTER: Parameter = Parameter::text("cluster", "The ID of a cluster.").re
 const NAMESPACE: Parameter = Parameter::text("namespace", "Only this Namespace and its objects.");
 const AT: Parameter = Parameter::text("at", "A revision, a time in RFC 3339, or a duration ago such as `10m`.");
 const PLAN: Parameter = Parameter::text("plan", "The `id` of the restore.").required();
+const COMMANDS: &[Parameter] = &[
+    NAMESPACE,
+    Parameter::number("limit", "Most commands, up to 1,000. Default 20."),
+    Parameter::flag("automatic", "Include programs with a service account, such as operators."),
+];
 const HISTORY: &[Parameter] = &[
     Parameter::text("resource", "As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`."),
     NAMESPACE,
@@ -283,6 +288,11 @@ static CHANGES: Group = Group {
             "/clusters/{cluster}/quilt/history",
             User,
             get::<History>("getHistory", "List the changes of a cluster, the newest first").query(HISTORY),
+        ),
+        (
+            "/clusters/{cluster}/quilt/commands",
+            User,
+            get::<Commands>("listCommands", "List the last commands of users, which can be undone").query(COMMANDS),
         ),
         (
             "/clusters/{cluster}/quilt/export",

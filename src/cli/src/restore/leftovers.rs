@@ -1,0 +1,44 @@
+//! Warns where a restore to a point takes back only a part of a command.
+
+use std::collections::BTreeSet;
+
+use quilt_api_types::history::HistoryQuery;
+use quilt_api_types::restore::{Action, Restore, RestoreRequest};
+
+use super::last_change::describe_change;
+use crate::history;
+use crate::scope::TenantCluster;
+
+const CHANGES_MAX: usize = 1_000;
+const NAMES_MAX: usize = 5;
+
+pub(super) async fn find(
+    cluster: &TenantCluster,
+    request: &RestoreRequest,
+    plan: &Restore,
+) -> anyhow::Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    if plan.changes.iter().any(|it| it.action == Action::Keep && it.name.starts_with("sh.helm.release.v1.")) {
+        warnings.push(
+            "later revisions of a Helm release stay, so Helm would go on from those: add --prune, or use quiltd undo"
+                .into(),
+        );
+    }
+    let is_namespace_at_point = request.at.is_some() && request.resource.is_none();
+    let Some(namespace) = request.namespace.as_ref().filter(|_| is_namespace_at_point) else { return Ok(warnings) };
+    let query = HistoryQuery { since: plan.source_revision.map(|at| at.to_string()), ..HistoryQuery::default() };
+    let changes = history::read(cluster, query, CHANGES_MAX).await?.changes;
+    let users =
+        BTreeSet::from_iter(changes.iter().filter(|it| it.namespace == *namespace && !it.automatic).map(|it| &it.user));
+    let outside =
+        changes.iter().filter(|it| it.namespace.is_empty() && it.resource != "namespaces" && users.contains(&it.user));
+    let outside = Vec::from_iter(BTreeSet::from_iter(outside.map(describe_change)));
+    if !outside.is_empty() {
+        let more = if outside.len() > NAMES_MAX { ", …" } else { "" };
+        warnings.push(format!(
+            "what the same users did outside of namespaces stays: {}{more}; quiltd undo takes back whole commands",
+            outside[..outside.len().min(NAMES_MAX)].join(", ")
+        ));
+    }
+    Ok(warnings)
+}

@@ -1,0 +1,136 @@
+//! `quiltd undo`: lists the last commands of a cluster, and takes one back.
+
+use clap::builder::NonEmptyStringValueParser;
+use quilt_api_types::history::{Command, Commands, CommandsQuery};
+use quilt_api_types::restore::RestoreRequest;
+use quilt_host::exit::{Failure, Hinted, hinted};
+use quilt_host::output::{self, Table};
+
+use crate::client::block_on;
+use crate::confirm::Confirm;
+use crate::format::{Detail, Output};
+use crate::history::whole_seconds;
+use crate::restore::{Applier, describe_change};
+use crate::scope::{Scope, TenantCluster, is_missing};
+
+/// Of one command, without `-o wide`.
+const CHANGES_MAX: usize = 3;
+
+/// List the last commands that changed a cluster, or take one back.
+///
+/// A command is one run of kubectl, Helm or another program. Its undo deletes what it created, and puts back what it changed
+/// or deleted. What others have changed since stays; if that is the same field, the undo names it and changes nothing.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  quiltd undo\n  quiltd undo 4711\n  quiltd undo last --namespace shop --dry-run")]
+pub(crate) struct Undo {
+    /// The command to take back: its ID, the revision of any of its changes, or last. Without it, they are listed.
+    #[arg(value_name = "COMMAND", value_parser = Choice::parse)]
+    command: Option<Choice>,
+    /// List, or take the last of, the commands that wrote in this namespace.
+    #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
+    namespace: Option<String>,
+    /// Include programs with a service account, such as operators.
+    #[arg(long)]
+    automatic: bool,
+    /// The most commands to list.
+    #[arg(long, default_value_t = 20, conflicts_with = "command", value_name = "COUNT",
+          value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    limit: u16,
+    /// Go on in spite of conflicts: overwrite what others have changed since at the same places.
+    #[arg(long, requires = "command")]
+    force: bool,
+    /// Print the plan, and change nothing.
+    #[arg(long, requires = "command")]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Choice {
+    Last,
+    Revision(u64),
+}
+
+impl Choice {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        if text == "last" {
+            return Ok(Self::Last);
+        }
+        text.parse().map(Self::Revision).map_err(|_| "expected last, or an ID from quiltd undo")
+    }
+}
+
+impl Undo {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        block_on(Box::pin(self.list_or_undo()))
+    }
+
+    async fn list_or_undo(&self) -> anyhow::Result<()> {
+        match self.command {
+            None if self.confirm.is_given() => {
+                return Err(Failure::Usage("--yes needs a command to take back".into()))
+                    .hint("name it by its ID from quiltd undo, or as last");
+            }
+            Some(Choice::Revision(_)) if self.namespace.is_some() || self.automatic => {
+                return Err(Failure::Usage("--namespace and --automatic cannot be used with an ID".into()))
+                    .hint("a command is taken back in all namespaces; for one object, use quiltd restore KIND/NAME");
+            }
+            _ => {}
+        }
+        let (target, cluster) = self.scope.find_any().await?;
+        let applier = Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output };
+        let revision = match self.command {
+            None => return self.output.show(&self.list(&cluster, self.limit).await?, |list| self.print(list)),
+            Some(Choice::Revision(revision)) => revision,
+            Some(Choice::Last) => {
+                let last = self.list(&cluster, 1).await?.commands.pop();
+                let last = last.ok_or_else(|| Failure::NotFound("the history has no command to undo".into()));
+                last.hint("check --namespace and --automatic; for older changes, use quiltd restore --from BACKUP")?.id
+            }
+        };
+        let request = RestoreRequest { undo: Some(revision), force: self.force, ..RestoreRequest::default() };
+        applier.apply(&cluster, &target.name, request).await
+    }
+
+    async fn list(&self, cluster: &TenantCluster, limit: u16) -> anyhow::Result<Commands> {
+        let (namespace, automatic) = (self.namespace.clone(), self.automatic);
+        let query = serde_urlencoded::to_string(CommandsQuery { namespace, limit: Some(limit.into()), automatic })?;
+        match cluster.session.get(&cluster.kubernetes(&format!("quilt/commands?{query}"))).await {
+            Err(error) if is_missing(&error) => {
+                let failure =
+                    Failure::Refused("this replica is of an earlier release, which lacks this command".into());
+                Err(hinted(failure, "upgrade all replicas, or use quiltd restore"))
+            }
+            listed => listed,
+        }
+    }
+
+    fn print(&self, list: &Commands) {
+        if list.commands.is_empty() {
+            return output::note("No commands found.");
+        }
+        let most = if self.output.detail() == Some(Detail::Wide) { usize::MAX } else { CHANGES_MAX };
+        let rows: Vec<_> = list.commands.iter().map(|command| row(command, most)).collect();
+        Table::new(&["ID", "TIME", "USER", "PROGRAM", "CHANGES"]).render(&rows).iter().for_each(|it| output::line(it));
+        output::note("To see the plan for one and take it back: quiltd undo ID");
+    }
+}
+
+fn row(command: &Command, most: usize) -> Vec<String> {
+    let mut changes = Vec::from_iter(command.changes.iter().take(most).map(describe_change));
+    if command.has_more || command.changes.len() > most {
+        changes.push("…".to_owned());
+    }
+    vec![
+        command.id.to_string(),
+        command.time.as_deref().map(whole_seconds).unwrap_or_default(),
+        command.user.clone().unwrap_or_default(),
+        command.program.clone(),
+        changes.join(", "),
+    ]
+}

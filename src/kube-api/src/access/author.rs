@@ -1,0 +1,72 @@
+//! [`Author`]: how the history names who made a change, with which program, and in which run of it.
+
+use http::HeaderMap;
+use http::header::USER_AGENT;
+use ring::digest::{SHA256, digest};
+
+/// Stands between the parts of a stored author. No part contains it.
+pub(crate) const SEPARATOR: char = '\u{1f}';
+
+const SYSTEM_USERS: [&str; 3] = ["system:controller:", "system:node:", "quilt:node:"];
+/// A service account that uses one of these stands for a person, as in a pipeline.
+const TOOLS: [&str; 3] = ["kubectl", "helm", "quiltd"];
+/// Begins the session of a restore. Other sessions are hexadecimal.
+const RESTORE: &str = "r";
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Author<'a> {
+    /// Empty for the control plane itself.
+    pub(crate) user: &'a str,
+    /// Such as `kubectl apply` or `Helm`. It is what the client says, and may be empty.
+    pub(crate) program: &'a str,
+    /// The same for all writes of one run of the program. Empty if the program does not name its runs.
+    pub(crate) session: &'a str,
+}
+
+impl<'a> Author<'a> {
+    pub(crate) fn parse(stored: &'a str) -> Self {
+        let mut parts = stored.split(SEPARATOR);
+        let mut next = || parts.next().unwrap_or_default();
+        Self { user: next(), program: next(), session: next() }
+    }
+
+    /// Whether it is the control plane, a controller or a node.
+    pub(crate) fn is_system(self) -> bool {
+        self.user.is_empty() || SYSTEM_USERS.iter().any(|prefix| self.user.starts_with(prefix))
+    }
+
+    /// Whether it is the system, or a program that reacts to the cluster, such as an operator.
+    pub(crate) fn is_automatic(self) -> bool {
+        let is_tool =
+            |tool: &&str| self.program.get(..tool.len()).is_some_and(|start| start.eq_ignore_ascii_case(tool));
+        self.is_system() || self.user.starts_with("system:serviceaccount:") && !TOOLS.iter().any(is_tool)
+    }
+
+    pub(crate) fn is_restore(self) -> bool {
+        self.session.starts_with(RESTORE)
+    }
+}
+
+/// The stored author of a request.
+pub(crate) fn of_request(user: String, headers: &HeaderMap) -> String {
+    // Only visible ASCII is read as text.
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let product = header(USER_AGENT.as_str()).and_then(|agent| agent.split(['/', ' ']).next());
+    let product = product.map(|product| if product == "Mozilla" { "browser" } else { product });
+    let program = header("kubectl-command").or(product).unwrap_or_default();
+    let session = header("kubectl-session").map(shorten).unwrap_or_default();
+    if program.is_empty() && session.is_empty() || Author::parse(&user).is_system() {
+        return user;
+    }
+    format!("{user}{SEPARATOR}{program:.40}{SEPARATOR}{session}")
+}
+
+/// The stored author of all transactions of one restore.
+pub(crate) fn of_restore(user: &str, program: &str, plan: &str) -> String {
+    format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(plan))
+}
+
+/// Each change stores it.
+fn shorten(session: &str) -> String {
+    hex::encode(&digest(&SHA256, session.as_bytes()).as_ref()[..6])
+}

@@ -1,0 +1,186 @@
+//! Selects the objects of an undo: those that a command wrote and those that went with them, as they would be without it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quilt_proto::{Key, Revision};
+use quilt_raft::View;
+use serde_json::Value;
+
+use super::not_found;
+use super::replay::{Replayed, replay, written_part};
+use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, resource_of};
+use super::select::{Reader, Scope, Selection, map_dependents};
+use super::source::Source;
+use crate::history::commands::{Found, no_such_command};
+use crate::http::problem::Problem;
+
+pub(super) struct Undo {
+    pub(super) found: Found,
+    /// The revision that the request named.
+    pub(super) asked: u64,
+    /// Whether it goes on in spite of conflicts.
+    pub(super) force: bool,
+}
+
+/// What an undo has besides the objects that it writes.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The objects that the command created.
+    pub(super) surplus: Vec<(Key, Value)>,
+    pub(super) conflicts: Vec<String>,
+    /// How many of the conflicts stay as they are even with force.
+    pub(super) missed: usize,
+    pub(super) unchanged: usize,
+    pub(super) notes: Vec<String>,
+}
+
+/// The deletion of an owner, a Namespace or a definition, which others have carried on.
+#[derive(Clone, Copy)]
+struct Cascade {
+    after: Revision,
+    until: Option<Revision>,
+    /// Whether the object would have gone whoever deleted it.
+    is_total: bool,
+}
+
+impl Undo {
+    pub(super) fn select<'a>(
+        &self,
+        source: &'a Source,
+        scope: &'a Scope,
+        reader: Reader<'a>,
+    ) -> Result<(Selection<'a>, Findings), Problem> {
+        let (mut selection, mut findings) = (Selection::new(source, scope, Some(reader)), Findings::default());
+        let mut objects = BTreeMap::new();
+        for key in self.found.writes.keys().filter(|key| scope.contains(key)) {
+            objects.extend(self.replay(&mut selection, reader.view, key, None)?.map(|it| (key.clone(), it)));
+        }
+        if objects.is_empty() || !selection.unreadable.is_empty() && objects.values().all(|it| !it.had_effect) {
+            return Err(no_such_command(self.asked));
+        }
+        for (key, cascade) in find_cascades(source, &objects)? {
+            objects.extend(self.replay(&mut selection, reader.view, &key, Some(cascade))?.map(|it| (key, it)));
+        }
+        let mut replaced_pods = 0;
+        for (key, Replayed { object, current, had_effect, deleted_after, conflicts, .. }) in objects {
+            let is_own = self.found.writes.contains_key(&key);
+            if is_own && !had_effect || !scope.is_among_only(&key) {
+                continue;
+            }
+            let part = |object: &Option<Value>| object.as_ref().map(|it| written_part(source.has_status(&key), it));
+            let is_unchanged = part(&object) == part(&current);
+            let name = rules::describe(&key);
+            match (object, current) {
+                (None, None) => findings.unchanged += usize::from(is_own),
+                (None, Some(current)) => findings.surplus.push((key, current)),
+                (Some(object), _) if rules::is_restorable(&key, &object) => drop(selection.objects.insert(key, object)),
+                (Some(_), _) if is_unchanged => findings.unchanged += 1,
+                (Some(pod), _)
+                    if resource_of(&key) == PODS && deleted_after.is_some() && rules::controller(&pod).is_some() =>
+                {
+                    replaced_pods += 1;
+                    continue;
+                }
+                (Some(_), _) => {
+                    findings
+                        .miss(format!("{name}: it is a credential, or is made by the cluster, and is never restored"));
+                    continue;
+                }
+            }
+            findings.conflicts.extend(conflicts.iter().map(|conflict| format!("{name}: {conflict}")));
+        }
+        if selection.objects.is_empty() && findings.surplus.is_empty() && findings.unchanged + findings.missed == 0 {
+            return Err(not_found(
+                "there is nothing to undo: the command changed only a status, objects that were being deleted, or Pods that \
+                 their controller replaces",
+            ));
+        }
+        if replaced_pods > 0 {
+            findings
+                .notes
+                .push(format!("Deleted Pods that their controller replaces do not come back: {replaced_pods}."));
+        }
+        selection
+            .add_needed(Some(reader.view), |key| scope.resource.is_some() || resource_of(key) == rules::VOLUMES)?;
+        findings.surplus.sort_by_cached_key(|(key, _)| std::cmp::Reverse(rules::rank(key)));
+        self.add_remarks(&mut selection, scope, &mut findings);
+        Ok((selection, findings))
+    }
+
+    fn add_remarks(&self, selection: &mut Selection<'_>, scope: &Scope, findings: &mut Findings) {
+        for resource in std::mem::take(&mut selection.unreadable) {
+            findings.miss(format!("{resource}: the command has changed some, and you may not list them"));
+        }
+        if self.found.is_cut {
+            findings.conflicts.push("the beginning of the command may have left the history".into());
+        }
+        if let others @ 1.. = self.found.writes.keys().filter(|key| !scope.contains(key)).count() {
+            let id = self.found.command.id;
+            findings.notes.push(format!("Other objects that command {id} wrote stay as they are: {others}."));
+        }
+    }
+
+    /// `None` if the caller may not read the object.
+    fn replay(
+        &self,
+        selection: &mut Selection<'_>,
+        view: &View,
+        key: &Key,
+        cascade: Option<Cascade>,
+    ) -> Result<Option<Replayed>, Problem> {
+        let own = self.found.writes.get(key);
+        let first = own.and_then(BTreeSet::first).map(|first| Revision::new(first.get() - 1));
+        let Some(after) = first.into_iter().chain(cascade.map(|cascade| cascade.after)).min() else { return Ok(None) };
+        let source = selection.source;
+        let replayed = replay(source, view, (key, after), |revision, author| {
+            let is_carried_on = |Cascade { after, until, is_total }| {
+                revision > after && until.is_none_or(|until| revision < until) && (is_total || author.is_automatic())
+            };
+            own.is_some_and(|own| own.contains(&revision)) || cascade.is_some_and(is_carried_on)
+        })?;
+        // Such as the quota that a write was charged to.
+        if cascade.is_none() && !replayed.had_effect {
+            return Ok(Some(Replayed::default()));
+        }
+        let (past, now) = (source.at(after)?, source.at(view.revision())?);
+        let size = |source: &Source| Ok::<_, Problem>(source.get(key)?.map(|(_, size)| size));
+        Ok(selection.admit(&past, key, size(&past)?.or(size(&now)?).unwrap_or_default())?.then_some(replayed))
+    }
+}
+
+impl Findings {
+    pub(super) fn miss(&mut self, conflict: String) {
+        self.conflicts.push(conflict);
+        self.missed += 1;
+    }
+}
+
+/// What was deleted with the objects that come back.
+fn find_cascades(source: &Source, objects: &BTreeMap<Key, Replayed>) -> Result<BTreeMap<Key, Cascade>, Problem> {
+    // The owners of one namespace are looked up together, so that the namespace is read once.
+    let mut groups = BTreeMap::<(Option<&Key>, &str), Vec<(&Key, Cascade)>>::new();
+    for (key, replayed) in objects.iter().filter(|(key, it)| it.object.is_some() && resource_of(key) != NODES) {
+        let Some(after) = replayed.deleted_after else { continue };
+        let is_total = matches!(resource_of(key), NAMESPACES | DEFINITIONS);
+        let group = groups.entry((is_total.then_some(key), key.parts().namespace)).or_default();
+        group.push((key, Cascade { after, until: replayed.returned_at, is_total }));
+    }
+    let mut cascades = BTreeMap::new();
+    for group in groups.into_values() {
+        let Some(earliest) = group.iter().map(|(_, cascade)| cascade.after).min() else { continue };
+        let roots: Vec<Key> = group.iter().map(|(key, _)| (*key).clone()).collect();
+        let mut dependents = map_dependents(&source.at(earliest)?, &roots)?;
+        for (root, cascade) in group {
+            let mut open = vec![root.clone()];
+            while let Some(owner) = open.pop() {
+                for key in dependents.remove(&owner).unwrap_or_default() {
+                    let known: &mut Cascade = cascades.entry(key.clone()).or_insert(cascade);
+                    known.after = known.after.min(cascade.after);
+                    known.is_total |= cascade.is_total;
+                    open.push(key);
+                }
+            }
+        }
+    }
+    Ok(cascades)
+}

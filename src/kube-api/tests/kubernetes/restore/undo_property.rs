@@ -1,0 +1,174 @@
+//! For any commands by several users, the undo of one gives the state without it, or names each conflict and changes nothing.
+
+use std::collections::BTreeSet;
+
+use http::Method;
+use quilt_test_support::Rng;
+
+use super::commands::Run;
+use super::*;
+
+/// The collection, and how a conflict names the object.
+const OBJECTS: [(&str, &str); 5] = [
+    (CONFIG_MAPS, "configmaps default/x"),
+    ("/api/v1/namespaces/kube-system/secrets", "secrets kube-system/x"),
+    (DEPLOYMENTS, "deployments.apps default/x"),
+    ("/apis/example.com/v1/namespaces/default/databases", "databases.example.com default/x"),
+    ("/apis/rbac.authorization.k8s.io/v1/clusterroles", "clusterroles.rbac.authorization.k8s.io x"),
+];
+/// Its fields are the variables of its container. Those of the others are labels.
+const DEPLOYMENT: usize = 2;
+const CONTAINERS: [&str; 4] = ["spec", "template", "spec", "containers"];
+const FIELDS: [&str; 3] = ["a", "b", "c"];
+const USERS: [&str; 3] = ["ann", "bob", "cy"];
+
+/// The fields of each object that exists.
+type Model = BTreeMap<usize, BTreeMap<String, String>>;
+
+#[derive(Clone, Debug)]
+enum Edit {
+    Create,
+    Delete,
+    Set(&'static str, Option<String>),
+}
+
+#[derive(Clone, Debug)]
+struct Write {
+    command: usize,
+    object: usize,
+    edit: Edit,
+    revision: u64,
+}
+
+impl Write {
+    /// As the API does, it fails where the object is missing or exists.
+    fn apply(&self, model: &mut Model) {
+        match (&self.edit, model.get_mut(&self.object)) {
+            (Edit::Create, None) => drop(model.insert(self.object, BTreeMap::new())),
+            (Edit::Delete, _) => drop(model.remove(&self.object)),
+            (Edit::Set(name, Some(value)), Some(fields)) => drop(fields.insert((*name).into(), value.clone())),
+            (Edit::Set(name, None), Some(fields)) => drop(fields.remove(*name)),
+            _ => {}
+        }
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        let are_apart = matches!((&self.edit, &other.edit), (Edit::Set(one, _), Edit::Set(other, _)) if one != other);
+        self.object == other.object && !are_apart
+    }
+
+    async fn send(&self, run: Run<'_>) {
+        let (collection, template) = (OBJECTS[self.object].0, deployment("x", 1));
+        let path = format!("{collection}/x");
+        let (method, path, body) = match &self.edit {
+            Edit::Create if self.object == DEPLOYMENT => (Method::POST, collection, template),
+            Edit::Create => (Method::POST, collection, json!({"metadata": {"name": "x"}})),
+            Edit::Delete => (Method::DELETE, &*path, json!({})),
+            Edit::Set(name, value) if self.object == DEPLOYMENT => {
+                let (mut patch, mut variable) = (json!({}), json!({"name": name, "value": value}));
+                if value.is_none() {
+                    variable = json!({"name": name, "$patch": "delete"});
+                }
+                let container = &field::items(&template, &CONTAINERS)[0]["name"];
+                field::set(&mut patch, &CONTAINERS, json!([{"name": container, "env": [variable]}]));
+                (Method::PATCH, &*path, patch)
+            }
+            Edit::Set(name, value) => (Method::PATCH, &*path, json!({"metadata": {"labels": {*name: value}}})),
+        };
+        let response = run.send(method, path, &body).await;
+        assert!(response.status < 300, "{self:?}: {}", response.body);
+    }
+}
+
+async fn read_state(plane: &Plane) -> Model {
+    let mut model = Model::new();
+    for (at, (collection, _)) in OBJECTS.iter().enumerate() {
+        let response = plane.get(&format!("{collection}/x")).await;
+        if response.status == 404 {
+            continue;
+        }
+        let (object, text) = (response.expect(200), |value: &Value| value.as_str().expect("a text").to_owned());
+        let fields = match field::items(&object, &CONTAINERS).first() {
+            Some(container) => {
+                field::items(container, &["env"]).iter().map(|it| (text(&it["name"]), text(&it["value"]))).collect()
+            }
+            None => {
+                let labels = field::map(&object, &["metadata", "labels"]).into_iter().flatten();
+                labels.map(|(name, value)| (name.clone(), text(value))).collect()
+            }
+        };
+        model.insert(at, fields);
+    }
+    model
+}
+
+/// Interleaved commands. Each write changes something.
+async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Write> {
+    let (mut writes, round) = (Vec::new(), plane.revision());
+    for step in 0..rng.between(2, 12) {
+        let (command, object, name) = (rng.index(4), rng.index(OBJECTS.len()), *rng.one(&FIELDS));
+        let edit = match model.get(&object) {
+            None => Edit::Create,
+            Some(_) if rng.percent(15) => Edit::Delete,
+            Some(fields) if fields.contains_key(name) && rng.percent(30) => Edit::Set(name, None),
+            Some(_) => Edit::Set(name, Some(format!("v{round}-{step}"))),
+        };
+        let (write, session) = (Write { command, object, edit, revision: 0 }, format!("{round}-{command}"));
+        write.send(Run { plane, user: USERS[command % USERS.len()], session: Some(&session) }).await;
+        write.apply(&mut model);
+        writes.push(Write { revision: plane.replica.own_view().revision().get(), ..write });
+    }
+    writes
+}
+
+/// Returns whether the undo was made.
+async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
+    let mut without = read_state(plane).await;
+    let writes = run_commands(plane, rng, without.clone()).await;
+    let (chosen, present, revision) = (rng.one(&writes), read_state(plane).await, plane.revision());
+    let (own, others): (Vec<&Write>, Vec<&Write>) = writes.iter().partition(|it| it.command == chosen.command);
+    others.iter().for_each(|write| write.apply(&mut without));
+    let response = plane.post(RESTORE, &json!({"undo": chosen.revision})).await;
+    if response.status == 200 {
+        assert_eq!(read_state(plane).await, without, "the undo of {chosen:?} in {writes:?}");
+        return true;
+    }
+    let refusal = response.expect(409);
+    assert_eq!(plane.revision(), revision, "a refused undo writes nothing");
+    let message = field::text_or_empty(&refusal, &["message"]);
+    let named =
+        BTreeSet::from_iter((0..OBJECTS.len()).filter(|at| message.contains(&format!("\n{}: ", OBJECTS[*at].1))));
+    let follows = |later: &&&Write| own.iter().any(|write| write.revision < later.revision && write.overlaps(later));
+    let possible = BTreeSet::from_iter(others.iter().filter(follows).map(|later| later.object));
+    // Somebody has set a field of the command, and without the command the object would still be another.
+    let is_certain = |object: &usize| {
+        writes.iter().all(|it| it.object != *object || matches!(it.edit, Edit::Set(_, Some(_))))
+            && present.get(object) != without.get(object)
+    };
+    let certain = BTreeSet::from_iter(possible.iter().copied().filter(is_certain));
+    assert!(!named.is_empty() && named.is_subset(&possible) && certain.is_subset(&named), "{message} in {writes:?}");
+    false
+}
+
+async fn check(seeds: std::ops::Range<u64>) {
+    let mut outcomes = [0; 2];
+    for seed in seeds {
+        let (plane, mut rng) = (Plane::undoing().await, Rng::new(seed));
+        for _ in 0..60 {
+            outcomes[usize::from(check_undo(&plane, &mut rng).await)] += 1;
+        }
+        plane.replica.shutdown().await;
+    }
+    assert!(outcomes.iter().all(|count| *count > 30), "refused and made: {outcomes:?}");
+}
+
+#[tokio::test]
+async fn an_undo_gives_the_state_without_its_command() {
+    check(0..8).await;
+}
+
+#[tokio::test]
+#[ignore = "takes minutes"]
+async fn many_undos_give_the_states_without_their_commands() {
+    check(8..200).await;
+}
