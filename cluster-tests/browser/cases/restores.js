@@ -30,6 +30,28 @@ test('the history shows who deleted a namespace, and after the undo its Pods run
   await tab.see('Healthy', tab.row('Workloads', 'web'));
 });
 
+test('the undo of a creation is a deletion, and deletions name the claims that go too', async () => {
+  const path = '/api/v1/namespaces/files';
+  const { api_key: key } = await createKey(plane, 'creator', 'owner');
+  await plane.call('POST', '/api/v1/namespaces', { metadata: { name: 'files' } }, key);
+  const spec = { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '1Mi' } } };
+  await plane.call('POST', `${path}/persistentvolumeclaims`, { metadata: { name: 'photos' }, spec });
+  const tab = await openConsole('objects?resource=namespaces&name=files', plane.tenantKey);
+  await tab.press('Delete');
+  await tab.see(/claims are deleted too.*photos/s, tab.dialog);
+  await tab.closeDialog();
+
+  await tab.go('history');
+  await tab.press('Undo: created Namespace files');
+  await tab.see('also deletes persistentvolumeclaims files/photos', tab.find('list', 'Plan'));
+  const button = tab.find('button', 'Delete', tab.dialog);
+  assert(await button.isDisabled(), 'the claim is a conflict');
+  assert.match((await button.getAttribute('class')) ?? '', /danger/);
+  await tab.field('Go on in spite of conflicts with later changes').check();
+  await tab.confirm('Delete');
+  await until('the end of the namespace', () => plane.isGone(path));
+});
+
 test('any two versions of an object are compared', async () => {
   const versions = [];
   for (const greeting of ['Hello', 'Howdy', 'Ahoy']) {

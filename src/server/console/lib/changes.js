@@ -20,7 +20,6 @@ import { parseExactly } from './yaml.js';
  */
 
 const OPEN_FIELDS = 5;
-const VALUE_LENGTH_MAX = 240;
 const COLOURED_LINES_MAX = 5000;
 
 /**
@@ -83,18 +82,12 @@ export function diffView(texts, shown = texts, label = 'Difference') {
   return html`<div class="diff" role="region" aria-label=${label} tabindex="0">${drawn}</div>`;
 }
 
-/** @param {unknown} value */
-function formatValue(value) {
-  const text = JSON.stringify(value);
-  return text.length > VALUE_LENGTH_MAX ? `${text.slice(0, VALUE_LENGTH_MAX)}…` : text;
-}
-
 /** @param {FieldChange[]} fields */
 export function fieldList(fields) {
   const lines = fields.map(
     ({ path, from, to }) => html`<p>${path}
-      ${from === null ? '(none)' : html`<del>${formatValue(from)}</del>`} →
-      ${to === null ? '(none)' : html`<ins>${formatValue(to)}</ins>`}</p>`,
+      ${from === null ? '(none)' : html`<del>${JSON.stringify(from)}</del>`} →
+      ${to === null ? '(none)' : html`<ins>${JSON.stringify(to)}</ins>`}</p>`,
   );
   const rest = lines.splice(OPEN_FIELDS);
   const more = html`<details><summary>${plural(rest.length, 'more field')}</summary>${rest}</details>`;

@@ -26,6 +26,7 @@ export { toast };
  * @property {(values: Values) => string} command Does the same in a shell.
  * @property {string} confirm
  * @property {boolean} [danger]
+ * @property {(plan: P) => string | undefined} [warn] Replaces `confirm`, in red, if the plan is dangerous.
  * @property {boolean} [wide]
  * @property {(values: Values, plan: P, progress: (view: View) => void, signal: AbortSignal) => Promise<View>} run
  *   A template stays in the dialog as the result. A string closes it, and is shown for a moment.
@@ -144,6 +145,7 @@ class Dialog {
   draw() {
     const { action, phase } = this;
     const isReady = phase === 'planned' && (action.ready?.(/** @type {P} */ (this.plan)) ?? true);
+    const warning = this.plan && action.warn?.(this.plan);
     const question = html`${action.intro ? html`<div class="stack">${action.intro}</div>` : nothing}
       <fieldset class="stack" ?hidden=${!action.fields?.length} ?disabled=${phase === 'running'} @input=${this.onInput}>
         ${action.fields?.map(drawField)}
@@ -159,8 +161,8 @@ class Dialog {
           <button type="button" class="button" ?autofocus=${!action.fields?.length} @click=${() => this.close()}>
             ${phase === 'running' || phase === 'done' ? 'Close' : 'Cancel'}
           </button>
-          <button class="button ${action.danger ? 'danger' : 'primary'}" ?hidden=${phase === 'done'}
-            ?disabled=${!isReady} aria-busy=${phase === 'running'}>${action.confirm}</button>
+          <button class="button ${action.danger || warning ? 'danger' : 'primary'}" ?hidden=${phase === 'done'}
+            ?disabled=${!isReady} aria-busy=${phase === 'running'}>${warning || action.confirm}</button>
         </footer>
       </form>
       ${toastList()}

@@ -1,12 +1,12 @@
 // What the pages of a cluster share: the fields that they read, and the links, commands and writes of any object.
 
 import { request } from './client.js';
-import { can, resourcePath } from './data.js';
+import { can, clusterPath, resourcePath } from './data.js';
 import { openDialog } from './dialog.js';
 import { flags, shell } from './format.js';
 import { icon } from './icons.js';
 import { qualify } from './kinds.js';
-import { button, emptyState, time } from './parts.js';
+import { button, emptyState, notice, time } from './parts.js';
 import { href, route, setParams } from './router.js';
 import { html, live, nothing } from './view.js';
 
@@ -113,6 +113,8 @@ export function deleteButton(kind, { metadata }) {
       title: `Delete ${kind.kind} ${name}`,
       intro: html`<p>This deletes the ${kind.kind} and ${DELETED_WITH[kind.kind] ?? 'the objects that it owns'}.
         ${owner && `Its ${owner.kind} ${owner.name} may create a new one.`}</p>`,
+      plan: kind.kind === 'Namespace' ? (_, signal) => drawClaims(name, signal) : undefined,
+      show: (claims) => claims,
       command: () => kubectl('delete', kind, metadata),
       confirm: 'Delete',
       danger: true,
@@ -123,4 +125,15 @@ export function deleteButton(kind, { metadata }) {
       },
     });
   return may('delete', kind, metadata) ? button('Delete', ask, { kind: 'danger', icon: 'trash' }) : nothing;
+}
+
+/** Warns of the data in a namespace. @param {string} namespace @param {AbortSignal} signal @returns {Promise<View>} */
+async function drawClaims(namespace, signal) {
+  const path = clusterPath(`/api/v1/namespaces/${namespace}/persistentvolumeclaims`);
+  /** @type {{items: KubeObject[]} | undefined} */
+  const list = await request(path, { signal }).catch(() => undefined);
+  if (!list) return notice('warn', 'Its claims cannot be listed. If it has any, they are deleted too.');
+  if (list.items.length === 0) return nothing;
+  const names = list.items.map(({ metadata }) => metadata.name).join(', ');
+  return notice('warn', `Its claims are deleted too, and the data of their volumes may go with them: ${names}.`);
 }

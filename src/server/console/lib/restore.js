@@ -16,20 +16,21 @@ import { html, nothing } from './view.js';
  * @typedef {{action: Action, kind: string, namespace: string, name: string, notes: string[],
  *   fields: import('./changes.js').FieldChange[]}} Change
  * @typedef {{id: string, state: string, counts: Record<string, number>, changes: Change[], notes: string[],
- *   errors: string[]}} Restore
+ *   errors: string[], conflicts?: string[], missed?: number, waiting?: string[], source_revision?: number,
+ *   command?: {user?: string, program: string}}} Restore
  * @typedef {{cluster: Record<string, unknown> & {tenant_id: string}, notes: string[], items: {kind: string}[]}} Export
- * @typedef {{body: object, restore: Restore} | {source: Export}} Plan In an existing cluster, or for a new one.
+ * @typedef {{body: {force?: boolean, at?: string}, restore: Restore} | {source: Export}} Plan In an existing cluster, or for a new one.
  */
 /**
- * @typedef {object} Options It has `at`, `from` or `clone`.
+ * @typedef {object} Options It has `undo`, `at`, `from` or `clone`.
  * @property {string} title
  * @property {View} [intro]
  * @property {string} cluster The ID of the source.
- * @property {string} [at] A point in its history, or empty to ask for one.
+ * @property {number} [undo] The revision of a change, whose command is taken back.
+ * @property {string} [at] Empty, to ask for a point in its history.
  * @property {string} [from] The name of a backup.
  * @property {boolean} [clone]
- * @property {{resource?: string, namespace?: string, name?: string}} [selection]
- * @property {boolean} [prune]
+ * @property {{namespace?: string}} [selection]
  */
 
 const TONES = /** @type {const} */ ({
@@ -54,9 +55,12 @@ const COPIED_SETTINGS = [
 /** @param {Restore} restore */
 const countWrites = ({ counts }) => counts.create + counts.update + counts.replace + counts.delete;
 
+/** @param {{body: {force?: boolean}, restore: Restore}} plan */
+const listRefusals = ({ body, restore }) => restore.errors.concat((!body.force && restore.conflicts) || []);
+
 /** @param {Options} options */
 export function openRestore(options) {
-  const { title, intro, cluster, from, selection: { resource, name, namespace } = {} } = options;
+  const { title, intro, cluster, undo, from, selection: { namespace } = {} } = options;
   /** @type {import('./dialog.js').Action<Plan>} */
   const action = {
     title,
@@ -65,34 +69,53 @@ export function openRestore(options) {
     fields: listFields(options),
     plan: (values, signal) => makePlan(options, values, signal),
     show: (plan) => ('source' in plan ? drawSource(plan.source) : drawPlan(plan.restore)),
-    ready: (plan) => 'source' in plan || (plan.restore.errors.length === 0 && countWrites(plan.restore) > 0),
-    command: ({ prune, ...values }) => {
+    ready: (plan) => 'source' in plan || (listRefusals(plan).length === 0 && countWrites(plan.restore) > 0),
+    warn: (plan) => {
+      if ('source' in plan || plan.restore.counts.delete === 0) return undefined;
+      return plan.restore.counts.delete === countWrites(plan.restore) ? 'Delete' : 'Delete and restore';
+    },
+    command: ({ prune, force, ...values }) => {
+      if (undo) return shell('quiltd', 'undo', String(undo), ...flags({ cluster, force: Boolean(force) }));
       const given = { namespace, cluster, at: options.at, from, ...values, prune: Boolean(prune) && !values.into };
-      return shell('quiltd', 'restore', name && `${resource}/${name}`, ...flags(given));
+      return shell('quiltd', 'restore', ...flags(given));
     },
     confirm: options.clone ? 'Clone' : 'Restore',
-    run: async (values, plan, progress) => {
+    run: async (values, plan, progress, signal) => {
       progress(notice('info', 'Writing the objects…'));
       if ('source' in plan) return createCopy(plan.source, values);
       const done = await execute(cluster, { ...plan.body, plan: plan.restore.id });
-      return `Restored ${plural(countWrites(done), 'object')}`;
+      if (done.waiting?.length) {
+        progress(notice('info', `Waiting for the webhooks of ${plural(done.waiting.length, 'object')}…`));
+        await writeWaiting(cluster, plan, signal);
+      }
+      return describeResult(done);
     },
   };
   openDialog(action);
 }
 
+/** @param {Restore} done */
+function describeResult(done) {
+  const deleted = done.counts.delete;
+  const restored = countWrites(done) - deleted + (done.waiting?.length ?? 0);
+  const parts = Object.entries({ deleted, restored }).filter(([, number]) => number > 0);
+  const result = capitalize(parts.map(([verb, number]) => `${verb} ${plural(number, 'object')}`).join(' and '));
+  return done.missed ? notice('warn', `${result}. The rest of the command cannot be undone.`) : result;
+}
+
 /** @param {Options} options @returns {Field[]} */
-function listFields({ cluster, at, from, clone, prune }) {
+function listFields({ cluster, undo, from, clone }) {
+  if (undo) return [{ name: 'force', type: 'checkbox', label: 'Go on in spite of conflicts with later changes' }];
   const into = { name: 'into', label: 'Name of the new cluster', required: true };
   const ttl = { name: 'ttl', label: 'Delete after', pattern: DURATION_PATTERN, hint: 'Such as 2h. Empty to keep it.' };
   const namespace = { name: 'namespace', label: 'Namespace', hint: 'Empty for the whole cluster.' };
   const point = { name: 'at', label: 'Point in time', required: true, placeholder: '10m' };
   /** @type {Field} */
-  const pruning = { name: 'prune', type: 'checkbox', label: 'Delete objects created since', value: prune ? 'on' : '' };
+  const pruning = { name: 'prune', type: 'checkbox', label: 'Delete objects created since' };
   if (clone) return [into, ttl];
   if (from && !findCluster(cluster)) return [namespace, { ...into, hint: 'The original no longer exists.' }];
   if (from) return [namespace, { ...into, required: false, hint: 'Empty to restore in the original.' }, pruning];
-  return at ? [pruning] : [{ ...point, hint: 'A duration ago, a time in RFC 3339, or a revision.' }, pruning];
+  return [{ ...point, hint: 'A duration ago, a time in RFC 3339, or a revision.' }, pruning];
 }
 
 /** Keeps the digits of integers that a number cannot hold. @param {string} text @returns {Export} */
@@ -108,14 +131,38 @@ function parseExport(text) {
 }
 
 /** @param {Options} options @param {Values} values @param {AbortSignal} signal @returns {Promise<Plan>} */
-async function makePlan({ cluster, at, from, clone, selection }, values, signal) {
+async function makePlan({ cluster, undo, from, clone, selection }, values, signal) {
   const namespace = values.namespace || selection?.namespace || undefined;
   const backup = from && withQuery('/api/admin/backups/export', { name: from, cluster, namespace });
   const path = clone ? clusterPath('/quilt/export', cluster) : backup;
   const source = path ? parseExport(await request(path, { signal, timeoutMs: TIMEOUT_MS, asText: true })) : undefined;
   if (source && (clone || values.into)) return { source };
-  const body = { ...selection, namespace, at: values.at ?? at, objects: source?.items, prune: Boolean(values.prune) };
-  return { body, restore: await execute(cluster, { ...body, dry_run: true }, signal) };
+  const { at, force, prune } = values;
+  const body = undo
+    ? { undo, force: Boolean(force) }
+    : { namespace, at, objects: source?.items, prune: Boolean(prune) };
+  const restore = await execute(cluster, { ...body, dry_run: true }, signal);
+  if (!restore.waiting?.length) return { body, restore };
+  const deferring = { ...body, defer: true };
+  return { body: deferring, restore: await execute(cluster, { ...deferring, dry_run: true }, signal) };
+}
+
+/**
+ * Writes the objects that a restore has skipped, once their webhooks answer.
+ * @param {string} cluster @param {Exclude<Plan, {source: Export}>} first @param {AbortSignal} signal
+ */
+async function writeWaiting(cluster, first, signal) {
+  const { waiting: only = [], source_revision: revision } = first.restore;
+  const body = { ...first.body, at: first.body.at && String(revision), only, defer: false };
+  const deadline = Date.now() + TIMEOUT_MS;
+  let restore;
+  do {
+    await sleep(POLL_MS, signal);
+    restore = await execute(cluster, { ...body, dry_run: true }, signal);
+  } while (restore.waiting?.length && Date.now() < deadline);
+  const refusals = listRefusals({ body, restore });
+  if (refusals.length > 0) throw new Error(`All is restored but ${only.join(', ')}. ${refusals[0]}`);
+  await execute(cluster, { ...body, plan: restore.id });
 }
 
 /** Sends a restore and waits for its end. @param {string} cluster @param {object} body @param {AbortSignal} [signal] */
@@ -163,9 +210,10 @@ function drawSource({ items, notes }) {
 
 /** @param {Restore} restore */
 function drawPlan(restore) {
-  const { counts, changes, notes, errors } = restore;
+  const { counts, changes, notes, errors, conflicts = [], command } = restore;
   const parts = Object.keys(TONES).flatMap((action) => (counts[action] ? `${count(counts[action])} to ${action}` : []));
-  return html`${errors.slice(0, SHOWN_CHANGES_MAX).map((error) => notice('bad', error))}
+  return html`${command ? html`<p>${command.program || 'A command'} by <strong>${command.user}</strong></p>` : nothing}
+    ${[...conflicts, ...errors].slice(0, SHOWN_CHANGES_MAX).map((error) => notice('bad', error))}
     <p><strong>${countWrites(restore) > 0 ? `Plan: ${parts.join(', ')}.` : 'Nothing to restore.'}</strong>
       <span class="muted">${counts.unchanged > 0 ? `${count(counts.unchanged)} unchanged.` : nothing}</span></p>
     ${changes.length > 0 ? drawChanges(changes) : nothing}
@@ -181,7 +229,7 @@ function drawChanges(changes) {
   const draw = ({ action, kind, namespace, name, fields, notes }) => html`<li>
     ${badge(TONES[action], action)}
     <div>${kind} <strong>${name}</strong> <span class="muted">${namespace && `in ${namespace}`}</span>
-      ${fieldList(fields)}${notes.map((note) => html`<p class="muted small">${note}</p>`)}</div>
+      ${fieldList(fields)}${notes.map((note) => html`<p class=${action === 'delete' ? '' : 'muted small'}>${note}</p>`)}</div>
   </li>`;
   return html`<ul class="restore-plan" aria-label="Plan" tabindex="0">${sorted.map(draw)}</ul>
     ${rest > 0 ? html`<p class="muted">And ${plural(rest, 'more object')}.</p>` : nothing}`;

@@ -3,7 +3,7 @@
 import { fieldList } from '../lib/changes.js';
 import { request, withQuery } from '../lib/client.js';
 import { can, clusterPath, useLoad } from '../lib/data.js';
-import { clock, dateAndClock, flags, shell } from '../lib/format.js';
+import { clock, flags, shell } from '../lib/format.js';
 import { icon } from '../lib/icons.js';
 import { findKind, listChoices, useKinds } from '../lib/kinds.js';
 import { breadcrumbs, checkbox, objectLink, pageButton } from '../lib/kubernetes.js';
@@ -148,14 +148,10 @@ function drawChange(change, oldestRevision) {
 
 /** @param {Change} change */
 function askToUndo(change) {
-  const { kind, resource, namespace, name, time } = change;
-  const when = time ? dateAndClock(time) : `revision ${change.revision}`;
   openRestore({
     title: `Undo: ${describe(change)}`,
-    intro: `The ${kind} goes back to how it was just before ${when}. That also undoes its later changes.`,
+    intro: 'This takes back the whole command that made the change. What others have changed since stays.',
     cluster: route.cluster,
-    at: String(change.undo_revision),
-    selection: { resource, namespace, name },
-    prune: change.action === 'create',
+    undo: change.revision,
   });
 }
