@@ -48,6 +48,7 @@ impl History {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let (resource, name) = self.object.unzip();
         let query = HistoryQuery {
+            created: resource.is_some(),
             resource,
             name: name.flatten(),
             namespace: self.namespace,

@@ -23,6 +23,9 @@ pub struct HistoryQuery {
     pub limit: Option<usize>,
     /// Includes changes of `status`.
     pub status: bool,
+    /// Includes the fields with which an object was created.
+    #[serde(default)]
+    pub created: bool,
     /// Includes what controllers, the scheduler and nodes changed. The history of a named object always does.
     pub system: bool,
 }
@@ -67,7 +70,7 @@ pub struct ObjectChange {
     /// Empty if the kind has no namespaces.
     pub namespace: String,
     pub name: String,
-    /// What an update changed. If the query names a kind, also what a creation set.
+    /// What an update changed. With `created`, also what a creation set.
     pub fields: Vec<FieldChange>,
 }
 

@@ -70,6 +70,7 @@ fn parse_query(query: &Query) -> Result<HistoryQuery, Problem> {
         before: query.number("before")?,
         limit,
         status: query.flag("status")?,
+        created: query.flag("created")?,
         system: query.flag("system")?,
     })
 }

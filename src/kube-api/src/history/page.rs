@@ -233,7 +233,7 @@ impl<'a> Reader<'a> {
         let sensitive = built_in.map(records::sensitive).unwrap_or_default();
         let (action, object, fields) = match (&old, &new) {
             (None, None) => return Ok(None),
-            (None, Some(new)) if self.kind.is_some() => {
+            (None, Some(new)) if self.query.created => {
                 let named = json!({"metadata": {"name": parts.name, "namespace": new["metadata"]["namespace"]}});
                 (Action::Create, new, between_masking(&sensitive, &named, new, self.query.status))
             }

@@ -171,7 +171,7 @@ async fn a_time_selects_the_later_changes() {
     let time = |change: &Value| change["time"].as_str().expect("a time").to_owned();
     for since in changes.iter().map(time) {
         let later: Vec<&Value> = changes.iter().filter(|change| time(change) > since).collect();
-        assert_eq!(read(&plane, &format!("resource=cm&since={since}")).await["changes"], json!(later));
+        assert_eq!(read(&plane, &format!("since={since}")).await["changes"], json!(later));
     }
     plane.post("/quilt/restore", &json!({"at": "1h", "prune": true})).await.refusal(410, "Expired");
     plane.compact().await;

@@ -62,6 +62,7 @@ const HISTORY: &[Parameter] = &[
     Parameter::number("before", "Only changes before this revision: the `next` of the previous page."),
     Parameter::number("limit", "Most changes of a page, up to 1,000. Default 100."),
     Parameter::flag("status", "Include changes of `status`."),
+    Parameter::flag("created", "Include the fields with which an object was created."),
     Parameter::flag("system", "Include what controllers, the scheduler and nodes have changed."),
 ];
 
