@@ -91,7 +91,7 @@ pub(crate) fn undelete<D: Deleted, T: DeserializeOwned>(
     let Some(last) = found.first() else {
         let why = if deleted.kept_secs == 0 { NOT_KEPT.into() } else { format!("see quiltd {kind} list --deleted") };
         let failure = Failure::NotFound(format!("no deleted {kind} '{word}' is kept"));
-        return Err(hinted(failure, format!("{why}; a backup may have it: quiltd operator snapshot list")));
+        return Err(hinted(failure, format!("{why}; a backup may have it: quiltd backup list")));
     };
     if found.len() > 1 {
         let at = cell(timestamp(last.deleted_at));

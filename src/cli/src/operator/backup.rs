@@ -67,7 +67,7 @@ fn choose_newest(place: &Path, all: &[StoredBackup]) -> anyhow::Result<PathBuf> 
     let newest = newest.hint("check the location, or name one backup: its name ends in .quilt")?;
     if all.iter().any(|it| it.control_plane != newest.control_plane) || !all.is_sorted_by_key(|it| it.epoch) {
         let error = format!("'{place}' has backups of several control planes, or of copies that ran at the same time");
-        return Err(Failure::Refused(error)).hint(format!("name one of quiltd operator snapshot list {place}"));
+        return Err(Failure::Refused(error)).hint(format!("name one of quiltd backup list {place}"));
     }
     Ok(newest.name.clone().into())
 }

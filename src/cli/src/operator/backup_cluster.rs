@@ -68,7 +68,7 @@ impl BackupCluster<'_> {
         let list = format!("/api/admin/backups/clusters?{}", serde_urlencoded::to_string(&query)?);
         let mut failure =
             Err(Failure::NotFound(format!("backup '{name}' not found on this host or through a replica")))
-                .hint("name a file, or one of quiltd operator snapshot list");
+                .hint("name a file, or one of quiltd backup list");
         for url in each.found.values() {
             match each.send_optional(url, Request::get(&list)).await {
                 Ok(Some(body)) => {

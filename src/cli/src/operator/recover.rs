@@ -244,9 +244,7 @@ fn print_result(result: &Value) {
     output::line(&if result["voters"] == 1 {
         "start this replica, and let the others join with empty directories: quiltd token create".to_owned()
     } else {
-        format!(
-            "start this replica; create the others with quiltd operator snapshot restore from '{backup}' and --epoch {epoch}"
-        )
+        format!("start this replica; create the others with quiltd backup restore from '{backup}' and --epoch {epoch}")
     });
 }
 

@@ -1,4 +1,4 @@
-//! `quiltd operator snapshot restore`: makes a data directory from a backup.
+//! `quiltd backup restore`: makes a data directory from a backup.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -239,10 +239,8 @@ impl Restore {
         let key = identity::read(dir)?.root_key;
         if let Some(given) = given.filter(|given| given.fingerprint() != key.fingerprint()) {
             let (given, own) = (given.path.display(), key.path.display());
-            return Err(Failure::Refused(format!("'{given}' and '{own}' are different keys"))).hint(format!(
-                "quiltd operator snapshot verify {} --root-key FILE shows the right one",
-                backup.path.display()
-            ));
+            return Err(Failure::Refused(format!("'{given}' and '{own}' are different keys")))
+                .hint(format!("quiltd backup verify {} --root-key FILE shows the right one", backup.path.display()));
         }
         Ok((key, id))
     }

@@ -127,7 +127,7 @@ fn explain_read_error(error: &anyhow::Error) -> Refusal {
     let text = exit::first_line(error);
     match (error.downcast_ref::<Problem>().map(Problem::code), error.downcast_ref::<Failure>()) {
         (Some(404), _) => Refusal::not_found(text, "GET /api/admin/backups/clusters lists its clusters"),
-        (_, Some(Failure::NotFound(_))) => Refusal::not_found(text, "quiltd operator snapshot list shows them"),
+        (_, Some(Failure::NotFound(_))) => Refusal::not_found(text, "quiltd backup list shows them"),
         _ if error.is::<ReadError>() || exit::is_temporary(error) => Refusal::unavailable(&text),
         _ => Refusal::invalid(text, "correct what the error names, or choose another backup"),
     }
@@ -151,7 +151,7 @@ pub(super) async fn change_schedule(
     }
     let current = Settings::read(&api.replica.own_view())?;
     let change = current.check_change(change, &api.options.root_key).await.map_err(|error| {
-        Refusal::invalid(exit::first_line(&error), "nothing was changed; see quiltd operator snapshot schedule --help")
+        Refusal::invalid(exit::first_line(&error), "nothing was changed; see quiltd backup schedule --help")
     })?;
     let apply = |stored: Option<Settings>| change.apply(stored.unwrap_or_default());
     let changed = operator.roster.change_setting(settings::RESOURCE, apply).await?;

@@ -1,4 +1,4 @@
-//! `quiltd operator snapshot schedule`: when backups are taken, how many are kept, and where they go.
+//! `quiltd backup schedule`: when backups are taken, how many are kept, and where they go.
 
 use quilt_api_types::backups::{self, ScheduleChange};
 use quilt_host::exit::{Failure, Hinted};

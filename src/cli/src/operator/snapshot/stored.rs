@@ -1,4 +1,4 @@
-//! `quiltd operator snapshot take`, `list` and `prune`: the backups on a replica's disk and in the bucket.
+//! `quiltd backup take`, `list` and `prune`: the backups on a replica's disk and in the bucket.
 
 use std::path::Path;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) fn request<T: DeserializeOwned>(
     let answer = connection.request(method, &format!("/api/admin/backups{path}"), body);
     if answer.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(Failure::NotFound(_)))) {
         return Err(Failure::Refused("this replica is of an earlier release, which has no scheduled backups".into()))
-            .hint("upgrade all replicas, or use quiltd operator snapshot save FILE");
+            .hint("upgrade all replicas, or use quiltd backup save FILE");
     }
     answer
 }
