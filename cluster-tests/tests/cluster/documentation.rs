@@ -42,6 +42,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/extend/releasing.md",
     "docs/operate/backup.md",
     "docs/operate/backup-s3.md",
+    "docs/operate/backup-volumes.md",
     "docs/operate/floating-address.md",
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",

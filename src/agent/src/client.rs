@@ -5,8 +5,8 @@
 //! `Idempotency-Key`. The next request starts with the replica that responded last.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quilt_api_types::request_body;
@@ -20,7 +20,7 @@ use thiserror::Error;
 use tracing::debug;
 
 use crate::error::AgentError;
-use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause};
+use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause, tls_config};
 
 /// Longer than the 10 s for which a replica without a leader holds a write, so that its error response arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -120,6 +120,7 @@ pub(crate) struct Unavailable {
 pub(crate) struct ControlPlane {
     pub(crate) replicas: Replicas,
     interruptions: Arc<AtomicU64>,
+    trusted: Arc<Mutex<Vec<CertificateDer<'static>>>>,
 }
 
 impl ControlPlane {
@@ -133,7 +134,22 @@ impl ControlPlane {
         let given: Vec<String> = servers.iter().map(|url| url.as_str().trim_end_matches('/').to_owned()).collect();
         let http = http_client(authority, &given)?;
         let replicas = Replicas::new(given, http, Discovery::On(Some(learned)), PROBE_TIMEOUT);
-        Ok(Self { replicas, interruptions: Arc::default() })
+        Ok(Self { replicas, interruptions: Arc::default(), trusted: Arc::new(Mutex::new(authority.to_vec())) })
+    }
+
+    /// Sends further requests with `http`, which trusts `authority`.
+    pub(crate) fn trust(&self, http: Client, authority: Vec<CertificateDer<'static>>) {
+        self.replicas.trust(http);
+        *self.trusted.lock().unwrap_or_else(PoisonError::into_inner) = authority;
+    }
+
+    /// A client with a connection for each request. On a shared one, a large body that waits would hold up heartbeats.
+    pub(crate) fn build_bulk_client(&self) -> Result<Client, String> {
+        let trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
+        let config = tls_config(&trusted, self.replicas.given()).map_err(|error| error.to_string())?;
+        let builder = Client::builder().use_preconfigured_tls(config).http1_only().no_proxy();
+        let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(REQUEST_TIMEOUT);
+        builder.build().map_err(|error| error.to_string())
     }
 
     /// How often a replica has not responded. Each time, the control plane may have been restored from a backup.

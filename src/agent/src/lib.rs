@@ -290,6 +290,7 @@ async fn serve(
     if pods.runtime.profile().runs_programs {
         tasks.spawn(watch_sizes(Arc::clone(&pods), session.clone()));
     }
+    tasks.spawn(supervisor::volumes::serve_backups(pods.clone(), session.clone()));
     tasks.spawn(pods.clone().clean_up());
     tasks.spawn(pods.volumes.clone().catch_up_directories());
     let health = monitor.start(pods.clone());

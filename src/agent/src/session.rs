@@ -1,5 +1,9 @@
 //! [`Session`]: the requests of a registered node. A refused token means that the node was removed.
 
+mod backups;
+
+pub(crate) use backups::RepositoryClient;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -110,7 +110,7 @@ impl Trust {
             return Ok(());
         }
         self.kubelet.trust(&self.certificate, &certificates).map_err(|error| error.to_string())?;
-        self.control.replicas.trust(next);
+        self.control.trust(next, certificates);
         let successor = Successor { given: self.given.clone(), pem };
         self.data.store_successor(&successor).map_err(|error| error.to_string())?;
         info!("trusting the new CA of the control plane");

@@ -389,6 +389,8 @@ pub struct VolumeDirectory {
     pub handle: String,
     /// Of the first request that was recorded. Only that one may create the directory. Null if none may.
     pub mark: Option<String>,
+    /// What it has to be filled with first. The mark of the next request then begins with `filled`.
+    pub source: Option<crate::volume_backups::VolumeSource>,
 }
 
 /// A login for pulling images.

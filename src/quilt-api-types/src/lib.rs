@@ -27,6 +27,7 @@ pub mod storage;
 pub mod support;
 pub mod tenants;
 mod verbatim;
+pub mod volume_backups;
 mod words;
 pub mod workloads;
 

@@ -32,6 +32,7 @@ mod sender;
 #[cfg(test)]
 mod tests;
 mod view;
+mod volume_backups;
 mod workload_spec;
 mod workloads;
 
@@ -81,9 +82,11 @@ use self::reply::Reply;
 use self::sender::{
     authorize_cluster, check_credential, check_sender, cluster_of, has_credential, identify, with_credential_hint,
 };
+use self::volume_backups::restic::{self, Transfers};
 
 pub use self::deletion::sweep::sweep_clusters;
 pub use self::openapi::{OperatorRoute, operator_routes};
+pub use self::volume_backups::{BackupStore, StoreKeys, StoredFile};
 
 /// Largest request body.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -100,12 +103,14 @@ pub struct Quilt {
     network: Arc<Indexes<Network>>,
     listings: Listings,
     registrations: Registrations,
+    backup_store: Option<Arc<dyn BackupStore>>,
+    transfers: Transfers,
 }
 
 /// The Quilt API, for a server. Routes that are merged into its router go first.
 #[must_use]
-pub fn mount(api: Arc<Api>) -> Mount {
-    mount_of(Arc::new(Quilt::new(api)))
+pub fn mount(api: Arc<Api>, backup_store: Option<Arc<dyn BackupStore>>) -> Mount {
+    mount_of(Arc::new(Quilt { backup_store, ..Quilt::new(api) }))
 }
 
 fn mount_of(quilt: Arc<Quilt>) -> Mount {
@@ -141,6 +146,8 @@ impl Quilt {
             network: Arc::default(),
             listings: Listings::default(),
             registrations: Registrations::default(),
+            backup_store: None,
+            transfers: Transfers::default(),
         }
     }
 
@@ -150,8 +157,12 @@ impl Quilt {
         let request_id = request_id(&parts.headers);
         let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
         let mut standing = Standing::default();
-        let mut response = match self.answer(&parts, body, &mut standing).await {
-            Ok(reply) => reply.into_response(),
+        let answer = match restic::Address::parse(parts.uri.path()) {
+            Some(address) => Box::pin(restic::serve(self, address, &parts, body)).await,
+            None => self.answer(&parts, body, &mut standing).await.map(Reply::into_response),
+        };
+        let mut response = match answer {
+            Ok(response) => response,
             Err(problem) => {
                 let problem =
                     if problem.code() == 401 { with_credential_hint(problem, parts.uri.path()) } else { problem };
@@ -308,6 +319,15 @@ impl Quilt {
             Route::Workloads { cluster } => workloads::list(call, cluster).await,
             Route::Workload { cluster, workload } => workloads::get(call, cluster, workload).await,
             Route::Placements { cluster } => placements::list(call, cluster).await,
+            Route::VolumeBackups { cluster, is_admin } => {
+                volume_backups::listing::list(self, call, (cluster, is_admin), query).await
+            }
+            Route::BackupPassword { cluster, is_admin } => {
+                volume_backups::listing::show_password(self, call, (cluster, is_admin)).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::BackupTasks } => {
+                volume_backups::tasks::list(call, cluster, node, query).await
+            }
             Route::Tenants => admin::tenants::list(call).await,
             Route::DeletedClusters => deletion::clusters::list(call).await,
             Route::DeletedTenants => deletion::tenants::list(call).await,
@@ -442,6 +462,9 @@ impl Quilt {
             }
             Route::Agent { cluster, node, verb: AgentVerb::Deregister } => {
                 agent::deregister::deregister(call, cluster, node).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::VolumeReport { volume } } => {
+                volume_backups::tasks::report(self, call, [cluster, node, volume], body).await
             }
             Route::Tenants => admin::tenants::create(call, body).await,
             Route::UndeleteCluster { id } => deletion::clusters::undelete(call, id, body).await,

@@ -20,6 +20,8 @@ pub(crate) enum Route<'a> {
     Workload { cluster: &'a str, workload: &'a str },
     Rebalance { cluster: &'a str, workload: &'a str },
     Placements { cluster: &'a str },
+    VolumeBackups { cluster: &'a str, is_admin: bool },
+    BackupPassword { cluster: &'a str, is_admin: bool },
     Register { cluster: &'a str },
     Agent { cluster: &'a str, node: &'a str, verb: AgentVerb<'a> },
     Tenants,
@@ -94,6 +96,8 @@ pub(crate) enum AgentVerb<'a> {
     Events,
     AccessReviews,
     Deregister,
+    BackupTasks,
+    VolumeReport { volume: &'a str },
     Peers,
     Network,
 }
@@ -117,6 +121,8 @@ impl<'a> Route<'a> {
             | Self::Workload { .. }
             | Self::Rebalance { .. }
             | Self::Placements { .. }
+            | Self::VolumeBackups { is_admin: false, .. }
+            | Self::BackupPassword { is_admin: false, .. }
             | Self::OwnKeys
             | Self::OwnKey { .. }
             | Self::Schema
@@ -140,6 +146,8 @@ impl<'a> Route<'a> {
             | Self::TenantPodSecurity { .. }
             | Self::Budgets
             | Self::AdminCluster { .. }
+            | Self::VolumeBackups { is_admin: true, .. }
+            | Self::BackupPassword { is_admin: true, .. }
             | Self::TokenKeys { .. }
             | Self::TokenKey { .. } => Credential::AdminKey,
         }
@@ -185,6 +193,8 @@ impl<'a> Route<'a> {
             | Self::Workload { cluster, .. }
             | Self::Rebalance { cluster, .. }
             | Self::Placements { cluster }
+            | Self::VolumeBackups { cluster, .. }
+            | Self::BackupPassword { cluster, .. }
             | Self::Register { cluster }
             | Self::Agent { cluster, .. }
             | Self::AdminCluster { cluster }

@@ -111,6 +111,13 @@ impl Claim {
     }
 }
 
+/// Annotation of a claim or its class: the time between two backups, or `off`.
+pub const BACKUP_EVERY: &str = "volumes.quilt.sh/backup-every";
+/// Annotation of a volume of [`LOCAL_VOLUMES`]: what its directory is filled with when it is created, as JSON.
+pub const SOURCE: &str = "volumes.quilt.sh/source";
+/// With the name of a claim in front, that of a ConfigMap: it names the backup that the next such claim begins with.
+pub const RESTORE_SUFFIX: &str = ".restore.volumes.quilt.sh";
+
 /// Gives a claim's `dataSource` and `dataSourceRef` each other's value. Drops a source in another namespace, and one that only
 /// `dataSourceRef` may name, unless the claim `had_source` before.
 pub fn complete_data_sources(spec: &mut Value, had_source: bool) {

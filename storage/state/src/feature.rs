@@ -83,10 +83,13 @@ pub enum Feature {
     StrictRules,
     /// The user of a transaction also names the program and its run. Earlier releases would show them as a part of the name.
     Commands,
+    /// Claims are backed up, restored and cloned. Earlier releases would give a clone an empty directory, and would not seal
+    /// the secret of the backups with a new root key.
+    VolumeBackups,
 }
 
 impl Feature {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -116,6 +119,7 @@ impl Feature {
         Self::ConsoleTokens,
         Self::StrictRules,
         Self::Commands,
+        Self::VolumeBackups,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -149,7 +153,7 @@ impl Feature {
             | Self::Undelete
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
-            Self::StrictRules | Self::Commands => 3,
+            Self::StrictRules | Self::Commands | Self::VolumeBackups => 3,
         }
     }
 

@@ -1,10 +1,12 @@
 //! The pages about backups, on hosts with real containers and with SeaweedFS as the store.
 
+mod volumes;
+
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
-use cluster_tests::pages;
+use cluster_tests::pages::{self, Page};
 
 /// SeaweedFS listens on loopback. nginx serves it to the hosts as `https://s3.example.org`.
 const START_STORE: &str = r#"
@@ -28,7 +30,7 @@ until curl -fs -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user EXAMPLEID:example-
 done
 list() {
     printf 'aws_access_key_id=EXAMPLEID\naws_secret_access_key=%s\n' "$1" |
-        quiltd operator snapshot list --credentials-file - --endpoint s3.example.org "${@:2}" 2>&1 || true
+        quiltd backup list --credentials-file - --endpoint s3.example.org "${@:2}" 2>&1 || true
 }
 list example-secret s3://backups | grep certificate
 list wrong s3://backups --s3-ca s3.crt | grep SignatureDoesNotMatch
@@ -62,7 +64,7 @@ const TAKE_WITHOUT_ROOM: &str = r#"
 for n in 1 2 3; do
     ssh -n 10.0.0.$n 'mkdir -p /var/lib/quiltd/backups; mount -t tmpfs -o size=30m tmpfs /var/lib/quiltd/backups'
 done
-quiltd operator snapshot take > taken 2>&1 || true
+quiltd backup take > taken 2>&1 || true
 cat taken
 grep 'but a backup and the reserve need' taken
 grep s3://backups/prod/ taken
@@ -76,7 +78,7 @@ for n in 1 2 3; do ip link delete host-$n; kill -KILL "$(< /run/hosts/10.0.0.$n)
 const RUN_MORE: &str = r#"
 for n in 4 5; do kubectl run new-$n --image nginx:1.21 --overrides '{"spec": {"nodeName": "host-'$n'"}}'; done
 kubectl wait pod --all --for condition=Ready --timeout 2m
-quiltd operator snapshot take | grep s3://backups/prod/
+quiltd backup take | grep s3://backups/prod/
 "#;
 
 async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
@@ -97,17 +99,25 @@ async fn the_bucket_and_the_root_key_replace_all_hosts() -> Result<()> {
     add_logs(&hosts, replace_all_hosts(&hosts).await).await
 }
 
-async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
-    let name = "docs/operate/backup-s3.md";
-    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name))?;
-    let (mut before, mut after) = (pages::read(name, &text).0, pages::read(name, "").0);
-    let loss = before.blocks.iter().position(|block| block.text.contains("snapshot list s3://")).context("a block")?;
-    after.blocks = before.blocks.split_off(loss);
+/// The blocks of a page before the first one with this text, and the others.
+fn split_page(name: &str, text: &str) -> Result<(Page, Page)> {
+    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name))?;
+    let (mut before, mut after) = (pages::read(name, &page).0, pages::read(name, "").0);
+    let place = before.blocks.iter().position(|block| block.text.contains(text)).context("a block")?;
+    after.blocks = before.blocks.split_off(place);
+    Ok((before, after))
+}
 
+async fn start_store_and_replicas(hosts: &Hosts) -> Result<()> {
     let tls = rcgen::generate_simple_self_signed(["s3.example.org".to_owned()])?;
     let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
     hosts.run(&format!("echo '{certificate}' > s3.crt; echo '{key}' > s3.key\n{START_STORE}")).await?;
-    hosts.follow_page("docs/start/provisioning.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await
+}
+
+async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
+    let (before, after) = split_page("docs/operate/backup-s3.md", "backup list s3://")?;
+    start_store_and_replicas(hosts).await?;
     hosts.run(START_WORK).await?;
     hosts.run(CREATE_BUCKET).await?;
     hosts.follow(&before).await?;

@@ -1,8 +1,9 @@
-//! `quiltd operator snapshot`: backup and restore.
+//! `quiltd backup`: backup and restore.
 
 mod schedule;
 mod store;
 mod stored;
+mod volume;
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use clap::Subcommand;
 
 use self::schedule::Schedule;
 pub(super) use self::store::Store;
+use self::volume::Volume;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::output;
 use quilt_host::tls::files;
@@ -21,6 +23,7 @@ use super::restore::Restore;
 use crate::client::Connection;
 use crate::confirm::Confirm;
 use crate::format::Output;
+use crate::scope::TenantCluster;
 
 /// Schedule, take, list, verify and restore backups.
 ///
@@ -117,9 +120,21 @@ enum SnapshotVerb {
         root_key: Option<PathBuf>,
     },
     Restore(Box<Restore>),
+    Volume(Box<Volume>),
 }
 
 impl Snapshot {
+    /// Has each claim of a new cluster, which has no nodes yet, begin with the newest backup of the claim with the same name in
+    /// the cluster `source`. Returns a line about each claim.
+    #[expect(dead_code, reason = "quiltd restore --into has no flag for it yet")]
+    pub(crate) async fn take_data_along(
+        connection: &Connection,
+        source: &str,
+        target: &TenantCluster,
+    ) -> anyhow::Result<Vec<String>> {
+        volume::take_data_along(connection, source, target).await
+    }
+
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self.verb {
             SnapshotVerb::Schedule(schedule) => schedule.run(),
@@ -134,6 +149,7 @@ impl Snapshot {
             SnapshotVerb::Inspect { file, store, output } => inspect(&Backup::find(&file, &store)?, &output),
             SnapshotVerb::Verify { file, store, root_key } => verify(&file, &store, root_key.as_deref()),
             SnapshotVerb::Restore(restore) => restore.run(),
+            SnapshotVerb::Volume(volume) => volume.run(),
         }
     }
 }
@@ -141,9 +157,8 @@ impl Snapshot {
 /// An existing file is replaced only by a complete backup, and is kept until the next one.
 fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()> {
     if file.starts_with("s3:") {
-        return Err(Failure::Usage("save writes a file on this host".into())).hint(
-            "set the bucket with quiltd operator snapshot schedule --to, then run quiltd operator snapshot take",
-        );
+        return Err(Failure::Usage("save writes a file on this host".into()))
+            .hint("set the bucket with quiltd backup schedule --to, then run quiltd backup take");
     }
     if file.exists() && !file.is_file() {
         return Err(Failure::Usage(format!("'{}' is not a regular file", file.display())))

@@ -1,17 +1,21 @@
 //! PersistentVolumeClaims: each gets a PersistentVolume that exists, or a new one from its class's provisioner. Ours makes
 //! a directory on the node of the first Pod that uses the claim. A claim that a Pod still uses is not removed.
 
+mod source;
+
 use std::sync::Arc;
 
 use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{
-    self, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, Class, SELECTED_NODE, VOLUME_PROTECTION, Volume,
+    self, BACKUP_EVERY, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, Class, SELECTED_NODE, SOURCE,
+    VOLUME_PROTECTION, Volume,
 };
 use quilt_values::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
+use self::source::Source;
 use super::volume::{PROVISIONED_BY, set_phase};
 use crate::deletion::remove_finalizer;
 use crate::object::{Facts, Object, Phase};
@@ -23,6 +27,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 const PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
+const SOURCE_RETRY_SECS: u64 = 15;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -39,6 +44,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         binder.find_volume()?;
     } else if view.settings.storage_protocol {
         binder.follow_volume()?;
+        binder.warn_without_backups()?;
     }
     if claim.value != before {
         plan.update(claim);
@@ -83,6 +89,11 @@ impl<'a> Binder<'a> {
     fn report(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
         let subject = ObjectReference::of("v1", "PersistentVolumeClaim", &self.claim.value);
         self.plan.record_event(subject, kind, reason, message.into());
+    }
+
+    fn report_failure(&mut self, class: &StoredObject, reason: &str) {
+        let message = format!("failed to provision volume with StorageClass \"{}\": {reason}", class.name());
+        self.report(EventType::Warning, "ProvisioningFailed", message);
     }
 
     fn annotate(&mut self, name: &str, value: &str) {
@@ -147,13 +158,23 @@ impl<'a> Binder<'a> {
             return Ok(());
         };
         let selected = Some(wanted.selected_node.as_str()).filter(|node| has_protocol && !node.is_empty());
-        let node = selected.or_else(|| first_node.map(|node| node.name()));
+        let source = match if class.is_local() { source::find(self.view, self.claim)? } else { Ok(None) } {
+            Ok(source) => source,
+            Err(reason) => {
+                // Nothing else says when the source is there.
+                self.plan.requeue(self.context.now.plus_secs(SOURCE_RETRY_SECS));
+                self.report_failure(&stored_class, &reason);
+                return Ok(());
+            }
+        };
+        // A clone is made beside its source, and takes its Pods there.
+        let node = source.as_ref().and_then(Source::node).or(selected).or_else(|| first_node.map(|node| node.name()));
         match node {
             None if class.needs_node() => {
                 let message = "waiting for first consumer to be created before binding";
                 self.report(EventType::Normal, "WaitForFirstConsumer", message);
             }
-            Some(node) if class.is_local() => self.provision(&wanted, &stored_class, node),
+            Some(node) if class.is_local() => self.provision(&wanted, &stored_class, node, source.as_ref()),
             _ => self.ask_provisioner(&class, node),
         }
         Ok(())
@@ -226,7 +247,7 @@ impl<'a> Binder<'a> {
     }
 
     /// Creates a volume for a directory of a node.
-    fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str) {
+    fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str, source: Option<&Source>) {
         let modes = typed::Claim(&self.claim.value).access_modes().to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
         let selector = &self.claim.value["spec"]["selector"];
@@ -236,8 +257,6 @@ impl<'a> Binder<'a> {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
-        } else if ["dataSource", "dataSourceRef"].iter().any(|field| self.claim.value["spec"][field].is_object()) {
-            Err("a data source is not supported: the volume would be empty")
         } else if self.claim.value["spec"]["volumeAttributesClassName"].as_str().is_some_and(|name| !name.is_empty()) {
             Err("a VolumeAttributesClass is not supported: a directory has no attributes")
         } else if selects {
@@ -251,8 +270,7 @@ impl<'a> Binder<'a> {
                 if self.view.cluster.node(node).is_none() {
                     field::remove(&mut self.claim.value, &["metadata", "annotations", SELECTED_NODE]);
                 }
-                let message = format!("failed to provision volume with StorageClass \"{}\": {reason}", class.name());
-                return self.report(EventType::Warning, "ProvisioningFailed", message);
+                return self.report_failure(class, reason);
             }
         };
         let name = format!("pvc-{}", self.claim.uid());
@@ -262,6 +280,9 @@ impl<'a> Binder<'a> {
         let mut metadata = self.context.new_metadata("", &name);
         field::remove(&mut metadata, &["namespace"]);
         field::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
+        if let Some(source) = source {
+            field::set(&mut metadata, &["annotations", SOURCE], source.consume(self.plan).to_string());
+        }
         let policy =
             typed::StorageClass(&class.value).reclaim_policy().filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
@@ -282,6 +303,22 @@ impl<'a> Binder<'a> {
         self.annotate(SELECTED_NODE, node.name());
         self.plan.create(key, volume);
         self.report(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
+    }
+
+    /// Agents back up only the directories of our provisioner.
+    fn warn_without_backups(&mut self) -> Result<(), LoadError> {
+        let volume = self.load("", "persistentvolumes", typed::Claim(&self.claim.value).volume_name())?;
+        if volume.is_none_or(|volume| typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES) {
+            return Ok(());
+        }
+        let class = volumes::class_name(&self.claim.value).unwrap_or_default();
+        let class = self.load("storage.k8s.io", "storageclasses", class)?;
+        let every = self.claim.annotation(BACKUP_EVERY).or_else(|| class.as_ref()?.annotation(BACKUP_EVERY));
+        if every.is_some_and(|every| every != "off") {
+            let message = format!("{BACKUP_EVERY} has no effect: only volumes of {LOCAL_VOLUMES} are backed up");
+            self.report(EventType::Warning, "BackupFailed", message);
+        }
+        Ok(())
     }
 
     /// Notices that the volume of a bound claim is gone, or is too small. The sidecar of a CSI driver expands its volumes.

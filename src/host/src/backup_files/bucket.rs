@@ -1,5 +1,7 @@
 //! [`Bucket`]: the backups under a prefix in an S3-compatible store.
 
+mod files;
+
 use std::io::{self, Read};
 use std::time::Duration;
 

@@ -36,6 +36,7 @@ const IN_TENANT_RANGE: &[(&str, &str, Sealed)] = &[
     (TENANT_RANGE_GROUP, authorities::RESOURCE, NAMED_KEY),
     (TENANT_RANGE_GROUP, SIGNING_KEYS, NAMED_KEY),
     (TENANT_RANGE_GROUP, "backupsettings", Sealed::Field("/credentials", |key| key.parts().resource.into())),
+    (TENANT_RANGE_GROUP, "volumebackups", Sealed::Field("/secret", |key| key.parts().resource.into())),
 ];
 const IN_CLUSTER: &[(&str, &str, Sealed)] = &[
     (INTERNAL_GROUP, SIGNING_KEYS, NAMED_KEY),

@@ -23,7 +23,7 @@ const WATCHES_MAX: usize = 512;
 
 /// Waits for a change that may affect the list. Returns `false` if the watch ended, so that changes may have been
 /// missed.
-pub(super) async fn wait_for_change(replica: &Replica, node: &Key, dependencies: &[Key], from: Revision) -> bool {
+pub(crate) async fn wait_for_change(replica: &Replica, node: &Key, dependencies: &[Key], from: Revision) -> bool {
     let cluster = node.cluster();
     let Some(pods) = PODS.prefix(cluster) else { return false };
     let pods = replica.watch_tag(pods, node_tag(node.parts().name), from);

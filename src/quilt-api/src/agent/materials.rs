@@ -169,6 +169,13 @@ impl<'a> Materials<'a> {
             Some(record) => Some(store::parse(entry.key(), &record)?.value),
             None => None,
         };
+        // An agent of 0.3.0 would create an empty directory for a clone or a restore.
+        let is_unfilled = |volume: &Value| {
+            let annotations = &volume["metadata"]["annotations"];
+            annotations[quilt_values::volumes::SOURCE].is_string()
+                && annotations[quilt_values::volumes::CREATED].is_null()
+        };
+        let object = object.filter(|object| kind != Referred::Volume || !is_unfilled(object));
         Ok(entry.insert(object.map(|object| Source::new(kind.resource(), object))).clone())
     }
 

@@ -4,7 +4,7 @@
 pub(crate) mod access_reviews;
 pub(crate) mod allocation;
 mod assignments;
-mod changes;
+pub(crate) mod changes;
 pub(crate) mod claims;
 pub(crate) mod csi;
 pub(crate) mod csi_node;

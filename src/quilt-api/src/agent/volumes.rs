@@ -2,6 +2,7 @@
 //! PersistentVolume. The answer is a write to the volume, so it is true at that moment, and outlives the node's disk.
 
 use quilt_api_types::agents::{VolumeCreation, VolumeDirectory};
+use quilt_api_types::volume_backups::FILLED;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{self, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
@@ -18,6 +19,7 @@ use crate::fields::{self, clip};
 use crate::objects::Target;
 use crate::refuse;
 use crate::reply::Reply;
+use crate::volume_backups::read_source;
 
 const MARK_BYTES_MAX: usize = 64;
 
@@ -26,16 +28,17 @@ fn refuse_volume(name: &str, why: &str) -> Problem {
 }
 
 /// The directory of a volume, if this node keeps it.
-fn directory_of(volume: &StoredObject, agent: &Agent) -> Option<VolumeDirectory> {
+pub(crate) fn directory_of(volume: &StoredObject, agent: &Agent) -> Option<VolumeDirectory> {
     match BoundVolume::read(&volume.value).location {
         Location::Directory { handle, node, mark } if node == agent.node.name() => {
-            Some(VolumeDirectory { handle, mark })
+            let source = read_source(volume).filter(|_| mark.is_none());
+            Some(VolumeDirectory { handle, mark, source })
         }
         _ => None,
     }
 }
 
-fn find(view: &View, agent: &Agent, name: &str) -> Result<(StoredObject, VolumeDirectory), Problem> {
+pub(crate) fn find(view: &View, agent: &Agent, name: &str) -> Result<(StoredObject, VolumeDirectory), Problem> {
     let volume = PERSISTENT_VOLUMES.get(view, agent.node.key.cluster(), "", name)?;
     let found = volume.and_then(|volume| directory_of(&volume, agent).map(|directory| (volume, directory)));
     found.ok_or_else(|| refuse_volume(name, "is no directory of this node"))
@@ -65,7 +68,10 @@ pub(crate) async fn record_creation(
         // of 0.3.0 recorded nothing, so a volume that is older than its Node may have had data on an earlier host.
         let is_provisioned =
             directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
-        let is_new = is_provisioned && created_at(view, &volume)? > created_at(view, &agent.node)?;
+        let is_new = match directory.source {
+            Some(_) => mark.starts_with(FILLED),
+            None => is_provisioned && created_at(view, &volume)? > created_at(view, &agent.node)?,
+        };
         if directory.mark.is_some() || !(is_found || is_new) {
             return Ok(WritePlan::Unchanged(directory));
         }
@@ -78,7 +84,10 @@ pub(crate) async fn record_creation(
             Part::Whole,
             annotate,
         )?;
-        call.record_reply(plan.map(|_| VolumeDirectory { mark: Some(mark.clone()), ..directory }), Reply::ok)
+        call.record_reply(
+            plan.map(|_| VolumeDirectory { mark: Some(mark.clone()), source: None, ..directory }),
+            Reply::ok,
+        )
     });
     Ok(Reply::ok(&written.await?.answer))
 }

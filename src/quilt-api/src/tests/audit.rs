@@ -39,7 +39,7 @@ impl Recorded {
         let mut options = ApiOptions::new("0.1.0", RootKey::new([7; 32]));
         options.audit = Some(Arc::clone(&audit));
         let api = Api::new(options, plane.replica.clone());
-        let server = Server::new(Arc::clone(&api), vec![crate::mount(api)]);
+        let server = Server::new(Arc::clone(&api), vec![crate::mount(api, None)]);
         Self { plane, audit, server }
     }
 

@@ -25,6 +25,7 @@ mod refusals;
 mod shapes;
 mod tokens;
 mod undelete;
+mod volume_backups;
 mod work;
 mod workloads;
 

@@ -147,6 +147,11 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("DELETE", format!("{own}/workloads/{workload}"), Who::Tenant, &[], Value::Null),
         case("POST", format!("{own}/workloads/{workload}/rebalance"), Who::Tenant, &[], json!({})),
         case("GET", format!("{own}/placements"), Who::Tenant, &[], Value::Null),
+        case("GET", format!("{own}/volume-backups"), Who::Tenant, &[], Value::Null),
+        case("GET", format!("{own}/volume-backups/password"), Who::Tenant, &[], Value::Null),
+        case("GET", format!("/api/admin/clusters/{cluster}/volume-backups"), Who::Operator, &[], Value::Null),
+        case("GET", format!("/api/admin/clusters/{cluster}/volume-backups/password"), Who::Operator, &[], Value::Null),
+        case("GET", format!("{agents}/{node}/backup-tasks"), Who::Agent, &[], Value::Null),
         case("POST", format!("{agents}/register"), Who::Joiner, with_facts(register), registration("fresh")),
         case(
             "POST",

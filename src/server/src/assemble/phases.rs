@@ -28,6 +28,7 @@ use tokio::runtime::Handle;
 use super::tasks::Tasks;
 use super::watchdog::ShutdownWatchdog;
 use super::{about, advertise, memory};
+use crate::backup::volumes::VolumeStore;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::console::origins::KnownOrigins;
 use crate::console::{Console, Port};
@@ -295,7 +296,7 @@ fn start_services(
     home: &Home,
     workers: Workers,
 ) -> Services {
-    let mut quilt = quilt_api::mount(Arc::clone(api));
+    let mut quilt = quilt_api::mount(Arc::clone(api), Some(VolumeStore::new(api)));
     let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
     quilt.router = quilt.router.layer(ask_agent);
     quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));

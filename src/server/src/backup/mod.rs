@@ -5,6 +5,7 @@ mod metrics;
 mod progress;
 pub(crate) mod settings;
 pub(crate) mod unpacked;
+pub(crate) mod volumes;
 
 use std::path::PathBuf;
 use std::sync::Arc;

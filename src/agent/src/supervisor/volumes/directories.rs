@@ -5,6 +5,8 @@
 //! HANDLE             the data
 //! .new/HANDLE/MARK   a directory that waits for the record. It becomes HANDLE if MARK is what was recorded
 //! .deleted/HANDLE/*  data that is being deleted, and that no Pod can find
+//! .fill/*            clones and restores that are not whole yet. Each then waits as .new/HANDLE/MARK
+//! .backup, .cache    what [backups](super::backup) need
 //! ```
 
 use std::fs::{self, Permissions};
@@ -15,10 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_api_types::agents::VolumeCreation;
+use quilt_api_types::volume_backups::{FILLED, VolumeSource};
 use quilt_durable as durable;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tracing::{debug, info, warn};
 
+use super::backup::Fills;
 use super::{check_unambiguous, persistent, tree};
 use crate::assignment::Assignment;
 use crate::identity;
@@ -39,11 +43,21 @@ pub(crate) struct Directories {
     turn: Arc<Mutex<()>>,
     /// Held while data is deleted, which may take minutes.
     deleting: Arc<Mutex<()>>,
+    pub(super) fills: Arc<Fills>,
+    /// Notified when there is a new directory.
+    pub(super) created: Arc<Notify>,
 }
 
 impl Directories {
     pub(crate) fn new(root: PathBuf, session: Session) -> Self {
-        Self { root, session, turn: Arc::default(), deleting: Arc::default() }
+        Self {
+            root,
+            session,
+            turn: Arc::default(),
+            deleting: Arc::default(),
+            fills: Arc::default(),
+            created: Arc::default(),
+        }
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -61,21 +75,56 @@ impl Directories {
         directory: &Directory,
         is_for_all_users: bool,
     ) -> io::Result<()> {
+        let Some(source) = self.create(directory, is_for_all_users).await? else { return Ok(()) };
+        let filled = self.fills.advance(self, &self.session, (directory, source), is_for_all_users);
+        Box::pin(filled).await.map_err(io::Error::other)
+    }
+
+    /// Makes a tree that is whole the directory of a volume, unless that has had one.
+    pub(super) async fn adopt(&self, directory: &Directory, tree: &Path) -> io::Result<()> {
+        let waiting = self.root.join(NEW).join(&directory.name);
+        let turn = self.turn.lock().await;
+        let is_filled = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(FILLED);
+        // An earlier one may have been recorded, although the answer was lost.
+        if !fs::read_dir(&waiting).is_ok_and(|entries| entries.flatten().any(is_filled)) {
+            let mark = format!("{FILLED}{}", identity::new_key().map_err(io::Error::other)?);
+            delete_tree(waiting.clone()).await?;
+            durable::private_directory(&waiting)?;
+            durable::rename(tree, &waiting.join(mark))?;
+        }
+        drop(turn);
+        let error = match self.create(directory, false).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) => return Err(io::Error::other("the control plane has not recorded the directory")),
+            Err(error) => error,
+        };
+        // The volume is gone, so nothing else would delete the copy.
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        if matches!(cause, Some(SessionError::Refused { status: 409, .. })) {
+            delete_tree(waiting).await?;
+        }
+        Err(error)
+    }
+
+    /// Returns what the directory has to be filled with, instead of creating an empty one.
+    async fn create(&self, directory: &Directory, is_for_all_users: bool) -> io::Result<Option<VolumeSource>> {
         let is_missing =
             |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(()) };
+        let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(None) };
         let _turn = self.turn.lock().await;
         let waiting = self.root.join(NEW).join(&directory.name);
         let own =
             fs::read_dir(&waiting).ok().and_then(|mut entries| entries.next()?.ok()?.file_name().into_string().ok());
         // Another Pod of the claim may have been faster.
         if !is_missing(&path) || own.is_none() && directory.mark.is_some() {
-            return Ok(());
+            return Ok(None);
         }
         let mark = own.map_or_else(identity::new_key, Ok).map_err(io::Error::other)?;
         let new = waiting.join(&mark);
-        durable::private_directory(&new)?;
-        fs::set_permissions(&new, Permissions::from_mode(if is_for_all_users { 0o777 } else { 0o700 }))?;
+        if !mark.starts_with(FILLED) {
+            durable::private_directory(&new)?;
+            fs::set_permissions(&new, Permissions::from_mode(if is_for_all_users { 0o777 } else { 0o700 }))?;
+        }
         // After a power cut the record must not be there without this.
         new.ancestors().take(5).try_for_each(durable::sync_dir)?;
         let request = VolumeCreation { mark, is_found: false };
@@ -83,10 +132,11 @@ impl Directories {
         if recorded.mark == Some(request.mark) && recorded.handle == directory.name {
             durable::rename(&new, &path)?;
             info!(volume = directory.volume, path = %path.display(), "created the directory of a volume");
+            self.created.notify_one();
         }
-        durable::remove_dir(&waiting)?;
+        delete_tree(waiting).await?;
         // Otherwise a power cut could bring the one that waited back, to replace data that is lost later.
-        durable::sync_dir(&self.root.join(NEW))
+        durable::sync_dir(&self.root.join(NEW)).map(|()| recorded.source)
     }
 
     /// Has the directories of a Pod recorded that exist without a record, as those of 0.3.0 do. Never completes.
@@ -122,7 +172,7 @@ impl Directories {
         if let Some(pod) = find_user(&handle) {
             return Err(io::Error::other(format!("the Pod {pod} still uses it")));
         }
-        durable::remove_dir(&self.root.join(NEW).join(&handle))?;
+        delete_tree(self.root.join(NEW).join(&handle)).await?;
         if path.symlink_metadata().is_ok() {
             warn!(volume, path = %path.display(), "deleting the data of a volume that is released with the policy Delete");
             durable::private_directory(&deleted)?;
@@ -156,6 +206,6 @@ impl Directories {
     }
 }
 
-async fn delete_tree(path: PathBuf) -> io::Result<()> {
+pub(super) async fn delete_tree(path: PathBuf) -> io::Result<()> {
     tokio::task::spawn_blocking(move || tree::delete(&path)).await?
 }

@@ -3,6 +3,7 @@
 //! For processes they are private directories, which need no root. Real containers get what a kubelet makes: modes
 //! for any user, `fsGroup`, tmpfs, read-only [`files`] that change atomically, and a [`mount`] for each `subPath`.
 
+mod backup;
 mod cleaner;
 mod directories;
 mod files;
@@ -13,6 +14,7 @@ pub(crate) mod remote;
 mod tree;
 pub(crate) mod usage;
 
+pub(crate) use backup::serve_backups;
 pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
 pub(crate) use directories::Directories;

@@ -4,6 +4,7 @@ mod addresses;
 mod aggregation;
 mod autoscaler;
 mod claim;
+mod claim_source;
 mod cronjob;
 mod custom_objects;
 mod daemonset;

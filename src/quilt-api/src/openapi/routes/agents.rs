@@ -166,7 +166,7 @@ pub(super) static GROUP: Group = Group {
     ],
 };
 
-const WAIT: Parameter = Parameter {
+pub(super) const WAIT: Parameter = Parameter {
     name: "wait_secs",
     about: "With `If-None-Match`: how many seconds the answer may wait for a change.",
     is_required: false,

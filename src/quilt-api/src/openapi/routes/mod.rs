@@ -8,6 +8,7 @@ mod manifests;
 mod nodes;
 mod operators;
 mod service;
+mod volume_backups;
 mod workloads;
 
 use super::operation::Path;
@@ -26,6 +27,7 @@ pub(crate) static GROUPS: &[&Group] = &[
     &manifests::GROUP,
     &keys::GROUP,
     &agents::GROUP,
+    &volume_backups::GROUP,
     &operators::GROUP,
     &service::GROUP,
 ];

@@ -71,6 +71,7 @@ fn roles_are_as_documented() {
         [
             "DELETE /api/clusters/{cluster}",
             "DELETE /api/keys/{key}",
+            "GET /api/clusters/{cluster}/volume-backups/password",
             "GET /api/keys",
             "POST /api/clusters",
             "POST /api/clusters/{cluster}/undelete",

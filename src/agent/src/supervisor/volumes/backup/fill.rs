@@ -1,0 +1,190 @@
+//! [`Fills`]: new directories that begin as a copy of another one, or of a backup. Each is built where no Pod finds it, and
+//! becomes the directory of its volume only when it is whole and on the disk.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quilt_api_types::volume_backups::{Verb, VolumeSource};
+use quilt_durable as durable;
+use quilt_values::size::format_size;
+use tokio::process::Command;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+
+use super::restic::Restic;
+use super::{Progress, Reporter, describe, open_for_reading};
+use crate::identity;
+use crate::references::Directory;
+use crate::session::Session;
+use crate::supervisor::volumes::directories::delete_tree;
+use crate::supervisor::volumes::{Directories, persistent};
+
+const SCRATCH: &str = ".fill";
+/// How long the start of a container waits, during which its Pod cannot stop. The record of the directory wakes it later.
+const WAIT: Duration = Duration::from_secs(5);
+/// For this time after a failure, Pods get its error and cause no further download.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const AT_ONCE: usize = 2;
+
+#[derive(Debug)]
+struct Fill {
+    /// The name of its directory in [`SCRATCH`].
+    scratch: String,
+    result: watch::Receiver<Option<Result<(), String>>>,
+}
+
+#[derive(Debug)]
+pub(in crate::supervisor::volumes) struct Fills {
+    /// By handle.
+    all: Mutex<BTreeMap<String, Fill>>,
+    places: Semaphore,
+}
+
+impl Default for Fills {
+    fn default() -> Self {
+        Self { all: Mutex::default(), places: Semaphore::new(AT_ONCE) }
+    }
+}
+
+impl Fills {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Fill>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins to fill a directory, unless that is under way. Fails until it exists.
+    pub(in crate::supervisor::volumes) async fn advance(
+        self: &Arc<Self>,
+        directories: &Directories,
+        session: &Session,
+        (directory, source): (&Directory, VolumeSource),
+        has_containers: bool,
+    ) -> Result<(), String> {
+        let scratch = identity::new_key().map_err(|error| error.to_string())?;
+        let start = || {
+            let (ended, result) = watch::channel(None);
+            let job = Job {
+                directories: directories.clone(),
+                session: session.clone(),
+                directory: directory.clone(),
+                source,
+                scratch: directories.root().join(SCRATCH).join(&scratch),
+                has_containers,
+            };
+            tokio::spawn(Arc::clone(self).run(job, ended));
+            Fill { scratch, result }
+        };
+        let mut result = self.all().entry(directory.name.clone()).or_insert_with(start).result.clone();
+        let ended = timeout(WAIT, result.wait_for(Option::is_some)).await.ok().and_then(|it| it.ok()?.clone());
+        ended.unwrap_or_else(|| Err("it is still being filled from its source".to_owned()))
+    }
+
+    async fn run(self: Arc<Self>, job: Job, ended: watch::Sender<Option<Result<(), String>>>) {
+        let progress = Progress::new("waiting for other volumes of the node".to_owned());
+        let reporter =
+            Reporter { session: &job.session, volume: &job.directory.volume, verb: Verb::Fill, request: None };
+        let work = async {
+            let _place = self.places.acquire().await;
+            job.fill(&progress).await
+        };
+        let result = reporter.follow(&progress, work).await;
+        ended.send_replace(Some(result.clone().map(drop)));
+        if let Err(error) = delete_tree(job.scratch.clone()).await {
+            warn!(%error, "cannot delete what the filling of a volume has left");
+        }
+        if let Err(error) = reporter.report_end(&result).await {
+            debug!(%error, "cannot report the filling of a volume");
+        }
+        if result.is_err() {
+            sleep(RETRY_INTERVAL).await;
+        }
+        self.all().remove(&job.directory.name);
+    }
+
+    /// Deletes what earlier runs of the agent have not finished.
+    pub(super) async fn delete_former(&self, root: &Path) -> io::Result<()> {
+        for entry in Vec::from_iter(std::fs::read_dir(root.join(SCRATCH)).into_iter().flatten().flatten()) {
+            if !self.all().values().any(|fill| entry.file_name() == *fill.scratch) {
+                delete_tree(entry.path()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Job {
+    directories: Directories,
+    session: Session,
+    directory: Directory,
+    source: VolumeSource,
+    /// Another one for each attempt: the program of an agent that was killed may still write to its own.
+    scratch: PathBuf,
+    has_containers: bool,
+}
+
+impl Job {
+    /// Returns a summary.
+    async fn fill(&self, progress: &Progress) -> Result<String, String> {
+        let (start, target) = (Instant::now(), self.scratch.join("target"));
+        durable::private_directory(&target).map_err(describe(&target))?;
+        let done = match &self.source {
+            VolumeSource { volume: Some(handle), .. } => self.copy(handle, &target, progress).await?,
+            VolumeSource { backup: Some(id), .. } => self.restore(id, progress).await?,
+            _ => return Err("the source of the volume names neither a volume nor a backup".to_owned()),
+        };
+        let entries = Vec::from_iter(std::fs::read_dir(&target).map_err(describe(&target))?.flatten());
+        let tree = match &entries[..] {
+            [only] if only.file_type().is_ok_and(|kind| kind.is_dir()) => only.path(),
+            _ => return Err("the backup was not made by an agent: it does not consist of one directory".to_owned()),
+        };
+        let disk = std::fs::File::open(&target).map_err(describe(&target))?;
+        let synced = tokio::task::spawn_blocking(move || rustix::fs::syncfs(disk)).await;
+        synced.map_err(io::Error::from).and_then(|synced| Ok(synced?)).map_err(describe(&target))?;
+        self.directories.adopt(&self.directory, &tree).await.map_err(|error| error.to_string())?;
+        Ok(format!("{done} in {:.1}s", start.elapsed().as_secs_f32()))
+    }
+
+    async fn restore(&self, id: &str, progress: &Progress) -> Result<String, String> {
+        if !(8..=64).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err("the ID of a backup must have 8 to 64 hexadecimal digits".to_owned());
+        }
+        let client = self.session.open_repository(&self.directory.volume, "source")?;
+        let restic = Restic::open(client, self.directories.root(), &self.scratch).await?;
+        restic.run_reading(&["restore", "--no-lock", "--target", "target", id], "restoring", progress).await?;
+        Ok(format!("restored backup {}", &id[..8]))
+    }
+
+    async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<String, String> {
+        let root = self.directories.root();
+        let source = open_for_reading(root, handle, &self.scratch, self.has_containers)?;
+        let mut command = Command::new("cp");
+        command.args(["-a", "--"]).args([&source, target]).stdin(Stdio::null()).stderr(Stdio::piped());
+        let child = command.kill_on_drop(true).spawn().map_err(|error| format!("cannot run cp: {error}"))?;
+        let counters = format!("/proc/{}/io", child.id().unwrap_or_default());
+        let show = async {
+            loop {
+                let text = std::fs::read_to_string(&counters).unwrap_or_default();
+                let bytes = text.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok());
+                progress.send_replace(format!("cloning: copied {}", format_size(bytes.unwrap_or(0))));
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        let output = tokio::select! {
+            output = child.wait_with_output() => output.map_err(|error| format!("cannot wait for cp: {error}"))?,
+            never = show => never,
+        };
+        if !output.status.success() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            return Err(format!("cp has failed: {}", errors.lines().next().unwrap_or_default()));
+        }
+        // A directory loses its name before its first file is deleted.
+        if !persistent(handle, root)?.exists() {
+            return Err("the source was deleted while it was copied".to_owned());
+        }
+        Ok(format!("cloned volume {handle}"))
+    }
+}

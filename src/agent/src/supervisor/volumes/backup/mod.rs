@@ -1,0 +1,205 @@
+//! Backups of the directories of claims, with the restic of the host. The control plane says what is due, and this node does
+//! one task at a time.
+//!
+//! ```text
+//! take, upkeep, fill ──► restic ──► relay, on loopback ──► a replica ──► the bucket
+//!  └─► hooks, in the Pods
+//! ```
+//!
+//! A backup exists once its snapshot does, which the [`relay`] uploads last. So one that is interrupted is none.
+
+mod fill;
+mod hooks;
+mod relay;
+mod restic;
+mod take;
+mod upkeep;
+
+pub(super) use fill::Fills;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_api_types::agents::WAIT_SECS_MAX;
+use quilt_api_types::volume_backups::{BackupTask, TaskReport, VOLUMES_MAX, Verb};
+use quilt_durable as durable;
+use rustix::mount::MountFlags;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{debug, info, warn};
+
+use self::restic::Restic;
+use super::directories::delete_tree;
+use super::persistent;
+use crate::client::RetryBackoff;
+use crate::session::{Session, SessionError};
+use crate::supervisor::Pods;
+
+/// Below the directory of all volumes: what one task needs, and what restic remembers of repositories.
+const SCRATCH: &str = ".backup";
+const CACHE: &str = ".cache";
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// Between polls that cannot wait for a change, or that have failed.
+const SHORT_PAUSE: Duration = Duration::from_secs(5);
+/// After a refusal. A task whose report is refused is still due.
+const LONG_PAUSE: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// What a task has done so far, for people.
+type Progress = watch::Sender<String>;
+
+/// Does the tasks of all directories. Without a directory it sends no request.
+pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
+    if !pods.runtime.profile().runs_programs {
+        return;
+    }
+    Box::pin(clean_up(&pods)).await;
+    loop {
+        let volumes = list_volumes(&pods);
+        let is_watched = volumes.len() <= VOLUMES_MAX;
+        let mut pause = if volumes.is_empty() || !is_watched { SHORT_PAUSE } else { POLL_PAUSE };
+        for some in volumes.chunks(VOLUMES_MAX) {
+            let polled = tokio::select! {
+                polled = Box::pin(session.list_backup_tasks(some, if is_watched { WAIT_SECS_MAX } else { 0 })) => polled,
+                () = pods.volumes.created.notified() => continue,
+            };
+            let done = match polled.map(|due| due.tasks.into_iter().next()) {
+                Ok(Some(task)) => Box::pin(run_task(&pods, &session, task)).await,
+                other => other.map(drop),
+            };
+            if let Err(error) = done {
+                debug!(%error, "cannot ask for backups, or report on one");
+                let is_brief = matches!(&error, SessionError::Unavailable(cause) if !cause.is_outdated);
+                pause = if is_brief { SHORT_PAUSE } else { LONG_PAUSE };
+            }
+        }
+        let _elapsed = timeout(pause, pods.volumes.created.notified()).await;
+    }
+}
+
+/// Ends what the last run of the agent has begun.
+async fn clean_up(pods: &Pods) {
+    hooks::resume(pods).await;
+    let root = pods.volumes.root();
+    let cleaned = [delete_tree(root.join(SCRATCH)).await, pods.volumes.fills.delete_former(root).await];
+    if let Err(error) = cleaned.into_iter().collect::<io::Result<()>>() {
+        warn!(%error, "cannot delete what an interrupted backup or restore has left");
+    }
+}
+
+/// A provisioned volume has the name of its directory. That of another one is known while a Pod uses it.
+fn list_volumes(pods: &Pods) -> Vec<String> {
+    let entries = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten();
+    let mut names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    for state in if names.is_empty() { Vec::new() } else { pods.all() } {
+        let references = state.assignment.borrow().references.clone().unwrap_or_default();
+        let existing = Vec::from_iter(references.directories().filter(|it| names.contains(&it.name)));
+        names.extend(existing.into_iter().map(|directory| directory.volume.clone()));
+    }
+    let is_name = |name: &String| {
+        name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.len() <= 253
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+    };
+    names.into_iter().filter(is_name).collect()
+}
+
+async fn run_task(pods: &Pods, session: &Session, task: BackupTask) -> Result<(), SessionError> {
+    let (root, progress) = (pods.volumes.root(), Progress::new("starting".to_owned()));
+    let scratch = root.join(SCRATCH);
+    let work = async {
+        task.error.clone().map_or(Ok(()), Err)?;
+        delete_tree(scratch.clone()).await.map_err(describe(&scratch))?;
+        let restic = Restic::open(session.open_repository(&task.volume, "own")?, root, &scratch).await?;
+        if task.verb == Verb::Take {
+            take::run(pods, &restic, &task, &progress).await
+        } else {
+            upkeep::run(&restic, &task, &progress).await
+        }
+    };
+    let reporter = Reporter { session, volume: &task.volume, verb: task.verb, request: task.request.as_deref() };
+    let result = reporter.follow(&progress, work).await;
+    if let Err(error) = delete_tree(scratch).await {
+        warn!(%error, "cannot delete what a backup has left");
+    }
+    reporter.report_end(&result).await
+}
+
+/// Tells the control plane about one task.
+struct Reporter<'a> {
+    session: &'a Session,
+    volume: &'a str,
+    verb: Verb,
+    request: Option<&'a str>,
+}
+
+impl Reporter<'_> {
+    async fn send(&self, state: &str, message: String) -> Result<(), SessionError> {
+        let (verb, request) = (self.verb.name().to_owned(), self.request.map(str::to_owned));
+        self.session.report_task(self.volume, &TaskReport { verb, state: state.to_owned(), message, request }).await
+    }
+
+    /// Reports the progress of `work`. No report is on its way when this returns.
+    async fn follow<T>(&self, progress: &Progress, work: impl Future<Output = T>) -> T {
+        let (is_done, mut ended) = watch::channel(false);
+        let reporting = async {
+            let mut sent = String::new();
+            while timeout(PROGRESS_INTERVAL, ended.changed()).await.is_err() {
+                let now = progress.borrow().clone();
+                if now != sent && self.send(TaskReport::RUNNING, now.clone()).await.is_ok() {
+                    sent = now;
+                }
+            }
+        };
+        let working = async {
+            let result = Box::pin(work).await;
+            is_done.send_replace(true);
+            result
+        };
+        tokio::join!(working, reporting).0
+    }
+
+    async fn report_end(&self, result: &Result<String, String>) -> Result<(), SessionError> {
+        let (volume, verb) = (self.volume, self.verb.name());
+        let (state, message) = match result {
+            Ok(summary) => (TaskReport::SUCCEEDED, summary),
+            Err(error) => (TaskReport::FAILED, error),
+        };
+        info!(volume, verb, state, outcome = message, "a task on a volume has ended");
+        let mut backoff = RetryBackoff::default();
+        loop {
+            match self.send(state, message.clone()).await {
+                Err(SessionError::Unavailable(cause)) if !cause.is_outdated => backoff.wait().await,
+                sent => return sent,
+            }
+        }
+    }
+}
+
+fn describe(path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+/// The directory of a volume, for a program that reads it as root.
+///
+/// A container can replace a directory by a link to the files of the host while the program walks it. So the program gets a
+/// mount in `scratch` that follows no link. It ends when `scratch` is deleted.
+fn open_for_reading(root: &Path, handle: &str, scratch: &Path, has_containers: bool) -> Result<PathBuf, String> {
+    let path = persistent(handle, root)?;
+    // It may be a link to another disk.
+    let real = path.canonicalize().map_err(describe(&path))?;
+    if !has_containers {
+        return Ok(real);
+    }
+    let view = scratch.join("view").join(handle);
+    let mount = || {
+        durable::private_directory(&view)?;
+        rustix::mount::mount_bind(&real, &view)?;
+        let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSYMFOLLOW | MountFlags::NODEV;
+        Ok(rustix::mount::mount_remount(&view, flags, "")?)
+    };
+    mount().map_err(describe(&view)).map(|()| view.clone())
+}

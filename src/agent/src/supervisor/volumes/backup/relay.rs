@@ -1,0 +1,178 @@
+//! [`Relay`]: the server that restic talks to. It adds the token of the node and chooses a replica, and it ends with the
+//! agent, so that a restic that is left over changes nothing.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use quilt_api_types::service::ErrorBody;
+use reqwest::Body;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::client::RetryBackoff;
+use crate::identity;
+use crate::session::RepositoryClient;
+
+const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
+/// Any user of the host can connect. restic needs a few.
+const CONNECTIONS_MAX: usize = 64;
+const ATTEMPTS: usize = 6;
+
+pub(super) struct Relay {
+    client: RepositoryClient,
+    /// Begins each path: other users of the host do not know it.
+    secret: String,
+    /// The snapshot that restic has written, by its file.
+    held: Mutex<Option<(String, Bytes)>>,
+    /// Why the last request has failed, and whether a repetition would too.
+    pub(super) failure: watch::Sender<Option<(String, bool)>>,
+    pub(super) downloaded_bytes: AtomicU64,
+    pub(super) uploaded_bytes: AtomicU64,
+}
+
+impl Relay {
+    /// Also returns the repository for restic. It is served until `tasks` is dropped.
+    pub(super) async fn start(client: RepositoryClient, tasks: &mut JoinSet<()>) -> io::Result<(Arc<Self>, String)> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let secret = identity::new_key().map_err(io::Error::other)?;
+        let url = format!("rest:http://{}/{secret}/", listener.local_addr()?);
+        let relay = Arc::new(Self {
+            client,
+            secret,
+            held: Mutex::default(),
+            failure: watch::Sender::new(None),
+            downloaded_bytes: AtomicU64::new(0),
+            uploaded_bytes: AtomicU64::new(0),
+        });
+        tasks.spawn(Arc::clone(&relay).serve(listener));
+        Ok((relay, url))
+    }
+
+    async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                Some(_) = connections.join_next() => {}
+                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                    let Ok((stream, _)) = accepted else {
+                        sleep(Duration::from_millis(100)).await;
+                        continue;
+                    };
+                    let _only_slower = stream.set_nodelay(true);
+                    let relay = Arc::clone(&self);
+                    let service = service_fn(move |request| Arc::clone(&relay).answer(request));
+                    let server = hyper::server::conn::http1::Builder::new();
+                    connections.spawn(server.serve_connection(TokioIo::new(stream), service));
+                }
+            }
+        }
+    }
+
+    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+        let (parts, body) = request.into_parts();
+        let (secret, file) = parts.uri.path().trim_start_matches('/').split_once('/').unwrap_or_default();
+        let hash = |text: &str| ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        // Hashes are compared, so that the time says nothing about the secret.
+        if hash(secret).as_ref() != hash(&self.secret).as_ref() || file.contains(['.', '%', '\\']) {
+            return Ok(respond(StatusCode::FORBIDDEN));
+        }
+        if parts.method == Method::POST && file.starts_with("snapshots/") {
+            let Ok(content) = Limited::new(body, SNAPSHOT_BYTES_MAX).collect().await else {
+                return Ok(respond(StatusCode::BAD_REQUEST));
+            };
+            *self.held() = Some((file.to_owned(), content.to_bytes()));
+            return Ok(respond(StatusCode::OK));
+        }
+        let headers = select_headers(&parts.headers);
+        let sent_bytes = read_length(&headers);
+        let mut answer = match self.send(parts.method, file, headers, Body::wrap(body)).await {
+            Ok(Some(response)) => Response::<Body>::from(response),
+            Ok(None) => return Ok(respond(StatusCode::NOT_FOUND)),
+            Err(failure) => {
+                self.failure.send_replace(Some(failure));
+                return Ok(respond(StatusCode::BAD_GATEWAY));
+            }
+        };
+        *answer.headers_mut() = select_headers(answer.headers());
+        self.uploaded_bytes.fetch_add(sent_bytes, Ordering::Relaxed);
+        self.downloaded_bytes.fetch_add(read_length(answer.headers()), Ordering::Relaxed);
+        Ok(answer)
+    }
+
+    /// `None` if the file does not exist. An error says whether it is final.
+    async fn send(
+        &self,
+        method: Method,
+        file: &str,
+        headers: HeaderMap,
+        body: Body,
+    ) -> Result<Option<reqwest::Response>, (String, bool)> {
+        let response = self.client.send(method, file, headers, body).await.map_err(|error| (error, false))?;
+        let status = response.status();
+        if status.is_success() || status == StatusCode::NOT_FOUND {
+            return Ok(status.is_success().then_some(response));
+        }
+        let text = match response.json::<ErrorBody>().await {
+            Ok(ErrorBody { error, hint: Some(hint), .. }) => format!("{error} ({hint})"),
+            Ok(ErrorBody { error, .. }) => error,
+            Err(_) => format!("HTTP status {status}"),
+        };
+        Err((text, matches!(status.as_u16(), 401 | 403 | 409 | 413)))
+    }
+
+    /// A request of the agent itself, which is repeated while that may help.
+    pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, String> {
+        let (mut backoff, mut attempts) = (RetryBackoff::default(), 1..ATTEMPTS);
+        loop {
+            match self.send(method.clone(), file, HeaderMap::new(), body.clone().into()).await {
+                Ok(Some(response)) => return response.bytes().await.map(Some).map_err(|error| error.to_string()),
+                Ok(None) => return Ok(None),
+                Err((error, is_final)) if is_final || attempts.next().is_none() => return Err(error),
+                Err(_) => backoff.wait().await,
+            }
+        }
+    }
+
+    fn held(&self) -> MutexGuard<'_, Option<(String, Bytes)>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the backup exist, and returns its ID.
+    pub(super) async fn upload_snapshot(&self) -> Result<String, String> {
+        let (file, content) = self.held().take().ok_or("restic has written no snapshot")?;
+        self.request(Method::POST, &file, content).await?.ok_or("the server has refused the snapshot")?;
+        Ok(file.trim_start_matches("snapshots/").to_owned())
+    }
+
+    pub(super) fn hide_secret(&self, text: &str) -> String {
+        text.replace(&self.secret, "...")
+    }
+}
+
+fn select_headers(all: &HeaderMap) -> HeaderMap {
+    let find = |name| Some((all.get(&name)?.clone(), name)).map(|(value, name)| (name, value));
+    [CONTENT_LENGTH, CONTENT_TYPE, RANGE].into_iter().filter_map(find).collect()
+}
+
+fn read_length(headers: &HeaderMap) -> u64 {
+    headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok()).unwrap_or(0)
+}
+
+fn respond(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::default());
+    *response.status_mut() = status;
+    response
+}

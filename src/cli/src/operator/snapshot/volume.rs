@@ -1,0 +1,237 @@
+//! `quiltd backup volume`: the backups of the data of claims.
+
+mod claim;
+mod restore;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, bail, ensure};
+use clap::Subcommand;
+use quilt_api_types::volume_backups::{BackupPassword, REQUEST, Verb, VolumeBackup, VolumeBackups, VolumeStatus};
+use quilt_host::exit::{Failure, Hinted};
+use quilt_host::output;
+use quilt_values::volumes::{BoundVolume, Location};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use self::claim::{Claim, Notes, POLL_INTERVAL, parse_name};
+use self::restore::Restore;
+use crate::client::session::{Limit, Session};
+use crate::client::{Connection, block_on};
+use crate::confirm::Confirm;
+use crate::format::Output;
+use crate::listing::{age, now};
+use crate::scope::{Scope, TenantCluster, is_missing};
+
+/// A replica asks the store about each claim.
+const STORE_TIME: Duration = Duration::from_secs(300);
+/// A node does one task at a time.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// List, take, verify and restore backups of the data of claims.
+///
+/// They are repositories of restic in the bucket of quiltd backup schedule. A claim or its class asks for them with an
+/// annotation such as volumes.quilt.sh/backup-every: 1h.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quiltd operator snapshot volume list\n  quiltd operator snapshot volume take data-db-0 --namespace shop\n  quiltd operator snapshot volume restore data-db-0 --namespace shop"
+)]
+pub(super) struct Volume {
+    #[command(subcommand)]
+    verb: VolumeVerb,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Debug, clap::Args)]
+struct Named {
+    /// Name of the PersistentVolumeClaim.
+    #[arg(value_parser = parse_name)]
+    claim: String,
+    /// Namespace of the claim.
+    #[arg(short, long, default_value = "default", value_parser = parse_name)]
+    namespace: String,
+}
+
+#[derive(Debug, Subcommand)]
+enum VolumeVerb {
+    /// List the backups in the bucket, also those of deleted claims, the oldest first.
+    #[command(
+        visible_alias = "ls",
+        after_help = "Examples:\n  quiltd operator snapshot volume list\n  quiltd operator snapshot volume list data-db-0 --namespace shop"
+    )]
+    List {
+        /// Only those of claims with this name.
+        #[arg(value_parser = parse_name)]
+        claim: Option<String>,
+        /// Only those of this namespace; by default all.
+        #[arg(short, long, value_parser = parse_name)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Take a backup of a claim now, and wait for it.
+    #[command(after_help = "Examples:\n  quiltd operator snapshot volume take data-db-0 --namespace shop")]
+    Take(Named),
+    /// Have the node of a claim read all its backups, and check them.
+    #[command(after_help = "Examples:\n  quiltd operator snapshot volume verify data-db-0 --namespace shop")]
+    Verify(Named),
+    /// Delete the backups of a claim that it no longer keeps, as happens once a day. Asks for confirmation.
+    #[command(after_help = "Examples:\n  quiltd operator snapshot volume prune data-db-0 --namespace shop --yes")]
+    Prune {
+        #[command(flatten)]
+        named: Named,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    Restore(Restore),
+    /// Print the password with which restic reads the backups of the cluster without quiltd. It never changes.
+    ///
+    /// With the admin key, --cluster may be the ID of a deleted cluster.
+    #[command(
+        after_help = "Examples:\n  quiltd operator snapshot volume password\n  quiltd operator snapshot volume password -o jsonpath={.repository}"
+    )]
+    Password {
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+impl Volume {
+    pub(super) fn run(self) -> anyhow::Result<()> {
+        block_on(Box::pin(async {
+            match &self.verb {
+                VolumeVerb::List { claim, namespace, output } => {
+                    let query = [("namespace", namespace.as_deref()), ("claim", claim.as_deref())];
+                    let backups = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
+                    output.show(&VolumeBackups { backups }, |list| print_backups(&list.backups))
+                }
+                VolumeVerb::Take(named) => self.request(Verb::Take, named).await,
+                VolumeVerb::Verify(named) => self.request(Verb::Verify, named).await,
+                VolumeVerb::Prune { named, confirm } => {
+                    confirm.ask(&format!("delete the backups that claim '{}' no longer keeps?", named.claim))?;
+                    self.request(Verb::Prune, named).await
+                }
+                VolumeVerb::Restore(restore) => restore.run(&self.scope).await,
+                VolumeVerb::Password { output } => {
+                    let found: BackupPassword =
+                        read(&self.scope.connection, &self.find_id().await?, "/password").await?;
+                    output.show(&found, |found| {
+                        output::note(&format!("the repository of a claim is {}/NAMESPACE/CLAIM", found.repository));
+                        output::line(&found.password);
+                    })
+                }
+            }
+        }))
+    }
+
+    /// The backups of a cluster outlive it.
+    async fn find_id(&self) -> anyhow::Result<String> {
+        let id = self.scope.cluster.clone().filter(|word| uuid::Uuid::parse_str(word).is_ok());
+        match (self.scope.open_any().await, id) {
+            (Err(error), Some(id)) if is_missing(&error) && self.scope.connection.has_admin_key()? => Ok(id),
+            (found, _) => Ok(found?.id),
+        }
+    }
+
+    /// Asks the node of a claim for a task, and waits for its end.
+    async fn request(&self, verb: Verb, named: &Named) -> anyhow::Result<()> {
+        let cluster = self.scope.open_any().await?;
+        let claim = Claim { cluster: &cluster, namespace: &named.namespace, name: &named.claim };
+        // This fails at once without a bucket.
+        let backups = claim.list_backups(&self.scope.connection).await?;
+        ensure!(verb == Verb::Take || !backups.is_empty(), Failure::NotFound(format!("{claim} has no backups")));
+        let object = claim.read().await?.ok_or_else(|| Failure::NotFound(format!("{claim} not found")))?;
+        let node = match claim.read_volume(&object).await?.map(|volume| BoundVolume::read(&volume).location) {
+            Some(Location::Directory { node, mark: Some(_), .. }) => node,
+            Some(Location::Directory { .. }) | None => bail!("{claim} has no data yet: no Pod has used it"),
+            Some(_) => bail!("{claim} is no directory of an agent, and only those are backed up"),
+        };
+        ensure!(claim.is_ready(&node).await?, Failure::Unavailable(format!("node '{node}' of {claim} is not ready")));
+        let request = format!("{} {}", verb.name(), uuid::Uuid::new_v4());
+        claim.patch(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
+        cluster.session.persist();
+        let (mut notes, start) = (Notes::default(), Instant::now());
+        notes.show(&format!("waiting for node '{node}'"));
+        loop {
+            // The request is removed after its answer is there.
+            let object = claim.read().await?.filter(|now| now["metadata"]["uid"] == object["metadata"]["uid"]);
+            let object = object.ok_or_else(|| anyhow!("{claim} was deleted"))?;
+            let status = VolumeStatus::read(&claim.read_volume(&object).await?.unwrap_or_default());
+            if let Some((_, outcome)) = status.answer.filter(|(answered, _)| *answered == request) {
+                let message = output::printable(&outcome.message);
+                ensure!(!outcome.is_failed, "{claim}: {message}");
+                output::line(&format!("{claim}: {message}"));
+                return Ok(());
+            }
+            ensure!(object["metadata"]["annotations"][REQUEST] == request, "another request has replaced this one");
+            match status.progress {
+                Some(progress) => notes.show(&progress),
+                None if start.elapsed() > START_TIMEOUT => {
+                    return Err(Failure::TimedOut(format!("node '{node}' has not begun; the request stays")))
+                        .hint("it may be busy with another claim, have lost the directory, or run an earlier release");
+                }
+                None => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn read<T: DeserializeOwned>(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<T> {
+    let routes = if connection.has_admin_key()? { "/api/admin" } else { "/api" };
+    let session = Session::open(&connection.with_extra_time(STORE_TIME), Limit::Total)?;
+    match session.get(&format!("{routes}/clusters/{cluster}/volume-backups{rest}")).await {
+        Err(error) if is_missing(&error) && error.to_string().contains("route") => {
+            Err(Failure::Refused("this replica is of an earlier release, which has no backups of volumes".into()))
+                .hint("upgrade all replicas; quiltd status shows their releases")
+        }
+        read => read,
+    }
+}
+
+async fn list_backups(
+    connection: &Connection,
+    cluster: &str,
+    query: &[(&str, Option<&str>)],
+) -> anyhow::Result<Vec<VolumeBackup>> {
+    let pairs = Vec::from_iter(query.iter().filter_map(|(name, value)| Some(format!("{name}={}", (*value)?))));
+    Ok(read::<VolumeBackups>(connection, cluster, &format!("?{}", pairs.join("&"))).await?.backups)
+}
+
+/// As restic shortens it.
+fn shorten(backup: &VolumeBackup) -> &str {
+    backup.id.get(..8).unwrap_or(&backup.id)
+}
+
+fn print_backups(backups: &[VolumeBackup]) {
+    let row =
+        |it: &VolumeBackup| vec![it.namespace.clone(), it.claim.clone(), shorten(it).into(), age(it.taken_at, now())];
+    if backups.is_empty() {
+        output::note("no backups found");
+    } else {
+        output::table(&["NAMESPACE", "CLAIM", "BACKUP", "AGE"], &Vec::from_iter(backups.iter().map(row)));
+    }
+}
+
+pub(super) async fn take_data_along(
+    connection: &Connection,
+    source: &str,
+    target: &TenantCluster,
+) -> anyhow::Result<Vec<String>> {
+    let backups = list_backups(connection, source, &[("into", Some(&target.id))]).await?;
+    let mut lines = Vec::new();
+    for metadata in target.metadata("api/v1/persistentvolumeclaims").await? {
+        let [namespace, name] = ["namespace", "name"].map(|field| metadata[field].as_str().unwrap_or_default());
+        let claim = Claim { cluster: target, namespace, name };
+        let fits = |it: &&VolumeBackup| it.namespace == namespace && it.claim == name;
+        lines.push(match backups.iter().rfind(fits) {
+            Some(backup) => {
+                claim.order_backup(backup, Some(source)).await?;
+                format!("{claim} will begin with backup {} of {} ago", shorten(backup), age(backup.taken_at, now()))
+            }
+            None => format!("warning: {claim} has no backup, and will begin empty"),
+        });
+    }
+    Ok(lines)
+}

@@ -1,0 +1,203 @@
+//! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until work on one of its volumes is due, and reports
+//! on it. Reports are kept on the PersistentVolume, and the end of a task is an Event of the claim.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quilt_api_types::volume_backups::{
+    BackupTask, BackupTasks, Outcome, REQUEST, STATUS, TaskReport, VOLUMES_MAX, Verb, VolumeStatus,
+};
+use quilt_kube_api::access::authn::secret::fresh_id;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, StoredObject};
+use quilt_kube_api::write::admission::Part;
+use quilt_proto::{Key, Revision};
+use quilt_raft::View;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::LOCAL_VOLUMES;
+use quilt_values::{field, volumes};
+use serde_json::{Map, Value, json};
+
+use super::policy::Policy;
+use super::{conflict, find_claim, is_segment};
+use crate::agent::changes::wait_for_change;
+use crate::agent::volumes::{directory_of, find};
+use crate::call::{Agent, Call};
+use crate::fields::{self, clip};
+use crate::objects::Target;
+use crate::reply::Reply;
+use crate::{Quilt, query_value, refuse, wait_secs};
+
+const CLASSES: ResourceKind = ResourceKind {
+    group: "storage.k8s.io",
+    resource: "storageclasses",
+    api_version: "storage.k8s.io/v1",
+    kind: "StorageClass",
+};
+const EVENTS: ResourceKind = ResourceKind { group: "", resource: "events", api_version: "v1", kind: "Event" };
+const MESSAGE_CHARS_MAX: usize = 1_000;
+
+pub(super) fn read_policy(view: &View, claim: &StoredObject) -> Result<Policy, Problem> {
+    let class = CLASSES.get(view, claim.key.cluster(), "", volumes::class_name(&claim.value).unwrap_or_default())?;
+    Ok(Policy::read(claim, class.as_ref()))
+}
+
+/// The next task of each volume, and what they depend on.
+struct Planned {
+    node: Key,
+    revision: Revision,
+    /// The earliest first.
+    tasks: Vec<(u64, BackupTask)>,
+    dependencies: Vec<Key>,
+}
+
+fn plan_tasks(view: &View, agent: Agent, names: &[&str], now: u64) -> Result<Planned, Problem> {
+    let (cluster, mut tasks, mut dependencies) = (agent.node.key.cluster(), Vec::new(), BTreeSet::new());
+    for name in names {
+        dependencies.extend(PERSISTENT_VOLUMES.key(cluster, "", name));
+        let Some(volume) = PERSISTENT_VOLUMES.get(view, cluster, "", name)? else { continue };
+        let Some(directory) = directory_of(&volume, &agent) else { continue };
+        let Some(claim) = find_claim(view, &volume)? else { continue };
+        dependencies.extend(CLASSES.key(cluster, "", volumes::class_name(&claim.value).unwrap_or_default()));
+        let planned = read_policy(view, &claim)?.plan(&VolumeStatus::read(&volume.value), volume.created_at(), now);
+        let (volume, handle) = ((*name).to_owned(), directory.handle);
+        tasks.extend(planned.map(|(at, task)| (at, BackupTask { volume, handle, ..task })));
+        dependencies.insert(claim.key);
+    }
+    tasks.sort_by_key(|(at, _)| *at);
+    Ok(Planned { node: agent.node.key, revision: view.revision(), tasks, dependencies: Vec::from_iter(dependencies) })
+}
+
+/// Has the tasks that are due. Without any, it waits until there may be one.
+pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str) -> Result<Reply, Problem> {
+    call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let asked = query_value(query, "volumes").unwrap_or_default().replace("%2C", ",");
+    let names: Vec<&str> = asked.split(',').collect();
+    if names.len() > VOLUMES_MAX || !names.iter().all(|name| is_segment(name)) {
+        let expected = format!("1 to {VOLUMES_MAX} names, separated by commas");
+        return Err(refuse::invalid("volumes", format!("volumes must have {expected}"), &[&expected], clip(&asked)));
+    }
+    let (wait, now) = (wait_secs(query)?, call.replica().wall_ms() / 1_000);
+    let planned = call.read(|view| plan_tasks(view, call.agent(view, cluster, node)?, &names, now)).await?;
+    let wait = planned.tasks.first().map_or(wait, |(at, _)| at.saturating_sub(now).min(wait));
+    if wait > 0 {
+        tokio::select! {
+            _ = wait_for_change(call.replica(), &planned.node, &planned.dependencies, planned.revision) => {}
+            () = tokio::time::sleep(Duration::from_secs(wait)) => {}
+            () = call.api.unavailable() => {}
+        }
+    }
+    let tasks = planned.tasks.into_iter().filter(|(at, _)| *at <= now).map(|(_, task)| task).collect();
+    Ok(Reply::ok(&BackupTasks { tasks }))
+}
+
+pub(crate) async fn report(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    [cluster, node, name]: [&str; 3],
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let TaskReport { verb, state, message, request } = fields::read(body)?;
+    let verb = Verb::parse(&verb).ok_or_else(|| refuse::unknown_word("verb", &Verb::ALL.map(Verb::name), &verb))?;
+    let states = [TaskReport::RUNNING, TaskReport::SUCCEEDED, TaskReport::FAILED];
+    let state =
+        states.into_iter().find(|it| *it == state).ok_or_else(|| refuse::unknown_word("state", &states, &state))?;
+    let outcome = Outcome {
+        at: call.replica().wall_ms() / 1_000,
+        is_failed: state == TaskReport::FAILED,
+        message: message.chars().take(MESSAGE_CHARS_MAX).collect(),
+    };
+    let find_bound = |view: &View| {
+        let agent = call.agent(view, cluster, node)?;
+        let (volume, _) = find(view, &agent, name)?;
+        let claim = find_claim(view, &volume)?.ok_or_else(|| conflict("the volume has no claim any more"))?;
+        Ok::<_, Problem>((agent, claim))
+    };
+    let is_asked = |claim: &StoredObject| request.is_some() && claim.annotation(REQUEST) == request.as_deref();
+    // First, so that who sees the outcome finds the Event.
+    if state != TaskReport::RUNNING {
+        let uid = fresh_id();
+        let announced = call.write_plain(|view| {
+            let (agent, claim) = find_bound(view)?;
+            let event = build_event(&claim, &uid, verb, &outcome);
+            Target::new(call, agent.authorized(), EVENTS.kind(), claim.namespace(), "").create(view, event, &uid)
+        });
+        // A namespace that is being deleted takes none.
+        if let Err(problem) = announced.await {
+            tracing::debug!(%problem, "the end of a task has no Event");
+        }
+    }
+    let recorded = call.write_plain(|view| {
+        let (agent, claim) = find_bound(view)?;
+        let annotate = |volume: &mut Value| {
+            let mut status = VolumeStatus::read(volume);
+            status.progress = (state == TaskReport::RUNNING).then(|| outcome.message.clone());
+            if status.progress.is_none() {
+                note_outcome(&mut status, verb, request.as_ref().filter(|_| is_asked(&claim)), &outcome);
+            }
+            field::set(volume, &["metadata", "annotations", STATUS], json!(status).to_string());
+            Ok(())
+        };
+        Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(view, Part::Whole, annotate)
+    });
+    recorded.await?;
+    if state == TaskReport::RUNNING {
+        return Ok(Reply::success());
+    }
+    let answered = call.write_plain(|view| {
+        let (agent, claim) = find_bound(view)?;
+        if !is_asked(&claim) {
+            return Ok(WritePlan::Unchanged(()));
+        }
+        let kind = PERSISTENT_VOLUME_CLAIMS.kind();
+        let plan = Target::new(call, agent.authorized(), kind, claim.namespace(), claim.name()).update(
+            view,
+            Part::Whole,
+            |claim| {
+                field::remove(claim, &["metadata", "annotations", REQUEST]);
+                Ok(())
+            },
+        );
+        Ok(plan?.map(drop))
+    });
+    answered.await?;
+    quilt.backup_store.iter().for_each(|store| store.count(verb.name(), state));
+    Ok(Reply::success())
+}
+
+fn note_outcome(status: &mut VolumeStatus, verb: Verb, request: Option<&String>, outcome: &Outcome) {
+    match verb {
+        Verb::Take => status.backup = Some(outcome.clone()),
+        Verb::Maintain => status.maintenance = Some(outcome.clone()),
+        Verb::Fill => status.fill = Some(outcome.clone()),
+        Verb::Verify | Verb::Prune => {}
+    }
+    if verb == Verb::Take && !outcome.is_failed {
+        status.backed_up_at = Some(outcome.at);
+    }
+    if let Some(request) = request {
+        status.answer = Some((request.chars().take(MESSAGE_CHARS_MAX).collect(), outcome.clone()));
+    }
+}
+
+fn build_event(claim: &StoredObject, uid: &str, verb: Verb, outcome: &Outcome) -> Value {
+    let subject = match verb {
+        Verb::Take => "Backup",
+        Verb::Verify | Verb::Prune | Verb::Maintain => "BackupMaintenance",
+        Verb::Fill => "Fill",
+    };
+    let (kind, result) = if outcome.is_failed { ("Warning", "Failed") } else { ("Normal", "Succeeded") };
+    let now = Timestamp(outcome.at.saturating_mul(1_000)).rfc3339();
+    json!({
+        "apiVersion": EVENTS.api_version, "kind": EVENTS.kind,
+        "metadata": {"namespace": claim.namespace(), "name": format!("claim.{uid}")},
+        "involvedObject": {
+            "apiVersion": "v1", "kind": PERSISTENT_VOLUME_CLAIMS.kind,
+            "namespace": claim.namespace(), "name": claim.name(), "uid": claim.uid(),
+        },
+        "type": kind, "reason": format!("{subject}{result}"), "message": outcome.message, "count": 1,
+        "firstTimestamp": now, "lastTimestamp": now, "source": {"component": LOCAL_VOLUMES},
+    })
+}
