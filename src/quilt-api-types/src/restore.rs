@@ -10,6 +10,9 @@ use crate::history::Command;
 use crate::manifests::FieldChange;
 use crate::words::words;
 
+/// Begins the note of a deletion that others have to complete.
+pub const STAYS: &str = "it stays until its finalizers are removed";
+
 /// What to restore. It has one of `at`, `objects` and `undo`. Without `resource` and `namespace`, it is about the whole cluster.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

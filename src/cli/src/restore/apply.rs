@@ -3,19 +3,23 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use quilt_api_types::restore::{Restore, RestoreRequest};
+use quilt_api_types::restore::{Action, PlannedChange, Restore, RestoreRequest, STAYS};
 use quilt_host::exit::{self, Hinted};
 use quilt_host::output;
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{SERVER_TIME, count_objects, leftovers, plan};
 use crate::confirm::Confirm;
 use crate::format::Output;
-use crate::scope::TenantCluster;
+use crate::scope::{TenantCluster, is_missing};
 
 /// How long the restored server of a webhook may take to answer.
 const WEBHOOK_TIME: Duration = Duration::from_secs(300);
 const WEBHOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long finalizers may take. A claim waits for its Pods, which have 30 s by default.
+const DELETION_TIME: Duration = Duration::from_secs(45);
+const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Applier<'a> {
@@ -61,23 +65,23 @@ impl Applier<'_> {
         for note in done.notes.iter().filter(|note| !planned.notes.contains(note)) {
             output::note(&format!("warning: {note}"));
         }
-        let missed = done.counts.skip.saturating_sub(planned.counts.skip) + planned.missed;
+        let mut missed = done.counts.skip.saturating_sub(planned.counts.skip) + planned.missed;
         self.say(&format!("{}; the state before is revision {}", phrase_result(&done), done.undo_revision));
         self.output.show(&done, |_| {})?;
         if !planned.waiting.is_empty() {
-            self.write_waiting(cluster, request, planned).await?;
+            missed += self.write_waiting(cluster, request, planned).await?;
         }
         ensure!(missed == 0, "{} could not be restored: see the warnings", count_objects(missed));
-        Ok(())
+        await_deletions(cluster, &done).await
     }
 
-    /// Writes the objects that `first` has skipped, once their webhooks answer.
+    /// Writes the objects that `first` has skipped, once their webhooks answer. Returns how many it could not write.
     async fn write_waiting(
         self,
         cluster: &TenantCluster,
         request: RestoreRequest,
         first: Restore,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<usize> {
         self.say(&format!("waiting for the webhooks of {}", count_objects(first.waiting.len())));
         let at = request.at.as_ref().and(first.source_revision).map(|at| at.to_string());
         let mut request =
@@ -90,8 +94,9 @@ impl Applier<'_> {
             }
             tokio::time::sleep(WEBHOOK_INTERVAL).await;
         };
-        let conflicts = if request.force { &[][..] } else { &planned.conflicts };
-        let reasons = [&planned.errors[..], conflicts].concat();
+        // Force holds only for what the user has seen.
+        let conflicts = planned.conflicts.iter().filter(|conflict| !first.conflicts.contains(conflict));
+        let reasons = Vec::from_iter(planned.errors.iter().chain(conflicts).cloned());
         if !reasons.is_empty() {
             let again = match (request.undo, &request.at) {
                 (Some(id), _) => format!("run quiltd undo {id}"),
@@ -102,14 +107,44 @@ impl Applier<'_> {
             return Err(anyhow!("all is restored but {left}, because:\n  {reasons}"))
                 .hint(format!("once that is solved, {again}"));
         }
-        self.say(&phrase_result(&execute(cluster, &mut request, &planned).await?));
-        Ok(())
+        let done = execute(cluster, &mut request, &planned).await?;
+        for skipped in planned.changes.iter().filter(|change| change.action == Action::Skip) {
+            output::note(&format!("warning: {}/{}: {}", skipped.resource, skipped.name, skipped.notes.join("; ")));
+        }
+        self.say(&phrase_result(&done));
+        await_deletions(cluster, &planned).await.map(|()| done.counts.skip)
     }
 
     /// Prints a line for people: to standard error if a program reads the output.
     pub(crate) fn say(self, line: &str) {
         if self.output.detail().is_some() { output::line(&output::printable(line)) } else { output::note(line) }
     }
+}
+
+/// What an undo has deleted still acts as long as a finalizer keeps it.
+async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Result<()> {
+    let deadline = Instant::now() + DELETION_TIME;
+    for change in done.changes.iter().filter(|_| done.command.is_some()) {
+        let Some(note) = change.notes.iter().find(|note| note.starts_with(STAYS)) else { continue };
+        let PlannedChange { api_version, resource, namespace, name, .. } = change;
+        let (root, plural) = (if api_version.contains('/') { "apis" } else { "api" }, resource.split('.').next());
+        let scope = if namespace.is_empty() { String::new() } else { format!("namespaces/{namespace}/") };
+        let path = format!("{root}/{api_version}/{scope}{}", plural.unwrap_or_default());
+        let is_ending = |it: &Value| it["name"] == **name && it["deletionTimestamp"].is_string();
+        loop {
+            match cluster.metadata(&path).await {
+                Ok(all) if all.iter().any(is_ending) => {}
+                Err(error) if !is_missing(&error) => return Err(error),
+                _ => break,
+            }
+            if Instant::now() >= deadline {
+                return Err(anyhow!("{resource}/{name} is being deleted, but {}", output::printable(note)))
+                    .hint("see why their controllers wait, or remove the finalizers with kubectl edit");
+            }
+            tokio::time::sleep(DELETION_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 fn check_plan(planned: &Restore, request: &RestoreRequest) -> anyhow::Result<()> {

@@ -43,7 +43,8 @@ pub(crate) struct Restore {
     /// A kind or an object, as for kubectl; by default all.
     #[arg(value_name = "KIND[/NAME]", value_parser = parse_object)]
     object: Option<(String, Option<String>)>,
-    /// Only this namespace; by default all, or for an object the namespace default.
+    /// Only this namespace, and for an undo the cluster-wide objects of its command; by default all, or for an object the
+    /// namespace default.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
     /// The state at a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision. Without it, the last
@@ -116,6 +117,14 @@ impl Restore {
             // A command is taken back as a whole, unless a kind or an object is named.
             let namespace = request.namespace.clone().filter(|_| request.resource.is_some());
             let undo = RestoreRequest { undo: Some(change.revision), namespace, ..request.clone() };
+            if let Some(own) = &self.namespace
+                && let Ok(planned) = plan::send(&cluster, &RestoreRequest { dry_run: true, ..undo.clone() }).await
+                && let Some(other) = planned.changes.iter().find(|it| !["", own].contains(&&*it.namespace))
+            {
+                let id = planned.command.as_ref().map_or(change.revision, |command| command.id);
+                return Err(Failure::Refused(format!("that command also wrote in namespace '{}'", other.namespace)))
+                    .hint(format!("to take back all of it: quiltd undo {id}; for only this namespace, add --at"));
+            }
             match applier.apply(&cluster, &target.name, undo).await {
                 // Release 0.3.0 can only go back to before the change.
                 Err(error) if exit::first_line(&error).contains("unknown field `undo`") => {

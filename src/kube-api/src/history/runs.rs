@@ -152,8 +152,8 @@ impl Run {
         if step.has_session {
             false
         } else if self.has_open_release() {
-            // Helm was killed, and is started again.
-            opened.is_some_and(|release| self.releases.contains_key(&release.name))
+            // Helm was killed, and is started again, maybe for another release.
+            opened.is_some_and(|release| self.releases.contains_key(&release.name) || pause_ms > PAUSE_MS)
         } else if self.releases.is_empty() {
             pause_ms > PAUSE_MS || self.written.contains(step.key)
         } else {

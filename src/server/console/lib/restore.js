@@ -153,7 +153,7 @@ async function makePlan({ cluster, undo, from, clone, selection }, values, signa
  */
 async function writeWaiting(cluster, first, signal) {
   const { waiting: only = [], source_revision: revision } = first.restore;
-  const body = { ...first.body, at: first.body.at && String(revision), only, defer: false };
+  const body = { ...first.body, at: first.body.at && String(revision), only, defer: false, force: false };
   const deadline = Date.now() + TIMEOUT_MS;
   let restore;
   do {

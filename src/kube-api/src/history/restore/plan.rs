@@ -1,10 +1,10 @@
 //! Plans a restore: each object is authorized and admitted as a write of the caller.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use quilt_api_types::restore::{Action, PlannedChange, Restore};
+use quilt_api_types::restore::{Action, PlannedChange, Restore, STAYS};
 use quilt_objects::codec::convert;
 use quilt_objects::codec::decode::{self, FieldValidation};
 use quilt_objects::kinds::Kind;
@@ -22,7 +22,7 @@ use super::replay::written_part;
 use super::rules::{
     self, ACCOUNTS, CLAIMS, DEFINITIONS, FINALIZERS, JOBS, NODES, OWNERS, PODS, UID, VOLUMES, resource_of,
 };
-use super::select::{Reader, Scope, Selection, is_gone, list_contents};
+use super::select::{Reader, Scope, Selection, is_gone, list_contents, map_dependents};
 use super::slot::Slot;
 use super::source::Source;
 use super::staged::{Step, fingerprint};
@@ -118,7 +118,9 @@ fn plan_without<'a>(
         grants: Compares::default(),
         digest: hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref())),
     };
+    let deleted = Vec::from_iter(surplus.iter().filter(|_| task.prune).map(|(key, _)| key.clone()));
     let mut planner = Planner {
+        dependents: map_dependents(&present, &deleted)?,
         task,
         reader,
         present,
@@ -178,6 +180,8 @@ struct Planner<'a> {
     unplanned: HashSet<Key>,
     /// What the source does not have.
     surplus: HashSet<Key>,
+    /// What would be deleted with it.
+    dependents: HashMap<Key, Vec<Key>>,
     created: HashSet<Key>,
     refused: HashSet<Key>,
     /// No two objects may have the same, as they would after an export was edited.
@@ -256,7 +260,12 @@ impl Planner<'_> {
                 kind = attempts.converted_kind(hook, false);
             }
             if has_to_wait {
-                let action = self.skip("it is written when its webhook answers again");
+                let is_deleted = self.task.prune && self.surplus.contains(key);
+                let verb = if is_deleted { "deleted" } else { "written" };
+                let action = self.skip(format!("it is {verb} when its webhook answers again"));
+                if is_deleted {
+                    self.note_contents(key)?;
+                }
                 self.report(action, &kind, key, None);
                 return Ok(());
             }
@@ -334,6 +343,10 @@ impl Planner<'_> {
             self.allow("delete", write)?;
             self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
             self.note_contents(key)?;
+            let finalizers = field::items(&current, &FINALIZERS).iter().filter_map(Value::as_str);
+            if let finalizers @ [_, ..] = &Vec::from_iter(finalizers)[..] {
+                self.notes.push(format!("{STAYS}: {:.500}", finalizers.join(", ")));
+            }
             let version = fingerprint(write.kind, &current);
             self.digest(key, "delete", &version);
             let object = json!({"apiVersion": current["apiVersion"]});
@@ -349,7 +362,10 @@ impl Planner<'_> {
             self.notes.push("its data may be deleted with it".to_owned());
         }
         let mut names = Vec::new();
-        for content in list_contents(&self.present, key)?.iter().filter(|it| !self.surplus.contains(it)) {
+        let contents = list_contents((&self.present, self.reader.view), (&self.dependents, &self.surplus), key)?;
+        // What the command has only given an owner loses that again.
+        let stays = |it: &Key| self.is_undone(it) && !rules::parents(it).any(|parent| parent == *key);
+        for content in contents.iter().filter(|it| !stays(it)) {
             names.push(match self.reader.may_read(content, false, None)? {
                 true => rules::describe(content),
                 false => "an object that you may not list".to_owned(),
@@ -409,6 +425,9 @@ impl Planner<'_> {
                 self.report(action, kind, key, None);
             }
             return Ok(());
+        }
+        if self.notes.iter().any(|note| note == adapt::DATA_IS_KEPT) {
+            self.digest(key, "data", "");
         }
         let new = self.plan.draft.get(key, kind)?.unwrap_or_default();
         let version = live.map(|live| fingerprint(kind, live));

@@ -1,16 +1,17 @@
 //! Finds the objects that a request selects and its caller may read.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
 
-use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, OWNERS, PODS, Resource, namespace_of, resource_of};
+use super::rules::{self, NAMESPACES, NODES, OWNERS, PODS, Resource, namespace_of, resource_of};
 use super::slot::{Size, Slot};
 use super::source::Source;
 use crate::access::Authorized;
+use crate::access::author::Author;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::earlier_namespace::choose_scope;
 use crate::http::problem::Problem;
@@ -299,19 +300,32 @@ pub(super) fn map_dependents(source: &Source, roots: &[Key]) -> Result<HashMap<K
     Ok(dependents)
 }
 
-/// The objects of a Namespace or a definition, without those that come and go with others.
-pub(super) fn list_contents(source: &Source, key: &Key) -> Result<Vec<Key>, Problem> {
-    let name = key.parts().name;
-    let keys = match resource_of(key) {
-        NAMESPACES => source.keys(Some(name), |resource| resource != NAMESPACES && rules::is_restored(resource))?,
-        DEFINITIONS => source.keys(None, |resource| rules::qualify(resource) == name)?,
-        _ => Vec::new(),
-    };
+/// What is deleted with `root`, without what controllers have made for owners that go too. Their claims are listed.
+/// `dependents` is from [`map_dependents`], and `surplus` is deleted as well.
+pub(super) fn list_contents(
+    (source, view): (&Source, &View),
+    (dependents, surplus): (&HashMap<Key, Vec<Key>>, &HashSet<Key>),
+    root: &Key,
+) -> Result<Vec<Key>, Problem> {
+    let (mut reached, mut open) = (BTreeSet::from([root]), vec![root]);
+    while let Some(owner) = open.pop() {
+        open.extend(dependents.get(owner).into_iter().flatten().filter(|key| reached.insert(key)));
+    }
+    let is_contained = |key: &Key| rules::parents(key).any(|parent| reached.contains(&parent));
+    let goes = |key: &Key| reached.contains(key) || surplus.contains(key) || is_contained(key);
     let mut contents = Vec::new();
-    for key in keys.into_iter().filter(|key| !rules::is_default_account(key)) {
-        let is_listed = |object: &Value| resource_of(&key) == rules::CLAIMS || field::items(object, &OWNERS).is_empty();
-        if source.restorable(&key)?.is_some_and(|(object, _)| is_listed(&object)) {
-            contents.push(key);
+    for &key in reached.iter().filter(|key| **key != root && !surplus.contains(key) && !rules::is_default_account(key))
+    {
+        let Some((object, _)) = source.restorable(key)? else { continue };
+        let owners = field::items(&object, &OWNERS);
+        let follows =
+            !owners.is_empty() && owners.iter().filter_map(|it| source.owner_key(key, it)).all(|it| goes(&it));
+        let is_of_person = || {
+            let last = view.last_change(key)?;
+            Ok::<_, Problem>(last.is_some_and(|(_, change)| !Author::parse(&change.user).is_automatic()))
+        };
+        if if follows { resource_of(key) == rules::CLAIMS || is_of_person()? } else { is_contained(key) } {
+            contents.push(key.clone());
         }
     }
     contents.sort_by_key(|key| resource_of(key) != rules::CLAIMS);

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 use serde_json::Value;
 
 use super::not_found;
-use super::replay::{Replayed, replay, written_part};
+use super::replay::{Replayed, read_changes, replay, written_part};
 use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, resource_of};
 use super::select::{Reader, Scope, Selection, map_dependents};
 use super::source::Source;
@@ -132,6 +133,11 @@ impl Undo {
         let first = own.and_then(BTreeSet::first).map(|first| Revision::new(first.get() - 1));
         let Some(after) = first.into_iter().chain(cascade.map(|cascade| cascade.after)).min() else { return Ok(None) };
         let source = selection.source;
+        // What gets the name afterwards is another object.
+        let later = cascade.map(|cascade| read_changes(view, key, cascade.after)).transpose()?.unwrap_or_default();
+        let created =
+            later.iter().find(|(_, change)| change.kind() == ChangeKind::Create).map(|(revision, _)| *revision);
+        let cascade = cascade.map(|it| Cascade { until: it.until.into_iter().chain(created).min(), ..it });
         let replayed = replay(source, view, (key, after), |revision, author| {
             let is_carried_on = |Cascade { after, until, is_total }| {
                 revision > after && until.is_none_or(|until| revision < until) && (is_total || author.is_automatic())
@@ -162,7 +168,7 @@ fn find_cascades(source: &Source, objects: &BTreeMap<Key, Replayed>) -> Result<B
     for (key, replayed) in objects.iter().filter(|(key, it)| it.object.is_some() && resource_of(key) != NODES) {
         let Some(after) = replayed.deleted_after else { continue };
         let is_total = matches!(resource_of(key), NAMESPACES | DEFINITIONS);
-        let group = groups.entry((is_total.then_some(key), key.parts().namespace)).or_default();
+        let group = groups.entry(((resource_of(key) == NAMESPACES).then_some(key), key.parts().namespace)).or_default();
         group.push((key, Cascade { after, until: replayed.returned_at, is_total }));
     }
     let mut cascades = BTreeMap::new();

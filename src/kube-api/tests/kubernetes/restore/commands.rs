@@ -310,3 +310,46 @@ async fn objects_wait_for_a_webhook_whose_server_comes_back() {
     let second = plane.restore(json!({"undo": id, "only": first.waiting})).await;
     assert_eq!(lines(&second), ["Create ConfigMap checked", "Create Secret owned"]);
 }
+
+/// A ConfigMap that another one owns.
+async fn build_dependent(plane: &Plane, name: &str, owner: &str) -> Value {
+    let uid = plane.get(&format!("{CONFIG_MAPS}/{owner}")).await.expect(200)["metadata"]["uid"].take();
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": owner, "uid": uid});
+    json!({"metadata": {"name": name, "ownerReferences": [owner]}})
+}
+
+#[tokio::test]
+async fn an_undo_names_what_a_person_has_attached_to_a_created_object() {
+    let plane = Plane::undoing().await;
+    let kept = json!({"metadata": {"name": "owner", "finalizers": ["example.com/keep"]}});
+    let created = plane.run("0").write(Method::POST, CONFIG_MAPS, &kept).await;
+    plane.run("1").write(Method::POST, CONFIG_MAPS, &build_dependent(&plane, "added", "owner").await).await;
+    let plan = plane.plan(&json!({"undo": created})).await;
+    assert_eq!(
+        plan.conflicts,
+        ["configmaps default/added: it was created since, and would be deleted with configmaps default/owner"]
+    );
+    assert_eq!(plan.changes[0].notes[1], "it stays until its finalizers are removed: example.com/keep");
+
+    plane.store_as(OPERATOR, ["", "configmaps", "default", "added"], |map| map["data"] = json!({"a": "x"})).await;
+    assert_eq!(plane.plan(&json!({"undo": created})).await.conflicts, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_new_object_with_the_name_of_a_collected_one_is_a_conflict() {
+    let plane = Plane::undoing().await;
+    for owner in ["old", "new"] {
+        plane.run("0").write(Method::POST, CONFIG_MAPS, &config_map(owner)).await;
+    }
+    plane.run("0").write(Method::POST, CONFIG_MAPS, &build_dependent(&plane, "tls", "old").await).await;
+    let deleted = plane.run("1").write(Method::DELETE, &format!("{CONFIG_MAPS}/old"), &json!({})).await;
+    plane.store_as(OPERATOR, ["", "configmaps", "default", "tls"], |map| *map = Value::Null).await;
+    let mut again = build_dependent(&plane, "tls", "new").await;
+    field::set(&mut again, &["metadata", "namespace"], "default");
+    field::set(&mut again, &["metadata", "uid"], "5f0c2a00-0000-4000-8000-000000000001");
+    let key = Key::new("default", "", "configmaps", "default", "tls").expect("a key");
+    let put = quilt_objects::codec::record::put(&key, &again, bytes::Bytes::new()).into();
+    plane.replica.propose(Txn::new(Vec::new(), vec![put]).by(OPERATOR), Duration::from_secs(60)).await.expect("stored");
+    let conflicts = plane.plan(&json!({"undo": deleted})).await.conflicts;
+    assert!(matches!(&conflicts[..], [only] if only.contains("has created it again")), "{conflicts:?}");
+}
