@@ -47,6 +47,8 @@ pub struct BackupPassword {
 pub struct VolumeSource {
     /// The handle of a directory on the same node.
     pub volume: Option<String>,
+    /// The name of its PersistentVolume, and the uid of the claim that must still have that.
+    pub original: Option<Vec<String>>,
     /// A claim in the same namespace, which need not exist.
     pub claim: Option<String>,
     /// The ID of one of its backups.

@@ -2,7 +2,7 @@
 //! PersistentVolume. The answer is a write to the volume, so it is true at that moment, and outlives the node's disk.
 
 use quilt_api_types::agents::{VolumeCreation, VolumeDirectory};
-use quilt_api_types::volume_backups::FILLED;
+use quilt_api_types::volume_backups::{FILLED, VolumeSource};
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{self, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
@@ -64,6 +64,7 @@ pub(crate) async fn record_creation(
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;
+        directory.source.as_ref().map_or(Ok(()), |source| check_original(view, &volume, source))?;
         // Only the volume that was provisioned for this claim begins empty: any other names data that exists. And agents
         // of 0.3.0 recorded nothing, so a volume that is older than its Node may have had data on an earlier host.
         let is_provisioned =
@@ -90,6 +91,16 @@ pub(crate) async fn record_creation(
         )
     });
     Ok(Reply::ok(&written.await?.answer))
+}
+
+/// A clone is copied when its first Pod starts. By then the volume of its source may be that of another namespace.
+fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> Result<(), Problem> {
+    let Some([name, claim]) = source.original.as_deref() else { return Ok(()) };
+    let original = PERSISTENT_VOLUMES.get(view, clone.key.cluster(), "", name)?;
+    if original.is_some_and(|original| original.text(&["spec", "claimRef", "uid"]) == claim) {
+        return Ok(());
+    }
+    Err(refuse_volume(clone.name(), "is a clone, and its source has lost its volume: delete the claim"))
 }
 
 /// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until

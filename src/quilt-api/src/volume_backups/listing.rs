@@ -12,12 +12,14 @@ use crate::reply::Reply;
 use crate::{Quilt, query_value, refuse};
 
 /// The backups of a cluster outlive it. Nothing says any more whose they are, so only an admin key gets them.
-fn authorize(call: &Call<'_>, view: &View, (cluster, is_admin): (&str, bool), role: Role) -> Result<(), Problem> {
+/// Returns the ID of the tenant, which is empty for an operator.
+fn authorize(call: &Call<'_>, view: &View, (cluster, is_admin): (&str, bool), role: Role) -> Result<String, Problem> {
     if !is_admin {
-        return call.tenant_cluster(view, cluster)?.0.must_have(role);
+        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+        return tenant.must_have(role).map(|()| entry.cluster.tenant_id);
     }
     Call { role, idempotency: None, ..*call }.operator(view)?;
-    if is_segment(cluster) { Ok(()) } else { Err(refuse::not_found("cluster")) }
+    if is_segment(cluster) { Ok(String::new()) } else { Err(refuse::not_found("cluster")) }
 }
 
 pub(crate) async fn list(
@@ -27,7 +29,7 @@ pub(crate) async fn list(
     query: &str,
 ) -> Result<Reply, Problem> {
     let role = if query_value(query, "into").is_some() { Role::Owner } else { Role::View };
-    call.read(|view| authorize(call, view, (cluster, is_admin), role)).await?;
+    let tenant = call.read(|view| authorize(call, view, (cluster, is_admin), role)).await?;
     let [namespace, claim, into] = ["namespace", "claim", "into"].map(|field| match query_value(query, field) {
         Some(text) if !is_segment(text) => {
             let expected = "up to 253 letters, digits, '-', '.' and '_'";
@@ -38,7 +40,7 @@ pub(crate) async fn list(
     let (pattern, into) =
         (format!("{cluster}/{}/{}/snapshots", namespace?.unwrap_or("*"), claim?.unwrap_or("*")), into?);
     let (store, keys) = open_store(quilt, call).await?;
-    let mut backups = Vec::new();
+    let (_turn, mut backups) = (quilt.transfers.wait_for_turn(&tenant).await?, Vec::new());
     for file in store.list(pattern).await? {
         let [_, namespace, claim, _, id] = file.path.split('/').collect::<Vec<_>>()[..] else { continue };
         backups.push(VolumeBackup {

@@ -77,7 +77,9 @@ impl Policy {
         };
         let whole = || "1/1".to_owned();
         if let Some((verb, request)) = &self.request {
-            return Some((0, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
+            // Requests that follow each other must not keep other claims of the node waiting.
+            let at = status.answer.as_ref().map_or(0, |(_, last)| last.at.min(now));
+            return Some((at, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
         }
         let every = self.every_secs?;
         // A time in the future comes from a clock that was wrong, and must not put off all backups until then.

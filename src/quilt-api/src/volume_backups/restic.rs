@@ -4,6 +4,7 @@
 //! a new directory waits to be filled from it.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,11 +23,11 @@ use quilt_kube_api::write::Attempts;
 use quilt_kube_api::write::admission::reviews::Sent;
 use quilt_raft::View;
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::tasks::read_policy;
-use super::{BackupStore, conflict, find_claim, is_segment, open_store, read_source};
+use super::{BackupStore, StoredFile, conflict, find_claim, is_segment, open_store, read_source};
 use crate::agent::volumes::find;
 use crate::call::Call;
 use crate::{Quilt, refuse};
@@ -35,12 +36,12 @@ const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory with very many files.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// Each transfer has its file in memory. One cluster cannot take all places.
+/// Each transfer has its file in memory. One tenant cannot take all places.
 const TRANSFERS_MAX: usize = 8;
-const TRANSFERS_OF_CLUSTER_MAX: usize = 4;
+const TRANSFERS_OF_TENANT_MAX: usize = 4;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A pack arrives in this time at half a megabit a second.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The parts of a path.
 pub(crate) struct Address<'a> {
@@ -63,23 +64,23 @@ impl<'a> Address<'a> {
 /// Limits the transfers of a replica.
 pub(crate) struct Transfers {
     all: Arc<Semaphore>,
-    by_cluster: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    by_tenant: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self { all: Arc::new(Semaphore::new(TRANSFERS_MAX)), by_cluster: Mutex::default() }
+        Self { all: Arc::new(Semaphore::new(TRANSFERS_MAX)), by_tenant: Mutex::default() }
     }
 }
 
 impl Transfers {
-    async fn wait_for_turn(&self, cluster: &str) -> Result<[OwnedSemaphorePermit; 2], Problem> {
+    pub(super) async fn wait_for_turn(&self, tenant: &str) -> Result<Turn, Problem> {
         let own = {
-            let mut known = self.by_cluster.lock();
+            let mut known = self.by_tenant.lock();
             known.retain(|_, places| places.strong_count() > 0);
-            let own = known.get(cluster).and_then(Weak::upgrade);
-            let own = own.unwrap_or_else(|| Arc::new(Semaphore::new(TRANSFERS_OF_CLUSTER_MAX)));
-            known.insert(cluster.to_owned(), Arc::downgrade(&own));
+            let own = known.get(tenant).and_then(Weak::upgrade);
+            let own = own.unwrap_or_else(|| Arc::new(Semaphore::new(TRANSFERS_OF_TENANT_MAX)));
+            known.insert(tenant.to_owned(), Arc::downgrade(&own));
             own
         };
         let both = async { Some([own.acquire_owned().await.ok()?, Arc::clone(&self.all).acquire_owned().await.ok()?]) };
@@ -88,19 +89,26 @@ impl Transfers {
     }
 }
 
-/// Keeps the place of a transfer until its content is sent.
-struct Download {
-    content: Bytes,
-    _turn: [OwnedSemaphorePermit; 2],
-}
+type Turn = [OwnedSemaphorePermit; 2];
 
-impl AsRef<[u8]> for Download {
-    fn as_ref(&self) -> &[u8] {
-        &self.content
-    }
+/// Keeps the content and the place of its transfer until it is sent. A client that stops reading loses both.
+fn send_content(status: StatusCode, content: Bytes, turn: Turn) -> Response<Body> {
+    const CHUNK_BYTES: usize = 256 << 10;
+    let ((sender, mut chunks), length) = (mpsc::channel(1), (header::CONTENT_LENGTH, content.len().into()));
+    tokio::spawn(timeout(TRANSFER_TIMEOUT, async move {
+        let _turn = turn;
+        for chunk in content.chunks(CHUNK_BYTES) {
+            if sender.send(Ok::<_, Infallible>(Bytes::copy_from_slice(chunk))).await.is_err() {
+                return;
+            }
+        }
+    }));
+    respond(status, length, Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context))))
 }
 
 struct Repository {
+    /// Of the node.
+    tenant: String,
     cluster: String,
     path: String,
     grant: String,
@@ -124,7 +132,8 @@ fn find_repository(view: &View, call: &Call<'_>, address: &Address<'_>) -> Resul
     if !segments.into_iter().all(is_segment) {
         return Err(conflict("the source of the volume has an invalid name of a cluster or a claim"));
     }
-    Ok(Repository { path: segments.join("/"), cluster, grant: source.grant.unwrap_or_default() })
+    let tenant = agent.entry.cluster.tenant_id;
+    Ok(Repository { tenant, path: segments.join("/"), cluster, grant: source.grant.unwrap_or_default() })
 }
 
 pub(crate) async fn serve(
@@ -159,14 +168,16 @@ pub(crate) async fn serve(
         ("POST", "") => return Ok(Response::default()),
         _ => {}
     }
-    let turn = quilt.transfers.wait_for_turn(address.cluster).await?;
+    let turn = quilt.transfers.wait_for_turn(&repository.tenant).await?;
     if let Some(kind) =
         address.file.strip_suffix('/').filter(|kind| KINDS.contains(kind) && parts.method == Method::GET)
     {
         let files = store.list(format!("{}/{kind}", repository.path)).await?;
-        let entries = files.iter().map(|file| json!({"name": file.path.rsplit('/').next(), "size": file.bytes}));
-        let listed = Value::from_iter(entries).to_string();
-        return Ok(respond(StatusCode::OK, (header::CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE)), listed.into()));
+        let describe = |file: StoredFile| json!({"name": file.path.rsplit('/').next(), "size": file.bytes}).to_string();
+        let listed = format!("[{}]", Vec::from_iter(files.into_iter().map(describe)).join(","));
+        let mut response = send_content(StatusCode::OK, listed.into(), turn);
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE));
+        return Ok(response);
     }
     let place = find_place(address.file).ok_or_else(|| refuse::not_found("route"))?;
     transfer(store, format!("{}/{place}", repository.path), address.file, (parts, body), turn).await
@@ -185,7 +196,7 @@ async fn transfer(
     path: String,
     file: &str,
     (parts, body): (&Parts, Body),
-    turn: [OwnedSemaphorePermit; 2],
+    turn: Turn,
 ) -> Result<Response<Body>, Problem> {
     let missing = || refuse::not_found("file");
     match parts.method.as_str() {
@@ -197,8 +208,7 @@ async fn transfer(
             let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
             let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
             let content = store.read(path, range).await?.ok_or_else(missing)?;
-            let length = (header::CONTENT_LENGTH, content.len().into());
-            Ok(respond(status, length, Bytes::from_owner(Download { content, _turn: turn }).into()))
+            Ok(send_content(status, content, turn))
         }
         "POST" => {
             let content = receive(body).await?;
@@ -236,7 +246,7 @@ fn parse_range(header: &HeaderValue) -> Result<Option<Range<u64>>, Problem> {
 
 /// Does not use the memory for the bodies of other requests, which a few packs would take.
 async fn receive(body: Body) -> Result<Bytes, Problem> {
-    let (until, mut chunks, mut content) = (Instant::now() + UPLOAD_TIMEOUT, body.into_data_stream(), Vec::new());
+    let (until, mut chunks, mut content) = (Instant::now() + TRANSFER_TIMEOUT, body.into_data_stream(), Vec::new());
     let late = |_| refuse::with(Code::BodyTimeout, "the file did not arrive in time");
     while let Some(chunk) = timeout_at(until, chunks.next()).await.map_err(late)? {
         let chunk =

@@ -227,7 +227,7 @@ pub(super) async fn take_data_along(
         let fits = |it: &&VolumeBackup| it.namespace == namespace && it.claim == name;
         lines.push(match backups.iter().rfind(fits) {
             Some(backup) => {
-                claim.order_backup(backup, Some(source)).await?;
+                claim.order_backup(backup, Some(source), None).await?;
                 format!("{claim} will begin with backup {} of {} ago", shorten(backup), age(backup.taken_at, now()))
             }
             None => format!("warning: {claim} has no backup, and will begin empty"),

@@ -11,8 +11,8 @@ use crate::plan::Plan;
 use crate::view::{LoadError, View};
 
 pub(super) enum Source {
-    /// The directory of another claim.
-    Clone { handle: String, node: String },
+    /// The directory of another claim, with the name of its volume and its uid.
+    Clone { handle: String, node: String, original: [String; 2] },
     /// The ConfigMap that names a backup. It is an object of its own, since a StatefulSet may be the one that creates the claim.
     Backup(StoredObject),
 }
@@ -25,7 +25,7 @@ impl Source {
     /// What the agent is told. A backup is restored once, so its ConfigMap goes when the volume comes.
     pub(super) fn consume(&self, plan: &mut Plan) -> Value {
         match self {
-            Self::Clone { handle, .. } => json!({"volume": handle}),
+            Self::Clone { handle, original, .. } => json!({"volume": handle, "original": original}),
             Self::Backup(order) => {
                 plan.delete(&order.key, order.revision);
                 let field = |name| Some((name, order.value["data"][name].as_str()?));
@@ -72,7 +72,10 @@ pub(super) fn find(view: &View<'_>, claim: &StoredObject) -> Result<Result<Optio
             refuse("is larger than this claim")
         }
         Location::Directory { node, .. } if view.cluster.node(&node).is_none() => refuse("has lost its node"),
-        Location::Directory { handle, node, .. } => Ok(Ok(Some(Source::Clone { handle, node }))),
+        Location::Directory { handle, node, .. } => {
+            let original = [volume.name(), original.uid()].map(str::to_owned);
+            Ok(Ok(Some(Source::Clone { handle, node, original })))
+        }
         _ => refuse(&format!("is no volume of {LOCAL_VOLUMES}")),
     }
 }

@@ -120,8 +120,8 @@ fn read_command(annotations: &BTreeMap<String, String>, name: &str) -> Result<Op
     let listed = serde_json::from_str(text).ok().filter(|arguments: &Vec<String>| !arguments.is_empty());
     let command = listed.unwrap_or_else(|| ["sh", "-c", text].map(str::to_owned).into());
     let limit = annotations.get(TIMEOUT).map_or(Some(DEFAULT_TIMEOUT), |text| duration::parse_timeout(text));
-    let limit = limit.filter(|limit| (1..=86_400).contains(&limit.as_secs()));
-    Ok(Some((command, limit.ok_or_else(|| format!("{TIMEOUT} must be a time from 1s to 24h"))?)))
+    let limit = limit.filter(|limit| (1..=3_600).contains(&limit.as_secs()));
+    Ok(Some((command, limit.ok_or_else(|| format!("{TIMEOUT} must be a time from 1s to 1h"))?)))
 }
 
 #[cfg(test)]

@@ -94,10 +94,10 @@ async fn clean_up(pods: &Pods) {
 fn list_volumes(pods: &Pods) -> Vec<String> {
     let entries = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten();
     let mut names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    for state in if names.is_empty() { Vec::new() } else { pods.all() } {
-        let references = state.assignment.borrow().references.clone().unwrap_or_default();
-        let existing = Vec::from_iter(references.directories().filter(|it| names.contains(&it.name)));
-        names.extend(existing.into_iter().map(|directory| directory.volume.clone()));
+    // Also if the directory is lost, so that its backups fail visibly.
+    for references in pods.all().iter().filter_map(|state| state.references()) {
+        let known = Vec::from_iter(references.directories().filter(|it| it.mark.is_some() || names.contains(&it.name)));
+        names.extend(known.into_iter().map(|directory| directory.volume.clone()));
     }
     let is_name = |name: &String| {
         name.starts_with(|first: char| first.is_ascii_alphanumeric())

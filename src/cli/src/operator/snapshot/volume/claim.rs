@@ -119,9 +119,18 @@ impl Claim<'_> {
     }
 
     /// Has the next volume of a claim with this name begin with a backup, which may be of another `cluster`.
-    pub(super) async fn order_backup(&self, backup: &VolumeBackup, cluster: Option<&str>) -> anyhow::Result<()> {
+    /// `manifest` is the claim that is going to be created.
+    pub(super) async fn order_backup(
+        &self,
+        backup: &VolumeBackup,
+        cluster: Option<&str>,
+        manifest: Option<&Value>,
+    ) -> anyhow::Result<()> {
         let (all, name) = (self.collection("configmaps"), format!("{}{RESTORE_SUFFIX}", self.name));
         let mut data = json!({"claim": backup.claim, "backup": backup.id});
+        if let Some(manifest) = manifest {
+            data["manifest"] = manifest.to_string().into();
+        }
         if let Some(cluster) = cluster {
             (data["cluster"], data["grant"]) = (json!(cluster), json!(backup.grant));
         }

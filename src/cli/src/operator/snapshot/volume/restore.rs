@@ -10,7 +10,7 @@ use quilt_api_types::volume_backups::{REQUEST, VolumeBackup, VolumeSource, Volum
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use quilt_values::field::{self, text_or_empty};
-use quilt_values::volumes::{self, BoundVolume, Location, SOURCE};
+use quilt_values::volumes::{self, BoundVolume, Location, RESTORE_SUFFIX, SOURCE};
 use quilt_values::well_known::LOCAL_VOLUMES;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -65,7 +65,18 @@ impl Restore {
         let target = Claim { name: self.to.as_deref().unwrap_or(source.name), ..source };
         let backup = self.choose(source, source.list_backups(&scope.connection).await?)?;
         let (old, users) = (target.read().await?, target.list_users().await?);
-        let new = build_claim(target, old.as_ref(), source.read().await?.as_ref());
+        let order = format!("{}/{}{RESTORE_SUFFIX}", target.collection("configmaps"), target.name);
+        // An earlier run may have been interrupted after it has deleted the claim.
+        let earlier =
+            target.get(&order).await?.and_then(|it| serde_json::from_str(it["data"]["manifest"].as_str()?).ok());
+        let (own, original) = (old.clone().or(earlier), source.read().await?);
+        let new = build_claim(target, own.as_ref(), original.as_ref());
+        if own.is_none() && original.is_none() {
+            output::note(&format!(
+                "warning: {target} does not exist, so it is created with 1Gi and without a schedule of backups; to choose \
+                 those, create it first, without a Pod"
+            ));
+        }
         check_class(target, &new).await?;
         // One that is not bound yet finds the backup as it is.
         let is_pending =
@@ -91,7 +102,7 @@ impl Restore {
         set_policy(target, held, "Retain").await?;
         let is_awaited = users.iter().any(|pod| old.is_none() || !is_placed(pod) || has_controller(pod));
         let restored = async {
-            target.order_backup(&backup, None).await?;
+            target.order_backup(&backup, None, Some(&new)).await?;
             cluster.session.persist();
             if waiting.is_none() {
                 replace(target, old.as_ref(), &new).await?;
@@ -103,6 +114,20 @@ impl Restore {
             set_policy(target, held, "Delete").await?;
             output::line(&format!("restored {target} from backup {id} on node '{node}'"));
             return Ok(());
+        }
+        if restored.is_err()
+            && let Ok(Some(left)) = target.get(&order).await
+        {
+            let is_untouched = |now: &Value| old.as_ref().is_some_and(|old| is_same_and_live(old, now));
+            if target.read().await?.as_ref().is_some_and(is_untouched) {
+                target.delete(&order, &left, None).await?;
+                set_policy(target, held, "Delete").await?;
+                return restored.map(drop);
+            }
+            let name = text_or_empty(&left, &NAME);
+            output::note(&format!(
+                "note: ConfigMap '{name}' stays, so the next claim with that name begins with the backup"
+            ));
         }
         if let Some(name) = held {
             output::note(&format!("note: PersistentVolume '{name}' has the former data, and now the policy Retain"));
@@ -119,6 +144,10 @@ impl Restore {
         let missing = || Failure::NotFound(format!("{claim} has no backup {wanted}").trim_end().to_owned());
         backups.pop().ok_or_else(missing).hint("quiltd backup volume list shows them")
     }
+}
+
+fn is_same_and_live(old: &Value, now: &Value) -> bool {
+    now["metadata"]["uid"] == old["metadata"]["uid"] && now["metadata"]["deletionTimestamp"].is_null()
 }
 
 fn is_placed(pod: &Value) -> bool {
