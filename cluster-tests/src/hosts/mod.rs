@@ -130,11 +130,11 @@ impl Hosts {
         serde_json::from_str(&self.run(script).await?).with_context(|| format!("{script} prints no JSON"))
     }
 
-    /// Runs the commands of a page unchanged. Later scripts have its variables.
+    /// Runs the commands of a page unchanged. Later scripts have its variables and functions.
     pub async fn follow(&self, page: &Page) -> Result<()> {
         for block in &page.blocks {
             let place = format!("{}:{}", page.name, block.line);
-            let script = format!("exec 2>&1\n{}{{ export -p; umask -p; }} > /run/variables", block.text);
+            let script = format!("exec 2>&1\n{}{{ export -p; declare -f; umask -p; }} > /run/variables", block.text);
             let printed = self.run(&script).await.with_context(|| place.clone())?;
             if let Some(shown) = &block.output {
                 ensure!(pages::matches_output(shown, &printed), "{place} shows:\n{shown}── but printed:\n{printed}");

@@ -47,6 +47,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",
     "docs/operate/support.md",
+    "docs/start/database.md",
     "docs/start/install.md",
     "docs/start/undo.md",
 ];

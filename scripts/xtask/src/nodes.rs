@@ -15,14 +15,20 @@ const DEBIAN: &str = "base-files bash busybox-static containerd containernetwork
     findutils grep iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool restic \
     rsyslog rsyslog-kubernetes runc sed tar util-linux";
 
-const CONDA: [&str; 4] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4", "seaweedfs==4.18"];
+const CONDA: [&str; 5] = [
+    "kubernetes-node==1.34.3",
+    "kubernetes-client==1.34.3",
+    "coredns==1.8.4",
+    "seaweedfs==4.18",
+    "kubernetes-helm==4.2.0",
+];
 
 /// What the hosts get of the packages in [`CONDA`].
-const CONDA_PROGRAMS: [&str; 6] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed"];
+const CONDA_PROGRAMS: [&str; 7] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed", "helm"];
 
 /// Returns the root of the file system.
 pub(crate) fn ensure() -> Result<PathBuf> {
-    ensure_system("nodes", debian::RELEASE, "")
+    ensure_system("nodes", debian::RELEASE, "postgresql-17")
 }
 
 /// The same in another entry of the cache, of any release and with more packages.

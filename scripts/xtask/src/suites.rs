@@ -53,6 +53,13 @@ const SUITES: &[Suite] = &[
         paths: "cluster-tests/conformance/*",
     },
     Suite {
+        name: "storage",
+        budget: 200,
+        tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
+        paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
+            src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
+    },
+    Suite {
         name: "containers",
         budget: 320,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],

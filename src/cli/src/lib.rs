@@ -76,7 +76,7 @@ pub(crate) struct Cli {
 }
 
 const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd setup server\n  quiltd status\n  quiltd workload create web --replicas 3 -- sleep 3600\n  \
-                          quiltd help operator snapshot restore\n\n\
+                          quiltd help backup restore\n\n\
                           Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable or no leader, \
                           5 refused as unsafe, 6 timeout.";
 

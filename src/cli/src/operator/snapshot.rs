@@ -126,7 +126,6 @@ enum SnapshotVerb {
 impl Snapshot {
     /// Has each claim of a new cluster, which has no nodes yet, begin with the newest backup of the claim with the same name in
     /// the cluster `source`. Returns a line about each claim.
-    #[expect(dead_code, reason = "quiltd restore --into has no flag for it yet")]
     pub(crate) async fn take_data_along(
         connection: &Connection,
         source: &str,

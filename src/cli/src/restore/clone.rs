@@ -2,6 +2,7 @@
 
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use quilt_api_types::clusters::{Cluster, Clusters, NewCluster};
 use quilt_api_types::restore::{self, RestoreRequest};
 use quilt_host::exit::{self, Failure, Hinted};
@@ -14,6 +15,7 @@ use super::{Restore, SERVER_TIME, count_objects, export, plan, source};
 use crate::client::session::{Limit, Session};
 use crate::client::{Connection, whole_seconds};
 use crate::format::Detail;
+use crate::operator::Snapshot;
 use crate::scope::{CLUSTERS, TenantCluster, is_missing};
 use crate::tenant;
 
@@ -50,14 +52,22 @@ impl Restore {
             "plan: create cluster '{name}'{owner} with {what} of '{}' at revision {revision}",
             source.name
         ));
-        self.say("note: nodes, keys and the contents of volumes are not copied");
+        self.say(if self.with_data {
+            "note: nodes and keys are not copied; claims begin with their newest backups"
+        } else {
+            "note: nodes, keys and the contents of volumes are not copied"
+        });
         if self.dry_run {
             self.say("nothing was changed; the objects can only be checked once the cluster exists");
             let cluster = Cluster { name: name.to_owned(), ..Cluster::default() };
             return self.output.show(&Cloned { cluster, objects, restore: None }, |_| {});
         }
         self.confirm.ask(&format!("create cluster '{name}'?"))?;
-        let (cluster, done) = create(&connection, &session, &self.copy_settings(source, name), &request).await?;
+        let original = self.with_data.then(|| source.id.clone());
+        let new = self.copy_settings(source, name);
+        let (cluster, mut done, data) = create((&connection, &session), &new, &request, original.as_deref()).await?;
+        done.notes.retain(|note| !self.with_data || !note.starts_with("The contents of volumes"));
+        data.iter().for_each(|line| self.say(line));
         let noted: Vec<_> = done.changes.iter().filter(|change| !change.notes.is_empty()).cloned().collect();
         plan::list_changes(&noted, Detail::Wide).iter().for_each(|line| self.say(line));
         done.notes.iter().for_each(|note| self.say(&format!("note: {note}")));
@@ -98,25 +108,29 @@ impl Restore {
     }
 }
 
+/// With the ID of an `original`, the claims get its backups. The lines say which.
 async fn create(
-    connection: &Connection,
-    session: &Session,
+    (connection, session): (&Connection, &Session),
     new: &NewCluster,
     request: &RestoreRequest,
-) -> anyhow::Result<(Cluster, restore::Restore)> {
+    original: Option<&str>,
+) -> anyhow::Result<(Cluster, restore::Restore, Vec<String>)> {
     // From its first poll on, Ctrl-C does not end the process.
     let mut interrupted = std::pin::pin!(signals::termination());
     ensure!(interrupted.as_mut().now_or_never().is_none(), "interrupted");
     let created: Cluster = session.request(&Method::POST, CLUSTERS, new).await?;
     let fill = async {
-        plan::execute(&TenantCluster::open(&created.id, connection.with_extra_time(SERVER_TIME))?, request).await
+        let cluster = TenantCluster::open(&created.id, connection.with_extra_time(SERVER_TIME))?;
+        let done = plan::execute(&cluster, request).await?;
+        let data = original.map(|original| Snapshot::take_data_along(connection, original, &cluster));
+        Ok((done, OptionFuture::from(data).await.transpose()?.unwrap_or_default()))
     };
     let filled = tokio::select! {
         filled = fill => filled,
         () = interrupted => Err(anyhow!("interrupted")),
     };
     let error = match filled {
-        Ok(done) => return Ok((created, done)),
+        Ok((done, data)) => return Ok((created, done, data)),
         Err(error) => error,
     };
     let Cluster { id, name, .. } = created;

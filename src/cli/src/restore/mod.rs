@@ -52,7 +52,7 @@ pub(crate) struct Restore {
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "POINT")]
     at: Option<String>,
     /// The state in a file of quiltd cluster export (- for standard input), or with the admin key in a backup: a file, or
-    /// a name from quiltd operator snapshot list.
+    /// a name from quiltd backup list.
     #[arg(long, conflicts_with = "at", value_name = "SOURCE")]
     from: Option<PathBuf>,
     /// File with the root key of a backup file; by default the key is read from the control plane, and not stored.
@@ -67,6 +67,9 @@ pub(crate) struct Restore {
     /// Delete the new cluster after this time, such as 2h.
     #[arg(long, requires = "into", conflicts_with = "prune", value_parser = duration, value_name = "DURATION")]
     ttl: Option<Duration>,
+    /// Let the claims of the new cluster begin with the newest backups of their originals. Needs the role owner.
+    #[arg(long, requires = "into", conflicts_with = "prune")]
+    with_data: bool,
     /// Also delete the selected objects that the source does not have.
     #[arg(long, conflicts_with = "into")]
     prune: bool,

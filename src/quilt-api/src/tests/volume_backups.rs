@@ -174,3 +174,15 @@ async fn a_request_wakes_the_node_and_ends_with_its_report() {
     }
     assert_eq!(poll(0).await, json!([]));
 }
+
+#[tokio::test]
+async fn a_clone_is_copied_only_while_its_source_has_its_volume() {
+    let (plane, node) = start().await;
+    bind(&plane, &node, "data", [json!({}), json!({})]).await;
+    for (claim, status) in [("former", 409), ("data", 200)] {
+        let source = json!({"volume": "pvc-data", "original": ["pvc-data", claim]});
+        bind(&plane, &node, "copy", [json!({}), json!({SOURCE: source.to_string()})]).await;
+        let body = json!({"mark": "filled5f", "is_found": false});
+        plane.agent(&node, "POST", "volumes/pvc-copy/creation", body).await.expect(status);
+    }
+}

@@ -52,7 +52,7 @@ export function render() {
 
 /** @param {Schedule} schedule */
 function drawSchedule({ every_seconds, keep, keep_daily, keep_weekly, target }) {
-  const noBucket = html`None. To add one, see<br><code>quiltd operator snapshot schedule --help</code>`;
+  const noBucket = html`None. To add one, see<br><code>quiltd backup schedule --help</code>`;
   return facts([
     ['Taken', every_seconds ? `Every ${exactDuration(every_seconds)}` : badge('warn', 'Off')],
     ['Kept', `The newest ${keep}, ${keep_daily} daily and ${keep_weekly} weekly`],
@@ -103,7 +103,7 @@ function openBackup() {
   openDialog({
     title: 'Back up now',
     intro: `Replica ${connection.info?.replica} takes and verifies a backup, and uploads it if there is a bucket.`,
-    command: () => 'quiltd operator snapshot take',
+    command: () => 'quiltd backup take',
     confirm: 'Back up',
     run: async () => {
       /** @type {BackupList} */
@@ -125,7 +125,7 @@ function openSchedule({ every_seconds, keep, keep_daily, keep_weekly }) {
       { name: 'keep-daily', label: 'Daily backups to keep', value: `${keep_daily}`, ...number },
       { name: 'keep-weekly', label: 'Weekly backups to keep', value: `${keep_weekly}`, ...number },
     ],
-    command: (values) => `quiltd operator snapshot schedule ${shell(...flags({ off: !values.every, ...values }))}`,
+    command: (values) => `quiltd backup schedule ${shell(...flags({ off: !values.every, ...values }))}`,
     confirm: 'Save',
     run: async ({ every, ...kept }) => {
       const numbers = Object.entries(kept).map(([name, value]) => [name.replace('-', '_'), Number(value)]);
@@ -144,7 +144,7 @@ function openVerification({ name }, title) {
   openDialog({
     title: `Verify the ${title}`,
     intro: 'The replica opens it as for a restore. The command also checks each row.',
-    command: () => `quiltd operator snapshot verify ${shell(name)} --root-key root.key`,
+    command: () => `quiltd backup verify ${shell(name)} --root-key root.key`,
     confirm: 'Verify',
     run: async (_values, _plan, _progress, signal) => {
       const { clusters } = await readClusters(name, signal);

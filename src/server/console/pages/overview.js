@@ -30,7 +30,7 @@ const REMEDIES = [
   ],
   [/^degraded|far behind/, 'Look why on the host of that replica, and start it if it has stopped:', READ_LOG],
   [/root key/, 'Keep a copy of the root key away from the replicas:', 'quiltd operator keys export root.key'],
-  [/backup/, 'Take a backup now, which shows what fails:', 'quiltd operator snapshot take'],
+  [/backup/, 'Take a backup now, which shows what fails:', 'quiltd backup take'],
   [/certificate/, 'See which certificates need renewal:', 'quiltd operator certs list'],
   [/clock/, 'Check the time service on that host:', 'timedatectl status'],
   [/disk/, 'Check the disk of the data directory on that host:', 'df -h /var/lib/quiltd'],

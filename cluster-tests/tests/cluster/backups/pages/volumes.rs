@@ -72,12 +72,27 @@ kubectl get pvc data-db-0 -o 'jsonpath={.metadata.annotations}' | grep backup-ke
 kubectl uncordon --selector "kubernetes.io/hostname!=$node"
 "#;
 
-/// The files of a host are in its memory. The backups are older than the root key.
+/// The files of a host are in its memory.
+const DESTROY_HOST: &str =
+    r#"n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n"#;
+
+/// The backups are older than the root key.
 const LOSE_NODE: &str = r#"
 quiltd operator keys rotate-root --yes
-n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n
 kubectl delete node "$node"
 await eval '[ "$(kubectl get pod db-0 -o "jsonpath={.status.phase}")" = Pending ]'
+"#;
+
+/// A new host joins the clone, and its database has the rows.
+const CLONE_WITH_DATA: &str = r#"
+quiltd restore --into copy --with-data --yes | tee cloned
+grep "claim 'shop/dumps-db-0' will begin with backup" cloned
+grep "claim 'shop/data-db-0' has no backup" cloned
+cluster=$(sed -n "s/^created cluster 'copy' with ID //p" cloned)
+quiltd kubeconfig --cluster $cluster --token-file default.key > copy.kubeconfig
+KUBECONFIG=copy.kubeconfig
+QUILTD_TOKEN_FILE=default.key start-agents 3 < /dev/null
+sql 'select * from orders' | grep desk
 "#;
 
 #[tokio::test]
@@ -86,14 +101,35 @@ async fn a_claim_outlives_its_node_and_crashes_of_its_agent() -> Result<()> {
     add_logs(&hosts, follow(&hosts).await).await
 }
 
-async fn follow(hosts: &Hosts) -> Result<()> {
-    let (before, after) = split_page(PAGE, "volume restore")?;
+#[tokio::test]
+async fn a_database_survives_three_accidents() -> Result<()> {
+    let hosts = Hosts::start(5).await?;
+    let (before, after) = split_page("docs/start/database.md", "delete node")?;
+    let follow = async {
+        start_with_bucket(&hosts).await?;
+        hosts.run("serve-images postgres").await?;
+        hosts.follow(&before).await?;
+        hosts
+            .run(&format!("node=$(kubectl -n shop get pod db-0 -o 'jsonpath={{.spec.nodeName}}')\n{DESTROY_HOST}"))
+            .await?;
+        hosts.follow(&after).await?;
+        hosts.run(CLONE_WITH_DATA).await.map(drop)
+    };
+    add_logs(&hosts, follow.await).await
+}
+
+async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
     start_store_and_replicas(hosts).await?;
     hosts.start_agents(&[4, 5], "").await?;
     hosts.run(CREATE_BUCKET).await?;
-    hosts.follow(&split_page("docs/operate/backup-s3.md", "keys export")?.0).await?;
+    hosts.follow(&split_page("docs/operate/backup-s3.md", "keys export")?.0).await
+}
+
+async fn follow(hosts: &Hosts) -> Result<()> {
+    let (before, after) = split_page(PAGE, "volume restore")?;
+    start_with_bucket(hosts).await?;
     hosts.follow(&before).await?;
-    for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, LOSE_NODE] {
+    for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, &format!("{DESTROY_HOST}{LOSE_NODE}")] {
         hosts.run(&format!("{FUNCTIONS}{script}")).await?;
     }
     hosts.follow(&after).await

@@ -47,7 +47,8 @@ fn a_clone_is_beside_its_source() {
     let mut world = start();
     let clone =
         add_claim(&mut world, "clone", ("2Gi", "n2"), &json!({"kind": "PersistentVolumeClaim", "name": "original"}));
-    let source = json!({"volume": "pvc-uid-persistentvolumeclaims-original"});
+    let uid = "uid-persistentvolumeclaims-original";
+    let source = json!({"volume": format!("pvc-{uid}"), "original": [format!("pvc-{uid}"), uid]});
     assert_eq!(describe_volume(&world, &clone), Some((json!("n1"), source)));
 }
 

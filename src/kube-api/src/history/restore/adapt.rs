@@ -23,8 +23,11 @@ use crate::store::directory::Cluster;
 use crate::store::record;
 use crate::write::metadata;
 
-/// Annotations of a claim or a volume that record its binding.
-const BINDING: [&str; 5] = [
+/// Annotations of a claim or a volume that record its binding, and what its node has reported.
+const BINDING: [&str; 8] = [
+    quilt_values::volumes::SOURCE,
+    quilt_values::volumes::USED,
+    quilt_api_types::volume_backups::STATUS,
     BIND_COMPLETED,
     BOUND_BY_CONTROLLER,
     SELECTED_NODE,
