@@ -7,6 +7,8 @@ use crate::Strings;
 
 /// Most CSI drivers of a node.
 pub const DRIVERS_MAX: usize = 32;
+/// The largest size of a claim that a node reports: 4 PiB.
+pub const BYTES_MAX: i64 = 1 << 52;
 /// Most volumes that a node has attached.
 pub const VOLUMES_IN_USE_MAX: usize = 1_024;
 
@@ -98,7 +100,8 @@ pub struct CsiAttachment {
 pub struct VolumeSize {
     /// Its name in the Pod.
     pub volume: String,
-    pub bytes: u64,
+    #[schemars(range(min = 0, max = BYTES_MAX))]
+    pub bytes: i64,
 }
 
 /// The claim whose files were measured.

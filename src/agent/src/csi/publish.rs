@@ -263,7 +263,7 @@ impl Csi {
             secrets: volume.expand_secrets,
         };
         call(driver.client.clone().node_expand_volume(with_deadline(request))).await?;
-        let size = VolumeSize { volume: wanted.volume.clone(), bytes: bytes.unsigned_abs() };
+        let size = VolumeSize { volume: wanted.volume.clone(), bytes };
         Ok(self.session.record_expansion(&wanted.placement, &size).await?)
     }
 

@@ -155,6 +155,7 @@ fn find_end_of_keeping(view: &View<'_>, volume: &StoredObject, now: Timestamp) -
     Ok(since.map(|since| since.plus_secs(view.settings.history_window_secs)).filter(|end| now < *end))
 }
 
+/// An undo looks for this Pod, and binds no claim to a volume that has it.
 fn cleaner_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
     view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
 }

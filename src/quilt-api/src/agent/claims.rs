@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quilt_api_types::storage::{MeasuredClaim, VolumeSize};
+use quilt_api_types::storage::{BYTES_MAX, MeasuredClaim, VolumeSize};
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{self, PERSISTENT_VOLUME_CLAIMS, StoredObject};
@@ -86,11 +86,12 @@ impl FoundVolume {
 pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;
+    fields::in_range("bytes", bytes, 0, BYTES_MAX)?;
     let written = request.call.write(|view| {
         let found = request.find_volume(view, &volume)?;
         let [claim, volume] = found.read_claim(view)?;
         let size = volumes::bytes(&volume, &["spec", "capacity", "storage"]).unwrap_or_default();
-        if !condition::is_true(&claim, RESIZE_PENDING) || bytes < size.unsigned_abs() {
+        if !condition::is_true(&claim, RESIZE_PENDING) || bytes < size {
             return Ok(WritePlan::Unchanged(()));
         }
         let finish = |claim: &mut Value| {
@@ -111,7 +112,8 @@ pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Va
 pub(crate) async fn record_usage(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;
-    let used = Quantity::whole(i64::try_from(bytes).unwrap_or(i64::MAX) >> 20 << 20, Format::BinarySi);
+    fields::in_range("bytes", bytes, 0, BYTES_MAX)?;
+    let used = Quantity::whole(bytes >> 20 << 20, Format::BinarySi);
     let written = request.call.write(|view| {
         let found = request.find_volume(view, &volume)?;
         let [claim, volume] = found.read_claim(view)?;

@@ -127,7 +127,7 @@ const fn is_short([total, available, ..]: Figures) -> bool {
 /// Returns whether the control plane has answered.
 async fn report(session: &Session, state: &PodState, volume: String, usage: DiskUsage, disk: Figures) -> bool {
     let placement = state.assignment.borrow().placement_id.clone();
-    match session.record_usage(&placement, &VolumeSize { volume, bytes: usage.bytes }).await {
+    match session.record_usage(&placement, &VolumeSize { volume, bytes: usage.bytes.cast_signed() }).await {
         Ok(claim) => {
             for (reason, message) in list_warnings(&claim, usage.bytes, disk) {
                 state.report_event(EventType::Warning, reason, &message);
