@@ -76,7 +76,10 @@ impl AgentError {
             Self::NameTaken { .. } => Some("remove the old node with kubectl delete node, or choose another --name"),
             Self::OtherName { .. } => Some("leave out --name; or, to join as a new node, first run quiltd agent reset"),
             Self::OtherCluster { .. } => Some("use another --data-dir for another cluster"),
-            Self::NodeRemoved { .. } => Some("to join as a new node, start the agent with a new --join-token-file"),
+            Self::NodeRemoved { .. } => Some(
+                "to join as a new node, start the agent with a new --join-token-file; if its cluster was deleted by mistake, \
+                 run quiltd cluster undelete and start the agent again",
+            ),
             Self::DirectoryInUse { .. } => Some("stop the other agent, or use another --data-dir"),
             Self::OtherRuntime { .. } => {
                 Some("start the agent with those flags, or remove all that it has made with quiltd agent reset")

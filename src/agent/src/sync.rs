@@ -325,17 +325,25 @@ impl Sync {
         for managed in self.pods.values() {
             managed.reporter.abort();
             let grace = managed.handle.assignment.borrow().pod.grace().min(SHUTDOWN_GRACE_MAX);
-            let cause = if self.session.is_removed() { StopCause::Removed } else { StopCause::AgentShutdown };
-            managed.handle.stop(grace, cause);
+            if self.session.is_removed() {
+                managed.stop(grace, &self.finished, self.node);
+            } else {
+                managed.handle.stop(grace, StopCause::AgentShutdown);
+            }
             managed.handle.abandon_volumes();
         }
         let mut last = Vec::new();
         for (uid, ManagedPod { handle, .. }) in std::mem::take(&mut self.pods) {
             let _panicked = handle.task.await;
+            let (assignment, seen) = (handle.assignment.borrow().clone(), handle.observed.borrow().clone());
             if self.session.is_removed() {
+                // Its cluster may be undeleted.
+                let has_run = seen.records().any(|record| record.container_id.is_some());
+                if has_run && !assignment.pod.may_restart() && self.finished.find(&uid).is_none() {
+                    self.finished.store(&uid, &failed("the Pod was stopped because its node or cluster was deleted"));
+                }
                 self.supervisor.delete(&uid);
             }
-            let (assignment, seen) = (handle.assignment.borrow().clone(), handle.observed.borrow().clone());
             last.extend(reports.then(|| report::send_once(&self.session, assignment, seen, self.node)));
         }
         let _control_plane_is_down = timeout(LAST_REPORTS_TIMEOUT, join_all(last)).await;

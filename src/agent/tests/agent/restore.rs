@@ -84,3 +84,21 @@ async fn an_interruption_makes_the_agent_report_again() {
     plane.report("gone", "its end again", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
 }
+
+/// The cluster is deleted, which stops the pod, and is undeleted.
+#[tokio::test]
+async fn a_pod_that_never_restarts_does_not_run_again_after_an_undelete() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    plane.place("job", "Never", &["/bin/sleep", "1000"]);
+    plane.report("job", "running", |report| report["state"] == "running").await;
+    plane.change(|state| state.removed = true);
+    agent.result().await.expect_err("removed");
+    plane.change(|state| {
+        state.removed = false;
+        state.reports.clear();
+    });
+    let agent = Agent::start(plane.options("data"));
+    assert_eq!(plane.report("job", "any report", |_| true).await["state"], "failed");
+    agent.stop().await.expect("stops");
+}

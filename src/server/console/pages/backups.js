@@ -96,7 +96,8 @@ function drawList({ replica, backups, errors }) {
   ];
   const empty = card('', emptyState('No backups yet', `Replica ${replica} has none on its disk.`, 'backups'));
   return html`${errors.map((error) => notice('bad', error))}
-    ${table({ label: 'Backups', rows: backups, key: ({ name }) => name, columns, empty, sortBy: '-Taken' })}`;
+    ${table({ label: 'Backups', rows: backups, key: ({ name }) => name, columns, empty, sortBy: '-Taken' })}
+    <p class="muted">Each replica keeps its own files. These are those of replica ${replica}, which answers now.</p>`;
 }
 
 function openBackup() {
