@@ -66,7 +66,12 @@ impl Restore {
         let original = self.with_data.then(|| source.id.clone());
         let new = self.copy_settings(source, name);
         let (cluster, mut done, data) = create((&connection, &session), &new, &request, original.as_deref()).await?;
-        done.notes.retain(|note| !self.with_data || !note.starts_with("The contents of volumes"));
+        // The control plane does not know that the data follows.
+        let is_outdated =
+            |note: &str| note.starts_with("The contents of volumes") || note.ends_with("without the data");
+        for notes in done.changes.iter_mut().map(|change| &mut change.notes).chain([&mut done.notes]) {
+            notes.retain(|note| !(self.with_data && is_outdated(note)));
+        }
         data.iter().for_each(|line| self.say(line));
         let noted: Vec<_> = done.changes.iter().filter(|change| !change.notes.is_empty()).cloned().collect();
         plan::list_changes(&noted, Detail::Wide).iter().for_each(|line| self.say(line));

@@ -83,16 +83,18 @@ kubectl delete node "$node"
 await eval '[ "$(kubectl get pod db-0 -o "jsonpath={.status.phase}")" = Pending ]'
 "#;
 
-/// A new host joins the clone, and its database has the rows.
+/// A new host joins the clone, and its claim has the dump.
 const CLONE_WITH_DATA: &str = r#"
 quiltd restore --into copy --with-data --yes | tee cloned
 grep "claim 'shop/dumps-db-0' will begin with backup" cloned
 grep "claim 'shop/data-db-0' has no backup" cloned
+[ -z "$(grep 'without the data' cloned)" ]
 cluster=$(sed -n "s/^created cluster 'copy' with ID //p" cloned)
 quiltd kubeconfig --cluster $cluster --token-file default.key > copy.kubeconfig
 KUBECONFIG=copy.kubeconfig
 QUILTD_TOKEN_FILE=default.key start-agents 3 < /dev/null
-sql 'select * from orders' | grep desk
+kubectl -n shop rollout status statefulset/db --timeout=3m
+ssh -n 10.0.0.3 'grep desk /var/lib/quilt-agent/volumes/*/dump.sql'
 "#;
 
 #[tokio::test]
