@@ -118,6 +118,8 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
         Ok(())
     })
     .await?;
+    // Otherwise their volumes would stay for an hour.
+    kubectl.run(&["annotate", "storageclass", "local-path", "volumes.quilt.sh/keep-deleted=false"]).await?;
     let before = objects(&kubectl, &kinds).await?;
 
     let mut projects = Vec::new();
