@@ -475,7 +475,10 @@ async fn route(
             json_answer(200, &json!({"tokens": [token]}))
         }
         other => {
-            let id = other.strip_prefix("placements/")?.strip_suffix("/report")?.to_owned();
+            let Some(id) = other.strip_prefix("placements/").and_then(|rest| rest.strip_suffix("/report")) else {
+                return refuse(404, "NOT_FOUND");
+            };
+            let id = id.to_owned();
             let mut state = state.lock().expect("lock");
             let Some(entry) = state.assignments.get(&id) else {
                 return refuse(404, "NOT_FOUND");

@@ -63,7 +63,14 @@ async fn a_client_that_accepts_only_protobuf_gets_it() {
     plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201);
     for query in ["", "?limit=1", "?labelSelector=none"] {
         let path = format!("{CONFIG_MAPS}{query}");
-        assert_eq!(get(path.clone(), PROTOBUF).await, plane.get(&path).await.expect(200), "{query}");
+        let mut both = [get(path.clone(), PROTOBUF).await, plane.get(&path).await.expect(200)];
+        for list in &mut both {
+            // A token has the time of its request, so the pages that it leads to are compared.
+            if let Some(token) = list["metadata"]["continue"].as_str() {
+                list["metadata"]["continue"] = plane.get(&format!("{path}&continue={token}")).await.expect(200);
+            }
+        }
+        assert_eq!(both[0], both[1], "{query}");
     }
     let list = get(format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Da"), METADATA).await;
     assert_eq!(list["kind"], "PartialObjectMetadataList");
