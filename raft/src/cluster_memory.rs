@@ -1,8 +1,9 @@
-//! [`ClusterMemory`]: keeps the caches of the leader's runners within the memory of the process.
+//! [`ClusterMemory`]: keeps the caches of the runners within the memory of the process.
 //!
 //! The memory that the process really uses decides *when* something is done, and an estimate only *to which* cluster.
 //! First the controllers of the largest cluster create nothing more, but still delete. If memory grows further, that
 //! cluster is *set aside*: its runners are dropped, and started again after a pause to see whether it fits.
+//! A follower sets it aside in the first step already: it serves nobody with these caches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,8 +11,9 @@ use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-#[cfg(not(simulated))]
-use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
 use quilt_proto::Record;
 
 use crate::host::watch;
@@ -42,6 +44,8 @@ pub struct ClusterMemory {
     used_bytes: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     caches: Mutex<Caches>,
     set_aside: watch::Sender<()>,
+    /// The runners that exist, by their name.
+    pub(crate) runners: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
 #[derive(Default)]
@@ -54,6 +58,7 @@ struct Caches {
     crowded: Option<String>,
     /// The least that the process has used since a cluster was last set aside.
     least_bytes: u64,
+    is_leading: bool,
 }
 
 impl ClusterMemory {
@@ -61,7 +66,7 @@ impl ClusterMemory {
     #[must_use]
     pub fn new(limit_bytes: u64, used_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Arc<Self> {
         let (caches, set_aside) = (Mutex::default(), watch::Sender::new(()));
-        Arc::new(Self { limit_bytes, used_bytes: Box::new(used_bytes), caches, set_aside })
+        Arc::new(Self { limit_bytes, used_bytes: Box::new(used_bytes), caches, set_aside, runners: Family::default() })
     }
 
     /// Sets no cluster aside.
@@ -85,6 +90,18 @@ impl ClusterMemory {
         let is_crowded = has_grown && !is_stopping && used > self.share(CROWDED_PERCENT);
         let largest = if is_crowded { caches.largest(self.share(CACHES_PERCENT_MIN), now) } else { None };
         match largest {
+            Some(cluster) if !caches.is_leading => {
+                tracing::warn!(
+                    cluster,
+                    used,
+                    limit = self.limit_bytes,
+                    "memory is short: this replica drops the indexes of a cluster, and has to load them if it is elected"
+                );
+                caches.aside.insert(cluster, now + PAUSE_MAX);
+                caches.least_bytes = used;
+                drop(caches);
+                self.set_aside.send_replace(());
+            }
             Some(cluster) if used > self.share(FULL_PERCENT) => {
                 tracing::error!(
                     cluster,
@@ -107,7 +124,7 @@ impl ClusterMemory {
     pub fn alarms(&self) -> Vec<String> {
         self.check(TypeConfig::now());
         let (caches, limit) = (self.caches.lock(), self.limit_bytes >> 20);
-        let aside = caches.aside.keys().map(|cluster| {
+        let aside = caches.aside.keys().filter(|_| caches.is_leading).map(|cluster| {
             format!(
                 "cluster {cluster} does not fit into {limit} MiB of memory and is set aside: it has no controllers and no \
                  scheduler until objects of it are deleted"
@@ -119,16 +136,20 @@ impl ClusterMemory {
         aside.chain(crowded).collect()
     }
 
-    #[cfg(not(simulated))]
     pub fn register_metrics(&self, registry: &mut Registry) {
         let (aside, crowded) = {
             let caches = self.caches.lock();
-            (caches.aside.len(), usize::from(caches.crowded.is_some()))
+            (if caches.is_leading { caches.aside.len() } else { 0 }, usize::from(caches.crowded.is_some()))
         };
         let help = "Clusters without controllers and scheduler because they do not fit into the leader's memory";
         registry.register("quiltd_clusters_set_aside", help, ConstGauge::new(aside));
         let help = "Clusters whose controllers create no objects because the leader's memory is nearly full";
         registry.register("quiltd_clusters_near_memory_limit", help, ConstGauge::new(crowded));
+        registry.register(
+            "quiltd_clusters_indexed",
+            "Clusters whose index this replica keeps in memory",
+            self.runners.clone(),
+        );
     }
 
     /// Whether the cluster must have no runners now.
@@ -141,14 +162,25 @@ impl ClusterMemory {
         self.caches.lock().aside.values().copied().filter(|until| now < *until).min()
     }
 
-    /// Changes whenever a cluster is set aside.
+    /// Changes whenever a cluster is set aside, and when all are tried again.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.set_aside.subscribe()
     }
 
-    /// Ends the alarms about the clusters that this replica has no reason to serve any more.
-    pub(crate) fn forget(&self, is_gone: impl Fn(&str) -> bool) {
-        self.caches.lock().aside.retain(|cluster, _| !is_gone(cluster));
+    /// Ends the alarm about a cluster that this replica has no reason to serve any more.
+    pub(crate) fn forget(&self, cluster: &str) {
+        self.caches.lock().aside.remove(cluster);
+    }
+
+    /// Leader and followers have different limits, so all clusters are tried again when the role changes.
+    pub(crate) fn set_leading(&self, is_leading: bool) {
+        let mut caches = self.caches.lock();
+        if caches.is_leading != is_leading {
+            (caches.is_leading, caches.crowded, caches.least_bytes) = (is_leading, None, 0);
+            caches.aside.clear();
+            drop(caches);
+            self.set_aside.send_replace(());
+        }
     }
 }
 
@@ -235,7 +267,7 @@ fn estimate(record: &Record) -> u64 {
     512 + 24 * u64::from(quotes) + record.value.len() as u64 / 4
 }
 
-#[cfg(all(test, not(simulated)))]
+#[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -247,7 +279,9 @@ mod tests {
     fn memory() -> (Arc<ClusterMemory>, Arc<AtomicU64>) {
         let used = Arc::new(AtomicU64::new(0));
         let measured = Arc::clone(&used);
-        (ClusterMemory::new(100 * MIB, move || Some(measured.load(Ordering::Relaxed) * MIB)), used)
+        let memory = ClusterMemory::new(100 * MIB, move || Some(measured.load(Ordering::Relaxed) * MIB));
+        memory.set_leading(true);
+        (memory, used)
     }
 
     fn cache(memory: &Arc<ClusterMemory>, cluster: &str, mib: usize) -> CacheSize {
@@ -287,6 +321,18 @@ mod tests {
         memory.check(found);
         assert_eq!(memory.next_retry(found), Some(found + Duration::from_secs(50)));
         assert!(!memory.is_aside("other", found));
+    }
+
+    /// A follower drops the caches that a leader would keep, raises no alarm for that, and loads them when it is elected.
+    #[tokio::test]
+    async fn a_follower_gives_way_earlier() {
+        let (memory, used) = memory();
+        memory.set_leading(false);
+        let _large = cache(&memory, "large", 15);
+        used.store(71, Ordering::Relaxed);
+        assert!(memory.alarms().is_empty() && memory.is_aside("large", TypeConfig::now()));
+        memory.set_leading(true);
+        assert!(memory.alarms()[0].contains("nearly fills") && !memory.is_aside("large", TypeConfig::now()));
     }
 
     /// Small clusters stay when something else has taken the memory.

@@ -32,7 +32,9 @@ mod view;
 
 // Lead: elections, and everything that only the leader does.
 mod admin;
+#[cfg(not(simulated))]
 mod cluster_memory;
+#[cfg(not(simulated))]
 mod cluster_runners;
 mod election;
 mod feature_level;
@@ -87,8 +89,12 @@ pub(crate) mod peer {
 }
 
 pub use admin::Admin;
+#[cfg(not(simulated))]
 pub use cluster_memory::{CacheSize, ClusterMemory};
-pub use cluster_runners::{ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox};
+#[cfg(not(simulated))]
+pub use cluster_runners::{
+    Audit, AuditStep, Changes, ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox, Turn,
+};
 pub use contact::Contact;
 pub use error::{
     AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError,

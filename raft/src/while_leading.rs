@@ -13,7 +13,7 @@ use crate::hub::EventStream;
 use crate::leadership::LeaderId;
 use crate::replica::Replica;
 use crate::types::TypeConfig;
-use crate::view::{Consistency, Limit};
+use crate::view::{Consistency, Limit, View};
 
 /// Pause before restarting work that ended while the leadership lasts.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
@@ -63,9 +63,19 @@ impl Replica {
         deadline: Duration,
         list: &[KeyPrefix],
         watch: KeyPrefix,
+        each: impl FnMut(&Key, &Record),
+    ) -> Result<EventStream, ReadError> {
+        self.list_view_then_watch(self.read(consistency, deadline).await?, list, watch, each).await
+    }
+
+    /// As [`Replica::list_then_watch`], from this view.
+    pub(crate) async fn list_view_then_watch(
+        &self,
+        view: View,
+        list: &[KeyPrefix],
+        watch: KeyPrefix,
         mut each: impl FnMut(&Key, &Record),
     ) -> Result<EventStream, ReadError> {
-        let view = self.read(consistency, deadline).await?;
         for prefix in list {
             let mut after: Option<Key> = None;
             loop {

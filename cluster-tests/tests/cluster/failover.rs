@@ -6,10 +6,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::client::CONFIG_MAPS;
 use cluster_tests::cluster::{Cluster, Plan, Shape};
+use cluster_tests::tenant::Tenant;
 use cluster_tests::wait::until;
 use cluster_tests::watch::Watch;
 use cluster_tests::writers::{self, Writers};
 use serde_json::json;
+
+use crate::monitoring::wait_for_lines;
 
 /// The leader is killed under three writers. The writers of the other replicas see no error, and every acknowledged
 /// write took effect once. A watch on a follower delivers each write exactly once and in order. The killed replica
@@ -207,6 +210,37 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     cluster.kill(leader).await?;
     let (admin, object) = (cluster.admin(leader % 3 + 1)?, json!({"metadata": {"generateName": "after-"}}));
     until("a write succeeds", || async { admin.post(CONFIG_MAPS, &object).await?.expect(201) }).await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// Every replica has the indexes of a cluster with Pods, and none has those of an idle one. A new leader serves both.
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let leader = cluster.leader().await?;
+    let live = cluster.others(leader);
+    let idle = Tenant::create(cluster.tenants(&live)?, &json!({"name": "idle"})).await?;
+    let busy = Tenant::create(cluster.tenants(&live)?, &json!({"name": "busy", "node_timeout_secs": 3_600})).await?;
+    let node = busy.register("node").await?;
+    node.beat().await?;
+    busy.run("before", 1).await?;
+    let indexed =
+        [r#"quiltd_clusters_indexed{index="controllers"} 1"#, r#"quiltd_clusters_indexed{index="scheduler"} 1"#];
+    for id in cluster.ids() {
+        wait_for_lines(&cluster.admin(id)?, "/metrics", &indexed).await?;
+    }
+
+    cluster.kill(leader).await?;
+    busy.run("after", 1).await?;
+    until("both Pods are bound", || async {
+        ensure!(node.assigned().await?.len() == 2, "one is not");
+        Ok(())
+    })
+    .await?;
+    let namespace = json!({"metadata": {"name": "new"}});
+    idle.next().post(&idle.kubernetes_path("/api/v1/namespaces"), &namespace).await?.expect(201)?;
+    idle.next().wait_for(&idle.kubernetes_path("/api/v1/namespaces/new/serviceaccounts/default"), 200).await?;
     cluster.passed();
     Ok(())
 }

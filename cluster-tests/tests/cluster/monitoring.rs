@@ -35,7 +35,7 @@ fn find_all(pattern: &str, text: &str) -> Result<BTreeSet<String>> {
 }
 
 /// Scrapes until each pattern matches a whole line, and returns the text. `…` stands for any text.
-async fn wait_for_lines(client: &Client, path: &str, patterns: &[&str]) -> Result<String> {
+pub(crate) async fn wait_for_lines(client: &Client, path: &str, patterns: &[&str]) -> Result<String> {
     until(path, || async {
         let scraped = text(&client.get(path).await?.expect(200)?);
         for pattern in patterns {

@@ -2,9 +2,8 @@
 //!
 //! The limits are those of the Node object, which a scheduler has used too.
 
-use std::collections::BTreeMap;
-
 use quilt_values::amounts::{Amounts, List};
+use quilt_values::labels::Labels;
 use quilt_values::node_rules::NodeRules;
 use quilt_values::quantity::Quantity;
 use quilt_values::{field, names};
@@ -30,7 +29,7 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
         return Err(Refusal::new(&format!("OutOf{}", shortage.resource), &shortage.describe()));
     }
     let fail = |predicate, why| Err(Refusal::new(predicate, &format!("Predicate {predicate} failed: node(s) {why}")));
-    let (rules, labels) = (NodeRules::of(spec), BTreeMap::deserialize(&node["metadata"]["labels"]).unwrap_or_default());
+    let (rules, labels) = (NodeRules::of(spec), Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default());
     if !rules.select(&pod.spec.node_name, &labels) {
         return fail("NodeAffinity", "didn't match Pod's node affinity/selector");
     }

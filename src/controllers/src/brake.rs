@@ -101,7 +101,7 @@ struct BrakeState {
 pub struct Brake(Mutex<BrakeState>);
 
 fn zone_of(node: &Object) -> String {
-    ZONE_LABELS.iter().filter_map(|label| node.labels.get(*label).map(String::as_str)).collect::<Vec<_>>().join("/")
+    ZONE_LABELS.iter().filter_map(|label| node.labels.get(label).map(String::as_str)).collect::<Vec<_>>().join("/")
 }
 
 impl BrakeState {

@@ -10,12 +10,11 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{Measured, PodUsage, UsageReply, UsageRequest};
-use quilt_values::summary::Text;
-use quilt_values::timestamp::Timestamp;
 
-use crate::object::{Object, Ready};
+use crate::object::{NodeFacts, Ready};
 use crate::outages::{Silences, Uptime};
 use crate::usage::UsageTable;
+use crate::view::Change;
 
 /// Most nodes of all clusters in the table. More are refused until others are removed.
 const NODES_MAX: usize = 200_000;
@@ -44,15 +43,6 @@ struct NodeRecord {
     alive_ms: u64,
     /// Wall time of the last heartbeat.
     beat_wall_ms: Option<u64>,
-    report: Option<Report>,
-}
-
-/// What a node last reported in its Node object.
-#[derive(Debug, PartialEq, Eq)]
-struct Report {
-    uid: Text,
-    ready: Ready,
-    heartbeat: Option<Timestamp>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -121,15 +111,16 @@ impl Heartbeats {
 
     /// Takes a Node object as a heartbeat if it is new, or if its node has reported since. Other changes say nothing
     /// about the node, nor does condition Ready when it is Unknown, which only controllers set.
-    pub fn observe(&self, cluster: &str, object: &Object, cluster_ms: u64) {
-        let Some(facts) = object.node() else { return };
-        let report = Report { uid: object.uid.clone(), ready: facts.ready, heartbeat: facts.heartbeat };
-        let mut table = self.table.lock();
-        let Some(Ok(entry)) = table.as_mut().map(|table| table.entry(cluster, object.name())) else { return };
-        let is_new = entry.report.as_ref().is_none_or(|before| before.uid != report.uid);
-        if is_new || (report.ready != Ready::Unknown && entry.report.as_ref() != Some(&report)) {
-            entry.alive_ms = entry.alive_ms.max(cluster_ms);
-            entry.report = Some(report);
+    pub fn observe(&self, cluster: &str, change: &Change, cluster_ms: impl FnOnce() -> u64) {
+        let Some((after, facts)) = change.after.as_ref().and_then(|after| Some((after, after.node()?))) else { return };
+        let before = change.before.as_ref().filter(|before| before.uid == after.uid).and_then(|before| before.node());
+        let has_reported = |old: &NodeFacts| {
+            facts.ready != Ready::Unknown && (old.ready, old.heartbeat) != (facts.ready, facts.heartbeat)
+        };
+        if before.is_none_or(has_reported)
+            && let Some(Ok(entry)) = self.table.lock().as_mut().map(|table| table.entry(cluster, after.name()))
+        {
+            entry.alive_ms = entry.alive_ms.max(cluster_ms());
         }
     }
 

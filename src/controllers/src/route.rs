@@ -101,6 +101,19 @@ pub fn is_followed(key: &Key) -> bool {
 
 /// Adds the work that a change causes. `deleted_uid` is the uid of an object that was deleted, cached or not.
 pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, into: &mut BTreeSet<Work>) {
+    if change.versions().any(|object| object.node().is_some()) {
+        affected_by_node(cluster, change.key.parts().name, into);
+    }
+    work_without_pods_of_node(cluster, change, deleted_uid, into);
+}
+
+/// Adds the work that an object causes by its existence, for a caller that passes all objects.
+pub fn work_of_cached(cluster: &Cluster, object: &Arc<Object>, into: &mut BTreeSet<Work>) {
+    let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
+    work_without_pods_of_node(cluster, &change, None, into);
+}
+
+fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, into: &mut BTreeSet<Work>) {
     for object in change.versions().skip(usize::from(affects_the_same(change))) {
         own_controller(cluster, object, into);
         owning_controllers(cluster, object, into);
@@ -385,11 +398,7 @@ fn own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>)
             into.insert((controller, object.key.clone()));
             return;
         }
-        ("", "nodes") => {
-            into.insert((Controller::Node, object.key.clone()));
-            affected_by_node(cluster, object.name(), into);
-            return;
-        }
+        ("", "nodes") => Controller::Node,
         ("", "pods") => {
             affected_by_pod(cluster, object, into);
             return;
@@ -489,7 +498,9 @@ fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Wo
     };
     let namespace = if controller == Controller::Volume { "" } else { object.namespace() };
     let Some(key) = cluster.key(group, resource, namespace, &owner.name) else { return };
+    // Only from a Pod, since sets can name each other as their controller.
     if controller == Controller::ReplicaSet
+        && object.pod().is_some()
         && let Some(set) = cluster.get(&key)
     {
         owning_controllers(cluster, set, into);
@@ -546,6 +557,17 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn a_set_may_name_itself_as_its_controller() {
+        let (mut cluster, mut work) = (Cluster::new("c"), BTreeSet::new());
+        let key = Key::new("c", "apps", "replicasets", "n", "x").expect("valid");
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "u", "controller": true});
+        let stored = json!({"metadata": {"uid": "u", "ownerReferences": [owner]}}).to_string();
+        let change = cluster.put(Object::read(&key, Revision::new(1), stored.as_bytes()).expect("an object"));
+        work_of(&cluster, &change, None, &mut work);
+        assert_eq!(work, [(Controller::ReplicaSet, key.clone()), (Controller::Garbage, key)].into());
+    }
 
     /// An object that is taken for plain would not be cached. User data that looks like metadata only costs time.
     #[test]

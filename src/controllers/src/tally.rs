@@ -50,7 +50,12 @@ struct Entry {
 
 impl fmt::Debug for Tallies {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Tallies").finish_non_exhaustive()
+        let Kept { objects, finalizing, .. } = &*self.0.lock();
+        formatter
+            .debug_struct("Tallies")
+            .field("objects", objects)
+            .field("finalizing", finalizing)
+            .finish_non_exhaustive()
     }
 }
 
@@ -77,6 +82,12 @@ impl Tallies {
             let entries = kept.by_namespace.entry(key.parts().namespace.to_owned()).or_default();
             entries.insert(key.clone(), Entry { tally, pods });
         }
+    }
+
+    /// Drops all tallies. Controllers make those that they need again.
+    pub(crate) fn clear(&self) {
+        let mut kept = self.0.lock();
+        (kept.by_namespace, kept.pods) = (HashMap::new(), 0);
     }
 
     /// The dependents of the owner `uid` whose deletion waits for garbage collection.

@@ -5,6 +5,7 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 use std::net::Ipv4Addr;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -167,14 +168,20 @@ impl Cluster {
         self.objects.values()
     }
 
+    /// The cached objects after a key, or all.
+    pub fn after(&self, key: Option<&Key>) -> impl Iterator<Item = &Arc<Object>> + use<'_> {
+        let from = key.map_or(Bound::Unbounded, Bound::Excluded);
+        self.objects.range::<Key, _>((from, Bound::Unbounded)).map(|(_, object)| object)
+    }
+
     /// Cached objects whose key starts with `prefix`.
     pub fn under<'a>(&'a self, prefix: &KeyPrefix) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let prefix = prefix.clone();
         // Keys sort by their bytes, so the prefix sorts before every key under it.
         let start = Key::from_bytes(lowest_key(prefix.bytes())).ok();
-        let from = start.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Included);
+        let from = start.map_or(Bound::Unbounded, Bound::Included);
         self.objects
-            .range((from, std::ops::Bound::Unbounded))
+            .range((from, Bound::Unbounded))
             .take_while(move |(key, _)| prefix.contains(key))
             .map(|(_, object)| object)
     }

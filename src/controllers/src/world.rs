@@ -122,8 +122,8 @@ impl World {
             return;
         }
         let object = Object::read(key, Revision::new(self.revision), &record.value).expect("an object");
-        self.heartbeats.observe("c", &object, self.cluster_ms);
         let change = if is_cached(&object) { self.cluster.put(object) } else { self.cluster.remove(key) };
+        self.heartbeats.observe("c", &change, || self.cluster_ms);
         work_of(&self.cluster, &change, None, &mut self.work);
         work_of_uncached(&self.cluster, key, &mut self.work);
         self.cluster.advance_to(Revision::new(self.revision));

@@ -1,9 +1,9 @@
 //! [`Node`]: what the scheduler knows of one Node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_proto::{Key, Record, Revision};
+use quilt_values::labels::Labels;
 use quilt_values::node_rules::Toleration;
 use quilt_values::summary::{NodeFacts, Ready, Summary};
 use quilt_values::well_known::{AGENT, GPU, GPU_INVENTORY, POD_NETWORK};
@@ -24,7 +24,7 @@ pub struct Node {
     /// Revision at which it was created.
     pub created: Revision,
     pub name: String,
-    pub labels: Arc<BTreeMap<String, String>>,
+    pub labels: Arc<Labels>,
     pub taints: Vec<Taint>,
     /// `spec.unschedulable`.
     pub cordoned: bool,

@@ -13,6 +13,7 @@ use crate::peers::ZONE;
 use crate::resources::Resources;
 use crate::score::{balanced_allocation, least_allocated};
 use crate::snapshot::Ledger;
+use quilt_values::labels::Labels;
 
 /// More groups than a decision looks at.
 const MANY_GROUPS: usize = 16;
@@ -59,7 +60,7 @@ type Place = (i64, u32, Revision, Arc<str>);
 pub(crate) struct LabelFilter(u128);
 
 impl LabelFilter {
-    pub(crate) fn of(labels: &BTreeMap<String, String>) -> Self {
+    pub(crate) fn of(labels: &Labels) -> Self {
         let bits = |hash: u64| 1_u128 << (hash % 128) | 1 << (hash / 128 % 128);
         Self(labels.iter().fold(0, |all, label| all | bits(FixedState::default().hash_one(label))))
     }

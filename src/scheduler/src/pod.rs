@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use quilt_proto::{Key, Record, Revision};
+use quilt_values::labels::Labels;
 use quilt_values::node_rules::{Term, Toleration};
 use quilt_values::summary::{Phase, PodFacts, Summary, Text, share};
 use quilt_values::well_known::{GPU, GPU_IDS, NO_IMAGE, REPLACES, SPREAD, WORKLOAD};
@@ -53,12 +54,12 @@ pub struct Pod {
 #[derive(Debug)]
 pub struct Template {
     pub owner: Option<Arc<Owner>>,
-    pub labels: Arc<BTreeMap<String, String>>,
+    pub labels: Arc<Labels>,
     pub requests: Arc<Resources>,
     pub footprint: Footprint,
     pub tolerations: Arc<[Toleration]>,
     /// Labels its node must have.
-    pub node_selector: Arc<BTreeMap<String, String>>,
+    pub node_selector: Arc<Labels>,
     /// Required node affinity: any of these terms must hold, if there are any.
     pub node_terms: Option<Arc<[Term]>>,
     /// What it asks of other Pods, and what it prefers.
@@ -266,7 +267,7 @@ impl Template {
 #[serde(rename_all = "camelCase")]
 struct RawSpec {
     scheduler_name: Option<String>,
-    node_selector: Option<BTreeMap<String, String>>,
+    node_selector: Option<Labels>,
     containers: Option<Vec<RawContainer>>,
     init_containers: Option<Vec<RawContainer>>,
     overhead: Option<BTreeMap<String, Value>>,

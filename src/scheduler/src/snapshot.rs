@@ -16,6 +16,7 @@ use crate::pod::{Owner, Pod};
 use crate::resources::{Footprint, Resources};
 use crate::rules::Peers;
 use crate::volumes::VolumeIndex;
+use quilt_values::labels::Labels;
 
 /// What the Pods bound to one node use, whether the node exists or not.
 #[derive(Clone, Debug, Default)]
@@ -114,7 +115,7 @@ impl Snapshot {
     }
 
     /// Sets the labels of a namespace. Returns whether they have changed.
-    pub fn put_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) -> bool {
+    pub fn put_namespace(&mut self, name: &str, labels: Option<Labels>) -> bool {
         if self.peers.namespace(name) == labels.as_ref() {
             return false;
         }
@@ -137,6 +138,15 @@ impl Snapshot {
         let is_changed = self.volumes.put(key, object);
         self.last_change += u64::from(is_changed);
         is_changed
+    }
+
+    /// A copy without what depends on the order of the changes, or on the feature level.
+    #[cfg(test)]
+    pub(crate) fn forget_history(&self) -> Self {
+        let (by_change, changes, last_change, removed, recent) = Default::default();
+        let mut copy = Self { by_change, changes, last_change, removed, recent, ..self.clone() };
+        (copy.volumes.shares_all_claims, copy.volumes.binds_at_once) = (false, false);
+        copy
     }
 
     /// Records that a node, or what Pods use there, has changed.

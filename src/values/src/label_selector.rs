@@ -1,10 +1,10 @@
 //! [`LabelSelector`]: `app=web,tier in (a,b),!legacy`, parsed from text or from a `metav1.LabelSelector`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::{Map, Value};
 
+use crate::labels::Labels;
 use crate::{field, names};
 
 /// The selector is not valid. The message is that of Kubernetes.
@@ -138,7 +138,7 @@ impl LabelSelector {
     }
 
     #[must_use]
-    pub fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
+    pub fn matches_labels(&self, labels: &Labels) -> bool {
         self.matches_with(|key| labels.get(key).map(String::as_str))
     }
 

@@ -20,6 +20,7 @@ pub mod int_or_string;
 pub mod jsonpath;
 pub mod jwt;
 pub mod label_selector;
+pub mod labels;
 pub mod manifest;
 pub mod names;
 pub mod node_rules;

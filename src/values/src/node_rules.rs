@@ -1,11 +1,10 @@
 //! [`NodeRules`]: how a Pod spec limits the nodes on which its Pod may run.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::field;
+use crate::labels::Labels;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 pub struct Toleration {
@@ -70,7 +69,7 @@ impl From<RawTerm> for Term {
 impl Term {
     /// Whether the node `name` with these labels meets all requirements. A term without any matches nothing.
     #[must_use]
-    pub fn holds(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn holds(&self, name: &str, labels: &Labels) -> bool {
         let by_labels = self.labels.iter().all(|wanted| wanted.holds(labels.get(&wanted.key).map(String::as_str)));
         let by_fields = self.fields.iter().all(|wanted| wanted.key == "metadata.name" && wanted.holds(Some(name)));
         (!self.labels.is_empty() || !self.fields.is_empty()) && by_labels && by_fields
@@ -124,7 +123,7 @@ impl Requirement {
 #[derive(Clone, Debug, Default)]
 pub struct NodeRules {
     name: String,
-    selector: BTreeMap<String, String>,
+    selector: Labels,
     terms: Option<Vec<Term>>,
     tolerations: Vec<Toleration>,
 }
@@ -149,7 +148,7 @@ impl NodeRules {
 
     /// Whether node name, selector and required affinity permit the node.
     #[must_use]
-    pub fn select(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn select(&self, name: &str, labels: &Labels) -> bool {
         (self.name.is_empty() || self.name == name)
             && self.selector.iter().all(|(label, value)| labels.get(label) == Some(value))
             && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.holds(name, labels)))
@@ -186,7 +185,7 @@ mod tests {
         };
         let by_name = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]});
         let by_label = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
-        let labels = BTreeMap::from([("zone".to_owned(), "a".to_owned())]);
+        let labels = Labels::from_iter([("zone".to_owned(), "a".to_owned())]);
         for (spec, expected) in [
             (json!({}), true),
             (json!({"nodeName": "n2"}), false),

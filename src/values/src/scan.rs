@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use wide::u8x16;
+
 /// The members of an object: the name as it is written between its quotes, and the value as JSON.
 pub fn members(json: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut reader = Reader::new(json);
@@ -158,20 +160,52 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The offset after the bracket that closes the one at the start.
+/// A bit for each of 32 bytes that is `byte`.
+#[inline]
+fn mark_bytes(block: [u8x16; 2], byte: u8) -> u32 {
+    let [low, high] = block.map(|half| half.simd_eq(u8x16::splat(byte)).to_bitmask());
+    low | high << 16
+}
+
+/// The end of the JSON as a whole block.
+#[cold]
+fn pad_block(bytes: &[u8]) -> [u8; 32] {
+    let mut block = [0; 32];
+    block.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+    block
+}
+
+/// The offset after the bracket that closes the one at the start. It looks at 32 bytes at once, with a bit for each.
 fn find_closing_bracket(json: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (1, 1_usize);
-    while depth > 0 {
-        let byte = *json.get(at)?;
-        at += 1;
-        if byte == b'"' {
-            at = find_string_end(json, at)?.0;
-        } else {
-            // Square and curly brackets differ in one bit.
-            depth = depth + usize::from(byte | 0x20 == b'{') - usize::from(byte | 0x20 == b'}');
+    // All bits are set if a block begins within a string, and the first one if it begins after a backslash.
+    let (mut depth, mut in_string, mut escaped) = (0, 0_u32, 0_u64);
+    for (number, bytes) in json.chunks(32).enumerate() {
+        let block: [u8x16; 2] = wide::bytemuck::cast(bytes.first_chunk().copied().unwrap_or_else(|| pad_block(bytes)));
+        let mut backslashes = u64::from(mark_bytes(block, b'\\')) & !escaped;
+        while backslashes != 0 {
+            let first = backslashes & backslashes.wrapping_neg();
+            escaped |= first << 1;
+            backslashes &= !(first | first << 1);
+        }
+        #[expect(clippy::cast_possible_truncation, reason = "the last bit is for the next block")]
+        let quotes = mark_bytes(block, b'"') & !(escaped as u32);
+        // Each quote inverts the bits after it.
+        let strings = [1, 2, 4, 8, 16].into_iter().fold(quotes, |bits, shift| bits ^ bits << shift) ^ in_string;
+        (in_string, escaped) = ((strings.cast_signed() >> 31).cast_unsigned(), escaped >> 32);
+        // Square and curly brackets differ in one bit.
+        let block = block.map(|half| half | u8x16::splat(0x20));
+        let opening = mark_bytes(block, b'{') & !strings;
+        let mut brackets = opening | mark_bytes(block, b'}') & !strings;
+        while brackets != 0 {
+            let at = brackets.trailing_zeros();
+            depth += i64::from(opening >> at & 1) * 2 - 1;
+            if depth == 0 {
+                return Some(number * 32 + at as usize + 1);
+            }
+            brackets &= brackets - 1;
         }
     }
-    Some(at)
+    None
 }
 
 /// The offset after the quote that ends the string whose content begins at `at`, and whether it has escapes.
@@ -208,11 +242,11 @@ mod tests {
 
     use super::*;
 
-    /// Quotes, backslashes and brackets are at every offset within the eight bytes that are read at once.
+    /// Quotes, backslashes and brackets are at every offset within the bytes that are read at once.
     #[test]
     fn parts_are_those_that_a_parser_finds() {
-        for padding in 0..18 {
-            for odd in ["", "\"", "\\", "\\\"", "}],{[", "ä\n", "#!]"] {
+        for padding in 0..70 {
+            for odd in ["", "\"", "\\", "\\\"", "\\\\", "}],{[", "ä\n", "#!]"] {
                 let word = format!("{}{odd}", "x".repeat(padding));
                 let list = json!([word, {"a": [word, {}]}, -1.5, null, []]);
                 let object = json!({"#": list, "y": {&word: word, "z": true}, "z": word}).to_string();

@@ -1,6 +1,5 @@
 //! [`Claim`], [`Volume`] and [`Class`]: what the scheduler and the controllers have to agree on to give a claim its volume.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use ring::digest::{SHA256, digest};
@@ -9,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::field;
 use crate::label_selector::LabelSelector;
+use crate::labels::Labels;
 use crate::node_rules::Term;
 use crate::quantity::Quantity;
 use crate::stored::StoredObject;
@@ -159,7 +159,7 @@ pub struct Volume {
     pub driver: String,
     /// Any of these must hold for a node, if there are any.
     pub node_terms: Option<Vec<Term>>,
-    labels: BTreeMap<String, String>,
+    labels: Labels,
     is_terminating: bool,
 }
 
@@ -174,13 +174,13 @@ impl Volume {
             claim: field::get(volume, &["spec", "claimRef"]).map(ClaimReference::read),
             driver: field::text_or_empty(volume, &["spec", "csi", "driver"]).to_owned(),
             node_terms: terms.map(|terms| Vec::deserialize(terms).unwrap_or_default()),
-            labels: labels.and_then(|labels| BTreeMap::deserialize(labels).ok()).unwrap_or_default(),
+            labels: labels.and_then(|labels| Labels::deserialize(labels).ok()).unwrap_or_default(),
             is_terminating: field::get(volume, &["metadata", "deletionTimestamp"]).is_some(),
         }
     }
 
     #[must_use]
-    pub fn is_usable_on(&self, node: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn is_usable_on(&self, node: &str, labels: &Labels) -> bool {
         self.node_terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.holds(node, labels)))
     }
 
@@ -260,7 +260,7 @@ impl Class {
 
     /// Whether it makes volumes for a node with these labels.
     #[must_use]
-    pub fn provisions_for(&self, labels: &BTreeMap<String, String>) -> bool {
+    pub fn provisions_for(&self, labels: &Labels) -> bool {
         let has = |(key, values): &(String, Vec<Value>)| {
             labels.get(key).is_some_and(|value| values.iter().any(|allowed| allowed == value))
         };

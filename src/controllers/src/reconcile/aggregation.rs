@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use quilt_objects::apply;
+use quilt_objects::views::select::stored::has_labels;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
@@ -32,13 +33,13 @@ pub(crate) fn selectors(rule: &Value) -> Vec<LabelSelector> {
 
 /// Whether a role is cached: to find out which aggregated roles change with it, its labels are needed.
 pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
-    matches!(facts, Facts::Gathers(_)) || labels.keys().any(|label| label != DEFAULT_LABEL.0)
+    matches!(facts, Facts::Gathers(_)) || labels.iter().any(|(label, _)| label != DEFAULT_LABEL.0)
 }
 
 /// Whether a role with these selectors gathers the rules of one that is not cached.
 pub(crate) fn matches_uncached(selectors: &[LabelSelector]) -> bool {
-    let default = Labels::from([(DEFAULT_LABEL.0.to_owned(), DEFAULT_LABEL.1.to_owned())]);
-    selectors.iter().any(|selector| selector.matches_labels(&default) || selector.matches_labels(&Labels::new()))
+    let default = Labels::from_iter([(DEFAULT_LABEL.0.to_owned(), DEFAULT_LABEL.1.to_owned())]);
+    selectors.iter().any(|selector| selector.matches_labels(&default) || selector.matches_labels(&Labels::default()))
 }
 
 pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, LoadError> {
@@ -72,7 +73,8 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
         let page = view.source.page(&prefix, after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(last.clone());
-        for (other, record) in page.iter().filter(|(other, _)| other != key) {
+        let may_match = |stored| selectors.iter().any(|selector| has_labels(selector, stored) != Some(false));
+        for (other, record) in page.iter().filter(|(other, record)| other != key && may_match(&record.value)) {
             let role = parse(other, record)?;
             for (selector, rules) in selectors.iter().zip(&mut found) {
                 if selector.matches_object(&role.value) {

@@ -328,7 +328,7 @@ impl Reconciler<'_, '_> {
     /// Restores the labels that say which Pod of the set it is.
     fn identify(&mut self, pod: &Object, ordinal: i64) -> Result<(), LoadError> {
         let labels = identity(pod.name(), ordinal);
-        if labels.iter().all(|(label, value)| pod.labels.get(*label) == Some(value)) {
+        if labels.iter().all(|(label, value)| pod.labels.get(label) == Some(value)) {
             return Ok(());
         }
         if let Some(mut loaded) = self.view.load_if_current(pod)? {

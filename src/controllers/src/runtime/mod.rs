@@ -1,16 +1,19 @@
-//! Where controllers run: one runner per cluster, started when this replica gains leadership and aborted when it loses
-//! it.
+//! Where controllers run: every replica keeps an index of each cluster that is not idle, and the leader acts on it.
 //!
 //! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
 //! end yet can do no harm.
 
 mod charges;
+mod index;
 mod metrics;
 mod queue;
 mod refusals;
+mod resync;
 mod runner;
 #[cfg(test)]
 mod simulation;
+#[cfg(test)]
+mod tests;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -29,7 +32,8 @@ use quilt_objects::admission::review::Reviewer;
 use crate::adapters::MetricReader;
 use crate::heartbeats::Heartbeats;
 use crate::reconcile::Controller;
-use runner::{Runner, Shared};
+use index::Index;
+use runner::Shared;
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);
@@ -53,7 +57,7 @@ pub struct Controllers {
     root_ca: RootCa,
     history_window: Option<Duration>,
     /// They also receive the Events that nodes report.
-    runners: Arc<ClusterRunners<PendingEvent>>,
+    runners: Arc<ClusterRunners<Box<PendingEvent>>>,
 }
 
 impl Controllers {
@@ -153,18 +157,21 @@ impl Controllers {
         });
     }
 
-    /// Runs whenever this replica leads, until `shutdown` completes.
+    /// Keeps the indexes, and acts on them whenever this replica leads, until `shutdown` completes.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
-        self.replica.while_leading(shutdown, |leader| self.lead(leader)).await;
+        let shared = self.share();
+        let new = move |cluster: &str, inbox| Index::new(Arc::clone(&shared), cluster, inbox);
+        // When the cluster is served again, each of its nodes has its whole timeout.
+        let stopped = |cluster: &str| self.heartbeats.forget_cluster(cluster);
+        tokio::select! {
+            () = self.runners.keep_running(&self.replica, new, stopped) => {}
+            () = self.replica.while_leading(shutdown, |leader| self.lead(leader)) => {}
+        }
     }
 
-    async fn lead(&self, leader: LeaderId) {
-        tracing::info!(term = leader.term, "controllers start");
-        self.heartbeats.gained(self.replica.cluster_time_ms());
-        let _guard = LeadershipGuard(&self.heartbeats);
-        let shared = Shared {
+    fn share(&self) -> Arc<Shared> {
+        Arc::new(Shared {
             replica: self.replica.clone(),
-            leader,
             enabled: self.enabled,
             history_window: self.history_window,
             heartbeats: Arc::clone(&self.heartbeats),
@@ -172,14 +179,14 @@ impl Controllers {
             metric_reader: self.metric_reader.clone(),
             reviewers: Arc::clone(&self.reviewers),
             root_ca: Arc::clone(&self.root_ca),
-        };
-        let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
-        // When the cluster is served again, each of its nodes has its whole timeout.
-        let stopped = |cluster: &str| self.heartbeats.forget_cluster(cluster);
-        tokio::select! {
-            () = self.runners.keep_running(&self.replica, new, stopped) => {}
-            () = self.keep_confirmed() => {}
-        }
+        })
+    }
+
+    async fn lead(&self, leader: LeaderId) {
+        tracing::info!(term = leader.term, "controllers start");
+        self.heartbeats.gained(self.replica.cluster_time_ms());
+        let _guard = LeadershipGuard(&self.heartbeats);
+        tokio::join!(self.runners.lead(leader), self.keep_confirmed());
     }
 
     /// Lets time count against silent nodes as long as this process runs and a majority answers it.
@@ -193,8 +200,7 @@ impl Controllers {
     }
 }
 
-/// Clears the table of heartbeats when the leadership is lost. Declared before the runners start, so dropped after
-/// them.
+/// Clears the table of heartbeats when the leadership is lost.
 struct LeadershipGuard<'a>(&'a Heartbeats);
 
 impl Drop for LeadershipGuard<'_> {
@@ -204,12 +210,12 @@ impl Drop for LeadershipGuard<'_> {
 }
 
 /// Passes the Events that nodes report to the runner that writes them; drops what the runner has no room for.
-fn take_events(runners: &ClusterRunners<PendingEvent>, request: &EventsRequest) -> Result<Done, String> {
+fn take_events(runners: &ClusterRunners<Box<PendingEvent>>, request: &EventsRequest) -> Result<Done, String> {
     let runner = runners.messages(&request.cluster).map_err(|error| error.to_string())?;
     for event in &request.events {
         let event = PendingEvent::about_node(event).map_or_else(|| PendingEvent::of_node(event), Ok);
         let event = event.map_err(|field| format!("invalid {field} in an Event of a node"))?;
-        let _dropped = runner.try_send(event);
+        let _dropped = runner.try_send(Box::new(event));
     }
     Ok(Done {})
 }

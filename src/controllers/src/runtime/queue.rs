@@ -46,6 +46,8 @@ pub(super) struct Queue {
     /// When the last write that could wait was made.
     paced: HashMap<Work, Instant>,
     sequence: u64,
+    /// How much has left `ready`.
+    taken: u64,
     metrics: QueueMetrics,
 }
 
@@ -97,6 +99,7 @@ impl Queue {
             self.ready.push_back(work);
         }
         while let Some(work) = self.ready.pop_front() {
+            self.taken += 1;
             if let Some(until) = self.resting.get(&work).copied().filter(|until| *until > now) {
                 self.queued.remove(&work);
                 self.push_at(work, until);
@@ -190,6 +193,14 @@ impl Queue {
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.later.first_key_value().map(|((at, _), _)| *at)
+    }
+
+    pub(super) const fn count_taken(&self) -> u64 {
+        self.taken
+    }
+
+    pub(super) fn count_ready(&self) -> usize {
+        self.ready.len()
     }
 
     pub(super) fn has_ready(&self) -> bool {

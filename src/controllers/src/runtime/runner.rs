@@ -1,21 +1,20 @@
-//! The controllers of one cluster while this replica leads: list, watch, reconcile, write.
+//! The controllers of one cluster while this replica leads: watch, reconcile, write.
 
-use std::collections::{BTreeSet, HashMap};
-use std::convert::Infallible;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quilt_objects::admission::pod_security::Level;
 use quilt_objects::admission::review::{Reviews, Unanswered};
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects;
 use quilt_objects::rules::validate::Rules;
-use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
+use quilt_proto::{Event, Key, KeyPrefix, Record};
 use quilt_raft::{
-    ClusterRunner, Consistency, DISK_RESERVE, Decision, EventStream, Feature, LeaderId, Limit, ProposeError, Replica,
-    RunnerError, RunnerInbox,
+    Changes, Consistency, DISK_RESERVE, Decision, Feature, LeaderId, Limit, ProposeError, Replica, RunnerError,
+    RunnerInbox, Turn,
 };
 use quilt_values::event::Recorder;
 use quilt_values::timestamp::Timestamp;
@@ -26,16 +25,17 @@ use crate::adapters::MetricReader;
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
-use crate::object::Object;
 use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
+use crate::route::Work;
 use crate::runtime::charges::Charges;
+use crate::runtime::index::{Cache, Index, RECENT};
 use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
+use crate::runtime::resync::Resync;
 use crate::scaling::ScalingHistory;
-use crate::view::{Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
+use crate::view::{LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 /// Transactions of one cluster in flight at once.
 const IN_FLIGHT_MAX: usize = 16;
@@ -53,13 +53,13 @@ const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
 const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
 /// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
+/// A runner that has reported a lasting problem stays for as long as that Event. A new one would report it as another.
+const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// What every runner of a leadership shares.
-#[derive(Clone)]
+/// What the runners of all clusters share.
 pub(super) struct Shared {
     pub(super) replica: Replica,
-    pub(super) leader: LeaderId,
     pub(super) enabled: &'static [Controller],
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
@@ -89,12 +89,8 @@ enum Done {
     Events(Result<(), ProposeError>),
 }
 
-pub(super) struct Runner {
-    shared: Shared,
-    inbox: RunnerInbox<PendingEvent>,
-    settings: Settings,
-    cluster: Cluster,
-    queue: Queue,
+/// What is kept for a whole leadership, also through an error.
+pub(super) struct Memory {
     brake: Brake,
     scaling: ScalingHistory,
     recorder: Recorder,
@@ -102,6 +98,32 @@ pub(super) struct Runner {
     node_recorder: Recorder,
     /// Events about refused plans. They do not wait behind the others.
     refusal_recorder: Recorder,
+}
+
+impl Memory {
+    fn new(shared: &Shared, cluster: &str) -> Self {
+        Self {
+            brake: Brake::default(),
+            scaling: ScalingHistory::new(shared.metric_reader.clone()),
+            recorder: Recorder::new(cluster),
+            node_recorder: Recorder::new(cluster),
+            refusal_recorder: Recorder::new(cluster),
+        }
+    }
+}
+
+pub(super) struct Runner<'a> {
+    shared: &'a Shared,
+    leader: LeaderId,
+    inbox: &'a mut RunnerInbox<Box<PendingEvent>>,
+    cache: &'a mut Cache,
+    memory: &'a mut Memory,
+    settings: Settings,
+    queue: Queue,
+    /// `None` once every object has been queued.
+    resync: Option<Resync>,
+    /// See [`REPORTING`].
+    reporting_until: Option<Instant>,
     writing_events: bool,
     charges: Charges,
     refusals: Refusals,
@@ -113,68 +135,25 @@ pub(super) struct Runner {
     reviewed: HashMap<Work, Attempt>,
 }
 
-impl ClusterRunner for Runner {
-    async fn run(&mut self) -> Result<Infallible, RunnerError> {
-        let mut events = self.start_over().await?;
-        loop {
-            self.reconcile_ready(&events).await?;
-            if self.queue.is_quiet() {
-                self.inbox.run_requests.answer(self.cluster.revision());
-            }
-            // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
-            let ready = self.queue.has_ready() && self.in_flight.len() < IN_FLIGHT_MAX;
-            let due = if ready { Some(Instant::now()) } else { self.queue.next_due() };
-            let due = due.map(|due| due.max(self.written_until - BURST));
-            let wake = [due, self.events_due()].into_iter().flatten().min();
-            tokio::select! {
-                batch = events.next() => {
-                    let batch = batch?;
-                    for event in &batch.events {
-                        self.take(event);
-                    }
-                    self.cluster.advance_to(batch.upto);
-                }
-                Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.settle(done)?,
-                Some((work, attempt)) = self.in_review.next(), if !self.in_review.is_empty() => self.resume(work, attempt),
-                () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
-                Some(request) = self.inbox.run_requests.recv() => {
-                    self.inbox.run_requests.accept(request, events.head());
-                    self.queue.hurry();
-                    self.queue_everything();
-                }
-                Some(event) = self.inbox.messages.recv() => self.node_recorder.add("quilt-agent", event),
-                Ok(()) = self.inbox.record.changed() => {
-                    let settings = read_settings(&self.shared, &self.inbox.record.borrow_and_update());
-                    if settings != self.settings {
-                        self.settings = settings;
-                        self.queue_everything();
-                    }
-                }
-                () = activation(&self.shared.replica, awaited(&self.settings)) => {
-                    // All at once: a Job that starts to run needs the tokens of service accounts.
-                    self.settings = read_settings(&self.shared, &self.inbox.record.borrow());
-                    self.queue_everything();
-                }
-            }
+impl<'a> Runner<'a> {
+    pub(super) fn new(index: &'a mut Index, leader: LeaderId) -> Self {
+        let Index { shared, inbox, cache, recent, memory, .. } = index;
+        let settings = read_settings(shared, &inbox.record.borrow_and_update());
+        let mut queue = Queue::new(shared.metrics.queues.clone());
+        // The last leader may not have seen these. All other work is found by the resync.
+        for (_, noted) in std::mem::take(recent).into_iter().filter(|(at, _)| at.elapsed() < RECENT) {
+            cache.find_remaining_work(&noted, &shared.replica).into_iter().for_each(|work| queue.push(work));
         }
-    }
-}
-
-impl Runner {
-    pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<PendingEvent>) -> Self {
-        let settings = read_settings(&shared, &inbox.record.borrow());
-        let scaling = ScalingHistory::new(shared.metric_reader.clone());
         Self {
+            leader,
+            settings,
+            queue,
+            memory: memory.get_or_insert_with(|| Box::new(Memory::new(shared, cache.cluster.id()))),
             shared,
             inbox,
-            settings,
-            cluster: Cluster::new(cluster),
-            queue: Queue::default(),
-            brake: Brake::default(),
-            scaling,
-            recorder: Recorder::new(cluster),
-            node_recorder: Recorder::new(cluster),
-            refusal_recorder: Recorder::new(cluster),
+            cache,
+            resync: Some(Resync::default()),
+            reporting_until: None,
             writing_events: false,
             charges: Charges::default(),
             refusals: Refusals::default(),
@@ -185,126 +164,82 @@ impl Runner {
         }
     }
 
-    /// Drops what was in flight, lists the cluster and watches it from the same revision.
-    async fn start_over(&mut self) -> Result<EventStream, RunnerError> {
-        self.queue = Queue::new(self.shared.metrics.queues.clone());
-        self.in_flight = FuturesUnordered::new();
-        (self.in_review, self.reviewed) = Default::default();
-        self.writing_events = false;
-        (self.charges, self.refusals) = Default::default();
-        self.cluster = Cluster::new(self.cluster.id());
-        self.inbox.cache_size.clear();
-        let prefix = KeyPrefix::cluster(self.cluster.id())?;
-        let replica = self.shared.replica.clone();
-        let list = std::slice::from_ref(&prefix);
-        // Linearizable: a write whose outcome is unknown, ours included, has been applied by then or never will be.
-        let listing =
-            replica.list_then_watch(Consistency::Linearizable, READ_DEADLINE, list, prefix.clone(), |key, record| {
-                if self.cache(key, record).is_some_and(|change| change.after.is_some()) {
-                    self.inbox.cache_size.replace(None, Some(record));
+    /// Returns when nothing is left to do in an idle cluster.
+    pub(super) async fn run(&mut self, changes: &mut Changes) -> Result<(), RunnerError> {
+        let (mut awaited_turn, mut turn) = (None::<BoxFuture<'static, Turn>>, None);
+        loop {
+            self.reconcile_ready(changes).await?;
+            drop(turn.take());
+            if self.queue.is_quiet() {
+                self.inbox.run_requests.answer(self.cache.cluster.revision());
+            }
+            if awaited_turn.is_none() && self.resync.as_ref().is_some_and(|resync| resync.is_due(&self.queue)) {
+                awaited_turn = Some(changes.take_turn());
+            }
+            // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
+            let due = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
+            let due =
+                due.filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|due| due.max(self.written_until - BURST));
+            self.reporting_until.take_if(|until| *until <= Instant::now());
+            let wake = [due, self.events_due(), self.reporting_until].into_iter().flatten().min();
+            if wake.is_none() && changes.is_idle() && self.has_finished() {
+                return Ok(());
+            }
+            tokio::select! {
+                batch = changes.next() => {
+                    let batch = batch?;
+                    batch.events.iter().for_each(|event| self.take(event));
+                    self.cache.cluster.advance_to(batch.upto);
                 }
-            });
-        let events = listing.await?;
-        self.inbox.cache_size.note_loaded();
-        self.cluster.advance_to(events.position());
-        self.queue_everything();
-        Ok(events)
+                Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.settle(done)?,
+                Some((work, attempt)) = self.in_review.next(), if !self.in_review.is_empty() => self.resume(work, attempt),
+                () = sleep_until(wake), if wake.is_some() => {}
+                Some(granted) = OptionFuture::from(awaited_turn.as_mut()) => {
+                    (awaited_turn, turn) = (None, Some(granted));
+                    self.resync.take_if(|resync| resync.advance(&self.cache.cluster, &mut self.queue));
+                }
+                Some(request) = self.inbox.run_requests.recv() => {
+                    self.inbox.run_requests.accept(request, changes.head());
+                    self.queue.hurry();
+                    self.resync = None;
+                    Resync::queue_everything(&self.cache.cluster, &mut self.queue);
+                }
+                Some(event) = self.inbox.messages.recv() => self.memory.node_recorder.add("quilt-agent", *event),
+                Ok(()) = self.inbox.record.changed() => self.update_settings(),
+            }
+        }
     }
 
-    fn queue_everything(&mut self) {
-        let mut work = BTreeSet::new();
-        for object in self.cluster.all() {
-            let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
-            work_of(&self.cluster, &change, None, &mut work);
-        }
-        for work in work {
-            self.queue.push(work);
+    /// Whether nothing is left to do, now or at a later time.
+    fn has_finished(&self) -> bool {
+        let is_busy = self.resync.is_some() || !self.in_flight.is_empty() || self.inbox.run_requests.is_waiting();
+        !is_busy && self.queue.is_quiet() && self.queue.next_due().is_none() && !self.cache.has_timed_objects()
+    }
+
+    /// Takes all new settings at once: a Job that starts to run needs the tokens of service accounts.
+    fn update_settings(&mut self) {
+        let settings = read_settings(self.shared, &self.inbox.record.borrow_and_update());
+        if settings != self.settings {
+            (self.settings, self.resync) = (settings, Some(Resync::default()));
         }
     }
 
-    fn read(key: &Key, record: &Record) -> Option<Object> {
-        let read = Object::read(key, Revision::new(record.mod_revision), &record.value);
-        // The cached version from before stays, so that a corrupt record gets nothing deleted.
-        read.inspect_err(|error| tracing::error!(?key, %error, "corrupt object")).ok()
-    }
-
-    fn cache(&mut self, key: &Key, record: &Record) -> Option<Change> {
-        if is_ignored(key) {
-            return None;
-        }
-        if is_plain(key, &record.value) {
-            let change = self.cluster.remove(key);
-            return change.before.is_some().then_some(change);
-        }
-        let object = Self::read(key, record)?;
-        if object.node().is_some() {
-            // Before any controller sees the node: one that has just reported is reachable.
-            self.shared.heartbeats.observe(self.cluster.id(), &object, self.shared.replica.cluster_time_ms());
-        }
-        if is_cached(&object) {
-            return Some(self.cluster.put(object));
-        }
-        let change = self.cluster.remove(key);
-        (change.before.is_some() || is_followed(key)).then_some(change)
-    }
-
-    /// Applies one change to the view and queues the work that it makes.
+    /// Applies one change to the cache and queues the work that it makes.
     fn take(&mut self, event: &Event) {
-        let key = &event.key;
-        let parts = key.parts();
-        if parts.group == "coordination.k8s.io"
-            && parts.resource == "leases"
-            && parts.namespace == "kube-node-lease"
-            && event.record.is_some()
-        {
-            self.take_heartbeat(parts.name);
-        }
-        if is_ignored(key) {
-            return;
-        }
-        let mut work = BTreeSet::new();
-        work_of_uncached(&self.cluster, key, &mut work);
-        if let Some(record) = &event.record {
-            if let Some(change) = self.cache(key, record) {
-                self.note_size(event, &change);
-                work_of(&self.cluster, &change, None, &mut work);
-            }
-        } else {
-            let change = self.cluster.remove(key);
-            self.note_size(event, &change);
-            let cached = change.before.as_ref().map(|before| before.uid.clone());
-            let uid = cached.or_else(|| Some(Self::read(key, event.previous.as_ref()?)?.uid.clone()));
-            work_of(&self.cluster, &change, uid.as_deref(), &mut work);
-            if parts.group.is_empty() && parts.resource == "nodes" {
-                self.shared.heartbeats.forget(self.cluster.id(), parts.name);
-                self.brake.forget(parts.name);
-            }
-        }
-        for work in work {
-            self.queue.push(work);
-        }
-    }
-
-    fn note_size(&mut self, event: &Event, change: &Change) {
-        let before = event.previous.as_deref().filter(|_| change.before.is_some());
-        self.inbox.cache_size.replace(before, event.record.as_deref().filter(|_| change.after.is_some()));
-    }
-
-    /// A kubelet renews its lease as its heartbeat.
-    fn take_heartbeat(&self, node: &str) {
-        let Shared { replica, heartbeats, .. } = &self.shared;
-        let taken = heartbeats.beat(self.cluster.id(), node, replica.cluster_time_ms(), replica.wall_ms());
-        if let Err(error) = taken {
-            tracing::warn!(%error, node, "heartbeat ignored");
+        let Some(noted) = self.cache.take(event, self.shared, &mut self.inbox.cache_size) else { return };
+        self.cache.find_work(&noted).into_iter().for_each(|work| self.queue.push(work));
+        let parts = event.key.parts();
+        if event.record.is_none() && (parts.group, parts.resource) == ("", "nodes") {
+            self.memory.brake.forget(parts.name);
         }
     }
 
     /// Reconciles what is ready, up to the limits of one turn.
-    async fn reconcile_ready(&mut self, events: &EventStream) -> Result<(), RunnerError> {
-        self.cluster.advance_to(events.position());
+    async fn reconcile_ready(&mut self, changes: &Changes) -> Result<(), RunnerError> {
+        self.cache.cluster.advance_to(changes.position());
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         // The revision of the cache: nothing is decided on two different states.
-        let view = newest.at(self.cluster.revision())?;
+        let view = newest.at(self.cache.cluster.revision())?;
         let source = Applied(view, (self.shared.root_ca)());
         let turn = Instant::now();
         for _ in 0..STEPS_MAX {
@@ -312,7 +247,7 @@ impl Runner {
             if is_over || self.in_flight.len() >= IN_FLIGHT_MAX {
                 break;
             }
-            let Some(work) = self.queue.pop(Instant::now(), self.cluster.revision()) else { break };
+            let Some(work) = self.queue.pop(Instant::now(), self.cache.cluster.revision()) else { break };
             if !self.shared.enabled.contains(&work.0) {
                 self.queue.done(&work);
                 continue;
@@ -332,7 +267,7 @@ impl Runner {
 
     /// Reconciles one key. Returns whether that can wait if it is to be done again: nothing was or is to be created.
     fn step(&mut self, work: Work, source: &Applied) -> bool {
-        let Shared { replica, heartbeats, metrics, reviewers, .. } = &self.shared;
+        let Shared { replica, heartbeats, metrics, reviewers, .. } = self.shared;
         metrics.count(work.0, Counter::Reconciles);
         let fresh = |reviewer| Attempt {
             context: ReconcileContext {
@@ -343,23 +278,23 @@ impl Runner {
             reviews: work.0.reviews(reviewer),
         };
         let attempt = self.reviewed.remove(&work);
-        let attempt = match attempt.map_or_else(|| reviewers(self.cluster.id(), work.0.account(&work.1)).map(fresh), Ok)
-        {
-            Ok(attempt) => attempt,
-            Err(error) => {
-                tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
-                self.queue.failed(&work, Instant::now());
-                return false;
-            }
-        };
+        let attempt =
+            match attempt.map_or_else(|| reviewers(self.cache.cluster.id(), work.0.account(&work.1)).map(fresh), Ok) {
+                Ok(attempt) => attempt,
+                Err(error) => {
+                    tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
+                    self.queue.failed(&work, Instant::now());
+                    return false;
+                }
+            };
         let (mut context, now) = (attempt.context.clone(), Instant::now());
         let view = View {
-            cluster: &self.cluster,
+            cluster: &self.cache.cluster,
             source,
             settings: self.settings,
             heartbeats,
-            brake: &self.brake,
-            scaling: &self.scaling,
+            brake: &self.memory.brake,
+            scaling: &self.memory.scaling,
             urgency: if self.inbox.run_requests.is_waiting() { Urgency::Now } else { Urgency::Normal },
             reviews: &attempt.reviews,
             allowance: self.refusals.allowance(&work, now),
@@ -398,6 +333,9 @@ impl Runner {
             if admitted.is_some() {
                 self.refusals.accept(&work, 0);
             }
+            if !plan.events.is_empty() {
+                self.reporting_until = Some(now + REPORTING);
+            }
             self.record(work.0, plan.events);
             self.queue.done(&work);
             if plan.more {
@@ -412,7 +350,7 @@ impl Runner {
         if let Some(why) = plan.creates_objects().then(|| self.inbox.cache_size.refuse_growth()).flatten() {
             return self.refuse(work, admitted.map(|_| 1), "FailedWrite", why);
         }
-        if let Some(at) = self.charges.begin(&work, &plan, self.cluster.revision()) {
+        if let Some(at) = self.charges.begin(&work, &plan, self.cache.cluster.revision()) {
             self.queue.done(&work);
             return self.queue.push_at(work, at);
         }
@@ -430,11 +368,12 @@ impl Runner {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
             }
             let parts = work.1.parts();
-            if let Some((kind, object)) = registry().stored(parts.group, parts.resource).zip(self.cluster.get(&work.1))
+            if let Some((kind, object)) =
+                registry().stored(parts.group, parts.resource).zip(self.cache.cluster.get(&work.1))
             {
                 let regarding = kind.refer_to(parts.namespace, parts.name, &object.uid);
                 let event = PendingEvent { regarding, kind: EventType::Warning, reason, message: pause.why.clone() };
-                self.refusal_recorder.add(work.0.component(&event), event);
+                self.memory.refusal_recorder.add(work.0.component(&event), event);
             }
         }
         self.queue.push(work);
@@ -452,19 +391,19 @@ impl Runner {
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
         self.written_until = self.written_until.max(Instant::now()) + write_time(plan.writes.len(), plan.bytes);
         let proposed = Proposed { work, events: plan.events, more: plan.more, admitted };
-        let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
+        let (replica, leader) = (self.shared.replica.clone(), self.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
 
     /// The most urgent first.
     const fn recorders(&mut self) -> [&mut Recorder; 3] {
-        [&mut self.refusal_recorder, &mut self.recorder, &mut self.node_recorder]
+        [&mut self.memory.refusal_recorder, &mut self.memory.recorder, &mut self.memory.node_recorder]
     }
 
     fn record(&mut self, controller: Controller, events: Vec<PendingEvent>) {
-        let dropped = self.recorder.dropped();
-        events.into_iter().for_each(|event| self.recorder.add(controller.component(&event), event));
-        self.shared.metrics.dropped(self.recorder.dropped() - dropped);
+        let dropped = self.memory.recorder.dropped();
+        events.into_iter().for_each(|event| self.memory.recorder.add(controller.component(&event), event));
+        self.shared.metrics.dropped(self.memory.recorder.dropped() - dropped);
     }
 
     /// When Events are to be written, unless some are being written.
@@ -482,7 +421,7 @@ impl Runner {
         if self.writing_events {
             return;
         }
-        let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
+        let (replica, leader) = (self.shared.replica.clone(), self.leader);
         let mut draw = || uuid::Uuid::new_v4().as_u128();
         let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
         let batch = self.recorders().into_iter().find_map(|recorder| recorder.batch(now, wall, &mut draw));
@@ -580,24 +519,11 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
     }
 }
 
-/// The feature that is activated next of those that are inactive in the settings.
-fn awaited(settings: &Settings) -> Option<Feature> {
-    let features = [
-        (settings.node_load_balancers, Feature::NodeLoadBalancers),
-        (settings.storage_protocol, Feature::StorageProtocol),
-        (settings.upstream_objects, Feature::UpstreamObjects),
-        (settings.pod_security_floor.is_some(), Feature::PodSecurity),
-    ];
-    let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
-    let later = Feature::ALL.into_iter().filter(|feature| Rules::at(feature.level()) > settings.rules);
-    inactive.chain(later).min_by_key(|feature| feature.level())
-}
-
-/// Completes once the feature is active. Never completes without one.
-async fn activation(replica: &Replica, feature: Option<Feature>) {
-    match feature {
-        Some(feature) => replica.activation(feature).await,
-        None => std::future::pending().await,
+/// Without a time it completes at once.
+async fn sleep_until(time: Option<Instant>) {
+    // The timer would round a time that has come up to its next millisecond.
+    if let Some(time) = time.filter(|time| *time > Instant::now()) {
+        tokio::time::sleep_until(time).await;
     }
 }
 
@@ -629,21 +555,5 @@ mod tests {
     fn large_objects_are_written_more_slowly() {
         assert_eq!(write_time(2_048, 8 << 20), Duration::from_secs(1));
         assert_eq!(write_time(80, 8 << 20).as_secs(), 4);
-    }
-
-    #[test]
-    fn each_inactive_feature_is_awaited() {
-        let active = Settings::default();
-        let inactive = [
-            (Settings { node_load_balancers: false, ..active }, Feature::NodeLoadBalancers),
-            (Settings { storage_protocol: false, ..active }, Feature::StorageProtocol),
-            (Settings { upstream_objects: false, ..active }, Feature::UpstreamObjects),
-            (Settings { pod_security_floor: None, ..active }, Feature::PodSecurity),
-        ];
-        for (settings, feature) in inactive {
-            assert_eq!(awaited(&settings), Some(feature));
-        }
-        assert_eq!(awaited(&Settings { rules: Rules::LEVEL_1, ..active }).map(Feature::level), Some(2));
-        assert_eq!(awaited(&active), None);
     }
 }

@@ -21,6 +21,7 @@ use crate::access::authn::certificate_authority::AUTHORITIES;
 use crate::access::authn::token::INTERNAL_GROUP;
 use crate::control_plane::Roster;
 use crate::http::problem::Problem;
+use crate::leader::Pace;
 use crate::outbound::aggregation::{API_SERVICES, ApiService, DISCOVERIES};
 use crate::store::commit::WritePlan;
 use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, directory, put, put_record, record};
@@ -102,12 +103,13 @@ impl Clusters {
             self.listed = Some(view.revision());
         }
         while self.tasks.try_join_next().is_some() {}
+        let mut pace = Pace::start();
         for (cluster, checked) in &mut self.by_id {
             let services = checked.check_services(writer, &view, cluster, &mut self.tasks).await;
             if let Err(cause) = services.and(checked.check_config_map(writer, &view, cluster).await) {
                 tracing::debug!(cluster, %cause, "updating what APIServices need failed and is retried");
             }
-            tokio::task::consume_budget().await;
+            pace.pause().await;
         }
         Ok(())
     }

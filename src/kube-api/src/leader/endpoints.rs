@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::http::problem::Problem;
+use crate::leader::Pace;
 use crate::store::api_addresses::{
     ApiAddresses, MANAGED_BY, NAMESPACE, RECORDS, SERVICE, each_record, recorded_addresses,
 };
@@ -176,10 +177,11 @@ async fn remove_other_records(
 async fn publish(writer: &Arc<Writer>, addresses: &ApiAddresses, deadline: Duration) -> Result<(), Problem> {
     let view = writer.store.replica.read(Consistency::Stale, deadline).await?;
     let objects = addresses.objects();
-    let mut result = Ok(());
+    let (mut result, mut pace) = (Ok(()), Pace::start());
     // A cluster that refuses the write, at its budget for example, must not hold up the others.
     for cluster in directory::all(&view)? {
         result = result.and(publish_in(writer, &view, &cluster, &objects, deadline).await);
+        pace.pause().await;
     }
     result
 }

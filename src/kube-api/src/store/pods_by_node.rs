@@ -88,7 +88,7 @@ struct Place {
 }
 
 impl Place {
-    /// On the leader, controllers and scheduler have parsed the Pod. Elsewhere its summary would be more than is needed.
+    /// Controllers and scheduler may have parsed the Pod. Otherwise its summary would be more than is needed.
     fn read(key: &Key, record: &Record) -> Result<Option<Self>, ReadError> {
         match PodFacts::find(key, Revision::new(record.mod_revision), &record.value) {
             Some(summary) => Ok(Self::of(&summary)),

@@ -4,11 +4,11 @@
 mod tally;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use foldhash::HashMap;
 use quilt_values::label_selector::LabelSelector;
+use quilt_values::labels::Labels;
 
 use crate::node::Node;
 use crate::pod::Pod;
@@ -19,7 +19,6 @@ pub(crate) use tally::Tally;
 /// The label by which nodes are divided into zones.
 pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 
-type Labels = BTreeMap<String, String>;
 type Nodes = HashMap<Arc<str>, Node>;
 type Groups = Vec<Arc<Hashed<Peers>>>;
 

@@ -2,12 +2,12 @@
 
 mod read;
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::sync::Arc;
 
 use quilt_values::label_selector::LabelSelector;
+use quilt_values::labels::Labels;
 use quilt_values::node_rules::{Term, Toleration};
 
 use crate::node::Node;
@@ -133,12 +133,7 @@ pub struct Scope {
 impl Peers {
     /// Whether a Pod with these labels in this namespace, which has the labels `of_namespace`, is one of them.
     #[must_use]
-    pub fn include(
-        &self,
-        namespace: &str,
-        of_namespace: Option<&BTreeMap<String, String>>,
-        labels: &BTreeMap<String, String>,
-    ) -> bool {
+    pub fn include(&self, namespace: &str, of_namespace: Option<&Labels>, labels: &Labels) -> bool {
         let label = |key: &str| match of_namespace.and_then(|labels| labels.get(key)) {
             Some(value) => Some(value.as_str()),
             // Every namespace has it.
@@ -169,7 +164,7 @@ pub struct Topology {
 /// Which nodes count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NodeFilter {
-    pub selector: Arc<BTreeMap<String, String>>,
+    pub selector: Arc<Labels>,
     /// Any of them must hold, if there are any.
     pub terms: Option<Arc<[Term]>>,
     /// Nodes with taints that these do not tolerate do not count.

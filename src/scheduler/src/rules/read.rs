@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_values::label_selector::{LabelSelector, Requirement, Test};
+use quilt_values::labels::Labels;
 use quilt_values::node_rules::{Term, Toleration};
 use serde::Deserialize;
 use serde_json::Value;
@@ -18,8 +19,8 @@ const KEY_BYTES_MAX: usize = 324;
 /// What the rules of a Pod refer to besides their own fields.
 pub(crate) struct Reader<'a> {
     pub(crate) namespace: &'a str,
-    pub(crate) labels: &'a BTreeMap<String, String>,
-    pub(crate) node_selector: &'a Arc<BTreeMap<String, String>>,
+    pub(crate) labels: &'a Labels,
+    pub(crate) node_selector: &'a Arc<Labels>,
     pub(crate) node_terms: Option<&'a Arc<[Term]>>,
     pub(crate) tolerations: &'a Arc<[Toleration]>,
 }

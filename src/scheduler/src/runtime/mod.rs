@@ -1,11 +1,13 @@
-//! Where the scheduler runs: one runner per cluster, started when this replica gains leadership and aborted when it
-//! loses it. All writes go through `propose_local`, which fails once the leadership has ended.
+//! Where the scheduler runs: every replica keeps a snapshot of each cluster that is not idle, and the leader acts on it.
+//! All writes go through `propose_local`, which fails once the leadership has ended.
 
 mod explanations;
 mod hold;
 mod metrics;
 mod queue;
 mod runner;
+#[cfg(test)]
+mod tests;
 mod turn;
 
 use std::future::Future;
@@ -74,16 +76,19 @@ impl Scheduler {
         self.runners.run_now(cluster, RUN_DEADLINE).await
     }
 
-    /// Runs whenever this replica leads, until `shutdown` completes.
+    /// Keeps the snapshots, and acts on them whenever this replica leads, until `shutdown` completes.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
-        self.replica.while_leading(shutdown, |leader| self.lead(leader)).await;
+        let shared = Shared { replica: self.replica.clone(), metrics: Arc::clone(&self.metrics) };
+        let new = move |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
+        tokio::select! {
+            () = self.runners.keep_running(&self.replica, new, |_| {}) => {}
+            () = self.replica.while_leading(shutdown, |leader| self.lead(leader)) => {}
+        }
     }
 
     async fn lead(&self, leader: LeaderId) {
         tracing::info!(term = leader.term, "scheduler starts");
-        let shared = Shared { replica: self.replica.clone(), leader, metrics: Arc::clone(&self.metrics) };
-        let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
-        self.runners.keep_running(&self.replica, new, |_| {}).await;
+        self.runners.lead(leader).await;
     }
 }
 

@@ -1,6 +1,7 @@
 //! [`Queue`]: pending Pods. Those that may fit now are ordered by priority, then by age; those that no node takes sleep
 //! until a change may help them.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);
 /// Room for Pods that an empty queue keeps.
 const KEPT_CAPACITY: usize = 1_000;
 
-/// Order of Pods: higher priority first, then older, then by key.
-type Rank = (std::cmp::Reverse<i64>, Revision, Key);
+/// Order of Pods: higher priority first, then those that no earlier leader has refused, then older, then by key.
+type Rank = ((Reverse<i64>, bool), Revision, Key);
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
@@ -45,8 +46,13 @@ enum Place {
 impl Queue {
     /// Queues a Pod that may fit now.
     pub(super) fn push(&mut self, key: &Key, priority: i64, created: Revision) {
+        self.push_inherited(key, priority, created, false);
+    }
+
+    /// Queues a Pod for the time when this replica leads. New Pods will not wait for those that were refused before.
+    pub(super) fn push_inherited(&mut self, key: &Key, priority: i64, created: Revision, is_refused: bool) {
         self.take_out(key);
-        let rank = (std::cmp::Reverse(priority), created, key.clone());
+        let rank = ((Reverse(priority), is_refused), created, key.clone());
         self.ready.insert(rank.clone(), ());
         self.places.insert(key.clone(), Place::Ready(rank));
     }
@@ -111,7 +117,7 @@ impl Queue {
 
     fn sleep_until(&mut self, key: &Key, priority: i64, created: Revision, until: Instant) {
         self.take_out(key);
-        self.sleeping.insert((until, key.clone()), (std::cmp::Reverse(priority), created, key.clone()));
+        self.sleeping.insert((until, key.clone()), ((Reverse(priority), false), created, key.clone()));
         self.places.insert(key.clone(), Place::Sleeping(until));
     }
 
@@ -155,6 +161,12 @@ impl Queue {
 mod tests {
     use super::*;
 
+    impl Queue {
+        pub(in crate::runtime) fn list_ready(&self) -> Vec<&Rank> {
+            self.ready.keys().collect()
+        }
+    }
+
     /// Pods come by priority, then by age. Sleeping ones return when they are woken or when their time is over.
     #[test]
     fn pods_come_by_priority_and_sleeping_ones_wake() {
@@ -172,6 +184,10 @@ mod tests {
         queue.retry(&key("early"), 0, Revision::new(3), now);
         assert!(queue.pop(9, now).is_empty());
         assert_eq!(queue.pop(9, now + RETRY_MIN), [key("early")]);
+        queue.push_inherited(&key("early"), 0, Revision::new(3), true);
+        queue.push_inherited(&key("vip"), 10, Revision::new(20), true);
+        queue.push(&key("late"), 0, Revision::new(9));
+        assert_eq!(queue.pop(9, now), [key("vip"), key("late"), key("early")]);
     }
 
     /// Thousands of Pods that no node takes are not decided again after each change, but soon.

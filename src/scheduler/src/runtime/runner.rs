@@ -1,16 +1,16 @@
-//! The scheduler of one cluster while this replica leads: list, watch, decide, bind.
+//! The scheduler of one cluster. Every replica keeps its snapshot and its queue current; the leader decides and binds.
 
-use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
+use quilt_proto::{Event, Key, KeyError, KeyPrefix, Record, Revision, Txn};
 use quilt_raft::{
-    ClusterRunner, Consistency, EventStream, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
+    Batch, Changes, ClusterRunner, Decision, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
 };
 use quilt_values::event::{EventType, ObjectReference, PendingEvent, Recorder};
+use quilt_values::labels::Labels;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -23,11 +23,14 @@ use crate::refusals::{Refusals, same_demands};
 use crate::runtime::explanations::Explanations;
 use crate::runtime::metrics::PendingPods;
 use crate::runtime::queue::Queue;
+use crate::runtime::turn::Assumed;
 use crate::runtime::{Metrics, QUESTIONS_MAX, Question};
 use crate::snapshot::Snapshot;
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
+/// How the history names the scheduler.
+const USER: &str = "system:controller:scheduler";
 const STORAGE: &str = "storage.k8s.io";
 /// What the snapshot is made of, in the order in which it is listed.
 const KINDS: [(&str, &str); 11] = [
@@ -47,16 +50,18 @@ const KINDS: [(&str, &str); 11] = [
 #[derive(Clone)]
 pub(super) struct Shared {
     pub(super) replica: Replica,
-    pub(super) leader: LeaderId,
     pub(super) metrics: Arc<Metrics>,
 }
 
 pub(super) struct Runner {
     pub(super) shared: Shared,
+    /// `None` on a follower.
+    leader: Option<LeaderId>,
     pub(super) inbox: RunnerInbox<Question>,
     questions: Vec<Question>,
     pub(super) cluster: String,
     pub(super) snapshot: Snapshot,
+    pub(super) assumed: Assumed,
     pub(super) refusals: Refusals,
     pub(super) preemptor: Preemptor,
     pub(super) explanations: Explanations,
@@ -75,11 +80,40 @@ pub(super) struct Runner {
 }
 
 impl ClusterRunner for Runner {
-    async fn run(&mut self) -> Result<Infallible, RunnerError> {
-        let mut events = self.start_over().await?;
+    type Message = Question;
+
+    fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
+        KINDS.into_iter().map(|(group, resource)| KeyPrefix::resource(cluster, group, resource)).collect()
+    }
+
+    fn is_woken_by(key: &Key) -> bool {
+        is_listed(key)
+    }
+
+    fn add_record(&mut self, key: &Key, record: &Record) {
+        self.put(key, record);
+        self.inbox.cache_size.replace(None, Some(record));
+    }
+
+    fn follow(&mut self, batch: &Batch) {
+        batch.events.iter().for_each(|event| self.take(event));
+        self.reached = self.reached.max(batch.upto);
+    }
+
+    fn has_timed_objects(&self) -> bool {
+        self.snapshot.pods().next().is_some()
+    }
+
+    async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
+        if self.leader.is_some() {
+            // An error has ended a turn.
+            self.stand_down()?;
+        }
+        self.leader = Some(leader);
+        self.read_features();
         let mut pending = PendingPods::new(&self.shared.metrics);
         loop {
-            self.reached = self.reached.max(events.position());
+            self.reached = self.reached.max(changes.position());
             // Nothing is decided on a snapshot without the last own write.
             if self.is_current() {
                 self.turn().await?;
@@ -94,15 +128,14 @@ impl ClusterRunner for Runner {
             let ready = self.is_current() && !self.queue.is_quiet();
             let due = if ready { Some(Instant::now()) } else { self.queue.next_due() };
             let wake = [due, events_due].into_iter().flatten().min();
+            let is_awaited = self.inbox.run_requests.is_waiting() || !self.questions.is_empty();
+            let is_busy = wake.is_some() || self.writing_events.is_some() || is_awaited;
+            if changes.is_idle() && !is_busy && !self.has_timed_objects() {
+                return Ok(());
+            }
             tokio::select! {
                 biased;
-                batch = events.next() => {
-                    let batch = batch?;
-                    for event in &batch.events {
-                        self.take(event);
-                    }
-                    self.reached = self.reached.max(batch.upto);
-                }
+                batch = changes.next() => self.follow(&batch?),
                 written = async { self.writing_events.as_mut().expect("checked").await }, if self.writing_events.is_some() => {
                     self.writing_events = None;
                     // A lost Event is not worth a retry, but the end of the leadership must be noticed.
@@ -111,22 +144,41 @@ impl ClusterRunner for Runner {
                     }
                 }
                 Some(request) = self.inbox.run_requests.recv() => {
-                    self.inbox.run_requests.accept(request, events.head());
+                    self.inbox.run_requests.accept(request, changes.head());
                     self.queue.wake_all(Instant::now());
                     self.preemptor.forget();
                 }
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
-                () = self.shared.replica.activation(Feature::SinglePodClaims), if self.snapshot.volumes().shares_all_claims => {
-                    events = self.start_over().await?;
-                }
-                () = self.shared.replica.activation(Feature::StorageProtocol), if self.snapshot.volumes().binds_at_once => {
-                    events = self.start_over().await?;
-                }
+                Ok(()) = self.inbox.record.changed() => self.read_features(),
+                () = tokio::task::yield_now(), if ready => {}
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
         }
+    }
+
+    fn stand_down(&mut self) -> Result<(), RunnerError> {
+        self.take_back()?;
+        for (key, held) in std::mem::take(&mut self.held) {
+            self.snapshot.put_pod(&key, held.pod);
+        }
+        (self.leader, self.writing_events, self.waits_for_others) = (None, None, false);
+        (self.queue, self.refusals, self.explanations, self.questions) = Default::default();
+        (self.recorder, self.budget_recorder) = (Recorder::new(&self.cluster), Recorder::new(&self.cluster));
+        self.preemptor.forget();
+        for pod in self.snapshot.pods().filter(|pod| pod.is_waiting()) {
+            self.queue.push_inherited(&pod.summary.meta.key, pod.priority, pod.created, pod.summary.unschedulable);
+        }
+        Ok(())
+    }
+
+    fn inbox(&mut self) -> &mut RunnerInbox<Question> {
+        &mut self.inbox
+    }
+
+    fn into_inbox(self) -> RunnerInbox<Question> {
+        self.inbox
     }
 }
 
@@ -134,10 +186,12 @@ impl Runner {
     pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<Question>) -> Self {
         Self {
             shared,
+            leader: None,
             inbox,
             questions: Vec::new(),
             cluster: cluster.to_owned(),
             snapshot: Snapshot::default(),
+            assumed: Assumed::default(),
             refusals: Refusals::default(),
             preemptor: Preemptor::default(),
             explanations: Explanations::default(),
@@ -164,26 +218,22 @@ impl Runner {
         }
     }
 
-    async fn start_over(&mut self) -> Result<EventStream, RunnerError> {
-        (self.snapshot, self.refusals) = (Snapshot::default(), Refusals::default());
-        (self.preemptor, self.explanations) = (Preemptor::default(), Explanations::default());
-        self.queue = Queue::default();
-        self.held.clear();
-        self.snapshot.volumes_mut().shares_all_claims = !self.shared.replica.is_active(Feature::SinglePodClaims);
-        self.snapshot.volumes_mut().binds_at_once = !self.shared.replica.is_active(Feature::StorageProtocol);
-        self.inbox.cache_size.clear();
-        let list = KINDS.map(|(group, resource)| KeyPrefix::resource(&self.cluster, group, resource));
-        let list: Vec<KeyPrefix> = list.into_iter().collect::<Result<_, _>>()?;
-        let (replica, cluster) = (self.shared.replica.clone(), KeyPrefix::cluster(&self.cluster)?);
-        // Linearizable: a write whose outcome is unknown, ours included, has been applied by then or never will be.
-        let listing =
-            replica.list_then_watch(Consistency::Linearizable, READ_DEADLINE, &list, cluster, |key, record| {
-                self.put(key, record);
-                self.inbox.cache_size.replace(None, Some(record));
-            });
-        let events = listing.await?;
-        self.reached = events.position();
-        Ok(events)
+    /// Decides by the rules of the present feature level.
+    fn read_features(&mut self) {
+        let [shares, binds] =
+            [Feature::SinglePodClaims, Feature::StorageProtocol].map(|feature| !self.shared.replica.is_active(feature));
+        let volumes = self.snapshot.volumes_mut();
+        if (volumes.shares_all_claims, volumes.binds_at_once) != (shares, binds) {
+            (volumes.shares_all_claims, volumes.binds_at_once) = (shares, binds);
+            self.refusals = Refusals::default();
+            self.wake();
+        }
+    }
+
+    /// Proposes a transaction under the present leadership.
+    pub(super) fn propose_local(&self, txn: Txn) -> impl Future<Output = Result<Decision, ProposeError>> + use<> {
+        let (replica, leader) = (self.shared.replica.clone(), self.leader);
+        async move { replica.propose_local(leader.ok_or(ProposeError::NotLeader)?, txn.by(USER)).await }
     }
 
     fn take(&mut self, event: &Event) {
@@ -260,7 +310,9 @@ impl Runner {
             let is_same = |known: &Pod| {
                 known.is_waiting() && !gives_back && known.replaces == pod.replaces && same_demands(known, &pod)
             };
-            if !known.is_some_and(is_same) {
+            if self.leader.is_none() {
+                self.queue.push_inherited(key, pod.priority, pod.created, pod.summary.unschedulable);
+            } else if !known.is_some_and(is_same) {
                 self.queue.push(key, pod.priority, pod.created);
             }
         } else {
@@ -343,10 +395,10 @@ impl Runner {
 
     /// Writes Events in the background, after all bindings.
     fn write_events(&mut self) {
-        if self.writing_events.is_some() || !self.queue.is_quiet() {
+        let Some(leader) = self.leader.filter(|_| self.writing_events.is_none() && self.queue.is_quiet()) else {
             return;
-        }
-        let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
+        };
+        let replica = self.shared.replica.clone();
         let mut draw = || uuid::Uuid::new_v4().as_u128();
         let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
         let txn =
@@ -377,7 +429,7 @@ struct NamespaceRaw {
 
 #[derive(Deserialize)]
 struct NamespaceMeta {
-    labels: Option<BTreeMap<String, String>>,
+    labels: Option<Labels>,
 }
 
 #[derive(Deserialize)]

@@ -15,9 +15,6 @@ use crate::preempt::{Eviction, Preemption};
 use crate::runtime::hold::Reservations;
 use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 
-/// How the history names the scheduler.
-const USER: &str = "system:controller:scheduler";
-
 /// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
 const BATCH_BYTES: usize = 512 << 10;
@@ -37,7 +34,7 @@ struct Decisions {
 
 /// What the snapshot showed before it was changed as if the decisions of a turn had been written.
 #[derive(Default)]
-struct Assumed {
+pub(super) struct Assumed {
     pods: Vec<(Key, Pod)>,
     budgets: Option<Budgets>,
     /// Changed claims and volumes.
@@ -61,37 +58,43 @@ impl Runner {
         }
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = newest.at(self.reached)?;
-        let mut assumed = Assumed::default();
-        let written = self.write_batches(keys, &view, &mut assumed).await;
-        // What was assumed is taken back: the watch brings what was written, and the barrier waits for it.
-        for (key, pod) in assumed.pods.into_iter().rev() {
+        let written = self.write_batches(keys, &view).await;
+        self.take_back()?;
+        written
+    }
+
+    /// Takes back what was assumed: the watch brings what was written, and the barrier waits for it.
+    pub(super) fn take_back(&mut self) -> Result<(), RunnerError> {
+        let Assumed { pods, budgets, storage } = std::mem::take(&mut self.assumed);
+        for (key, pod) in pods.into_iter().rev() {
             self.snapshot.put_pod(&key, pod);
         }
-        for key in assumed.storage {
-            let stored = view.get(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+        for key in storage {
+            let stored = self.shared.replica.own_view().at(self.reached)?.get(&key)?;
+            let stored = stored.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
             self.snapshot.put_storage(&key, stored.as_ref());
         }
-        if let Some(budgets) = assumed.budgets {
+        if let Some(budgets) = budgets {
             self.preemptor.budgets = budgets;
         }
-        written
+        Ok(())
     }
 
     /// Decides each batch while the bindings of the one before it are replicated. It is written only if they were applied,
     /// since it relies on them.
-    async fn write_batches(&mut self, keys: Vec<Key>, view: &View, assumed: &mut Assumed) -> Result<(), RunnerError> {
+    async fn write_batches(&mut self, keys: Vec<Key>, view: &View) -> Result<(), RunnerError> {
         let now = Timestamp(self.shared.replica.wall_ms());
-        let mut batch = self.decide(keys, view, assumed, now);
+        let mut batch = self.decide(keys, view, now);
         for number in 1..=BATCHES {
             let Decisions { bindings, bound, reserved, evictions, evicted, refused } = std::mem::take(&mut batch);
             let has_next = number < BATCHES && reserved.batch.is_empty() && evictions.is_empty() && refused.is_empty();
             if !bound.is_empty() {
                 let (txn, bases) = bound.finish();
-                let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
+                let proposal = self.propose_local(txn);
                 let keys = if has_next { self.queue.pop(BATCH_PODS, Instant::now()) } else { Vec::new() };
-                let deciding = async { self.decide(keys.clone(), view, assumed, now) };
+                let deciding = async { self.decide(keys.clone(), view, now) };
                 // The proposal is polled first, and so is on its way before the next batch is decided.
-                let (outcome, next) = futures::join!(replica.propose_local(leader, txn.by(USER)), deciding);
+                let (outcome, next) = futures::join!(proposal, deciding);
                 if let Some(first) = bindings.first() {
                     self.report_refusal(&first.pod, &outcome);
                 }
@@ -128,7 +131,7 @@ impl Runner {
     }
 
     /// Decides in order, each Pod on what the ones before it leave.
-    fn decide(&mut self, keys: Vec<Key>, view: &View, assumed: &mut Assumed, now: Timestamp) -> Decisions {
+    fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut decisions = Decisions::default();
         for key in keys {
@@ -155,7 +158,7 @@ impl Runner {
                     if !choices.is_empty() {
                         for choice in &choices {
                             let changed = self.reserve(choice, &binding.node, &mut decisions.reserved.batch, &read);
-                            assumed.storage.extend(changed);
+                            self.assumed.storage.extend(changed);
                         }
                         self.hold(&key, binding);
                         decisions.reserved.pods.push(key);
@@ -171,34 +174,26 @@ impl Runner {
                         replica_index: binding.index.or(pod.replica_index),
                         ..pod
                     };
-                    self.assume(assumed, taken);
+                    self.assume(taken);
                     decisions.bindings.push(binding);
                 }
-                Err(message) => self.make_room(pod, message, &mut decisions, assumed, &read, now),
+                Err(message) => self.make_room(pod, message, &mut decisions, &read, now),
             }
         }
         decisions
     }
 
     /// Has the snapshot show `pod` as it will be.
-    fn assume(&mut self, assumed: &mut Assumed, pod: Pod) {
+    fn assume(&mut self, pod: Pod) {
         let Some(key) = pod.key.clone() else { return };
         if let Some(before) = self.snapshot.pod(&key) {
-            assumed.pods.push((key.clone(), before.clone()));
+            self.assumed.pods.push((key.clone(), before.clone()));
         }
         self.snapshot.put_pod(&key, pod);
     }
 
     /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
-    fn make_room(
-        &mut self,
-        pod: Pod,
-        mut message: String,
-        decisions: &mut Decisions,
-        assumed: &mut Assumed,
-        read: Read<'_>,
-        now: Timestamp,
-    ) {
+    fn make_room(&mut self, pod: Pod, mut message: String, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
         let Some(key) = &pod.key else { return };
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
         self.waits_for_others |= pod.rules.wait_for_others();
@@ -206,7 +201,7 @@ impl Runner {
         let is_stranded = match preemption {
             Preemption::Evict(eviction) => {
                 if decisions.evicted.evict(&pod, &eviction, &message, &self.preemptor.budgets, read, now) {
-                    self.assume_eviction(&pod, &eviction, assumed);
+                    self.assume_eviction(&pod, &eviction);
                     decisions.evictions.push((pod, eviction, message));
                 } else {
                     self.queue.retry(key, pod.priority, pod.created, Instant::now());
@@ -224,21 +219,21 @@ impl Runner {
         decisions.refused.push(Refused { pod, message, is_stranded });
     }
 
-    fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction, assumed: &mut Assumed) {
-        assumed.budgets.get_or_insert_with(|| self.preemptor.budgets.clone());
+    fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction) {
+        self.assumed.budgets.get_or_insert_with(|| self.preemptor.budgets.clone());
         for victim in &eviction.victims {
             self.preemptor.budgets.spend(victim);
-            self.assume(assumed, Pod { terminating: true, ..victim.clone() });
+            self.assume(Pod { terminating: true, ..victim.clone() });
         }
         for displaced in &eviction.displaced {
-            self.assume(assumed, Pod { nominated: None, ..displaced.clone() });
+            self.assume(Pod { nominated: None, ..displaced.clone() });
         }
-        self.assume(assumed, Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
+        self.assume(Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
     }
 
     /// Returns the index of the compare that failed, if one did.
     async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
-        let outcome = self.shared.replica.propose_local(self.shared.leader, txn.by(USER)).await;
+        let outcome = self.propose_local(txn).await;
         self.failed_compare(outcome)
     }
 
@@ -354,7 +349,7 @@ impl Runner {
         self.shared.metrics.unschedulable.inc_by(ops.len() as u64);
         while !ops.is_empty() {
             let txn = Txn::new(compares.clone(), ops.clone());
-            let outcome = self.shared.replica.propose_local(self.shared.leader, txn.by(USER)).await;
+            let outcome = self.propose_local(txn).await;
             let has_too_large = matches!(outcome, Err(ProposeError::Invalid(_)));
             let Some(failed) = self.failed_compare(outcome)? else {
                 for (key, reason) in reasons {

@@ -1,6 +1,8 @@
 //! Preferred node affinity.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+use quilt_values::labels::Labels;
 
 use crate::filter::Candidate;
 use crate::node::Node;
@@ -21,7 +23,7 @@ pub(crate) fn weight(pod: &Pod, node: &Node) -> i64 {
 /// The zones that a Pod prefers, if each of its terms prefers some of these zones to the others.
 pub(crate) fn preferred_zones<'z>(pod: &Pod, zones: impl Iterator<Item = &'z str>) -> Option<BTreeSet<&'z str>> {
     pod.rules.nodes.first()?;
-    let zones: Vec<_> = zones.map(|zone| (zone, BTreeMap::from([(ZONE.to_owned(), zone.to_owned())]))).collect();
+    let zones: Vec<_> = zones.map(|zone| (zone, Labels::from_iter([(ZONE.to_owned(), zone.to_owned())]))).collect();
     let mut preferred = BTreeSet::new();
     for (_, term) in &pod.rules.nodes {
         let own: Vec<_> = zones.iter().filter(|(_, labels)| term.holds("", labels)).map(|(zone, _)| *zone).collect();

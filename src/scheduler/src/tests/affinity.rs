@@ -113,7 +113,7 @@ fn namespaces_are_selected() {
     let key = quilt_proto::Key::new("c", "", "pods", "shop", "other").expect("valid");
     let other = pod_value("other", &json!({"metadata": {"labels": web}, "spec": {"nodeName": "a"}}));
     snapshot.put_pod(&key, Pod::read(&key, &record(&other, 50)).expect("a pod"));
-    snapshot.put_namespace("shop", Some([("team".to_owned(), "x".to_owned())].into()));
+    snapshot.put_namespace("shop", Some([("team".to_owned(), "x".to_owned())].into_iter().collect()));
     for (extra, expected) in [
         (json!({}), "a"),
         (json!({"namespaces": ["shop"]}), "b"),
@@ -136,7 +136,7 @@ fn namespaces_are_selected() {
     let waiting = with("p", &json!({}), &[], &[anti_affinity]);
     put(&mut snapshot, "p", waiting.clone(), "");
     assert_eq!(chosen(decide(&snapshot, &waiting)), "a");
-    assert!(snapshot.put_namespace("shop", Some([("team".to_owned(), "y".to_owned())].into())));
+    assert!(snapshot.put_namespace("shop", Some([("team".to_owned(), "y".to_owned())].into_iter().collect())));
     assert_eq!(chosen(decide(&snapshot, &waiting)), "b");
 }
 

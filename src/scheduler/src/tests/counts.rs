@@ -106,8 +106,8 @@ fn indexed_numbers_are_those_of_a_count() {
             }
             4 => drop(snapshot.remove_pod(&key)),
             5 => {
-                let labels =
-                    (rng.index(3) > 0).then(|| [("team".to_owned(), ["x", "y"][rng.index(2)].to_owned())].into());
+                let labels = (rng.index(3) > 0)
+                    .then(|| [("team".to_owned(), ["x", "y"][rng.index(2)].to_owned())].into_iter().collect());
                 snapshot.put_namespace(namespace, labels);
             }
             _ => {

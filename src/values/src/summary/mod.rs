@@ -20,6 +20,7 @@ use crate::well_known::{
     SPREAD,
 };
 
+pub use crate::labels::Labels;
 pub use node::{NodeFacts, NodeNetwork, Ready, Taint};
 pub use pod::{Phase, PodFacts, PodSpec, Port};
 pub use text::Text;
@@ -28,8 +29,6 @@ pub use text::Text;
 pub const ATTACH_MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 /// The start of the annotations that count the failures of a Job's index.
 const JOB_INDEX_ANNOTATIONS: &str = "batch.kubernetes.io/job-index-";
-
-pub type Labels = BTreeMap<String, String>;
 
 /// One version of an object. `F` is what is kept of its kind.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
 
 use quilt_proto::{Key, Revision};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Meta, Summary};
 
@@ -34,7 +35,7 @@ fn lock() -> MutexGuard<'static, Entries> {
 }
 
 fn digest(bytes: &[u8]) -> u64 {
-    HASHER.hash_one(bytes) | 1
+    xxh3_64_with_seed(bytes, HASHER.hash_one(())) | 1
 }
 
 /// Objects of one kind, namespace and first owner are mostly alike.

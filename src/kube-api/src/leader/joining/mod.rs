@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::access::authn::bootstrap_token::{self, NAME_PREFIX};
 use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
+use crate::leader::Pace;
 use crate::store::commit::WritePlan;
 use crate::store::directory::{self, Cluster};
 use crate::store::subnets::Subnets;
@@ -86,6 +87,7 @@ impl Checker {
             self.ca_pem = ca_pem;
             self.checked.clear();
         }
+        let mut pace = Pace::start();
         for cluster in &self.clusters {
             let checked = self.checked.entry(cluster.id.clone()).or_default();
             let tokens = Box::pin(checked.check_tokens(writer, &view, cluster, &self.ca_pem)).await;
@@ -93,7 +95,7 @@ impl Checker {
             if let Err(cause) = tokens.and(subnets) {
                 tracing::debug!(cluster = cluster.id, %cause, "updating what kubelets need failed and is retried");
             }
-            tokio::task::consume_budget().await;
+            pace.pause().await;
         }
         Ok(())
     }

@@ -28,18 +28,18 @@ type Range = [Ipv4Addr; 2];
 const EVERYWHERE: Range = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Labels(Arc<[(String, String)]>);
+pub(super) struct Labels(Arc<quilt_values::labels::Labels>);
 
 impl Labels {
     pub(super) fn read(object: &Value) -> Self {
         let labels = field::map(object, &["metadata", "labels"]).into_iter().flatten();
-        Self(labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect())
+        Self(Arc::new(
+            labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect(),
+        ))
     }
 
     fn satisfy(&self, selector: &LabelSelector) -> bool {
-        // They are in the order of their keys, as in the object.
-        let find = |wanted: &str| self.0.binary_search_by(|(key, _)| key.as_str().cmp(wanted)).ok();
-        selector.matches_with(|wanted| Some(self.0.get(find(wanted)?)?.1.as_str()))
+        selector.matches_labels(&self.0)
     }
 }
 
@@ -94,7 +94,7 @@ impl Pod {
         let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
         Self {
             address,
-            labels: Labels([(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())].into()),
+            labels: Labels(Arc::new([(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())].into_iter().collect())),
             ports: ports.map(|(name, protocol)| NamedPort { name: name.to_owned(), protocol, number: 53 }).into(),
             ..Self::default()
         }

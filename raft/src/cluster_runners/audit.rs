@@ -1,0 +1,138 @@
+//! [`Audit`]: compares the index of a runner with one that is built anew, through a history with changes of the leader. It
+//! serves the property tests of the controllers and of the scheduler.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::select;
+use parking_lot::Mutex;
+use quilt_proto::{Key, KeyError, KeyPrefix, Op, Record, Revision, Txn};
+use tokio::sync::{mpsc, watch};
+
+use super::{Changes, ClusterRunner, ClusterRunners, READ_DEADLINE, RunRequests, RunnerError, RunnerInbox};
+use crate::cluster_memory::{CacheSize, ClusterMemory};
+use crate::host;
+use crate::hub::Batch;
+use crate::leadership::LeaderId;
+use crate::replica::Replica;
+use crate::view::Limit;
+
+/// The runners of the built-in cluster on a single replica.
+pub struct Audit<R: ClusterRunner> {
+    pub replica: Replica,
+    pub new: Box<dyn Fn(RunnerInbox<R::Message>) -> R + Send + Sync>,
+    /// The revision of an index, and all of it that must not depend on its history.
+    pub describe: fn(&R) -> (Revision, String),
+}
+
+/// A step of a history.
+#[derive(Debug)]
+pub enum AuditStep {
+    Write(Op),
+    /// Leads for this many turns of the runner's thread, so that the end can come wherever the runner waits.
+    Lead(u64),
+}
+
+type Comparisons = Arc<Mutex<Vec<[String; 2]>>>;
+
+impl<R: ClusterRunner> Audit<R> {
+    /// Returns the description of the index and that of a listed one, for each start and each end of a leadership.
+    ///
+    /// # Panics
+    /// The replica does not lead, or refuses a write.
+    pub async fn run(self, steps: Vec<AuditStep>) -> Vec<[String; 2]> {
+        let (replica, audit, compared) = (self.replica.clone(), Arc::new(self), Comparisons::default());
+        let runners = ClusterRunners::new("audited", 1, ClusterMemory::unlimited()).idle_after(Duration::ZERO);
+        let kept = Arc::clone(&compared);
+        let new = move |_: &str, inbox| Audited((audit.new)(inbox), Arc::clone(&audit), Arc::clone(&kept));
+        let history = async {
+            for step in steps {
+                match step {
+                    AuditStep::Write(op) => {
+                        replica.propose(Txn::new(Vec::new(), vec![op]), READ_DEADLINE).await.expect("written");
+                    }
+                    AuditStep::Lead(turns) => {
+                        let (leader, known) = (replica.leadership().borrow().held(), compared.lock().len());
+                        let waiting = async {
+                            while compared.lock().len() == known {
+                                host::yield_now().await;
+                            }
+                            for _ in 0..turns {
+                                host::yield_now().await;
+                            }
+                        };
+                        select(pin!(runners.lead(leader.expect("a leader"))), pin!(waiting)).await;
+                    }
+                }
+            }
+        };
+        select(pin!(runners.keep_running(&replica, new, |_| {})), pin!(history)).await;
+        std::mem::take(&mut *compared.lock())
+    }
+}
+
+struct Audited<R: ClusterRunner>(R, Arc<Audit<R>>, Comparisons);
+
+impl<R: ClusterRunner> Audited<R> {
+    fn compare(&self) -> Result<(), RunnerError> {
+        let Self(runner, audit, compared) = self;
+        let (revision, found) = (audit.describe)(runner);
+        let mut listed = (audit.new)(RunnerInbox {
+            record: watch::Sender::default().subscribe(),
+            messages: mpsc::channel(1).1,
+            run_requests: RunRequests::new(mpsc::channel(1).1),
+            cache_size: CacheSize::new(&ClusterMemory::unlimited(), ""),
+        });
+        let view = audit.replica.own_view().at(revision)?;
+        for prefix in R::list_prefixes("default")? {
+            let page = view.scan(&prefix, None, Limit { records: usize::MAX, bytes: usize::MAX })?;
+            page.records.iter().for_each(|(key, record)| listed.add_record(key, record));
+        }
+        listed.follow(&Batch { events: Vec::new(), upto: revision });
+        compared.lock().push([found, (audit.describe)(&listed).1]);
+        Ok(())
+    }
+}
+
+impl<R: ClusterRunner> ClusterRunner for Audited<R> {
+    type Message = R::Message;
+
+    fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
+        R::list_prefixes(cluster)
+    }
+
+    fn is_woken_by(key: &Key) -> bool {
+        R::is_woken_by(key)
+    }
+
+    fn add_record(&mut self, key: &Key, record: &Record) {
+        self.0.add_record(key, record);
+    }
+
+    fn follow(&mut self, batch: &Batch) {
+        self.0.follow(batch);
+    }
+
+    fn has_timed_objects(&self) -> bool {
+        self.0.has_timed_objects()
+    }
+
+    async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
+        self.compare()?;
+        self.0.lead(leader, changes).await
+    }
+
+    fn stand_down(&mut self) -> Result<(), RunnerError> {
+        self.0.stand_down()?;
+        self.compare()
+    }
+
+    fn inbox(&mut self) -> &mut RunnerInbox<R::Message> {
+        self.0.inbox()
+    }
+
+    fn into_inbox(self) -> RunnerInbox<R::Message> {
+        self.0.into_inbox()
+    }
+}

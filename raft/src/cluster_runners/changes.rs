@@ -1,0 +1,166 @@
+//! [`Changes`]: the watch of one runner. It also knows whether the cluster is idle, and when the runner may do work that
+//! can wait.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use openraft::type_config::TypeConfigExt;
+use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::task::{Cause, Common, Wake};
+use super::{ClusterRunner, Instant, READ_DEADLINE, RunnerError};
+use crate::error::WatchError;
+use crate::host;
+use crate::hub::{Batch, EventStream};
+use crate::types::TypeConfig;
+use crate::view::Consistency;
+
+/// A cluster with more than this is never idle, because its index takes too long to load.
+const IDLE_BYTES_MAX: u64 = 2 << 20;
+
+/// Events that a follower looks at together.
+const MERGED_MAX: usize = 2_048;
+
+pub struct Changes {
+    pub(super) events: EventStream,
+    listed: Vec<KeyPrefix>,
+    /// Of the records under `listed`.
+    bytes: u64,
+    is_woken_by: fn(&Key) -> bool,
+    idle_after: Duration,
+    /// `None` once the cluster has not changed for `idle_after`.
+    active_until: Option<Instant>,
+    /// Until when none of the work can wait, because a part of it is what has woken the runner.
+    urgent_until: Instant,
+    turns: Arc<Semaphore>,
+}
+
+/// Permits a few milliseconds of work that can wait. Of all clusters, one has it at a time.
+pub struct Turn {
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+fn count_bytes(record: Option<&Record>) -> u64 {
+    record.map_or(0, |record| record.value.len() as u64)
+}
+
+/// Makes one event of all that write a key in a row, so that a Pod is not parsed for its creation and again for its binding.
+fn merge_versions(events: &[Arc<Event>]) -> Vec<Arc<Event>> {
+    let mut merged: Vec<Arc<Event>> = Vec::with_capacity(events.len());
+    let mut places: HashMap<&Key, usize> = HashMap::with_capacity(events.len());
+    for event in events {
+        let earlier = places.get(&event.key).and_then(|place| merged.get_mut(*place));
+        if let Some(earlier) = earlier.filter(|earlier| earlier.record.is_some() && event.record.is_some()) {
+            *earlier =
+                Arc::new(Event { kind: earlier.kind, previous: earlier.previous.clone(), ..Event::clone(event) });
+        } else {
+            places.insert(&event.key, merged.len());
+            merged.push(Arc::clone(event));
+        }
+    }
+    merged
+}
+
+impl Changes {
+    /// Fills the index of a new runner, and watches from there.
+    pub(super) async fn load<R: ClusterRunner>(
+        common: &Common<R>,
+        cluster: &str,
+        runner: &mut R,
+        Wake { cause, from, .. }: &Wake,
+    ) -> Result<Self, RunnerError> {
+        let (listed, mut bytes) = (R::list_prefixes(cluster)?, 0);
+        let add = |key: &Key, record: &Record| {
+            bytes += count_bytes(Some(record));
+            runner.add_record(key, record);
+        };
+        let watched = KeyPrefix::cluster(cluster)?;
+        let newest = common.replica.read(Consistency::Stale, READ_DEADLINE).await?;
+        let view = from.map(|revision| newest.at(revision)).transpose()?.unwrap_or(newest);
+        let events = common.replica.list_view_then_watch(view, &listed, watched, add).await?;
+        runner.follow(&Batch { events: Vec::new(), upto: events.position() });
+        let (idle_after, turns) = (common.idle_after, Arc::clone(&common.turns));
+        let active_until = (*cause == Cause::Change).then(|| TypeConfig::now() + idle_after);
+        let urgent_until = active_until.unwrap_or_else(TypeConfig::now);
+        Ok(Self { events, listed, bytes, is_woken_by: R::is_woken_by, idle_after, active_until, urgent_until, turns })
+    }
+
+    /// As [`EventStream::next`], but returns an empty batch once when the cluster ceases to be active.
+    ///
+    /// # Errors
+    /// See [`WatchError`].
+    pub async fn next(&mut self) -> Result<Batch, WatchError> {
+        let batch = match self.active_until {
+            None => self.events.next().await?,
+            Some(until) => match TypeConfig::timeout_at(until, self.events.next()).await {
+                Ok(batch) => batch?,
+                Err(_) => {
+                    self.active_until = None;
+                    Batch::default()
+                }
+            },
+        };
+        for event in batch.events.iter().filter(|event| self.listed.iter().any(|prefix| prefix.contains(&event.key))) {
+            let (before, after) = (count_bytes(event.previous.as_deref()), count_bytes(event.record.as_deref()));
+            self.bytes = (self.bytes + after).saturating_sub(before);
+        }
+        if batch.events.iter().any(|event| (self.is_woken_by)(&event.key)) {
+            self.active_until = Some(TypeConfig::now() + self.idle_after);
+        }
+        Ok(batch)
+    }
+
+    /// Has the runner follow all changes up to `revision`. It does not see every version. Returns their number.
+    pub(super) async fn catch_up(
+        &mut self,
+        runner: &mut impl ClusterRunner,
+        revision: Revision,
+    ) -> Result<usize, WatchError> {
+        let mut count = 0;
+        while self.position() < revision {
+            let mut all = Batch::default();
+            while all.events.len() < MERGED_MAX
+                && let Some(batch) = self.next().now_or_never().transpose()?
+            {
+                all.events.extend(batch.events);
+                all.upto = all.upto.max(batch.upto);
+            }
+            count += all.events.len();
+            runner.follow(&Batch { events: merge_versions(&all.events), ..all });
+            host::yield_now().await;
+        }
+        Ok(count)
+    }
+
+    /// See [`EventStream::position`].
+    #[must_use]
+    pub fn position(&self) -> Revision {
+        self.events.position()
+    }
+
+    /// See [`EventStream::head`].
+    #[must_use]
+    pub fn head(&self) -> Revision {
+        self.events.head()
+    }
+
+    /// Whether the cluster is small, and has not changed lately.
+    #[must_use]
+    pub const fn is_idle(&self) -> bool {
+        self.active_until.is_none() && self.bytes <= IDLE_BYTES_MAX
+    }
+
+    /// Waits for a turn. The future keeps its place in the line, and has to be polled until it completes.
+    #[must_use]
+    pub fn take_turn(&self) -> BoxFuture<'static, Turn> {
+        let turns = (TypeConfig::now() >= self.urgent_until).then(|| Arc::clone(&self.turns));
+        Box::pin(async move {
+            let Some(turns) = turns else { return Turn { _permit: None } };
+            Turn { _permit: turns.acquire_owned().await.ok() }
+        })
+    }
+}

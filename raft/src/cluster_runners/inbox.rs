@@ -1,0 +1,110 @@
+//! [`RunnerInbox`]: what a runner receives besides the changes of its cluster.
+
+use bytes::Bytes;
+use quilt_proto::Revision;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::cluster_memory::CacheSize;
+
+/// It outlives the runners of its cluster.
+pub struct RunnerInbox<M> {
+    /// The value of the cluster's record; empty while the built-in cluster has none. It also counts as changed when
+    /// the feature level has risen.
+    pub record: watch::Receiver<Bytes>,
+    pub messages: mpsc::Receiver<M>,
+    pub run_requests: RunRequests,
+    /// To be told of every change of the runner's cache.
+    pub cache_size: CacheSize,
+}
+
+impl<M> RunnerInbox<M> {
+    /// Drops what only a leader can answer.
+    pub(super) fn discard_requests(&mut self) {
+        self.run_requests.open.clear();
+        while self.run_requests.incoming.try_recv().is_ok() || self.messages.try_recv().is_ok() {}
+    }
+}
+
+/// Requests to do all work now, and the *barrier* that their answers wait for: the revision a runner's view must have
+/// reached before "nothing left to do" means anything. The view is fed by a watch, so changes that the requester has
+/// already seen, and the runner's own last write, may still bring work.
+pub struct RunRequests {
+    incoming: mpsc::Receiver<oneshot::Sender<()>>,
+    open: Vec<oneshot::Sender<()>>,
+    barrier: Revision,
+}
+
+impl RunRequests {
+    pub(super) fn new(incoming: mpsc::Receiver<oneshot::Sender<()>>) -> Self {
+        Self { incoming, open: Vec::new(), barrier: Revision::ZERO }
+    }
+
+    /// The next request; pass it to [`RunRequests::accept`].
+    pub async fn recv(&mut self) -> Option<oneshot::Sender<()>> {
+        self.incoming.recv().await
+    }
+
+    /// Takes a request that came when `head` was the newest revision here.
+    pub fn accept(&mut self, request: oneshot::Sender<()>, head: Revision) {
+        self.open.push(request);
+        self.raise_barrier(head);
+    }
+
+    /// To be called with the revision of each write of the runner.
+    pub fn raise_barrier(&mut self, revision: Revision) {
+        self.barrier = self.barrier.max(revision);
+    }
+
+    /// Whether a view at `reached` shows everything up to the barrier.
+    #[must_use]
+    pub fn is_reached(&self, reached: Revision) -> bool {
+        self.barrier <= reached
+    }
+
+    /// Whether a requester is waiting.
+    #[must_use]
+    pub const fn is_waiting(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// Nothing is left to do on a view at `reached`: answers the requests, unless the barrier is ahead of it.
+    pub fn answer(&mut self, reached: Revision) {
+        if self.is_reached(reached) {
+            for request in self.open.drain(..) {
+                // The requester may have stopped waiting.
+                let _ = request.send(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A request is answered only on a view that shows the runner's own last write and everything that had happened when
+    /// the request came; a lower revision takes nothing back.
+    #[test]
+    fn answers_wait_for_the_barrier() {
+        let (_sender, incoming) = mpsc::channel(1);
+        let mut requests = RunRequests::new(incoming);
+        assert!(requests.is_reached(Revision::ZERO));
+        let (request, mut done) = oneshot::channel();
+        requests.accept(request, Revision::new(7));
+        requests.raise_barrier(Revision::new(9));
+        requests.answer(Revision::new(8));
+        assert!(requests.is_waiting() && done.try_recv().is_err(), "its own write may make work");
+        requests.raise_barrier(Revision::new(3));
+        requests.answer(Revision::new(8));
+        assert!(requests.is_waiting(), "a lower revision takes nothing back");
+        requests.answer(Revision::new(9));
+        assert!(!requests.is_waiting() && done.try_recv().is_ok());
+
+        let (request, mut done) = oneshot::channel();
+        requests.accept(request, Revision::new(11));
+        requests.answer(Revision::new(10));
+        assert!(done.try_recv().is_err(), "the requester has seen more than the view");
+        requests.answer(Revision::new(11));
+        assert!(done.try_recv().is_ok());
+    }
+}

@@ -1,0 +1,379 @@
+//! One task per cluster on every replica: what the controllers and the scheduler have in common. A runner keeps its index
+//! current wherever it runs, and acts only on the leader (decision 68). A cluster has no task while its tenant is disabled,
+//! or while it does not fit into memory.
+
+mod audit;
+mod changes;
+mod inbox;
+mod task;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{AbortHandle, abortable, pending};
+use openraft::async_runtime::Select4;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use quilt_proto::leader_service::decode;
+use quilt_proto::{ClusterId, Key, KeyError, KeyPrefix, Record};
+use quilt_state::feature::Feature;
+use serde::Deserialize;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+pub use audit::{Audit, AuditStep};
+pub use changes::{Changes, Turn};
+pub use inbox::{RunRequests, RunnerInbox};
+use task::{Cause, Common, Task};
+
+use crate::cluster_memory::{CacheSize, ClusterMemory};
+use crate::error::{ReadError, WatchError};
+use crate::hub::{Batch, EventStream};
+use crate::leadership::LeaderId;
+use crate::replica::Replica;
+use crate::types::TypeConfig;
+use crate::view::Consistency;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// Pause before a runner that failed, or the watch of the clusters, is restarted.
+const RESTART_AFTER: Duration = Duration::from_millis(500);
+const READ_DEADLINE: Duration = Duration::from_secs(5);
+/// Requests to run now that may wait at one runner.
+const RUN_REQUESTS_MAX: usize = 16;
+/// A runner stays for this long after the last change of its cluster.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+/// The index of one cluster, and the work of the leader on it. It is dropped while the cluster is idle.
+pub trait ClusterRunner: Send + 'static {
+    /// What else it can be sent.
+    type Message: Send + 'static;
+
+    /// The records that the index is made of.
+    ///
+    /// # Errors
+    /// The name of the cluster is invalid.
+    fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError>;
+
+    /// Whether an idle cluster needs its runner after a change of this key.
+    fn is_woken_by(key: &Key) -> bool;
+
+    /// Adds a listed record to the index.
+    fn add_record(&mut self, key: &Key, record: &Record);
+
+    /// Applies changes to the index without acting on them. The batch is empty after the list, and when no change has come
+    /// for a while.
+    fn follow(&mut self, batch: &Batch);
+
+    /// Whether the index has objects that need the leader's attention as time passes. Such a cluster is never idle.
+    fn has_timed_objects(&self) -> bool;
+
+    /// Follows the changes and acts on them, beginning with what the index shows to be left. Returns when nothing is left
+    /// and [`Changes::is_idle`]. The future is dropped when the leadership ends, and made again after an error.
+    fn lead(&mut self, leader: LeaderId, changes: &mut Changes)
+    -> impl Future<Output = Result<(), RunnerError>> + Send;
+
+    /// Forgets all that belongs to a leadership, so that the index shows only what is stored.
+    ///
+    /// # Errors
+    /// The index has to be built again.
+    fn stand_down(&mut self) -> Result<(), RunnerError>;
+
+    fn inbox(&mut self) -> &mut RunnerInbox<Self::Message>;
+
+    fn into_inbox(self) -> RunnerInbox<Self::Message>;
+}
+
+/// Why a runner has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum RunnerError {
+    #[error("this replica no longer leads in that term")]
+    NotLeader,
+    #[error("it is unknown whether a write was applied")]
+    OutcomeUnknown,
+    #[error(transparent)]
+    Watch(#[from] WatchError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+}
+
+/// No runner of that name serves the cluster on this replica.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cluster '{cluster}' has no running {runner} on this replica")]
+pub struct NotRunning {
+    pub runner: &'static str,
+    pub cluster: String,
+}
+
+/// The way to a runner. Its task is aborted when this is dropped.
+struct RunnerHandle<M> {
+    record: watch::Sender<Bytes>,
+    messages: mpsc::Sender<M>,
+    run_requests: mpsc::Sender<oneshot::Sender<()>>,
+    /// Wakes the task of an idle cluster.
+    wanted: Arc<Notify>,
+    task: AbortHandle,
+}
+
+impl<M> Drop for RunnerHandle<M> {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The runners of all clusters, one for each. `M` is what else they can be sent.
+pub struct ClusterRunners<M> {
+    /// What one of them is called in errors and logs.
+    name: &'static str,
+    messages_max: usize,
+    memory: Arc<ClusterMemory>,
+    idle_after: Duration,
+    /// The leadership under which they act.
+    leader: watch::Sender<Option<LeaderId>>,
+    running: Mutex<HashMap<String, RunnerHandle<M>>>,
+}
+
+/// The records that say which clusters are served.
+#[derive(Default)]
+struct Directory {
+    clusters: HashMap<String, Bytes>,
+    disabled_tenants: HashSet<String>,
+    feature_level: u32,
+}
+
+/// What is read of the record of a cluster or a tenant.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DirectoryFields {
+    tenant_id: String,
+    disabled: bool,
+}
+
+impl Directory {
+    /// Returns whether the tenant was disabled or enabled by this.
+    fn put_tenant(&mut self, key: &Key, record: Option<&Record>) -> bool {
+        let tenant = key.parts().name;
+        if record.is_some_and(|record| decode::<DirectoryFields>(&record.value).is_ok_and(|fields| fields.disabled)) {
+            self.disabled_tenants.insert(tenant.to_owned())
+        } else {
+            self.disabled_tenants.remove(tenant)
+        }
+    }
+
+    /// The record of a cluster that exists and is not paused.
+    fn active(&self, cluster: &str) -> Option<&Bytes> {
+        self.clusters.get(cluster).filter(|record| {
+            let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
+            !(Feature::PausedClusters.is_active_at(self.feature_level) && self.disabled_tenants.contains(&tenant))
+        })
+    }
+}
+
+/// Calls its function when it is dropped.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+impl<M: Send + 'static> ClusterRunners<M> {
+    /// No runners yet. Up to `messages_max` messages may wait at each.
+    #[must_use]
+    pub fn new(name: &'static str, messages_max: usize, memory: Arc<ClusterMemory>) -> Self {
+        let (leader, running) = (watch::Sender::new(None), Mutex::default());
+        Self { name, messages_max, memory, idle_after: IDLE_AFTER, leader, running }
+    }
+
+    /// Drops a runner this long after the last change of its cluster.
+    fn idle_after(self, idle_after: Duration) -> Self {
+        Self { idle_after, ..self }
+    }
+
+    /// Has the runners act under this leadership until the future is dropped.
+    pub async fn lead(&self, leader: LeaderId) {
+        let set_leader = |leader: Option<LeaderId>| {
+            self.memory.set_leading(leader.is_some());
+            self.leader.send_replace(leader);
+        };
+        set_leader(Some(leader));
+        let _guard = OnDrop(|| set_leader(None));
+        pending::<()>().await;
+    }
+
+    /// Has the runner of `cluster` do all work now. Returns when nothing is left to do, or at `deadline` while the runner
+    /// continues.
+    ///
+    /// # Errors
+    /// This replica does not lead, or does not serve the cluster.
+    pub async fn run_now(&self, cluster: &str, deadline: Duration) -> Result<(), NotRunning> {
+        let run_requests = self.find(cluster, |runner| runner.run_requests.clone())?;
+        let (request, done) = oneshot::channel();
+        run_requests.send(request).await.map_err(|_| self.not_running(cluster))?;
+        match TypeConfig::timeout(deadline, done).await {
+            Ok(Err(_)) => Err(self.not_running(cluster)),
+            Ok(Ok(())) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Where messages to the runner of `cluster` go.
+    ///
+    /// # Errors
+    /// This replica does not lead, or does not serve the cluster.
+    pub fn messages(&self, cluster: &str) -> Result<mpsc::Sender<M>, NotRunning> {
+        self.find(cluster, |runner| runner.messages.clone())
+    }
+
+    fn find<T>(&self, cluster: &str, part: impl FnOnce(&RunnerHandle<M>) -> T) -> Result<T, NotRunning> {
+        let running = self.running.lock();
+        let runner = running.get(cluster).filter(|_| self.leader.borrow().is_some());
+        runner.inspect(|runner| runner.wanted.notify_one()).map(part).ok_or_else(|| self.not_running(cluster))
+    }
+
+    fn not_running(&self, cluster: &str) -> NotRunning {
+        NotRunning { runner: self.name, cluster: cluster.to_owned() }
+    }
+
+    /// Keeps a task for each cluster that is served, until the future is dropped. The built-in cluster needs no record.
+    /// `new` makes a runner; `stopped` is called after a task was stopped because its cluster was deleted, paused or set
+    /// aside.
+    pub async fn keep_running<R: ClusterRunner<Message = M>>(
+        &self,
+        replica: &Replica,
+        new: impl Fn(&str, RunnerInbox<M>) -> R + Send + Sync + 'static,
+        stopped: impl Fn(&str) + Sync,
+    ) {
+        let common = Arc::new(Common::new(replica.clone(), self, Box::new(new)));
+        loop {
+            let Err(error) = self.follow_directory(&common, &stopped).await;
+            common.report(&error, "");
+            TypeConfig::sleep(RESTART_AFTER).await;
+        }
+    }
+
+    async fn follow_directory<R: ClusterRunner<Message = M>>(
+        &self,
+        common: &Arc<Common<R>>,
+        stopped: &(impl Fn(&str) + Sync),
+    ) -> Result<Infallible, RunnerError> {
+        let _guard = OnDrop(|| self.running.lock().clear());
+        let replica = &common.replica;
+        let mut directory = Directory { feature_level: replica.feature_level(), ..Directory::default() };
+        directory.clusters.insert(ClusterId::built_in().as_str().to_owned(), Bytes::new());
+        let mut tenants = list(replica, "tenants", |key, record| {
+            directory.put_tenant(key, Some(record));
+        })
+        .await?;
+        let mut clusters = list(replica, "clusters", |key, record| {
+            directory.clusters.insert(key.parts().name.to_owned(), record.value.clone());
+        })
+        .await?;
+        let update = |cluster: &str, directory: &Directory, now: Instant, cause: Cause| {
+            match directory.active(cluster) {
+                Some(record) if !self.memory.is_aside(cluster, now) => {
+                    return self.keep(cluster, record, common, cause);
+                }
+                Some(_) => {}
+                None => self.memory.forget(cluster),
+            }
+            let runner = self.running.lock().remove(cluster);
+            if runner.is_some() {
+                stopped(cluster);
+            }
+        };
+        let mut set_aside = self.memory.subscribe();
+        // When all clusters were last looked at. `None` if that is due.
+        let mut updated: Option<Instant> = None;
+        loop {
+            let at = *updated.get_or_insert_with(|| {
+                let now = TypeConfig::now();
+                directory.clusters.keys().for_each(|cluster| update(cluster, &directory, now, Cause::Check));
+                now
+            });
+            let inactive = Feature::ALL.into_iter().filter(|feature| !feature.is_active_at(directory.feature_level));
+            let (awaited, retry) = (inactive.min_by_key(|feature| feature.level()), self.memory.next_retry(at));
+            let activation = pin!(async {
+                match awaited {
+                    Some(feature) => replica.activation(feature).await,
+                    None => pending().await,
+                }
+            });
+            let memory = pin!(async {
+                match retry {
+                    Some(retry) => drop(TypeConfig::timeout_at(retry, set_aside.changed()).await),
+                    None => drop(set_aside.changed().await),
+                }
+            });
+            let (of_clusters, of_tenants) = (pin!(clusters.next()), pin!(tenants.next()));
+            match TypeConfig::select4(memory, of_tenants, of_clusters, activation).await {
+                Select4::First(()) => updated = None,
+                Select4::Second(batch) => {
+                    for event in &batch?.events {
+                        if directory.put_tenant(&event.key, event.record.as_deref()) {
+                            updated = None;
+                        }
+                    }
+                }
+                Select4::Third(batch) => {
+                    for event in &batch?.events {
+                        let cluster = event.key.parts().name;
+                        match &event.record {
+                            Some(record) => directory.clusters.insert(cluster.to_owned(), record.value.clone()),
+                            None => directory.clusters.remove(cluster),
+                        };
+                        update(cluster, &directory, TypeConfig::now(), Cause::Change);
+                    }
+                }
+                Select4::Fourth(()) => {
+                    (directory.feature_level, updated) = (replica.feature_level(), None);
+                    self.running.lock().values().for_each(|runner| runner.record.send_modify(|_| {}));
+                }
+            }
+        }
+    }
+
+    /// Hands the cluster's record to its task, which is started if there is none.
+    fn keep<R: ClusterRunner<Message = M>>(
+        &self,
+        cluster: &str,
+        record: &Bytes,
+        common: &Arc<Common<R>>,
+        cause: Cause,
+    ) {
+        let mut running = self.running.lock();
+        if let Some(runner) = running.get(cluster) {
+            runner.record.send_if_modified(|known| std::mem::replace(known, record.clone()) != *record);
+            return;
+        }
+        let (record, record_changes) = watch::channel(record.clone());
+        let (messages, incoming_messages) = mpsc::channel(self.messages_max);
+        let (run_requests, incoming_requests) = mpsc::channel(RUN_REQUESTS_MAX);
+        let inbox = RunnerInbox {
+            record: record_changes,
+            messages: incoming_messages,
+            run_requests: RunRequests::new(incoming_requests),
+            cache_size: CacheSize::new(&self.memory, cluster),
+        };
+        let (common, wanted) = (Arc::clone(common), Arc::new(Notify::new()));
+        let task =
+            Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader: self.leader.subscribe() };
+        let (work, task) = abortable(task.run(inbox, cause));
+        TypeConfig::spawn(work);
+        running.insert(cluster.to_owned(), RunnerHandle { record, messages, run_requests, wanted, task });
+    }
+}
+
+/// Calls `each` for the records of one resource of the tenant range, and watches them from there.
+async fn list(replica: &Replica, resource: &str, each: impl FnMut(&Key, &Record)) -> Result<EventStream, RunnerError> {
+    let prefix = KeyPrefix::resource("", "quilt.sh", resource)?;
+    let listed = std::slice::from_ref(&prefix);
+    Ok(replica.list_then_watch(Consistency::Stale, READ_DEADLINE, listed, prefix.clone(), each).await?)
+}

@@ -1,0 +1,234 @@
+//! [`Task`]: the life of one cluster's runner on one replica. It loads the index, follows or leads with it, drops it when the
+//! cluster is idle, and waits for a reason to load it again.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{Either, select};
+use openraft::type_config::TypeConfigExt;
+use prometheus_client::metrics::gauge::Gauge;
+use quilt_proto::{KeyPrefix, Revision};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+
+use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
+use crate::error::{ReadError, WatchError};
+use crate::hub::EventStream;
+use crate::leadership::LeaderId;
+use crate::replica::Replica;
+use crate::types::TypeConfig;
+use crate::view::Consistency;
+
+/// A follower collects changes for this long, so that a write does not wake its runners.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
+/// The check of one cluster holds up that of the next for at most this long.
+const CHECK_TURN: Duration = Duration::from_millis(20);
+
+type NewRunner<R> = Box<dyn Fn(&str, RunnerInbox<<R as ClusterRunner>::Message>) -> R + Send + Sync>;
+
+/// What the tasks of all clusters share.
+pub(super) struct Common<R: ClusterRunner> {
+    pub(super) replica: Replica,
+    name: &'static str,
+    pub(super) idle_after: Duration,
+    new: NewRunner<R>,
+    /// The runners that exist.
+    count: Gauge,
+    /// For [`Cause::Check`].
+    checks: Arc<Semaphore>,
+    /// For [`Changes::take_turn`].
+    pub(super) turns: Arc<Semaphore>,
+}
+
+impl<R: ClusterRunner> Common<R> {
+    pub(super) fn new(replica: Replica, runners: &ClusterRunners<R::Message>, new: NewRunner<R>) -> Self {
+        let (checks, turns) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(1)));
+        let count = runners.memory.runners.get_or_create_owned(&[("index", runners.name)]);
+        Self { replica, name: runners.name, idle_after: runners.idle_after, new, count, checks, turns }
+    }
+
+    /// Logs why something is restarted. The lack of a leader is reported elsewhere, and would be for every cluster.
+    pub(super) fn report(&self, error: &RunnerError, cluster: &str) {
+        if matches!(error, RunnerError::NotLeader | RunnerError::Read(ReadError::NoLeader | ReadError::Stopped)) {
+            tracing::debug!(%error, runner = self.name, cluster, "restarting");
+        } else {
+            tracing::warn!(%error, runner = self.name, cluster, "restarting");
+        }
+    }
+}
+
+/// Why an index is loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// Somebody has changed the cluster, or asks for its runner. It is loaded at once.
+    Change,
+    /// It is not known whether the cluster is idle, or whether work is left. Clusters are checked one after the other.
+    Check,
+}
+
+/// The end of a sleep.
+pub(super) struct Wake {
+    pub(super) cause: Cause,
+    /// The index is listed at this revision, so that the runner gets the changes that have woken it. `None` for the newest.
+    pub(super) from: Option<Revision>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+pub(super) struct Task<R: ClusterRunner> {
+    pub(super) common: Arc<Common<R>>,
+    pub(super) cluster: String,
+    pub(super) wanted: Arc<Notify>,
+    pub(super) leader: watch::Receiver<Option<LeaderId>>,
+}
+
+impl<R: ClusterRunner> Task<R> {
+    /// Ends when the cluster is gone.
+    pub(super) async fn run(mut self, inbox: RunnerInbox<R::Message>, cause: Cause) {
+        if AssertUnwindSafe(self.cycle(inbox, cause)).catch_unwind().await.is_err() {
+            // A broken invariant: what the runner remembers cannot be trusted, and it must not end silently.
+            tracing::error!(runner = self.common.name, cluster = self.cluster, "runner panicked");
+        }
+    }
+
+    async fn cycle(&mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
+        let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
+        let mut wake = Wake { cause, from: None, permit: None };
+        if cause == Cause::Check {
+            let replica = &self.common.replica;
+            let events = replica.watch(prefix, replica.own_view().revision());
+            wake = Wake { from: None, ..self.sleep(&mut inbox, events, true).await };
+        }
+        loop {
+            // Runner and future are boxed, so that the task of an idle cluster is small.
+            let mut runner = Box::new((self.common.new)(&self.cluster, inbox));
+            let served = Box::pin(hold_for_a_turn(wake.permit.take(), self.serve(&mut runner, &wake))).await;
+            inbox = runner.into_inbox();
+            inbox.cache_size.clear();
+            match served {
+                Ok(events) => wake = self.sleep(&mut inbox, events, false).await,
+                Err(RunnerError::Watch(WatchError::Dropped | WatchError::Stopped)) => return,
+                Err(RunnerError::Read(ReadError::Dropped | ReadError::Stopped)) => return,
+                Err(error) => {
+                    self.common.report(&error, &self.cluster);
+                    wake.from = None;
+                    TypeConfig::sleep(RESTART_AFTER).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for a reason to load the index. A check is due when this replica begins to lead, and when the settings change
+    /// while it leads.
+    async fn sleep(
+        &mut self,
+        inbox: &mut RunnerInbox<R::Message>,
+        mut events: EventStream,
+        mut is_check_due: bool,
+    ) -> Wake {
+        let Self { common, wanted, leader, .. } = self;
+        let changed = async {
+            loop {
+                let batch = events.next().await.ok()?;
+                if batch.events.iter().any(|event| R::is_woken_by(&event.key)) {
+                    return batch.events.first().map(|first| Revision::new(first.revision.get().saturating_sub(1)));
+                }
+            }
+        };
+        let check = pin!(async {
+            while !is_check_due {
+                let changed = select(pin!(leader.changed()), pin!(inbox.record.changed())).await.factor_first().0;
+                is_check_due = changed.is_err() || leader.borrow().is_some();
+            }
+            Arc::clone(&common.checks).acquire_owned().await.ok()
+        });
+        let (cause, permit) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
+            Either::Left((from, _)) => return Wake { cause: Cause::Change, from, permit: None },
+            Either::Right((Either::Left(_), _)) => (Cause::Change, None),
+            Either::Right((Either::Right((permit, _)), _)) => (Cause::Check, permit),
+        };
+        Wake { cause, from: Some(events.position()), permit }
+    }
+
+    /// Loads the index, and keeps it until the cluster is idle. Returns the watch from there on.
+    async fn serve(&mut self, runner: &mut R, wake: &Wake) -> Result<EventStream, RunnerError> {
+        let count = self.common.count.clone();
+        count.inc();
+        let _counted = OnDrop(|| {
+            count.dec();
+        });
+        let mut changes = Changes::load(&self.common, &self.cluster, runner, wake).await?;
+        runner.inbox().cache_size.note_loaded();
+        loop {
+            let leader = *self.leader.borrow_and_update();
+            let acting = async {
+                match leader {
+                    Some(leader) => lead(&self.common, &self.cluster, runner, leader, &mut changes).await,
+                    None => follow(runner, &mut changes).await,
+                }
+            };
+            let ended = match select(pin!(self.leader.changed()), pin!(acting)).await {
+                Either::Left((changed, _)) => changed.is_err().then_some(Err(WatchError::Stopped.into())),
+                Either::Right((ended, _)) => Some(ended),
+            };
+            match ended {
+                Some(ended) => return ended.map(|()| changes.events),
+                None if leader.is_some() => runner.stand_down()?,
+                None => {}
+            }
+        }
+    }
+}
+
+/// Releases the permit when `work` completes, or after [`CHECK_TURN`].
+async fn hold_for_a_turn<T: Send>(permit: Option<OwnedSemaphorePermit>, work: impl Future<Output = T> + Send) -> T {
+    let mut work = pin!(work);
+    if let Some(_permit) = permit
+        && let Ok(done) = TypeConfig::timeout(CHECK_TURN, &mut work).await
+    {
+        return done;
+    }
+    work.await
+}
+
+/// Keeps the index current until the cluster is idle.
+async fn follow(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), RunnerError> {
+    runner.inbox().discard_requests();
+    while !changes.is_idle() || runner.has_timed_objects() {
+        runner.follow(&changes.next().await?);
+        // Pauses follow each other for as long as changes come.
+        loop {
+            TypeConfig::sleep(FOLLOW_PAUSE).await;
+            if changes.catch_up(runner, changes.head()).await? == 0 || changes.is_idle() {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Has the runner act until the cluster is idle, and again after each error that leaves its index intact.
+async fn lead<R: ClusterRunner>(
+    common: &Common<R>,
+    cluster: &str,
+    runner: &mut R,
+    leader: LeaderId,
+    changes: &mut Changes,
+) -> Result<(), RunnerError> {
+    loop {
+        // A write whose outcome is unknown, ours included, has been applied by then or never will be.
+        let error = match common.replica.read(Consistency::Linearizable, READ_DEADLINE).await {
+            Ok(view) => {
+                changes.catch_up(runner, view.revision()).await?;
+                match runner.lead(leader, changes).await {
+                    Err(error @ (RunnerError::NotLeader | RunnerError::OutcomeUnknown)) => error,
+                    ended => return ended,
+                }
+            }
+            Err(error) => error.into(),
+        };
+        common.report(&error, cluster);
+        TypeConfig::sleep(RESTART_AFTER).await;
+    }
+}

@@ -1,0 +1,201 @@
+//! The tasks on a single replica, with runners that report what happens to them.
+
+use futures::future::select;
+use quilt_proto::{Op, ReplicaId, Txn};
+
+use super::*;
+
+const DEADLINE: Duration = Duration::from_secs(30);
+const LEADER: LeaderId = LeaderId { term: 1, replica: ReplicaId(1) };
+
+/// Its index is the number of ConfigMaps. A Secret is a timed object.
+struct Echo {
+    cluster: String,
+    inbox: RunnerInbox<&'static str>,
+    log: mpsc::UnboundedSender<String>,
+    records: usize,
+    is_timed: bool,
+}
+
+impl Echo {
+    fn say(&self, what: &str) {
+        if self.cluster == "c" {
+            let _ = self.log.send(format!("{what} {}", self.records));
+        }
+    }
+}
+
+impl ClusterRunner for Echo {
+    type Message = &'static str;
+
+    fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
+        Ok(vec![KeyPrefix::cluster(cluster)?])
+    }
+
+    fn is_woken_by(key: &Key) -> bool {
+        key.parts().resource != "events"
+    }
+
+    fn add_record(&mut self, key: &Key, _: &Record) {
+        self.records += usize::from(key.parts().resource == "configmaps");
+        self.is_timed |= key.parts().resource == "secrets";
+    }
+
+    fn follow(&mut self, batch: &Batch) {
+        for event in &batch.events {
+            if event.record.is_some() {
+                self.add_record(&event.key, &Record::default());
+            } else {
+                self.say("sees a deletion with");
+            }
+        }
+    }
+
+    fn has_timed_objects(&self) -> bool {
+        self.is_timed
+    }
+
+    async fn lead(&mut self, _: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
+        self.say("leads with");
+        while !changes.is_idle() || self.is_timed {
+            let (message, request) = (self.inbox.messages.recv(), self.inbox.run_requests.recv());
+            let next =
+                TypeConfig::select4(pin!(message), pin!(request), pin!(changes.next()), pin!(pending::<()>())).await;
+            match next {
+                Select4::First(_) => return Err(RunnerError::OutcomeUnknown),
+                Select4::Second(request) => drop(request.expect("the cluster exists").send(())),
+                Select4::Third(batch) => self.follow(&batch?),
+                Select4::Fourth(()) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn stand_down(&mut self) -> Result<(), RunnerError> {
+        self.say("stands down with");
+        Ok(())
+    }
+
+    fn inbox(&mut self) -> &mut RunnerInbox<&'static str> {
+        &mut self.inbox
+    }
+
+    fn into_inbox(self) -> RunnerInbox<&'static str> {
+        self.say("dropped with");
+        self.inbox
+    }
+}
+
+/// The runners of a replica with the cluster `c`.
+struct Scene {
+    replica: Replica,
+    runners: Arc<ClusterRunners<&'static str>>,
+    log: mpsc::UnboundedReceiver<String>,
+}
+
+impl Scene {
+    /// The cluster has these records before its task starts.
+    async fn start(records: Vec<Op>) -> Self {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let runners = ClusterRunners::new("echo", 8, ClusterMemory::unlimited()).idle_after(Duration::from_millis(20));
+        let (sender, log) = mpsc::unbounded_channel();
+        let scene = Self { replica: replica.clone(), runners: Arc::new(runners), log };
+        for op in records.into_iter().chain([Op::put(&Self::record(), "{}")]) {
+            scene.write(op).await;
+        }
+        let (runners, stops) = (Arc::clone(&scene.runners), sender.clone());
+        let new = move |cluster: &str, inbox| {
+            let echo = Echo { cluster: cluster.to_owned(), inbox, log: sender.clone(), records: 0, is_timed: false };
+            echo.say("made with");
+            echo
+        };
+        let stopped = move |cluster: &str| drop(stops.send(format!("stopped {cluster}")));
+        TypeConfig::spawn(async move { runners.keep_running(&replica, new, stopped).await });
+        scene
+    }
+
+    fn record() -> Key {
+        Key::new("", "quilt.sh", "clusters", "", "c").expect("valid")
+    }
+
+    async fn write(&self, op: Op) {
+        self.replica.propose(Txn::new(vec![], vec![op]), DEADLINE).await.expect("applied");
+    }
+
+    async fn expect(&mut self, lines: &[&str]) {
+        for line in lines {
+            let found = TypeConfig::timeout(DEADLINE, self.log.recv()).await.ok().flatten();
+            assert_eq!(found.as_deref(), Some(*line), "of {lines:?}");
+        }
+    }
+
+    /// Leads until the sender is dropped.
+    fn lead(&self) -> oneshot::Sender<()> {
+        let (runners, (end, ended)) = (Arc::clone(&self.runners), oneshot::channel());
+        TypeConfig::spawn(async move { drop(select(ended, pin!(runners.lead(LEADER))).await) });
+        end
+    }
+}
+
+fn put(resource: &str, name: &str, bytes: usize) -> Op {
+    Op::put(&Key::new("c", "", resource, "n", name).expect("valid"), vec![b'x'; bytes])
+}
+
+/// A follower keeps its index current, and acts on the same one when it leads, also after an error.
+#[tokio::test]
+async fn the_index_outlives_leaderships() {
+    let mut scene = Scene::start(vec![put("secrets", "timed", 1)]).await;
+    scene.expect(&["made with 0"]).await;
+    scene.write(put("configmaps", "a", 1)).await;
+    let refused = scene.runners.run_now("c", DEADLINE).await.expect_err("a follower");
+    assert_eq!(refused.to_string(), "cluster 'c' has no running echo on this replica");
+    let leading = scene.lead();
+    scene.expect(&["leads with 1"]).await;
+    scene.runners.run_now("c", DEADLINE).await.expect("answered");
+    scene.runners.messages("c").expect("running").send("fail").await.expect("received");
+    scene.expect(&["leads with 1"]).await;
+    drop(leading);
+    scene.expect(&["stands down with 1"]).await;
+    scene.write(put("configmaps", "b", 1)).await;
+    let _leading = scene.lead();
+    scene.expect(&["leads with 2"]).await;
+    scene.write(Op::delete(&Scene::record())).await;
+    scene.expect(&["stopped c"]).await;
+    assert!(scene.runners.messages("c").is_err() && scene.runners.messages("default").is_ok());
+    scene.replica.shutdown().await;
+}
+
+/// An idle cluster has a runner only for a check, after a change that matters, and for a request.
+#[tokio::test]
+async fn an_idle_cluster_has_no_runner() {
+    let mut scene = Scene::start(Vec::new()).await;
+    scene.expect(&["made with 0", "dropped with 0"]).await;
+    scene.write(put("events", "ignored", 1)).await;
+    scene.write(put("configmaps", "a", 1)).await;
+    scene.expect(&["made with 0", "dropped with 1"]).await;
+    let led = ["made with 0", "leads with 1", "dropped with 1"];
+    let _leading = scene.lead();
+    scene.expect(&led).await;
+    scene.write(Op::put(&Scene::record(), r#"{"node_timeout_secs": 5}"#)).await;
+    scene.expect(&led).await;
+    scene.runners.run_now("c", DEADLINE).await.expect("answered");
+    scene.expect(&led).await;
+    // The change that wakes the runner reaches it as an event.
+    scene.write(Op::delete(&Key::new("c", "", "configmaps", "n", "a").expect("valid"))).await;
+    scene.expect(&["made with 0", "sees a deletion with 1", "leads with 1", "dropped with 1"]).await;
+    scene.replica.shutdown().await;
+}
+
+/// The index of a large cluster stays, since loading it takes long.
+#[tokio::test]
+async fn a_large_cluster_is_never_idle() {
+    let mut scene = Scene::start(["a", "b", "c"].map(|name| put("configmaps", name, 1 << 20)).into()).await;
+    scene.expect(&["made with 0"]).await;
+    let _leading = scene.lead();
+    scene.expect(&["leads with 3"]).await;
+    for name in ["a", "b"] {
+        scene.write(put("configmaps", name, 1)).await;
+    }
+    scene.expect(&["dropped with 5"]).await;
+    scene.replica.shutdown().await;
+}

@@ -1,0 +1,246 @@
+//! [`Index`]: what the controllers know of one cluster. Every replica keeps it current, and the leader runs on it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_proto::{Event, Key, KeyError, KeyPrefix, Record, Revision};
+use quilt_raft::{Batch, CacheSize, Changes, ClusterRunner, LeaderId, Replica, RunnerError, RunnerInbox};
+use quilt_values::event::PendingEvent;
+use quilt_values::summary::Text;
+use quilt_values::well_known;
+use tokio::time::Instant;
+
+use crate::heartbeats::HeartbeatError;
+use crate::object::Object;
+use crate::reconcile::Controller;
+use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
+use crate::runtime::runner::{Memory, Runner, Shared};
+use crate::view::{Change, Cluster};
+
+/// A new leader begins with the changes of this last time, and with about this many of them.
+pub(super) const RECENT: Duration = Duration::from_secs(3);
+const RECENT_MAX: usize = 256;
+
+pub(super) struct Index {
+    pub(super) shared: Arc<Shared>,
+    pub(super) inbox: RunnerInbox<Box<PendingEvent>>,
+    pub(super) cache: Cache,
+    /// The last changes that were followed without acting on them.
+    pub(super) recent: VecDeque<(Instant, Noted)>,
+    /// `None` on a follower.
+    pub(super) memory: Option<Box<Memory>>,
+}
+
+/// The cached objects, and how records get there.
+pub(super) struct Cache {
+    pub(super) cluster: Cluster,
+}
+
+/// What an event has changed in the cache.
+pub(super) struct Noted {
+    key: Key,
+    revision: Revision,
+    /// `None` for an object that is neither cached nor followed.
+    change: Option<Change>,
+    deleted_uid: Option<Text>,
+}
+
+impl Index {
+    pub(super) fn new(shared: Arc<Shared>, cluster: &str, inbox: RunnerInbox<Box<PendingEvent>>) -> Self {
+        Self { shared, inbox, cache: Cache { cluster: Cluster::new(cluster) }, recent: VecDeque::new(), memory: None }
+    }
+}
+
+impl ClusterRunner for Index {
+    type Message = Box<PendingEvent>;
+
+    fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
+        Ok(vec![KeyPrefix::cluster(cluster)?])
+    }
+
+    /// The addresses of the API are written into all clusters when a replica is lost, and make no work in one without nodes.
+    fn is_woken_by(key: &Key) -> bool {
+        !is_ignored(key) && !is_address_of_api(key)
+    }
+
+    fn add_record(&mut self, key: &Key, record: &Record) {
+        if !is_ignored(key) && self.cache.put(key, record, &self.shared).is_some_and(|change| change.after.is_some()) {
+            self.inbox.cache_size.replace(None, Some(record));
+        }
+    }
+
+    fn follow(&mut self, batch: &Batch) {
+        let now = Instant::now();
+        for event in &batch.events {
+            let Some(noted) = self.cache.take(event, &self.shared, &mut self.inbox.cache_size) else { continue };
+            // No resync finds what a deletion leaves to do.
+            while self.recent.front().is_some_and(|(at, oldest)| {
+                *at + RECENT < now || (self.recent.len() >= RECENT_MAX && oldest.deleted_uid.is_none())
+            }) {
+                self.recent.pop_front();
+            }
+            self.recent.push_back((now, noted));
+        }
+        if self.recent.back().is_some_and(|(at, _)| *at + RECENT < now) {
+            self.recent = VecDeque::new();
+        }
+        self.cache.cluster.advance_to(batch.upto);
+    }
+
+    fn has_timed_objects(&self) -> bool {
+        self.cache.has_timed_objects()
+    }
+
+    async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
+        // A tally may remember a plan whose outcome is unknown.
+        self.cache.cluster.tallies.clear();
+        Box::pin(Runner::new(self, leader).run(changes)).await
+    }
+
+    fn stand_down(&mut self) -> Result<(), RunnerError> {
+        self.cache.cluster.tallies.clear();
+        self.memory = None;
+        Ok(())
+    }
+
+    fn inbox(&mut self) -> &mut RunnerInbox<Self::Message> {
+        &mut self.inbox
+    }
+
+    fn into_inbox(self) -> RunnerInbox<Self::Message> {
+        self.inbox
+    }
+}
+
+/// Whether it is the Endpoints of the API or one of their slices, whose names may end in a port.
+fn is_address_of_api(key: &Key) -> bool {
+    let (parts, (namespace, name)) = (key.parts(), well_known::API_SERVICE);
+    let Some(rest) = parts.name.strip_prefix(name).filter(|_| parts.namespace == namespace) else { return false };
+    let is_port = || rest.trim_start_matches("-v6").strip_prefix('-').is_some_and(|port| port.parse::<u16>().is_ok());
+    match (parts.group, parts.resource) {
+        ("", "endpoints") => rest.is_empty(),
+        ("discovery.k8s.io", "endpointslices") => rest.is_empty() || is_port(),
+        _ => false,
+    }
+}
+
+fn read(key: &Key, record: &Record) -> Option<Object> {
+    let read = Object::read(key, Revision::new(record.mod_revision), &record.value);
+    // The cached version from before stays, so that a corrupt record gets nothing deleted.
+    read.inspect_err(|error| tracing::error!(?key, %error, "corrupt object")).ok()
+}
+
+impl Cache {
+    pub(super) fn has_timed_objects(&self) -> bool {
+        let kinds = [("", "nodes"), ("", "pods"), ("batch", "cronjobs"), ("autoscaling", "horizontalpodautoscalers")];
+        kinds.into_iter().any(|(group, resource)| self.cluster.resource(group, resource, "").next().is_some())
+    }
+
+    fn put(&mut self, key: &Key, record: &Record, shared: &Shared) -> Option<Change> {
+        if is_plain(key, &record.value) {
+            let change = self.cluster.remove(key);
+            return change.before.is_some().then_some(change);
+        }
+        let object = read(key, record)?;
+        if is_cached(&object) {
+            let change = self.cluster.put(object);
+            // Before any controller sees a node: one that has just reported is reachable.
+            shared.heartbeats.observe(self.cluster.id(), &change, || shared.replica.cluster_time_ms());
+            return Some(change);
+        }
+        let change = self.cluster.remove(key);
+        (change.before.is_some() || is_followed(key)).then_some(change)
+    }
+
+    /// Applies one event. Returns `None` if no controller reads its record.
+    pub(super) fn take(&mut self, event: &Event, shared: &Shared, size: &mut CacheSize) -> Option<Noted> {
+        let (key, parts) = (&event.key, event.key.parts());
+        let is_lease =
+            (parts.group, parts.resource, parts.namespace) == ("coordination.k8s.io", "leases", "kube-node-lease");
+        if is_lease && event.record.is_some() {
+            self.take_heartbeat(parts.name, shared);
+        }
+        if is_ignored(key) {
+            return None;
+        }
+        let (change, deleted_uid) = if let Some(record) = &event.record {
+            (self.put(key, record, shared), None)
+        } else {
+            if (parts.group, parts.resource) == ("", "nodes") {
+                shared.heartbeats.forget(self.cluster.id(), parts.name);
+            }
+            let change = self.cluster.remove(key);
+            let cached = change.before.as_ref().map(|before| before.uid.clone());
+            (Some(change), cached.or_else(|| Some(read(key, event.previous.as_ref()?)?.uid.clone())))
+        };
+        if let Some(Change { before, after, .. }) = &change {
+            let before = event.previous.as_deref().filter(|_| before.is_some());
+            size.replace(before, event.record.as_deref().filter(|_| after.is_some()));
+        }
+        Some(Noted { key: key.clone(), revision: event.revision, change, deleted_uid })
+    }
+
+    /// A kubelet renews its lease as its heartbeat.
+    fn take_heartbeat(&self, node: &str, Shared { replica, heartbeats, .. }: &Shared) {
+        let taken = heartbeats.beat(self.cluster.id(), node, replica.cluster_time_ms(), replica.wall_ms());
+        if let Err(error @ HeartbeatError::Full) = taken {
+            tracing::warn!(%error, node, "heartbeat ignored");
+        }
+    }
+
+    /// As [`Cache::find_work`], for an event that another leader may have acted on. Endpoints go with their Service, but not
+    /// those that somebody has created since.
+    pub(super) fn find_remaining_work(&self, noted: &Noted, replica: &Replica) -> BTreeSet<Work> {
+        let has_older_endpoints = |service: &Key| {
+            let key = self.cluster.key("", "endpoints", service.parts().namespace, service.parts().name);
+            let endpoints = key.and_then(|key| replica.own_view().get(&key).ok().flatten());
+            endpoints.is_some_and(|record| record.create_revision < noted.revision.get())
+        };
+        let mut work = self.find_work(noted);
+        work.retain(|(controller, key)| {
+            let is_gone = *controller == Controller::Endpoints && self.cluster.get(key).is_none();
+            !is_gone || (noted.key == *key && noted.deleted_uid.is_some() && has_older_endpoints(key))
+        });
+        work
+    }
+
+    /// The work that an event makes.
+    pub(super) fn find_work(&self, noted: &Noted) -> BTreeSet<Work> {
+        let mut work = BTreeSet::new();
+        work_of_uncached(&self.cluster, &noted.key, &mut work);
+        if let Some(change) = &noted.change {
+            work_of(&self.cluster, change, noted.deleted_uid.as_deref(), &mut work);
+        }
+        work
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::{Op, ReplicaId, Txn};
+
+    use super::*;
+
+    /// A new leader deletes the Endpoints that a deleted Service has left, but not those that were created after it.
+    #[tokio::test]
+    async fn a_replayed_deletion_spares_newer_endpoints() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let [service, endpoints] =
+            ["services", "endpoints"].map(|kind| Key::new("default", "", kind, "n", "db").expect("valid"));
+        let txn = Txn::new(Vec::new(), vec![Op::put(&endpoints, "{}")]);
+        replica.propose(txn, Duration::from_secs(60)).await.expect("written");
+        let created = replica.own_view().get(&endpoints).expect("readable").expect("stored").create_revision;
+        let version = Object::read(&service, Revision::new(1), br#"{"metadata":{"uid":"u"}}"#).ok().map(Arc::new);
+        let deletes = |before: Option<Arc<Object>>, after, revision| {
+            let deleted_uid = before.as_ref().map(|before| before.uid.clone());
+            let change = Some(Change { key: service.clone(), before, after });
+            let noted = Noted { key: service.clone(), revision: Revision::new(revision), change, deleted_uid };
+            let work = Cache { cluster: Cluster::new("default") }.find_remaining_work(&noted, &replica);
+            work.contains(&(Controller::Endpoints, service.clone()))
+        };
+        assert!(deletes(version.clone(), None, created + 1));
+        assert!(!deletes(version.clone(), None, created - 1) && !deletes(None, version, created + 1));
+        replica.shutdown().await;
+    }
+}
