@@ -63,6 +63,7 @@ pub struct Writer {
     /// Requests that wait for admission webhooks, by cluster.
     in_review: Arc<Watches>,
     pub(crate) turns: Turns,
+    unchanged_applies: apply::UnchangedApplies,
 }
 
 impl Writer {
@@ -84,6 +85,7 @@ impl Writer {
             configured: Indexes::default(),
             in_review: Arc::default(),
             turns: Turns::default(),
+            unchanged_applies: apply::UnchangedApplies::default(),
         })
     }
 }

@@ -150,3 +150,24 @@ async fn generated_fields_have_no_owner() {
         assert!(unowned.iter().all(|field| spec.contains(field) && !records.contains(field)), "{created}");
     }
 }
+
+/// An apply that has changed nothing is remembered. It changes the object again once that, the body or the manager differs.
+#[tokio::test]
+async fn a_repeated_apply_is_recognised_only_while_all_is_the_same() {
+    let plane = Plane::start().await;
+    let path = |manager: &str| format!("{DEPLOYMENTS}/d?fieldManager={manager}&force=true");
+    let settle = async |manager: &str, replicas| {
+        let first = plane.patch(&path(manager), APPLY, &deployment("d", replicas)).await;
+        for _ in 0..2 {
+            let again = plane.patch(&path(manager), APPLY, &deployment("d", replicas)).await.expect(200);
+            assert_eq!(again, first.body);
+        }
+        assert_eq!(first.body["spec"]["replicas"], replicas);
+        first.body
+    };
+    settle("one", 1).await;
+    settle("one", 2).await;
+    plane.patch(&format!("{DEPLOYMENTS}/d"), MERGE, &json!({"spec": {"replicas": 7}})).await.expect(200);
+    assert_eq!(owners(&settle("one", 2).await).len(), 1);
+    assert_eq!(owners(&settle("two", 2).await).len(), 2);
+}

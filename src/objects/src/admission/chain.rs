@@ -305,10 +305,14 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         if part == Part::Main && rules >= Rules::LEVEL_3 {
             refuse_deletion(kind, object, stored)?;
         }
-        complete(kind, object, rules);
         // It may have been stored before a default was introduced. Without the default it would seem that the client
         // sets the field now, and many fields are immutable.
         complete(kind, &mut old, rules);
+        if object != stored {
+            complete(kind, object, rules);
+        } else if *object != old {
+            object.clone_from(&old);
+        }
         if rules >= Rules::LEVEL_2 {
             go_form::keep_template(kind, object, &mut old, stored);
         }

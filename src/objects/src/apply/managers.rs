@@ -116,8 +116,10 @@ impl Managers {
             };
             let mut entry = json!({
                 "manager": record.manager.name, "operation": operation, "apiVersion": record.manager.api_version,
-                "fieldsType": "FieldsV1", "fieldsV1": record.fields.to_value(),
+                "fieldsType": "FieldsV1",
             });
+            // The macro would copy it.
+            field::set(&mut entry, &["fieldsV1"], record.fields.to_value());
             for (key, text) in [("time", &record.time), ("subresource", &record.manager.subresource)] {
                 if !text.is_empty() {
                     field::set(&mut entry, &[key], text.as_str());

@@ -56,30 +56,31 @@ impl Section {
 }
 
 fn fields(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
-    for field in node.object().into_iter().flat_map(|object| object.fields()) {
-        let Some(inner) = part.of(field) else { continue };
-        let node = node.at(field.ty);
-        match map.get_mut(&*field.name).filter(|value| !value.is_null()) {
-            Some(value) => values(node, value, inner),
+    let Some(object) = node.object() else { return };
+    object.complete(map, |field, value| {
+        let (inner, node) = (part.of(field)?, node.at(field.ty));
+        match value.filter(|value| !value.is_null()) {
+            Some(value) => {
+                values(node, value, inner);
+                None
+            }
             None if part.always_has(field, node) => {
                 // Go writes an absent list as null. Clients with types refuse that only if the field is required.
                 // Within a spec it would count as a change of what earlier releases have stored.
                 let is_null = part != Section::Spec && !field.required && matches!(node.shape(), Shape::List(..));
                 let mut value = if is_null { Value::Null } else { zero(node) };
                 values(node, &mut value, inner);
-                map.insert(field.name.clone().into_owned(), value);
+                Some(value)
             }
             // A status is always present if one of its fields is.
             None if inner == Section::Status && part == Section::Root && node.object().is_some() => {
                 let mut status = Map::new();
                 fields(node, &mut status, inner);
-                if !status.is_empty() {
-                    map.insert(field.name.clone().into_owned(), status.into());
-                }
+                (!status.is_empty()).then(|| status.into())
             }
-            None => {}
+            None => None,
         }
-    }
+    });
 }
 
 fn values(node: Node<'_>, value: &mut Value, part: Section) {

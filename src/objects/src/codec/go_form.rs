@@ -21,25 +21,21 @@ pub(crate) fn fill(kind: &Kind, object: &mut Value) {
 
 fn fill_value(node: Node<'_>, value: &mut Value, rounds: bool) {
     match (node.shape(), value) {
-        (Shape::Object(object), Value::Object(map)) => {
-            for field in object.fields() {
-                let inner = node.at(field.ty);
-                if let Some(value) = map.get_mut(&*field.name) {
-                    fill_value(inner, value, rounds);
-                    continue;
-                }
-                let is_written = match inner.shape() {
-                    Shape::Object(_) | Shape::Quantity | Shape::IntOrString | Shape::Duration => true,
-                    Shape::Bool | Shape::Int32 | Shape::Int64 | Shape::String => !field.omitempty,
-                    _ => false,
-                };
-                if is_written && !field.pointer {
-                    let mut value = zero(inner);
-                    fill_value(inner, &mut value, rounds);
-                    map.insert(field.name.clone().into_owned(), value);
-                }
+        (Shape::Object(object), Value::Object(map)) => object.complete(map, |field, value| {
+            let inner = node.at(field.ty);
+            if let Some(value) = value {
+                fill_value(inner, value, rounds);
+                return None;
             }
-        }
+            let is_written = || match inner.shape() {
+                Shape::Object(_) | Shape::Quantity | Shape::IntOrString | Shape::Duration => true,
+                Shape::Bool | Shape::Int32 | Shape::Int64 | Shape::String => !field.omitempty,
+                _ => false,
+            };
+            let mut value = (!field.pointer && is_written()).then(|| zero(inner))?;
+            fill_value(inner, &mut value, rounds);
+            Some(value)
+        }),
         (Shape::List(element, _), Value::Array(items)) => {
             items.iter_mut().for_each(|item| fill_value(node.at(*element), item, rounds));
         }

@@ -4,9 +4,10 @@
 //! checked-in table; a custom resource has its own, built at run time from its structural schema.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::HashMap;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// A name from the table (borrowed from the embedded text) or from a custom resource (owned).
 pub type Text = Cow<'static, str>;
@@ -102,6 +103,8 @@ pub enum ListWire {
 #[derive(Clone, Debug, Default)]
 pub struct Object {
     fields: Vec<Field>,
+    /// The [`abbreviate`]d name of each. They are searched instead of the fields, which are large.
+    marks: Vec<u32>,
     wire: Vec<(Vec<u32>, u32, usize)>,
     unknown: UnknownFields,
 }
@@ -200,6 +203,22 @@ impl Field {
     }
 }
 
+/// Up to this many fields are searched one by one.
+const SEARCHED_MAX: usize = 64;
+
+/// The length of a name, and its first and last byte. Few fields of an object have the same.
+#[inline]
+fn abbreviate(name: &[u8]) -> u32 {
+    let ([low, high, ..], byte) = (name.len().to_le_bytes(), |byte: Option<&u8>| byte.copied().unwrap_or(0));
+    u32::from_le_bytes([low, high, byte(name.first()), byte(name.last())])
+}
+
+/// Most names differ in their first byte, which saves a call.
+#[inline]
+fn compare_names(one: &str, other: &str) -> Ordering {
+    one.as_bytes().first().cmp(&other.as_bytes().first()).then_with(|| one.cmp(other))
+}
+
 impl Object {
     pub fn new(mut fields: Vec<Field>, unknown: UnknownFields) -> Self {
         fields.sort_by(|a, b| a.name.cmp(&b.name));
@@ -210,7 +229,8 @@ impl Object {
             .map(|(at, f)| (f.embedded_in.clone(), f.number, at))
             .collect();
         wire.sort_unstable();
-        Self { fields, wire, unknown }
+        let marks = fields.iter().map(|field| abbreviate(field.name.as_bytes())).collect();
+        Self { fields, marks, wire, unknown }
     }
 
     /// Ordered by JSON name.
@@ -219,8 +239,34 @@ impl Object {
     }
 
     pub fn field(&self, name: &str) -> Option<&Field> {
-        let at = self.fields.binary_search_by(|field| (*field.name).cmp(name)).ok()?;
-        self.fields.get(at)
+        if self.fields.len() > SEARCHED_MAX {
+            return self.fields.get(self.fields.binary_search_by(|field| (*field.name).cmp(name)).ok()?);
+        }
+        let (mark, mut fields) = (abbreviate(name.as_bytes()), self.marks.iter().zip(&self.fields));
+        fields.find(|(own, field)| **own == mark && field.name == name).map(|(_, field)| field)
+    }
+
+    /// Calls `each` for every field with its value in `map`, and sets the field to the value that it returns. Both are sorted,
+    /// so no field is looked up.
+    pub(crate) fn complete(
+        &self,
+        map: &mut Map<String, Value>,
+        mut each: impl FnMut(&Field, Option<&mut Value>) -> Option<Value>,
+    ) {
+        let (mut entries, mut added) = (map.iter_mut().peekable(), Vec::new());
+        for field in &self.fields {
+            let value = loop {
+                match entries.peek().map(|(name, _)| compare_names(name, &field.name)) {
+                    Some(Ordering::Less) => drop(entries.next()),
+                    Some(Ordering::Equal) => break entries.next().map(|(_, value)| value),
+                    Some(Ordering::Greater) | None => break None,
+                }
+            };
+            if let Some(value) = each(field, value) {
+                added.push((field.name.clone().into_owned(), value));
+            }
+        }
+        map.extend(added);
     }
 
     /// The field with this number in the embedded message at `path`, which is empty for the message itself.

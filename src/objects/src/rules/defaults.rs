@@ -10,16 +10,11 @@ use crate::kinds::schema::{Node, Shape};
 /// Sets the absent fields that have a default, in every object that is present. Idempotent.
 pub fn fill(node: Node<'_>, value: &mut Value) {
     match (node.shape(), value) {
-        (Shape::Object(object), Value::Object(map)) => {
-            for field in object.fields() {
-                let inner = node.at(field.ty);
-                if let Some(value) = map.get_mut(&*field.name).filter(|value| !value.is_null()) {
-                    fill(inner, value);
-                } else if let Some(default) = &field.default {
-                    map.insert(field.name.clone().into_owned(), default.clone());
-                }
-            }
-        }
+        (Shape::Object(object), Value::Object(map)) => object.complete(map, |field, value| {
+            let Some(value) = value.filter(|value| !value.is_null()) else { return field.default.clone() };
+            fill(node.at(field.ty), value);
+            None
+        }),
         (Shape::List(element, _), Value::Array(items)) => {
             for item in items {
                 fill(node.at(*element), item);

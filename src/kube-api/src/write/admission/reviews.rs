@@ -145,6 +145,11 @@ pub(super) fn of_object(write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny
     }
 }
 
+/// Whether the cluster of `write` has webhooks or policies.
+pub(crate) fn is_reviewed(write: &ObjectWrite<'_>, view: &View) -> Result<bool, Problem> {
+    Ok(of_object(write, view)?.reviews.is_some())
+}
+
 /// Has the deletion of `old` reviewed. Returns a precondition for it. `options` makes its `DeleteOptions`.
 pub(crate) fn review_deletion(
     write: &ObjectWrite<'_>,

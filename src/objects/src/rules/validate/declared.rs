@@ -42,8 +42,8 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, dept
         Value::Object(map) if node.object().is_some() => {
             let fields = node.object().into_iter().flat_map(|object| object.fields());
             for field in fields.filter(|field| depth > 0 || field.name != "status") {
-                let absent = map.get(&*field.name).is_none_or(is_unset);
-                if absent && field.rules.iter().any(|(rule, _)| rule == "required") {
+                let is_required = field.rules.iter().any(|(rule, _)| rule == "required");
+                if is_required && map.get(&*field.name).is_none_or(is_unset) {
                     visit(field, &Value::Null, None, &Place::Child(at, &field.name));
                 }
             }

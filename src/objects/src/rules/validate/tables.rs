@@ -133,6 +133,8 @@ enum Item {
         presence: Presence,
         own: Vec<Item>,
         nested: Vec<Item>,
+        /// Whether an absent value can break one of these rules. Most fields are absent, and need no look otherwise.
+        checks_absent: bool,
     },
     If {
         conditions: Vec<Condition>,

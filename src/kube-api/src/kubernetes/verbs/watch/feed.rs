@@ -19,10 +19,10 @@ const STEPS_PER_TURN: usize = 64;
 
 /// A wake-up costs a frame, a TLS record and a system call, whether it is for one event or for ten. So a feed pauses this
 /// long for each watcher that it has woken, and what happens meanwhile is sent together.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
-/// Timers cannot be shorter. Up to 33 woken watchers cause no pause.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
+/// Timers cannot be shorter. Up to 6 woken watchers cause no pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(25);
 
 /// A prefix, and the address of the kind that selectors are applied to.
 type FeedKey = (KeyPrefix, usize);

@@ -25,12 +25,14 @@ pub(super) fn check(
             return;
         }
         match item {
-            Item::Field { path, presence, own, nested } => visit(path, subject, &mut |subject| {
-                check(tables, own, subject, *presence, findings);
-                if self::is_seen(subject.value, *presence) {
-                    check(tables, nested, subject, *presence, findings);
-                }
-            }),
+            Item::Field { path, presence, own, nested, checks_absent } => {
+                visit(path, *checks_absent, subject, &mut |subject| {
+                    check(tables, own, subject, *presence, findings);
+                    if self::is_seen(subject.value, *presence) {
+                        check(tables, nested, subject, *presence, findings);
+                    }
+                });
+            }
             Item::If { conditions, then, otherwise } => {
                 let holds = conditions
                     .iter()
@@ -50,6 +52,19 @@ pub(super) fn check(
     }
 }
 
+impl Item {
+    /// Whether [`check`] may find something in a value that is not seen.
+    pub(super) const fn checks_absent(&self) -> bool {
+        match self {
+            Self::Rule(rule) => {
+                matches!(rule.test, Test::Required | Test::NotZero | Test::Immutable | Test::ImmutableOnceSet)
+            }
+            Self::Field { .. } | Self::If { .. } | Self::Unchecked => true,
+            _ => false,
+        }
+    }
+}
+
 fn is_seen(value: &Value, presence: Presence) -> bool {
     match presence {
         Presence::NotEmpty => !value.is_null() && value.as_str() != Some(""),
@@ -58,17 +73,19 @@ fn is_seen(value: &Value, presence: Presence) -> bool {
     }
 }
 
-/// Calls `each` for every value at `path`, and for an absent one unless it would be in a list or map.
-fn visit(path: &[Step], subject: &Subject<'_>, each: &mut dyn FnMut(&Subject<'_>)) {
+/// Calls `each` for every value at `path`, and `with_absent` for an absent one, unless it would be in a list or map.
+fn visit(path: &[Step], with_absent: bool, subject: &Subject<'_>, each: &mut dyn FnMut(&Subject<'_>)) {
     let Some((step, rest)) = path.split_first() else { return each(subject) };
     let mut enter = |value: &Value, old: &dyn Fn(&Value) -> Option<&Value>, at: &Place<'_>| {
         let old = subject.old.map(|before| old(before).unwrap_or(&ABSENT));
-        visit(rest, &Subject { value, old, at, ..*subject }, each);
+        visit(rest, with_absent, &Subject { value, old, at, ..*subject }, each);
     };
     let entries = subject.value.as_object().into_iter().flatten();
     match *step {
         Step::Child(name) => {
-            enter(subject.value.get(name).unwrap_or(&ABSENT), &|old| old.get(name), &Place::Child(subject.at, name));
+            if let Some(value) = subject.value.get(name).or_else(|| with_absent.then_some(&ABSENT)) {
+                enter(value, &|old| old.get(name), &Place::Child(subject.at, name));
+            }
         }
         Step::Items => {
             for (index, item) in subject.value.as_array().into_iter().flatten().enumerate() {
@@ -211,7 +228,7 @@ fn resolve(mut at: &Place<'_>, relative: &str) -> Path {
 pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value, rules: Rules) {
     for item in items {
         match item {
-            Item::Field { path, presence, own, nested } => visit_mut(path, value, &mut |value| {
+            Item::Field { path, presence, own, nested, .. } => visit_mut(path, value, &mut |value| {
                 for default in own {
                     if let (Item::Default(default), false) = (default, is_seen(value, *presence) && !value.is_null()) {
                         *value = default.clone();

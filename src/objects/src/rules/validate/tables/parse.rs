@@ -100,7 +100,9 @@ impl Parser<'_> {
         }
         let (path, presence) = parse_path(first);
         let own = rest.split(|word| *word == ";").filter(|words| !words.is_empty()).map(|words| self.parse_rule(words));
-        Ok(Item::Field { path, presence, own: own.collect::<Result<_, _>>()?, nested })
+        let own: Vec<Item> = own.collect::<Result<_, _>>()?;
+        let checks_absent = matches!(presence, Presence::Always) || own.iter().any(Item::checks_absent);
+        Ok(Item::Field { path, presence, own, nested, checks_absent })
     }
 
     fn parse_rule(&self, words: &[&'static str]) -> Result<Item, String> {
