@@ -59,13 +59,14 @@ impl Objects {
         Self { reads_node, ..Self::default() }
     }
 
-    /// Waits for a change, and returns all placements. `None` if there was none for half a minute. After an error the next
+    /// Waits for a change, and returns all placements. `None` if there was none for some minutes. After an error the next
     /// call goes on with what has arrived.
     pub(crate) async fn poll(
         &mut self,
         session: &Session,
+        may_wait: bool,
     ) -> Result<Option<Vec<Result<Assignment, Invalid>>>, SessionError> {
-        let response = session.revisions(self.tag.as_deref(), !self.is_pending).await?;
+        let response = session.revisions(self.tag.as_deref(), may_wait && !self.is_pending).await?;
         if response.status != 304 {
             self.tag = response.etag;
             self.list(response.body);

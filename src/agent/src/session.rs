@@ -23,6 +23,9 @@ use thiserror::Error;
 use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
 use crate::identity::Identity;
 
+/// A poll can wait this long because it shares its connection with the heartbeats, which show whether the replica is alive.
+const POLL_TIMEOUT_SECS: u64 = 300;
+
 #[derive(Debug, Error)]
 pub(crate) enum SessionError {
     /// A retry may succeed.
@@ -108,13 +111,13 @@ impl Session {
     }
 
     /// The revisions of this node's objects, or their changes since `etag`. If it `waits`, the response arrives once there
-    /// are any, or after half a minute.
+    /// are any, or after some minutes.
     pub(crate) async fn revisions(
         &self,
         etag: Option<&str>,
         waits: bool,
     ) -> Result<ApiResponse<ObjectRevisions>, SessionError> {
-        self.send(self.long_poll("revisions", etag, if waits { WAIT_SECS_MAX } else { 0 }).of_new_route()).await
+        self.send(self.long_poll("revisions", etag, waits).of_new_route()).await
     }
 
     /// `ids` are separated by commas.
@@ -124,12 +127,14 @@ impl Session {
 
     /// Long-polls the network of the cluster. The response may be a delta against `etag`.
     pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
-        self.send(self.long_poll("network", etag, WAIT_SECS_MAX)).await
+        self.send(self.long_poll("network", etag, true)).await
     }
 
-    fn long_poll(&self, route: &str, etag: Option<&str>, wait_secs: u64) -> ApiRequest {
-        let request = ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}")));
-        let request = request.long_poll(Duration::from_secs(wait_secs));
+    fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
+        let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
+        let request =
+            ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
+        let request = request.long_poll(Duration::from_secs(timeout_secs));
         etag.into_iter().fold(request, |request, etag| request.header("if-none-match", etag))
     }
 

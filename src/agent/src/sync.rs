@@ -392,7 +392,7 @@ async fn poll(session: Session, reads_node: bool, lists: mpsc::Sender<Polled>) {
     let mut backoff = RetryBackoff::default();
     let mut interruptions = session.interruptions();
     loop {
-        match objects.poll(&session).await {
+        match objects.poll(&session, interruptions == session.interruptions()).await {
             Ok(list) => {
                 backoff.reset();
                 let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;

@@ -20,6 +20,8 @@ pub const OWN_NODE: &str = "node";
 pub const DEVICE_RESOURCES_MAX: usize = 100;
 /// Longest time for which a request for the assignments may wait for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
+/// The same for `timeout_secs`, which replicas of 0.3.0 ignore.
+pub const TIMEOUT_SECS_MAX: u64 = 600;
 
 // What agents report about their node, when they register and in heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -45,7 +45,7 @@ use bytes::Bytes;
 use http::header::DATE;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response};
-use quilt_api_types::agents::WAIT_SECS_MAX;
+use quilt_api_types::agents::{TIMEOUT_SECS_MAX, WAIT_SECS_MAX};
 use quilt_api_types::service::{ErrorDetails, Health};
 use quilt_kube_api::access::audit::PendingEvent;
 use quilt_kube_api::access::authn::PresentedKeys;
@@ -527,13 +527,19 @@ fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
+/// For how long a poll may wait for a change.
 fn wait_secs(query: &str) -> Result<u64, Problem> {
-    let Some(text) = query_value(query, "wait_secs") else { return Ok(0) };
-    let range = format!("an integer from 0 to {}", WAIT_SECS_MAX);
+    let wait = read_seconds(query, "wait_secs", WAIT_SECS_MAX)?;
+    Ok(read_seconds(query, "timeout_secs", TIMEOUT_SECS_MAX)?.or(wait).unwrap_or(0))
+}
+
+fn read_seconds(query: &str, name: &'static str, most: u64) -> Result<Option<u64>, Problem> {
+    let Some(text) = query_value(query, name) else { return Ok(None) };
+    let range = format!("an integer from 0 to {most}");
     match text.parse::<i64>() {
-        Ok(secs) if (0..=WAIT_SECS_MAX as i64).contains(&secs) => Ok(secs.unsigned_abs()),
-        Ok(secs) => Err(refuse::invalid("wait_secs", format!("wait_secs must be {range}"), &[&range], secs)),
-        Err(_) => Err(refuse::with(Code::UnprocessableEntity, format!("wait_secs must be {range}"))
-            .details(ErrorDetails::new("wait_secs", &[&range]).received(clip(text)))),
+        Ok(secs) if secs >= 0 && secs.unsigned_abs() <= most => Ok(Some(secs.unsigned_abs())),
+        Ok(secs) => Err(refuse::invalid(name, format!("{name} must be {range}"), &[&range], secs)),
+        Err(_) => Err(refuse::with(Code::UnprocessableEntity, format!("{name} must be {range}"))
+            .details(ErrorDetails::new(name, &[&range]).received(clip(text)))),
     }
 }

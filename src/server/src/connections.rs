@@ -17,6 +17,8 @@ use tokio::time::Instant;
 const OTHER_FILES: usize = 512;
 /// Limits the memory for connections if the limit of open files is high.
 const CONNECTIONS_MAX: usize = 16_384;
+/// A replica with much memory serves more: one connection for each this many bytes.
+const MEMORY_BYTES_EACH: u64 = 256 << 10;
 /// Connections that have not sent a request yet. Each takes up to 40 KiB.
 const UNUSED_MAX: usize = 4_096;
 /// Served even if the limit of open files is very low.
@@ -40,9 +42,11 @@ pub(crate) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    pub(crate) fn with_files(open_files: usize) -> Self {
+    pub(crate) fn with_resources(open_files: usize, memory_bytes: Option<u64>) -> Self {
+        let by_memory = memory_bytes.and_then(|bytes| usize::try_from(bytes / MEMORY_BYTES_EACH).ok());
+        let most = by_memory.unwrap_or(0).max(CONNECTIONS_MAX);
         Self {
-            connections: open_files.saturating_sub(OTHER_FILES).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX),
+            connections: open_files.saturating_sub(OTHER_FILES).clamp(CONNECTIONS_MIN, most),
             unused: UNUSED_MAX,
             handshake: Duration::from_secs(10),
             header: Duration::from_secs(30),
@@ -268,5 +272,16 @@ impl Drop for InRequest {
         if activity.requests == 0 {
             self.0.set_idle(&mut activity);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_raises_the_limit_of_connections_but_not_beyond_the_files() {
+        let limit = |files, gib: u64| ConnectionLimits::with_resources(files, Some(gib << 30)).connections;
+        assert_eq!([limit(1 << 20, 1), limit(1 << 20, 16), limit(20_000, 16)], [16_384, 65_536, 19_488]);
     }
 }

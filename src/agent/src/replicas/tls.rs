@@ -15,8 +15,8 @@ use crate::error::AgentError;
 
 const COMMON_NAME: &str = "kubernetes.default.svc";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pings detect a frozen replica long before the timeout of a long poll.
-const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Pings detect a frozen replica long before the timeout of a long poll. With the usual heartbeats none is needed.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Trusts only `authority`. The hosts of the URLs in `given` must be in their certificates.

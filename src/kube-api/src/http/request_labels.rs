@@ -33,7 +33,9 @@ impl RequestLabels {
     pub(crate) fn name_quilt_route(&mut self, uri: &Uri) {
         let routes = uri.path().split('/').nth(2);
         self.routes = ["agent", "admin"].into_iter().find(|known| routes == Some(known)).or(Some("tenant"));
-        if self.verb == "GET" && uri.query().is_some_and(|query| query.contains("wait_secs=")) {
+        if self.verb == "GET"
+            && uri.query().is_some_and(|query| query.contains("wait_secs=") || query.contains("timeout_secs="))
+        {
             self.verb = "WATCH";
         }
     }

@@ -20,7 +20,7 @@ use crate::call::Call;
 use crate::reply::is_known;
 use crate::view::node::is_pod_agent;
 
-const NODES_MAX: usize = 50_000;
+const NODES_MAX: usize = 200_000;
 
 /// The last list of each node, by the key of its Node.
 pub(crate) struct KnownLists(Cache<Key, Arc<Known>>);

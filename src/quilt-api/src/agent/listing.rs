@@ -20,7 +20,7 @@ use super::materials::key_of;
 use crate::call::Call;
 use crate::reply::Tag;
 
-const NODES_MAX: usize = 50_000;
+const NODES_MAX: usize = 200_000;
 
 /// `RESOURCE/NAMESPACE/NAME`.
 pub(super) fn id_of(key: &Key) -> String {

@@ -23,7 +23,7 @@ use crate::agent::usage::METRICS;
 use crate::call::Agent;
 
 /// Nodes whose last heartbeat is remembered. All are forgotten when there are more.
-const NODES_MAX: usize = 50_000;
+const NODES_MAX: usize = 200_000;
 
 /// A heartbeat that has changed nothing.
 #[derive(Debug)]

@@ -83,6 +83,10 @@ impl Parameter {
 impl Path {
     /// The route of `path`, which has no trailing slash, if it matches.
     pub(crate) fn parse<'a>(&self, path: &'a str) -> Option<Route<'a>> {
+        // Most templates differ in their last segment.
+        if !self.template.ends_with('}') && self.template.as_bytes().last() != path.as_bytes().last() {
+            return None;
+        }
         let mut ids = [""; 3];
         let mut count = 0;
         let (mut expected, mut segments) = (self.template.split('/'), path.split('/'));

@@ -317,6 +317,11 @@ async fn a_long_poll_returns_on_changes() {
     let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag.as_str())];
     let held = plane.send("GET", &node.path("placements?wait_secs=1"), &known, "").await;
     assert_eq!(held.status, 304);
+    let long = node.path("placements?wait_secs=0&timeout_secs=600");
+    let (woken, _) =
+        tokio::join!(plane.send("GET", &long, &known, ""), plane.workload(&id, spec("db", 1), Some(&node)));
+    assert_eq!(woken.expect(200)["assignments"].as_array().map(Vec::len), Some(2));
+    plane.send("GET", &node.path("placements?timeout_secs=601"), &known, "").await.refused(400, "VALIDATION_FAILED");
     plane.send("GET", &node.path("placements?wait_secs=31"), &known, "").await.refused(400, "VALIDATION_FAILED");
     plane.send("GET", &node.path("placements?wait_secs=x"), &known, "").await.refused(422, "UNPROCESSABLE_ENTITY");
 }

@@ -37,7 +37,8 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 /// within this process: starting repairs both.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
-    let connections = ConnectionLimits::with_files(machine::raise_open_files());
+    let memory_bytes = options.memory_limit_bytes.or_else(memory::limit_bytes);
+    let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory_bytes);
     // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
     let (parsers, controllers) = (threads("parse")?, threads("controllers")?);
     let mut repairs = 0;

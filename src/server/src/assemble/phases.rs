@@ -133,10 +133,12 @@ async fn bind_ports(options: &Options) -> anyhow::Result<(ApiListeners, TcpListe
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
+    let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("cannot listen on {address}"))
-        .hint(format!("stop the process that uses this port, or choose another address with {flag} IP:PORT"))
+        .hint(format!("stop the process that uses this port, or choose another address with {flag} IP:PORT"))?;
+    rustix::net::listen(&listener, listener::BACKLOG.into())?;
+    Ok(listener)
 }
 
 fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Result<Home> {

@@ -21,7 +21,6 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Ten seconds: the other host may belong to another control plane, whose address is just moving.
 const PROBES_AFTER_CONFLICT: u32 = 40;
-const BACKLOG: u32 = 1_024;
 
 pub(super) struct Candidate<'a> {
     pub(super) floating: &'a FloatingAddress,
@@ -160,5 +159,5 @@ fn bind(address: SocketAddrV4) -> std::io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     rustix::net::sockopt::set_ip_freebind(&socket, true)?;
     socket.bind(address.into())?;
-    socket.listen(BACKLOG)
+    socket.listen(listener::BACKLOG.into())
 }

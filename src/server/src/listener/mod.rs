@@ -34,6 +34,9 @@ use crate::kv::Kv;
 use crate::multiplexed::Multiplexed;
 use crate::response_body::ResponseBody;
 
+/// Connections that may wait to be accepted: all nodes of a lost replica come at once. The kernel lowers it to
+/// `net.core.somaxconn`.
+pub(crate) const BACKLOG: u16 = u16::MAX;
 /// Fields of an HTTP/1 header. hyper allocates room for all of them for each request.
 const HEADER_FIELDS_MAX: usize = 2_000;
 /// How long a shutdown waits for requests in progress.

@@ -2,7 +2,7 @@
 
 use quilt_api_types::agents::{
     Assignments, Events, Heartbeat, NodeObjects, ObjectRevisions, Peers, PlacementReport, PodTokens, Registered,
-    Registration, VolumeCreation, VolumeDirectory, WAIT_SECS_MAX,
+    Registration, TIMEOUT_SECS_MAX, VolumeCreation, VolumeDirectory, WAIT_SECS_MAX,
 };
 use quilt_api_types::network::ClusterNetwork;
 use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
@@ -45,7 +45,7 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/network",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Network },
             operations: &[get::<ClusterNetwork>("getNetwork", "Get routes, Services and policies, or their changes")
-                .query(&[WAIT])
+                .query(&[WAIT, TIMEOUT])
                 .refuses(&[Code::UnprocessableEntity])
                 .conditional()],
         },
@@ -53,7 +53,7 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/placements",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Placements },
             operations: &[get::<Assignments>("listAssignments", "List what the node has to run")
-                .query(&[WAIT])
+                .query(&[WAIT, TIMEOUT])
                 .refuses(&[Code::UnprocessableEntity])
                 .conditional()],
         },
@@ -64,7 +64,7 @@ pub(super) static GROUP: Group = Group {
                 "listRevisions",
                 "List the node's Pods and what they refer to, or the changes",
             )
-            .query(&[WAIT])
+            .query(&[WAIT, TIMEOUT])
             .refuses(&[Code::UnprocessableEntity])
             .conditional()],
         },
@@ -171,6 +171,13 @@ pub(super) const WAIT: Parameter = Parameter {
     about: "With `If-None-Match`: how many seconds the answer may wait for a change.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": WAIT_SECS_MAX, "default": 0}),
+};
+
+pub(super) const TIMEOUT: Parameter = Parameter {
+    name: "timeout_secs",
+    about: "Takes the place of `wait_secs`, and may be longer. Replicas of 0.3.0 ignore it.",
+    is_required: false,
+    schema: || json!({"type": "integer", "minimum": 0, "maximum": TIMEOUT_SECS_MAX}),
 };
 
 const IDS: Parameter = Parameter {

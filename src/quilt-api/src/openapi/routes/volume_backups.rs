@@ -5,7 +5,7 @@ use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Code;
 
 use super::Group;
-use super::agents::WAIT;
+use super::agents::{TIMEOUT, WAIT};
 use crate::openapi::operation::{Parameter, Path, get, post};
 use crate::path::{AgentVerb, Route};
 
@@ -54,6 +54,7 @@ pub(super) static GROUP: Group = Group {
                 .query(&[
                     Parameter::text("volumes", "Up to 200 PersistentVolumes, separated by commas.").required(),
                     Parameter { about: "How many seconds an empty answer may wait for a change.", ..WAIT },
+                    TIMEOUT,
                 ])
                 .refuses(&[Code::UnprocessableEntity])],
         },
