@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, packages]
+        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, instructions, packages]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -22,6 +22,8 @@ jobs:
           persist-credentials: false
       - if: matrix.part == 'packages'
         run: sudo apt-get update && sudo apt-get install --yes debootstrap
+      - if: matrix.part == 'instructions'
+        run: sudo apt-get update && sudo apt-get install --yes valgrind
       - uses: ./.github/actions/test
         with:
           arguments: --nightly ${{ matrix.part }}

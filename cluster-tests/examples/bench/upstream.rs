@@ -1,18 +1,20 @@
 //! Compares quiltd with upstream's control plane.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use cluster_tests::bench::options::{Common, Selection};
-use cluster_tests::bench::upstream::{self, Plan, Programs, Sizes};
+use cluster_tests::bench::pairs::Row;
+use cluster_tests::bench::upstream::{self, Plan, Programs, Sizes, instructions};
 use serde_json::json;
 
 /// Compare three replicas with three etcd, three kube-apiserver, a controller manager and a scheduler.
 ///
 /// Both get the same work in alternating slices, from clients that decode and check the answers. Most rows are the CPU
-/// time of all servers for one operation. Each row is printed when it is done. The last, kubelets, takes as long as all
-/// the others.
+/// time of all servers for one operation. Each row is printed when it is done. The row kubelets takes as long as all
+/// before it, and so does failover-pods.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
 pub(crate) struct Arguments {
@@ -36,6 +38,19 @@ pub(crate) struct Arguments {
     /// The number of simulated kubelets, with 10 Pods each [default: 5000].
     #[arg(long, value_name = "N")]
     kubelets: Option<usize>,
+    /// The number of Pods when the leader is killed [default: 100000].
+    #[arg(long, value_name = "N")]
+    failover_pods: Option<usize>,
+    /// The number of idle clusters [default: 1000]. Upstream gets as many namespaces.
+    #[arg(long, value_name = "N")]
+    clusters: Option<usize>,
+    /// Count the instructions of a single replica with valgrind, at the sizes of --quick. Fail if a row has a tenth more than
+    /// this file records.
+    #[arg(long, value_name = "FILE", group = "peer")]
+    instructions: Option<PathBuf>,
+    /// Write the counts into that file instead.
+    #[arg(long, requires = "instructions")]
+    record: bool,
     /// A directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler. By default they are installed
     /// from conda-forge.
     #[arg(long, value_name = "DIR", group = "peer")]
@@ -51,26 +66,32 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let (share, pairs, slice_ms) = if arguments.selection.quick { (10, 3, 500) } else { (1, 5, 2_000) };
+    let (ours, (share, pairs, slice_ms)) = match &arguments.instructions {
+        Some(_) => (Programs::Counted, (10, 3, 2_000)),
+        None => (Programs::Quiltd(None), if arguments.selection.quick { (10, 3, 500) } else { (1, 5, 2_000) }),
+    };
     let sizes = Sizes {
         pairs: arguments.pairs.unwrap_or(pairs),
         slice: Duration::from_millis(arguments.slice_ms.unwrap_or(slice_ms)),
         pods: arguments.pods.unwrap_or(10_000 / share),
         watchers: arguments.watchers.unwrap_or(1_000 / share),
         kubelets: arguments.kubelets.unwrap_or(5_000 / share),
+        failover_pods: arguments.failover_pods.unwrap_or(100_000 / share),
+        clusters: arguments.clusters.unwrap_or(1_000 / share),
     };
-    let Sizes { pairs, slice, pods, watchers, kubelets } = sizes;
+    let Sizes { pairs, slice, pods, watchers, kubelets, failover_pods, clusters } = sizes;
     ensure!(
-        pairs > 0 && !slice.is_zero() && watchers > 0 && kubelets > 0 && pods > 1,
-        "--pairs, --slice-ms, --watchers and --kubelets must be at least 1, and --pods at least 2"
+        pairs > 0 && !slice.is_zero() && watchers > 0 && kubelets > 0 && failover_pods > 0 && clusters > 0 && pods > 1,
+        "--pods must be at least 2, and all other numbers at least 1"
     );
     let against = arguments.against.map(|program| Programs::Quiltd(Some(program)));
     let peer = against.or_else(|| arguments.upstream.map(Programs::Upstream));
-    ensure!(peer.is_some() || arguments.alone, "give one of --upstream, --against and --alone");
+    let is_alone = arguments.alone || ours == Programs::Counted;
+    ensure!(peer.is_some() || is_alone, "give one of --upstream, --against, --instructions and --alone");
     let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
     let compared = peer.as_ref().map_or_else(|| Ok("nothing".to_owned()), Programs::describe)?;
     let under = std::path::absolute(directory.path())?;
-    let plan = Plan { sizes, selection: arguments.selection, skipped: arguments.skipped, peer, under };
+    let plan = Plan { sizes, selection: arguments.selection, skipped: arguments.skipped, ours, peer, under };
     ensure!(upstream::names().any(|row| plan.wants(row)), "no row is selected; --help lists them");
     println!("{pairs} pairs of slices of {slice:?}; {pods} Pods, {watchers} watchers, {kubelets} kubelets");
     println!("{build} on {} CPUs, compared with {compared}\n", build.cpus);
@@ -84,5 +105,18 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         "geometric_mean": mean.map(|(mean, _)| mean)});
     arguments.common.write_rows(&results.rows, &build, about)?;
     ensure!(results.failures.is_empty(), "not all rows were measured:\n{}", results.failures.join("\n"));
+    arguments.instructions.map_or(Ok(()), |file| check_counts(&file, &results.rows, arguments.record))
+}
+
+/// Compares the counts with those of the file, or writes them into it.
+fn check_counts(file: &Path, rows: &[Row], records: bool) -> Result<()> {
+    let text = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let (counts, mut recorded) = (instructions::record(rows), serde_json::from_slice::<BTreeMap<_, _>>(&text)?);
+    if records {
+        recorded.extend(counts);
+        return Ok(std::fs::write(file, serde_json::to_string_pretty(&recorded)? + "\n")?);
+    }
+    let grown = instructions::find_growth(&counts, &recorded);
+    ensure!(grown.is_empty(), "{}\nMake that faster, or accept it with --record.", grown.join("\n"));
     Ok(())
 }

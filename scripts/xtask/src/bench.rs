@@ -67,7 +67,9 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
         benchmark.env(nodes::VARIABLE, nodes::ensure()?);
     }
     let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
-    if matches!(bench, Bench::Upstream(_)) && !["--upstream", "--against", "--alone", "--help"].into_iter().any(has) {
+    if matches!(bench, Bench::Upstream(_))
+        && !["--upstream", "--against", "--alone", "--instructions", "--help"].into_iter().any(has)
+    {
         benchmark.arg("--upstream").arg(compare::install_upstream()?);
     }
     // Without one of these flags, compare with any etcd that can be found.

@@ -25,6 +25,8 @@ pub(crate) enum Part {
     Chaos,
     /// The fuzzers, and the property tests with a new seed.
     Fuzz,
+    /// The instructions of the benchmark's rows, compared with the recorded counts.
+    Instructions,
     /// The packages, on hosts with systemd.
     Packages,
 }
@@ -78,6 +80,7 @@ impl Part {
                 ])
             }
             Self::Fuzz => run_task(&["fuzz"]),
+            Self::Instructions => run_task(&["bench", "upstream", "--instructions=cluster-tests/instructions.json"]),
             Self::Packages => run_task(&["dist", "--test"]),
         }
     }

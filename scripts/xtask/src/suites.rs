@@ -73,7 +73,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "benchmarks",
-        budget: 40,
+        budget: 55,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
     },

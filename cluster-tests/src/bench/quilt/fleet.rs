@@ -1,13 +1,12 @@
 //! [`Fleet`]: simulated nodes. Each has a connection of its own and does what `quiltd agent` does, except that it runs
-//! nothing.
+//! nothing and has no network of Pods.
 
-use std::collections::HashSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use reqwest::header::{ETAG, IF_NONE_MATCH};
 use reqwest::{Method, Response, StatusCode};
@@ -25,8 +24,14 @@ use crate::tenant::{Tenant, with_fields};
 /// As those of `quiltd agent`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The longest time for which a replica may hold a poll for placements.
-pub(super) const WAIT_SECS: u64 = 30;
+const PING_INTERVAL: Duration = Duration::from_secs(15);
+const POLL_TIMEOUT_SECS: u64 = 300;
+/// Every third heartbeat has what the Pods use.
+const MEASURED_EVERY: u64 = 3;
+/// Objects in one request.
+const OBJECTS_MAX: usize = 64;
+/// All that an idle node does more often than its polls end is repeated within this time.
+pub(super) const CYCLE: Duration = Duration::from_secs(30);
 /// Pause after a request that no replica has answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Uses of one join token, which is the most that the API allows.
@@ -61,6 +66,7 @@ impl Network {
             .use_preconfigured_tls(self.tls.clone())
             .no_proxy()
             .pool_idle_timeout(None)
+            .http2_keep_alive_interval(PING_INTERVAL)
             .connect_timeout(CONNECT_TIMEOUT);
         Ok(client.build()?)
     }
@@ -76,6 +82,8 @@ pub struct Node {
     /// Index of the server that answered last.
     server: AtomicUsize,
     beats: AtomicU64,
+    /// Its Pods, by the ids of their objects.
+    pods: Mutex<BTreeMap<String, PlacedPod>>,
 }
 
 impl Node {
@@ -87,8 +95,8 @@ impl Node {
             let server = (first + step) % self.servers.len();
             let url = format!("{}{}{path}", self.servers[server], self.path);
             let mut request = self.http.request(method.clone(), url).header("x-quilt-node-token", &self.token);
-            request =
-                request.timeout(REQUEST_TIMEOUT + Duration::from_secs(if known.is_some() { WAIT_SECS } else { 0 }));
+            request = request
+                .timeout(REQUEST_TIMEOUT + Duration::from_secs(if known.is_some() { POLL_TIMEOUT_SECS } else { 0 }));
             if let Some(body) = body {
                 request = request.json(body);
             }
@@ -115,11 +123,20 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a heartbeat. Only the usage differs from the one before, as in those of `quiltd agent`.
+    fn pods(&self) -> MutexGuard<'_, BTreeMap<String, PlacedPod>> {
+        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a heartbeat. Only what was measured differs from the one before, as in those of `quiltd agent`.
     pub async fn beat(&self) -> Result<()> {
-        let number = self.beats.fetch_add(1, Ordering::Relaxed);
-        let usage = json!({"cpu": format!("{}m", number % 4_000), "memory": format!("{}Mi", 100 + number % 900)});
-        self.post("heartbeat", &json!({"state": "ready", "usage": usage})).await
+        let (number, mut body) = (self.beats.fetch_add(1, Ordering::Relaxed), json!({"state": "ready"}));
+        if number.is_multiple_of(MEASURED_EVERY) {
+            let containers = json!([{"name": "main", "cpu_nano": 1_000_000 + number, "memory_kib": 20_000 + number}]);
+            let pods: Vec<_> =
+                self.pods().values().map(|pod| json!({"uid": pod.uid, "containers": containers})).collect();
+            body["metrics"] = json!({"window_ms": 30_000, "cpu_nano": number, "memory_kib": number, "pods": pods});
+        }
+        self.post("heartbeat", &body).await
     }
 
     /// Reports that a placement runs, is ready and has this address.
@@ -135,20 +152,49 @@ impl Node {
         self.post(&format!("placements/{placement}/report"), &body).await
     }
 
-    /// Asks for its placements, and returns the entity tag of the list. With `known`, the answer only comes when the
-    /// list differs from that, or after `wait_secs`.
-    pub async fn poll(&self, known: Option<&str>, wait_secs: u64) -> Result<String> {
-        Ok(self.list(known, wait_secs).await?.0)
+    /// Asks for the revisions of its objects, reads those that are new, and returns the entity tag of the list. If it `waits`,
+    /// the answer only comes when the list differs from the `known` one.
+    pub async fn poll(&self, known: Option<&str>, waits: bool) -> Result<String> {
+        let query = if waits { format!("?wait_secs=30&timeout_secs={POLL_TIMEOUT_SECS}") } else { String::new() };
+        let response = self.send(Method::GET, &format!("revisions{query}"), None, known).await?;
+        let (status, tag) = (response.status(), response.headers().get(ETAG).cloned());
+        let tag = tag.with_context(|| format!("a list of revisions without a tag: {status}"))?.to_str()?.to_owned();
+        if status == StatusCode::NOT_MODIFIED {
+            return Ok(tag);
+        }
+        let Revisions { is_delta, objects, removed } = response.json().await?;
+        let is_held = |id: &String, listed: &Listed| {
+            !is_delta && known.is_some() && (listed.pod.is_none() || self.pods().contains_key(id))
+        };
+        let lacking = objects.iter().filter(|(id, listed)| !is_held(id, listed)).map(|(id, _)| id.as_str());
+        for ids in lacking.collect::<Vec<_>>().chunks(OBJECTS_MAX) {
+            let path = format!("objects?ids={}", ids.join(","));
+            self.send(Method::GET, &path, None, None).await?.error_for_status()?.bytes().await?;
+        }
+        let mut pods = self.pods();
+        pods.retain(|id, _| is_delta && !removed.contains(id));
+        pods.extend(objects.into_iter().filter_map(|(id, listed)| Some((id, listed.pod?))));
+        Ok(tag)
     }
+}
 
-    /// As [`Node::poll`], also with the list, which is empty if it is the known one.
-    async fn list(&self, known: Option<&str>, wait_secs: u64) -> Result<(String, Bytes)> {
-        let response = self.send(Method::GET, &format!("placements?wait_secs={wait_secs}"), None, known).await?;
-        let status = response.status();
-        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
-        let list = response.bytes().await?;
-        Ok((tag.with_context(|| format!("a list of placements without a tag: {status}"))?, list))
-    }
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Revisions {
+    is_delta: bool,
+    objects: BTreeMap<String, Listed>,
+    removed: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    pod: Option<PlacedPod>,
+}
+
+#[derive(Debug, Deserialize)]
+struct PlacedPod {
+    uid: String,
+    placement: String,
 }
 
 /// What the nodes have done on their own.
@@ -214,7 +260,8 @@ impl Fleet {
             http: self.network.client()?,
             servers: Arc::clone(&self.network.servers),
             server: AtomicUsize::new(number),
-            beats: AtomicU64::new(0),
+            beats: AtomicU64::new(number as u64),
+            pods: Mutex::default(),
         })
     }
 
@@ -234,7 +281,7 @@ impl Fleet {
     /// Has all nodes poll for their placements from now on, each with one request after the other, as `quiltd agent`
     /// does. Returns once each has its first list.
     pub async fn poll(&mut self) -> Result<()> {
-        let first = stream::iter(&self.nodes).map(|node| node.poll(None, 0));
+        let first = stream::iter(&self.nodes).map(|node| node.poll(None, false));
         let tags: Vec<String> = first.buffered(AT_ONCE).try_collect().await?;
         for (node, tag) in self.nodes.iter().zip(tags) {
             self.polling.spawn(keep_polling(Arc::clone(node), tag));
@@ -339,34 +386,17 @@ async fn keep_beating(
     }
 }
 
-/// The part of a list of placements that says what is to run.
-#[derive(Deserialize)]
-struct List {
-    assignments: Vec<Assignment>,
-}
-
-#[derive(Deserialize)]
-struct Assignment {
-    placement: Placement,
-}
-
-#[derive(Deserialize)]
-struct Placement {
-    id: String,
-}
-
 async fn keep_running(node: Arc<Node>, number: usize) {
     let mut known: Option<String> = None;
     let mut running: HashSet<String> = HashSet::new();
     loop {
-        let Ok((tag, list)) = node.list(known.as_deref(), WAIT_SECS).await else {
+        let Ok(tag) = node.poll(known.as_deref(), true).await else {
             tokio::time::sleep(RETRY_AFTER).await;
             continue;
         };
-        let list: Vec<Assignment> =
-            serde_json::from_slice(&list).map_or_else(|_| Vec::new(), |list: List| list.assignments);
+        let placements: Vec<String> = node.pods().values().map(|pod| pod.placement.clone()).collect();
         let mut is_done = true;
-        for Assignment { placement: Placement { id } } in list {
+        for id in placements {
             if running.contains(&id) {
                 continue;
             }
@@ -384,7 +414,7 @@ async fn keep_running(node: Arc<Node>, number: usize) {
 
 async fn keep_polling(node: Arc<Node>, mut known: String) {
     loop {
-        match node.poll(Some(&known), WAIT_SECS).await {
+        match node.poll(Some(&known), true).await {
             Ok(tag) => known = tag,
             Err(_) => tokio::time::sleep(RETRY_AFTER).await,
         }

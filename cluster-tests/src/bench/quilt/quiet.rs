@@ -12,8 +12,8 @@ const SLACK: f64 = 0.1;
 const SAMPLE: Duration = Duration::from_millis(250);
 /// CPU time is counted in hundredths of a second, so the average needs a longer sample.
 const IDLE_SAMPLE: Duration = Duration::from_secs(2);
-/// The same for work that costs little more than being idle. Every node renews its poll once in this time.
-const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(super::fleet::WAIT_SECS);
+/// The same for work that costs little more than being idle.
+const LONG_IDLE_SAMPLE: Duration = super::fleet::CYCLE;
 /// The servers are given this long to become idle.
 const LIMIT: Duration = Duration::from_secs(15);
 

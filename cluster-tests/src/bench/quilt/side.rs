@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::availability::{Availability, tenant};
-use super::fleet::{Fleet, Node, WAIT_SECS};
+use super::fleet::{CYCLE, Fleet, Node};
 use super::quiet::cpu_us;
 use super::{Plan, Value};
 use crate::bench::client::Freshness;
@@ -40,10 +40,8 @@ const REPLICAS: usize = 100;
 /// The longest time until all placements have a node.
 const PLACING: Duration = Duration::from_secs(3_600);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A pause before the servers are measured while nothing changes, and the time for which they are: each node renews
-/// its poll once in it.
+/// A pause before the servers are measured while nothing changes.
 const REST: Duration = Duration::from_secs(5);
-const STEADY: Duration = Duration::from_secs(WAIT_SECS);
 /// The rows that need all nodes and their placements.
 const WITH_PLACEMENTS: [&str; 9] = [
     "placement-cpu",
@@ -340,12 +338,12 @@ impl<'a> Side<'a> {
         let nodes = self.fleet.nodes[..first].to_vec();
         let mut tags = BTreeMap::new();
         for node in &nodes {
-            tags.insert(node.id.clone(), node.poll(None, 0).await?);
+            tags.insert(node.id.clone(), node.poll(None, false).await?);
         }
         let tags = Arc::new(tags);
         let poll = move |node: Arc<Node>| {
             let tags = Arc::clone(&tags);
-            async move { node.poll(tags.get(&node.id).map(String::as_str), 0).await.map(drop) }
+            async move { node.poll(tags.get(&node.id).map(String::as_str), false).await.map(drop) }
         };
         let polling = async |fleet: &mut Fleet| cpu_us(&pids, fleet.burst(&nodes, BURST, poll)).await;
         let (done, cpu) = self.fleet.rest(polling).await?;
@@ -358,7 +356,7 @@ impl<'a> Side<'a> {
         let (pids, leader) = (self.servers.pids(), self.servers.settled().await?);
         tokio::time::sleep(REST).await;
         let (begun, before) = (Instant::now(), usage::of(&pids)?);
-        tokio::time::sleep(STEADY).await;
+        tokio::time::sleep(CYCLE).await;
         let used = Duration::from_micros((usage::of(&pids)? - before).cpu_us);
         self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * used.div_duration_f64(begun.elapsed()));
         let memory = usage::rss_kib(&pids)?;

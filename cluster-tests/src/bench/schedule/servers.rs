@@ -115,7 +115,7 @@ impl Side<'_> {
     async fn replaced_pods(&mut self, plan: &Plan) -> Result<()> {
         self.join(REPLACED_AMONG.iter().sum::<usize>().div_ceil(PODS_EACH)).await?;
         self.fleet.run_placements();
-        // All exist from the start: a node gets all its Pods when one changes, so their number must be the same.
+        // All exist from the start: a replica looks at all Pods of a node when one changes, so their number must be the same.
         for pods in REPLACED_AMONG {
             self.ready(pods).await?;
         }

@@ -7,15 +7,15 @@ use futures::future::try_join_all;
 use serde_json::json;
 
 use super::answers::{self, APPLY, JSON, MERGE, METADATA, PROTOBUF_FIRST, STRATEGIC, Selector, patch};
-use super::side::{AT_ONCE, CREATED, FILLED, Side};
+use super::side::{CREATED, FILLED, Side};
 use super::watcher::Watcher;
-use super::{CPU, Figure, kubelets, manifests};
+use super::{Figure, failover, kubelets, manifests};
 use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
 
 /// Rows that change or add Pods come after those that read them. A faster side creates more, so creates are last.
-pub(super) const CASES: [(&str, Work); 19] = [
+pub(super) const CASES: [(&str, Work); 23] = [
     ("deployment", Work::Deployment),
     ("memory", Work::Memory),
     ("get", Work::Send(Request::Get)),
@@ -35,9 +35,13 @@ pub(super) const CASES: [(&str, Work); 19] = [
     ("create-custom", Work::Send(Request::CreateCustom)),
     ("create-pod", Work::Send(Request::CreatePod)),
     ("kubelets", Work::Kubelets),
+    ("cluster-create", Work::CreateClusters),
+    ("cluster-idle", Work::IdleClusters),
+    ("failover-clusters", Work::Failover(State::ManyClusters)),
+    ("failover-pods", Work::Failover(State::ManyPods)),
 ];
 
-const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/created/deployments";
+pub(super) const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/created/deployments";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/created/configmaps";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/bench.example/v1/namespaces/created/widgets";
@@ -62,6 +66,18 @@ pub(super) enum Work {
     /// New Pods, each of which one watcher gets.
     WatchByNode,
     Kubelets,
+    CreateClusters,
+    IdleClusters,
+    Failover(State),
+}
+
+/// What the servers of a row hold. They are started anew for each of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Filled,
+    Kubelets,
+    ManyClusters,
+    ManyPods,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +97,20 @@ pub(super) enum Request {
 }
 
 impl Work {
+    pub(super) const fn state(self) -> State {
+        match self {
+            Self::Kubelets => State::Kubelets,
+            Self::CreateClusters | Self::IdleClusters => State::ManyClusters,
+            Self::Failover(state) => state,
+            _ => State::Filled,
+        }
+    }
+
+    /// Whether its instructions depend only on the requests, and not on how long they take.
+    pub(super) const fn is_counted(self) -> bool {
+        matches!(self, Self::Send(_) | Self::List(_) | Self::WatchByLabel | Self::WatchByNode)
+    }
+
     pub(super) async fn prepare(self, side: &mut Side) -> Result<()> {
         match self {
             Self::Send(request) | Self::List(request) => {
@@ -101,20 +131,22 @@ impl Work {
                 side.watchers = Watcher::open(side, side.sizes.watchers, Selector::node).await?;
             }
             Self::Kubelets => Box::pin(kubelets::prepare(side)).await?,
-            Self::Latency | Self::Deployment | Self::Memory => {}
+            Self::CreateClusters => Box::pin(failover::prepare_clusters(side)).await?,
+            Self::Failover(State::ManyPods) => Box::pin(failover::prepare(side, side.sizes.failover_pods)).await?,
+            Self::Latency | Self::Deployment | Self::Memory | Self::IdleClusters | Self::Failover(_) => {}
         }
         Ok(())
     }
 
-    pub(super) async fn measure(self, side: &Side, slice: usize) -> Result<Vec<Figure>> {
+    pub(super) async fn measure(self, side: &mut Side, slice: usize) -> Result<Vec<Figure>> {
         let cost = match self {
-            Self::Send(request) => side.measure_cost(request.repeat(side, AT_ONCE.min(side.sizes.pods))).await?,
+            Self::Send(request) => side.measure_cost(request.repeat(side, side.at_once().min(side.sizes.pods))).await?,
             Self::Deployment => side.measure_cost(deploy(side, slice)).await?,
             Self::WatchByLabel | Self::WatchByNode => side.measure_cost(self.create_watched(side)).await?,
             Self::List(request) => {
                 let cost = side.measure_cost(request.repeat(side, side.clients().len())).await?;
                 return Ok(vec![
-                    ("", CPU, cost.servers),
+                    ("", side.unit(), cost.servers),
                     ("/client", "ms of client CPU", cost.client),
                     ("/both", "ms of server and client CPU", cost.servers + cost.client),
                 ]);
@@ -122,8 +154,11 @@ impl Work {
             Self::Latency => return Ok(vec![("", "ms", measure_latency(side).await?)]),
             Self::Memory => return Ok(vec![("", "MiB", side.measure_mib()?)]),
             Self::Kubelets => return Box::pin(kubelets::measure(side, slice)).await,
+            Self::CreateClusters => return Box::pin(failover::create_clusters(side, slice)).await,
+            Self::IdleClusters => return failover::measure_idle_clusters(side, slice).await,
+            Self::Failover(_) => return Box::pin(failover::measure(side, slice)).await,
         };
-        Ok(vec![("", CPU, cost.servers)])
+        Ok(vec![("", side.unit(), cost.servers)])
     }
 
     /// Creates Pods and waits until the watchers have them. Returns how many.
@@ -141,8 +176,12 @@ impl Work {
                 manifests::pod(number, "created", number % watchers.len())
             }
         };
-        side.create_all(CREATED, count, pod).await?;
-        try_join_all(watchers.iter().map(Watcher::wait)).await?;
+        // When instructions are counted, it must not depend on the machine how many events a watcher gets together.
+        let together = if side.at_once() == 1 { 1 } else { count };
+        for _ in 0..count / together {
+            side.create_all(CREATED, together, pod).await?;
+            try_join_all(watchers.iter().map(Watcher::wait)).await?;
+        }
         Ok(count)
     }
 }

@@ -5,6 +5,8 @@
 
 mod answers;
 mod cases;
+mod failover;
+pub mod instructions;
 mod kubelets;
 mod manifests;
 mod plane;
@@ -17,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
 
-use self::cases::{CASES, Work};
+use self::cases::{CASES, State, Work};
 pub use self::plane::Programs;
 use self::side::Side;
 use super::case::matches;
@@ -42,6 +44,9 @@ pub struct Sizes {
     /// Watchers that each select the Pods of a node.
     pub watchers: usize,
     pub kubelets: usize,
+    /// Pods that exist when the leader is killed.
+    pub failover_pods: usize,
+    pub clusters: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -50,6 +55,8 @@ pub struct Plan {
     pub selection: Selection,
     /// Patterns of the rows to leave out.
     pub skipped: Vec<String>,
+    /// [`Programs::Quiltd`] or [`Programs::Counted`].
+    pub ours: Programs,
     pub peer: Option<Programs>,
     /// For the servers' data.
     pub under: PathBuf,
@@ -58,7 +65,10 @@ pub struct Plan {
 impl Plan {
     #[must_use]
     pub fn wants(&self, row: &str) -> bool {
-        self.selection.wants(&[row]) && !self.skipped.iter().any(|pattern| matches(pattern, row))
+        let is_counted = || CASES.iter().any(|(name, work)| *name == row && work.is_counted());
+        (self.ours != Programs::Counted || is_counted())
+            && self.selection.wants(&[row])
+            && !self.skipped.iter().any(|pattern| matches(pattern, row))
     }
 }
 
@@ -94,19 +104,17 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     let peer = plan.peer.as_ref().map_or("-", Programs::name);
     say(&align(&["row", "quiltd", peer, "times better", "95 % interval", "unit"]));
     let mut run = Run { plan, results: Results::default(), say };
-    // The row of memory includes the Pods of the Deployments.
-    let is_needed = |name: &str| plan.wants(name) || (name == "deployment" && plan.wants("memory"));
-    let cases = CASES.iter().copied().filter(|(name, _)| is_needed(name));
-    let (mixed, others): (Vec<_>, Vec<_>) = cases.partition(|(_, work)| *work == Work::Kubelets);
-    let has_empty = EMPTY.iter().any(|row| plan.wants(row));
-    if has_empty || !others.is_empty() {
-        let outcome = Box::pin(run.measure(has_empty, &others)).await;
-        run.note_failure("setting up", outcome);
-    }
-    // The kubelets have servers of their own.
-    if !mixed.is_empty() {
-        let outcome = Box::pin(run.measure(false, &mixed)).await;
-        run.note_failure("setting up for kubelets", outcome);
+    // The row of memory includes the Pods of the Deployments, and all rows with clusters need them created.
+    let needs = [("memory", "deployment"), ("cluster-idle", "cluster-create"), ("failover-clusters", "cluster-create")];
+    let is_needed =
+        |name: &str| plan.wants(name) || needs.iter().any(|(row, needed)| *needed == name && plan.wants(row));
+    for state in [State::Filled, State::Kubelets, State::ManyClusters, State::ManyPods] {
+        let cases: Vec<_> = CASES.into_iter().filter(|(name, work)| work.state() == state && is_needed(name)).collect();
+        let has_empty = state == State::Filled && EMPTY.iter().any(|row| plan.wants(row));
+        if has_empty || !cases.is_empty() {
+            let outcome = Box::pin(run.measure(has_empty, &cases)).await;
+            run.note_failure(&format!("setting up for {}", cases.first().map_or(EMPTY[0], |(name, _)| name)), outcome);
+        }
     }
     Ok(run.results)
 }
@@ -122,7 +130,7 @@ impl Run<'_> {
         let (mut sides, mut pairs) = (Vec::new(), Vec::new());
         for _ in 0..if has_empty { self.plan.sizes.pairs } else { 1 } {
             sides.clear();
-            for programs in std::iter::once(&Programs::Quiltd(None)).chain(&self.plan.peer) {
+            for programs in std::iter::once(&self.plan.ours).chain(&self.plan.peer) {
                 sides.push(Box::pin(Side::start(programs, self.plan)).await?);
             }
             pairs.push(try_join_all(sides.iter_mut().map(Side::measure_idle)).await?);
@@ -130,8 +138,11 @@ impl Run<'_> {
         if has_empty {
             self.note("", &pairs);
         }
-        if cases.iter().any(|(_, work)| *work != Work::Kubelets) {
+        if cases.iter().any(|(_, work)| work.state() == State::Filled) {
             try_join_all(sides.iter_mut().map(Side::fill)).await?;
+        }
+        for side in &mut sides {
+            side.start_counting().await?;
         }
         for (name, work) in cases {
             let outcome = Box::pin(self.measure_case(&mut sides, name, *work)).await;
@@ -158,7 +169,7 @@ impl Run<'_> {
                 for side in sides.iter() {
                     side.settle().await?;
                 }
-                pair[index] = work.measure(&sides[index], number).await.context(sides[index].name)?;
+                pair[index] = work.measure(&mut sides[index], number).await.context(sides[index].name)?;
             }
             pairs.push(pair);
         }
@@ -170,9 +181,10 @@ impl Run<'_> {
     fn note(&mut self, name: &str, pairs: &[Vec<Vec<Figure>>]) {
         let figures = pairs.first().and_then(|pair| pair.first()).into_iter().flatten();
         for (index, (ending, unit, _)) in figures.enumerate() {
-            let values = pairs
-                .iter()
-                .map(|pair| Pair { ours: pair[0][index].2, peer: pair.get(1).map(|figures| figures[index].2) });
+            let values = pairs.iter().map(|pair| Pair {
+                ours: pair[0][index].2,
+                peer: pair.get(1).and_then(|peer| Some(peer.get(index)?.2)),
+            });
             if let Some(row) = Row::of(format!("{name}{ending}"), unit, &values.collect::<Vec<_>>()) {
                 (self.say)(&line(&row));
                 self.results.rows.push(row);

@@ -1,26 +1,31 @@
 //! [`Plane`]: the processes of a control plane, on free ports, with TLS, and without limits on requests.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 
+use super::instructions::{Counter, write_wrapper};
 use crate::bench::etcd::{Etcd, version};
 use crate::bench::servers::raise_budget;
 use crate::binary;
 use crate::client::{Client, Credential};
-use crate::cluster::{Cluster, Plan, elements, free_address, text};
+use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
 use crate::process::Process;
-use crate::wait::until;
+use crate::wait::{until, within};
 
 /// Nothing runs the nodes. They stay ready for this long, which is the most that quiltd allows.
 const NODE_TIMEOUT_SECS: u64 = 3_600;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Programs {
     /// By default the build under test.
     Quiltd(Option<PathBuf>),
+    /// A single replica of the build under test, whose instructions are counted.
+    Counted,
     /// A directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
     Upstream(PathBuf),
 }
@@ -29,7 +34,7 @@ impl Programs {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Quiltd(None) => "quiltd",
+            Self::Quiltd(None) | Self::Counted => "quiltd",
             Self::Quiltd(Some(_)) => "other build",
             Self::Upstream(_) => "upstream",
         }
@@ -39,6 +44,7 @@ impl Programs {
     pub fn describe(&self) -> Result<String> {
         match self {
             Self::Quiltd(program) => version(&program.clone().map_or_else(binary::quiltd, Ok)?),
+            Self::Counted => version(&binary::quiltd()?),
             Self::Upstream(programs) => {
                 Ok(format!("{}, etcd {}", version(&programs.join("kube-apiserver"))?, version(&programs.join("etcd"))?))
             }
@@ -50,24 +56,112 @@ impl Programs {
 pub(super) struct Plane {
     /// An administrator's, of each server of the API.
     pub(super) clients: Vec<Client>,
-    pub(super) pids: Vec<u32>,
-    _cluster: Option<Cluster>,
-    _processes: Vec<Process>,
-    _directory: TempDir,
+    pub(super) counter: Option<Counter>,
+    cluster: Option<Cluster>,
+    /// Upstream's: the members of etcd, the API servers, and then controller manager and scheduler of each host that has them.
+    processes: Vec<Process>,
+    /// The host whose controller manager and scheduler work.
+    active: usize,
+    directory: TempDir,
 }
+
+const HOSTS: usize = 3;
+/// The longest time that a server may need to start with a large state.
+const RESTART_LIMIT: Duration = Duration::from_secs(600);
 
 impl Plane {
     /// Returns when all servers are ready and a controller has done its first work.
     pub(super) async fn start(programs: &Programs, under: &Path) -> Result<Self> {
         let directory = tempfile::tempdir_in(under)?;
+        let plan = Plan { directory: Some(directory.path().to_owned()), ..Plan::default() };
         match programs {
-            Programs::Quiltd(program) => Box::pin(Self::start_quiltd(program.clone(), directory)).await,
+            Programs::Quiltd(program) => {
+                Box::pin(Self::start_quiltd(Plan { program: program.clone(), ..plan }, directory)).await
+            }
+            Programs::Counted => {
+                let program = Some(write_wrapper(&binary::quiltd()?, directory.path())?);
+                let plan = Plan { program, shape: Shape { replicas: 1, agents: 0 }, ..plan };
+                let plane = Box::pin(Self::start_quiltd(plan, directory)).await?;
+                Ok(Self { counter: plane.pids().pop().map(|pid| Counter::new(pid, plane.directory.path())), ..plane })
+            }
             Programs::Upstream(programs) => Box::pin(Self::start_upstream(programs, directory)).await,
         }
     }
 
-    async fn start_quiltd(program: Option<PathBuf>, directory: TempDir) -> Result<Self> {
-        let plan = Plan { program, directory: Some(directory.path().to_owned()), ..Plan::default() };
+    /// Of the processes that run.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        let upstream = self.processes.iter().filter_map(|process| process.pid().ok());
+        self.cluster.iter().flat_map(Cluster::pids).chain(upstream).collect()
+    }
+
+    /// A client that may create clusters, of the servers in turn. Upstream has none.
+    pub(super) fn find_tenant(&self, number: usize) -> Option<Client> {
+        let key = Credential::Bearer(self.cluster.as_ref()?.manifest().api_key.clone());
+        Some(self.clients[number % self.clients.len()].with(key))
+    }
+
+    /// Restarts upstream's controller manager and scheduler with leader election. Returns whether it has any. They do without
+    /// until then, because they would lose their lease and end while all CPUs are busy.
+    pub(super) async fn restart_with_election(&mut self) -> Result<bool> {
+        for process in self.processes.iter_mut().skip(2 * HOSTS) {
+            process.kill().await?;
+            process.arguments.retain(|flag| flag != "--leader-elect=false");
+            process.start()?;
+        }
+        Ok(self.cluster.is_none())
+    }
+
+    /// Starts a second controller manager and scheduler, with the API server of the second host.
+    pub(super) fn start_standby(&mut self) -> Result<()> {
+        for index in 2 * HOSTS..self.processes.len() {
+            let Process { program, arguments, log, .. } = &self.processes[index];
+            let arguments = arguments.iter().map(|flag| flag.replace("kubeconfig-0", "kubeconfig-1")).collect();
+            let mut standby = Process::new(program.clone(), arguments, log.with_extension("standby.log"));
+            standby.start()?;
+            self.processes.push(standby);
+        }
+        Ok(())
+    }
+
+    /// The host that runs the controllers.
+    pub(super) async fn find_leader(&self) -> Result<usize> {
+        let Some(cluster) = &self.cluster else { return Ok(self.active) };
+        let leader = cluster.leader().await?;
+        cluster.ids().iter().position(|id| *id == leader).context("a leader among the replicas")
+    }
+
+    fn processes_of(&mut self, host: usize) -> Result<Vec<&mut Process>> {
+        if let Some(cluster) = &mut self.cluster {
+            return Ok(vec![cluster.process_mut(cluster.ids()[host])?]);
+        }
+        let own = [host, HOSTS + host, 2 * (HOSTS + host), 2 * (HOSTS + host) + 1];
+        Ok(self.processes.iter_mut().enumerate().filter(|(index, _)| own.contains(index)).map(|(_, own)| own).collect())
+    }
+
+    /// Kills all processes of a host. It does not wait for their end, which takes longer the more memory they have.
+    pub(super) fn kill(&mut self, host: usize) -> Result<()> {
+        self.active = usize::from(host == 0);
+        self.processes_of(host)?.into_iter().try_for_each(|process| process.signal(Signal::KILL))
+    }
+
+    /// Starts the processes of a killed host. Returns how long it took until its API was ready.
+    pub(super) async fn restart(&mut self, host: usize) -> Result<Duration> {
+        for process in self.processes_of(host)? {
+            process.wait_until_killed().await?;
+        }
+        let (begun, client) = (Instant::now(), self.clients[host].clone());
+        for (index, process) in self.processes_of(host)?.into_iter().enumerate() {
+            if index == 2 {
+                // A controller manager ends if it waits too long for its API server.
+                wait_ready(&client).await?;
+            }
+            process.start()?;
+        }
+        wait_ready(&client).await?;
+        Ok(begun.elapsed())
+    }
+
+    async fn start_quiltd(plan: Plan, directory: TempDir) -> Result<Self> {
         let cluster = Cluster::launch(plan).await?;
         raise_budget(&cluster, "default").await?;
         let clusters = cluster.tenant(1)?.get("/api/clusters").await?.expect(200)?;
@@ -78,8 +172,7 @@ impl Plane {
         let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<_>>>()?;
         wait_for(&clients, "/readyz", &[]).await?;
         wait_for(&clients, DEFAULT_ACCOUNT, &[]).await?;
-        let pids = cluster.pids();
-        Ok(Self { clients, pids, _cluster: Some(cluster), _processes: Vec::new(), _directory: directory })
+        Ok(Self { clients, counter: None, cluster: Some(cluster), processes: Vec::new(), active: 0, directory })
     }
 
     async fn start_upstream(programs: &Path, directory: TempDir) -> Result<Self> {
@@ -106,11 +199,13 @@ impl Plane {
         }
         wait_for(&clients, "/readyz", &processes).await?;
 
-        let server = json!({"server": format!("https://{}", addresses[0]), "certificate-authority": "ca.crt"});
-        let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": "bench",
+        for (host, address) in addresses.iter().enumerate() {
+            let server = json!({"server": format!("https://{address}"), "certificate-authority": "ca.crt"});
+            let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": "bench",
             "clusters": [{"name": "bench", "cluster": server}], "users": [{"name": "bench", "user": {"token": token}}],
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}]});
-        std::fs::write(directory.path().join("kubeconfig"), kubeconfig.to_string())?;
+            std::fs::write(directory.path().join(format!("kubeconfig-{host}")), kubeconfig.to_string())?;
+        }
         let flags = format!(
             "{UNTHROTTLED} --root-ca-file=FILES/ca.crt --service-account-private-key-file=FILES/member.key \
              --node-monitor-grace-period={NODE_TIMEOUT_SECS}s"
@@ -118,8 +213,7 @@ impl Plane {
         processes.push(start("kube-controller-manager", 0, &flags)?);
         processes.push(start("kube-scheduler", 0, UNTHROTTLED)?);
         wait_for(&clients, DEFAULT_ACCOUNT, &processes).await?;
-        let pids = processes.iter().map(Process::pid).collect::<Result<_>>()?;
-        Ok(Self { clients, pids, _cluster: None, _processes: processes, _directory: directory })
+        Ok(Self { clients, counter: None, cluster: None, processes, active: 0, directory })
     }
 }
 
@@ -134,7 +228,14 @@ const API_SERVER: &str = "--bind-address=127.0.0.1 --advertise-address=192.0.2.1
     --service-account-issuer=https://kubernetes.default.svc --service-cluster-ip-range=10.96.0.0/16";
 
 const UNTHROTTLED: &str =
-    "--kubeconfig=FILES/kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000";
+    "--kubeconfig=FILES/kubeconfig-0 --secure-port=0 --leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000";
+
+async fn wait_ready(client: &Client) -> Result<()> {
+    within(RESTART_LIMIT, "a restarted server is ready", || async {
+        client.get("/readyz").await?.expect(200).map(drop)
+    })
+    .await
+}
 
 /// Waits until each server has `path`. Fails at once if one of the processes ends.
 async fn wait_for(clients: &[Client], path: &str, processes: &[Process]) -> Result<()> {

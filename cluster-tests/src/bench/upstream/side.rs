@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use super::plane::{Plane, Programs};
 use super::watcher::Watcher;
-use super::{EMPTY, Figure, Plan, Sizes, manifests};
+use super::{CPU, EMPTY, Figure, Plan, Sizes, instructions, manifests};
 use crate::bench::usage;
 use crate::client::Client;
 
 /// Requests at once.
-pub(super) const AT_ONCE: usize = 24;
+const AT_ONCE: usize = 24;
 /// The Pods that exist from the beginning.
 pub(super) const FILLED: &str = "/api/v1/namespaces/filled/pods";
 /// The Pods that rows create.
@@ -35,10 +35,14 @@ pub(super) struct Side {
     pub(super) watchers: Vec<Watcher>,
     /// Of each kubelet, as it was last written.
     pub(super) leases: Vec<RefCell<Value>>,
-    plane: Plane,
+    /// MiB and idle CPUs before the many clusters were created.
+    pub(super) before_clusters: (f64, f64),
+    pub(super) plane: Plane,
     start: Duration,
     /// What the empty servers need, in CPUs.
     idle: f64,
+    /// The same in thousands of instructions a second, while these are counted.
+    idle_instructions: Option<f64>,
     nodes: usize,
     next: Cell<usize>,
 }
@@ -68,7 +72,38 @@ impl Side {
         let (name, begun) = (programs.name(), Instant::now());
         let plane = Plane::start(programs, &plan.under).await.context(name)?;
         let (start, sizes, next) = (begun.elapsed(), plan.sizes, Cell::new(0));
-        Ok(Self { name, sizes, watchers: Vec::new(), leases: Vec::new(), plane, start, idle: 0.0, nodes: 0, next })
+        let (watchers, leases, before_clusters, idle, idle_instructions, nodes) = Default::default();
+        Ok(Self { name, sizes, watchers, leases, before_clusters, plane, start, idle, idle_instructions, nodes, next })
+    }
+
+    /// From now on costs are instructions, if the server runs under callgrind.
+    pub(super) async fn start_counting(&mut self) -> Result<()> {
+        let Some(counter) = &self.plane.counter else { return Ok(()) };
+        counter.start()?;
+        tokio::time::sleep(self.sizes.slice).await;
+        let (before, begun) = (counter.read()?, Instant::now());
+        self.idle = self.measure_cpus(5 * self.sizes.slice).await?;
+        let seconds = begun.elapsed().as_secs_f64();
+        self.idle_instructions = Some((counter.read()? - before) / seconds);
+        Ok(())
+    }
+
+    /// How many clients repeat a request. Counts of instructions would depend on how many writes share a log entry.
+    pub(super) const fn at_once(&self) -> usize {
+        if self.plane.counter.is_some() { 1 } else { AT_ONCE }
+    }
+
+    /// Of [`Cost::servers`].
+    pub(super) const fn unit(&self) -> &'static str {
+        if self.plane.counter.is_some() { instructions::UNIT } else { CPU }
+    }
+
+    /// What the servers have used so far, in [`Side::unit`].
+    fn read_usage(&self) -> Result<f64> {
+        self.plane
+            .counter
+            .as_ref()
+            .map_or_else(|| Ok(usage::of(&self.plane.pids())?.cpu_us as f64 / 1e3), instructions::Counter::read)
     }
 
     pub(super) fn clients(&self) -> &[Client] {
@@ -144,13 +179,13 @@ impl Side {
 
     /// The resident memory of all processes.
     pub(super) fn measure_mib(&self) -> Result<f64> {
-        Ok(usage::rss_kib(&self.plane.pids)?.iter().sum::<u64>() as f64 / 1024.0)
+        Ok(usage::rss_kib(&self.plane.pids())?.iter().sum::<u64>() as f64 / 1024.0)
     }
 
-    async fn measure_cpus(&self, time: Duration) -> Result<f64> {
-        let (begun, before) = (Instant::now(), usage::of(&self.plane.pids)?);
+    pub(super) async fn measure_cpus(&self, time: Duration) -> Result<f64> {
+        let (begun, before) = (Instant::now(), usage::of(&self.plane.pids())?);
         tokio::time::sleep(time).await;
-        Ok(Duration::from_micros((usage::of(&self.plane.pids)? - before).cpu_us).div_duration_f64(begun.elapsed()))
+        Ok(Duration::from_micros((usage::of(&self.plane.pids())? - before).cpu_us).div_duration_f64(begun.elapsed()))
     }
 
     /// Waits until the servers are idle.
@@ -166,12 +201,13 @@ impl Side {
     /// The cost of one of the operations that `work` counts. It includes what the servers do after they have answered,
     /// and not what they need anyway.
     pub(super) async fn measure_cost(&self, work: impl Future<Output = Result<usize>>) -> Result<Cost> {
-        let (begun, before, own) = (Instant::now(), usage::of(&self.plane.pids)?, usage::own_cpu_us()?);
+        let (before, begun, own) = (self.read_usage()?, Instant::now(), usage::own_cpu_us()?);
         let operations = work.await? as f64;
         let client = (usage::own_cpu_us()? - own) as f64 / 1e3;
         self.settle().await?;
-        let used = (usage::of(&self.plane.pids)? - before).cpu_us as f64 / 1e3;
-        let servers = (used - self.idle * begun.elapsed().as_secs_f64() * 1e3).max(0.0);
+        let seconds = begun.elapsed().as_secs_f64();
+        let (used, idle) = (self.read_usage()? - before, self.idle_instructions.unwrap_or(self.idle * 1e3));
+        let servers = (used - idle * seconds).max(0.0);
         Ok(Cost { servers: servers / operations, client: client / operations })
     }
 }

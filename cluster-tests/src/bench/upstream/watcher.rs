@@ -1,8 +1,9 @@
 //! [`Watcher`]: a client with a connection of its own that watches Pods, and decodes, checks and counts their events.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use reqwest::{Method, Response};
@@ -16,7 +17,7 @@ use crate::cluster::text;
 use crate::wait::within;
 
 /// The longest wait for events.
-const LIMIT: Duration = Duration::from_secs(90);
+const LIMIT: Duration = Duration::from_secs(300);
 
 /// Dropping it ends the watch.
 pub(super) struct Watcher {
@@ -30,6 +31,7 @@ struct Counts {
     expected: AtomicUsize,
     seen: AtomicUsize,
     failure: OnceLock<String>,
+    first_seen: OnceLock<Instant>,
 }
 
 #[derive(Deserialize)]
@@ -41,6 +43,15 @@ struct Event {
 impl Watcher {
     /// Opens `count` watches of the changes from now on, through all servers.
     pub(super) async fn open(side: &Side, count: usize, selector: impl Fn(usize) -> Selector) -> Result<Vec<Self>> {
+        Self::open_on(side, 0..count, selector).await
+    }
+
+    /// As [`Watcher::open`], through the servers that these numbers get.
+    pub(super) async fn open_on(
+        side: &Side,
+        numbers: Range<usize>,
+        selector: impl Fn(usize) -> Selector,
+    ) -> Result<Vec<Self>> {
         // That namespace has no Pods, so the list costs next to nothing.
         let list = side.client(0).get(PODS).await?.expect(200)?;
         let revision = text(&list["metadata"]["resourceVersion"]);
@@ -59,7 +70,11 @@ impl Watcher {
                 Ok(Self { client, counts, task })
             }
         };
-        for_each(count, open).await
+        for_each(numbers.len(), |index| open(numbers.start + index)).await
+    }
+
+    pub(super) fn first_seen(&self) -> Option<Instant> {
+        self.counts.first_seen.get().copied()
     }
 
     /// Announces events: new Pods, deleted ones, and changes of running ones.
@@ -69,7 +84,7 @@ impl Watcher {
 
     /// Waits for the announced events. Fails if there are others.
     pub(super) async fn wait(&self) -> Result<()> {
-        let Counts { expected, seen, failure } = &*self.counts;
+        let Counts { expected, seen, failure, .. } = &*self.counts;
         let expected = expected.load(Ordering::Relaxed);
         let seen = within(LIMIT, "the events of a watcher", || async {
             let seen = seen.load(Ordering::Relaxed);
@@ -123,6 +138,7 @@ async fn follow(
             // Servers differ in what else they write while they bind or delete a Pod.
             let is_running = object.status.is_some_and(|status| status.phase == "Running");
             if r#type != "MODIFIED" || (is_running && object.metadata.deletion_grace_period_seconds.is_none()) {
+                counts.first_seen.get_or_init(Instant::now);
                 counts.seen.fetch_add(1, Ordering::Relaxed);
             }
             revision = object.metadata.resource_version;

@@ -1,0 +1,103 @@
+//! The loss of the leader with a large state, and what many clusters cost.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use super::answers::Selector;
+use super::cases::DEPLOYMENTS;
+use super::side::{Side, for_each};
+use super::watcher::Watcher;
+use super::{Figure, manifests};
+use crate::wait::{LIMIT, within};
+
+/// The Pods of the cluster in which something happens, when there are many clusters.
+const PODS_BESIDE_CLUSTERS: usize = 1_000;
+/// Slices until new clusters count as idle, and slices in which they are then measured.
+const IDLE_SLICES: u32 = 10;
+
+/// Creates Pods, and gives upstream's controllers and scheduler a second host.
+pub(super) async fn prepare(side: &mut Side, pods: usize) -> Result<()> {
+    side.sizes.pods = pods;
+    side.fill().await?;
+    if side.plane.restart_with_election().await? {
+        deploy(side, 1, "elected", |_| Ok(())).await?;
+        side.plane.start_standby()?;
+    }
+    Ok(())
+}
+
+pub(super) async fn prepare_clusters(side: &mut Side) -> Result<()> {
+    prepare(side, side.sizes.pods.min(PODS_BESIDE_CLUSTERS)).await?;
+    side.settle().await?;
+    side.before_clusters = (side.measure_mib()?, side.measure_cpus(2 * side.sizes.slice).await?);
+    Ok(())
+}
+
+/// Creates a slice's share of the clusters. Upstream has only one: it gets namespaces, and has no figure.
+pub(super) async fn create_clusters(side: &Side, slice: usize) -> Result<Vec<Figure>> {
+    let count = ((side.sizes.clusters + slice) / side.sizes.pairs).max(1);
+    let create = |_| async {
+        let number = side.take_number();
+        let name = format!("idle-{number}");
+        let Some(tenant) = side.plane.find_tenant(number) else { return side.create_namespace(&name).await };
+        tenant.post("/api/clusters", &json!({"name": name, "pod_cidr": "10.42.0.0/16"})).await?.expect(201).map(drop)
+    };
+    let cost = side.measure_cost(async { Ok(for_each(count, create).await?.len()) }).await?;
+    Ok(side
+        .plane
+        .find_tenant(0)
+        .map(|_| ("", "ms of server CPU, outside the mean", cost.servers))
+        .into_iter()
+        .collect())
+}
+
+/// What each of the idle clusters adds.
+pub(super) async fn measure_idle_clusters(side: &Side, slice: usize) -> Result<Vec<Figure>> {
+    if side.plane.find_tenant(0).is_none() {
+        return Ok(Vec::new());
+    }
+    if slice == 0 {
+        tokio::time::sleep(IDLE_SLICES * side.sizes.slice).await;
+    }
+    let ((mib, cpus), clusters) = (side.before_clusters, side.sizes.clusters as f64);
+    let cpus = (side.measure_cpus(IDLE_SLICES / 2 * side.sizes.slice).await? - cpus).max(0.0);
+    let bytes = (side.measure_mib()? - mib).max(0.0) * f64::from(1 << 20) / side.clients().len() as f64;
+    Ok(vec![
+        ("/memory", "kB of one replica", bytes / 1e3 / clusters),
+        ("/cpu", "us of server CPU a second", cpus * 1e6 / clusters),
+    ])
+}
+
+/// Kills the host that leads, creates a Deployment through another one, and then starts the first again.
+pub(super) async fn measure(side: &mut Side, slice: usize) -> Result<Vec<Figure>> {
+    let host = side.plane.find_leader().await?;
+    let kill = |side: &mut Side| side.plane.kill(host);
+    let bound = deploy(side, host + 1, &format!("after-failover-{slice}"), kill).await?;
+    let ready = side.plane.restart(host).await?;
+    Ok(vec![("", "ms", bound.as_secs_f64() * 1e3), ("/restart", "s", ready.as_secs_f64())])
+}
+
+/// Returns the time from the start of `first` until the Pod of a new Deployment is bound.
+async fn deploy(
+    side: &mut Side,
+    server: usize,
+    name: &str,
+    first: impl FnOnce(&mut Side) -> Result<()>,
+) -> Result<Duration> {
+    let watcher = Watcher::open_on(side, server..server + 1, |_| Selector::Bound(name.to_owned())).await?.pop();
+    let (watcher, deployment) = (watcher.context("a watcher")?, manifests::deployment(name, 1));
+    watcher.expect(1);
+    let begun = Instant::now();
+    first(side)?;
+    within(LIMIT, "a Deployment is created", || async {
+        let reply = side.client(server).post(DEPLOYMENTS, &deployment).await?;
+        // An attempt without an answer may have created it.
+        ensure!([201, 409].contains(&reply.status.as_u16()), "{}", reply.body);
+        Ok(())
+    })
+    .await?;
+    watcher.wait().await?;
+    Ok(watcher.first_seen().context("an event")? - begun)
+}

@@ -1,0 +1,93 @@
+//! Counts the instructions of a single replica with callgrind. The counts hardly depend on the machine or on its load, so they
+//! can be compared with recorded ones.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::bench::pairs::Row;
+
+pub(super) const UNIT: &str = "thousand instructions";
+/// A count may exceed the recorded one by this share.
+const GROWTH_MAX: f64 = 0.1;
+
+/// Writes a program that runs `quiltd` and its children under callgrind. Counting is off, which makes the start quicker.
+pub(super) fn write_wrapper(quiltd: &Path, directory: &Path) -> Result<PathBuf> {
+    let (path, flags) = (directory.join("counted-quiltd"), "--tool=callgrind --trace-children=yes --instr-atstart=no");
+    let (quiltd, directory) = (quiltd.display(), directory.display());
+    let command = format!("valgrind {flags} --callgrind-out-file='{directory}/callgrind.%p' '{quiltd}'");
+    std::fs::write(&path, format!("#!/bin/sh\nexec {command} \"$@\"\n"))?;
+    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;
+    Ok(path)
+}
+
+/// The instructions of a process that [`write_wrapper`] has started.
+pub(super) struct Counter {
+    pid: u32,
+    directory: PathBuf,
+    /// The number of callgrind's dumps, and the sum of their totals.
+    dumped: Cell<(usize, f64)>,
+}
+
+impl Counter {
+    pub(super) fn new(pid: u32, directory: &Path) -> Self {
+        Self { pid, directory: directory.to_owned(), dumped: Cell::default() }
+    }
+
+    fn ask_callgrind(&self, command: &[&str]) -> Result<()> {
+        let output = Command::new("vgdb").arg(format!("--pid={}", self.pid)).args(command).output();
+        let output = output.context("vgdb cannot be started: install valgrind")?;
+        ensure!(output.status.success(), "vgdb {command:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    pub(super) fn start(&self) -> Result<()> {
+        self.ask_callgrind(&["instrumentation", "on"])
+    }
+
+    /// Thousands of instructions of all threads since the start.
+    pub(super) fn read(&self) -> Result<f64> {
+        self.ask_callgrind(&["dump"])?;
+        let (dumps, sum) = self.dumped.get();
+        let path = self.directory.join(format!("callgrind.{}.{}", self.pid, dumps + 1));
+        let dump = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let total = dump.lines().rev().find_map(|line| line.strip_prefix("totals: ")).context("a dump has a total")?;
+        self.dumped.set((dumps + 1, sum + total.parse::<f64>()? / 1e3));
+        Ok(self.dumped.get().1)
+    }
+}
+
+/// The counts of these rows, as they are recorded.
+#[must_use]
+pub fn record(rows: &[Row]) -> BTreeMap<String, u64> {
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are small and not negative")]
+    rows.iter().filter(|row| row.unit == UNIT).map(|row| (row.row.clone(), row.ours.round() as u64)).collect()
+}
+
+/// One sentence for each row that has grown too much, or has no recorded count.
+#[must_use]
+pub fn find_growth(counts: &BTreeMap<String, u64>, recorded: &BTreeMap<String, u64>) -> Vec<String> {
+    let check = |(row, count): (&String, &u64)| match recorded.get(row) {
+        Some(before) if *count as f64 <= *before as f64 * (1.0 + GROWTH_MAX) => None,
+        Some(before) => Some(format!("{row} has grown from {before} to {count} {UNIT}")),
+        None => Some(format!("{row} has no recorded count")),
+    };
+    counts.iter().filter_map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_by_more_than_a_tenth_is_found() {
+        let table = |rows: &[(&str, u64)]| rows.iter().map(|(row, count)| ((*row).to_owned(), *count)).collect();
+        let found =
+            find_growth(&table(&[("a", 110), ("b", 111), ("c", 1)]), &table(&[("a", 100), ("b", 100), ("d", 1)]));
+        assert_eq!(found, ["b has grown from 100 to 111 thousand instructions", "c has no recorded count"]);
+    }
+}
