@@ -62,7 +62,7 @@ impl<R: ClusterRunner> Common<R> {
 /// Why an index is loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Somebody has changed the cluster, or asks for its runner. It is loaded at once.
+    /// The cluster has changed, or a request needs its runner. The index is loaded at once.
     Change,
     /// It is not known whether the cluster is idle, or whether work is left. Clusters are checked one after the other.
     Check,

@@ -190,7 +190,7 @@ impl Cache {
     }
 
     /// As [`Cache::find_work`], for an event that another leader may have acted on. Endpoints go with their Service, but not
-    /// those that somebody has created since.
+    /// those that were created after its deletion.
     pub(super) fn find_remaining_work(&self, noted: &Noted, replica: &Replica) -> BTreeSet<Work> {
         let has_older_endpoints = |service: &Key| {
             let key = self.cluster.key("", "endpoints", service.parts().namespace, service.parts().name);
