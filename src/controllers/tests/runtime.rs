@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
 use quilt_controllers::Controllers;
 use quilt_controllers::reconcile::Controller;
 use quilt_controllers::runtime::Counter;
@@ -521,5 +523,36 @@ async fn a_plan_that_is_too_large_is_reported() {
     bench.change(&workload, |workload| workload["spec"]["environment"] = json!({})).await;
     bench.until("two Pods", async |bench| bench.list("", "pods").await.len() == 2).await;
     assert!(failure(&bench).await.is_null());
+    bench.end().await;
+}
+
+/// A problem that lasts has one Event with a rising count, also after other clusters have become idle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lasting_problem_keeps_its_event() {
+    let memory = ClusterMemory::unlimited();
+    let bench = Bench::start_with(Replica::memory(ReplicaId(1)).await, None, Arc::clone(&memory));
+    let count_reports = async |bench: &Bench| -> Vec<u64> {
+        let events = bench.list("", "events").await.into_iter().map(|(.., event)| event);
+        events.filter(|event| event["reason"] == "FailedBinding").filter_map(|event| event["count"].as_u64()).collect()
+    };
+    let claim = json!({"spec": {"storageClassName": ""}, "status": {"phase": "Pending"}});
+    bench.put(&key("", "persistentvolumeclaims", "data"), claim).await;
+    bench.until("an Event", async |bench| !count_reports(bench).await.is_empty()).await;
+
+    let record = Key::new("", "quilt.sh", "clusters", "", "other").expect("valid");
+    bench.replica.propose(Txn::new(Vec::new(), vec![Op::put(&record, "{}")]), DEADLINE).await.expect("written");
+    bench.until("a second runner", async |bench| bench.controllers.reconcile_now("other").await.is_ok()).await;
+    let has_one_runner = || {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        memory.register_metrics(&mut registry);
+        encode(&mut text, &registry).expect("encoded");
+        text.lines().any(|line| line.starts_with("quiltd_clusters_indexed") && line.ends_with(" 1"))
+    };
+    bench.until("an idle cluster", async |_| has_one_runner()).await;
+
+    let before = count_reports(&bench).await;
+    bench.controllers.reconcile_now("default").await.expect("reconciled");
+    bench.until("another report", async |bench| count_reports(bench).await != before).await;
+    assert_eq!(count_reports(&bench).await.len(), 1);
     bench.end().await;
 }

@@ -39,9 +39,8 @@ const fn rank(controller: Controller) -> u8 {
 impl Resync {
     /// Does all steps at once.
     pub(super) fn queue_everything(cluster: &Cluster, queue: &mut Queue) {
-        let mut work = BTreeSet::new();
-        cluster.all().for_each(|object| work_of_cached(cluster, object, &mut work));
-        work.into_iter().for_each(|work| queue.push(work));
+        let mut resync = Self::default();
+        while !resync.advance(cluster, queue) {}
     }
 
     /// Whether the queue has room for the next step.

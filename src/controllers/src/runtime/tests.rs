@@ -105,6 +105,23 @@ fn a_resync_in_steps_queues_everything() {
     }
 }
 
+/// A resync that shares the queue with other work gets as much of it as that work has.
+#[test]
+fn a_resync_keeps_up_with_a_busy_queue() {
+    let key = |name: String| Key::new("default", "", "nodes", "", &name).expect("valid");
+    let (mut cluster, mut queue, mut resync) = (Cluster::new("default"), Queue::default(), Resync::default());
+    for number in 0..20 {
+        let node = Object::read(&key(format!("cached-{number}")), Revision::new(1), br#"{"metadata":{}}"#);
+        cluster.put(node.expect("an object"));
+    }
+    (0..200).for_each(|number| queue.push((Controller::Node, key(format!("changed-{number}")))));
+    let mut is_done = false;
+    while !is_done && queue.count_ready() == 200 {
+        is_done = resync.advance(&cluster, &mut queue);
+    }
+    assert!(is_done && queue.count_ready() >= 220, "the first step with work has queued all of it");
+}
+
 /// The addresses of the API wake no idle cluster, but those of a user's Service do.
 #[test]
 fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
