@@ -67,12 +67,12 @@ pub fn plan(
     let tracked = ObjectWrite { field_manager: None, ..*write };
     if exists || part != Part::Main {
         let unchanged = &write.writer.unchanged_applies;
-        let id = record.as_ref().map(|record| unchanged.identify(write, view, record, (wanted, force))).transpose()?;
-        let id = id.flatten().filter(|_| part == Part::Main).map(|id| (key.clone(), id));
-        let is_known = id.as_ref().is_some_and(|(key, id)| unchanged.last.get(key) == Some(*id));
+        let main = record.as_ref().filter(|_| part == Part::Main);
+        let id = main.map(|record| unchanged.identify(write, view, record, (wanted, force))).transpose()?.flatten();
+        let is_known = id.is_some_and(|id| unchanged.last.get(&key) == Some(id));
         let make = |old: &Value| if is_known { Ok(old.clone()) } else { applied(write, Some(old), wanted, force) };
         let plan = update::plan_stored(&tracked, view, part, &key, record, &make)?;
-        if let (Some((key, id)), WritePlan::Unchanged(_), false) = (id, &plan, is_known) {
+        if let (Some(id), WritePlan::Unchanged(_), false) = (id, &plan, is_known) {
             unchanged.last.insert(key, id);
         }
         return Ok((plan, exists));
