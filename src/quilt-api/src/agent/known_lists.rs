@@ -15,12 +15,11 @@ use quilt_kube_api::store::pods_by_node::{PodsByNode, PodsVersion};
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 
+use super::NODES_MAX;
 use super::assignments::{Assignments, read_fingerprint};
 use crate::call::Call;
 use crate::reply::is_known;
 use crate::view::node::is_pod_agent;
-
-const NODES_MAX: usize = 200_000;
 
 /// The last list of each node, by the key of its Node.
 pub(crate) struct KnownLists(Cache<Key, Arc<Known>>);

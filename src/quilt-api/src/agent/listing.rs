@@ -15,12 +15,11 @@ use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_values::references::{Referred, references};
 
+use super::NODES_MAX;
 use super::assignments::{is_orphan, rank, sole_workload};
 use super::materials::key_of;
 use crate::call::Call;
 use crate::reply::Tag;
-
-const NODES_MAX: usize = 200_000;
 
 /// `RESOURCE/NAMESPACE/NAME`.
 pub(super) fn id_of(key: &Key) -> String {

@@ -25,3 +25,6 @@ pub(crate) mod tokens;
 pub(crate) mod unchanged;
 pub(crate) mod usage;
 pub(crate) mod volumes;
+
+/// For how many nodes a replica remembers their last heartbeat and lists.
+const NODES_MAX: usize = 200_000;

@@ -19,11 +19,9 @@ use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
 use serde_json::{Map, Value};
 
+use crate::agent::NODES_MAX;
 use crate::agent::usage::METRICS;
 use crate::call::Agent;
-
-/// Nodes whose last heartbeat is remembered. All are forgotten when there are more.
-const NODES_MAX: usize = 200_000;
 
 /// A heartbeat that has changed nothing.
 #[derive(Debug)]

@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
-/// The host's memory, or less if the cgroup of this process or one above it has a limit.
-pub(super) fn limit_bytes() -> Option<u64> {
-    limit_below(Path::new("/"))
+use quilt_host::options::Options;
+
+/// The configured limit. Without one the host's memory, or less if the cgroup of this process or one above it has a limit.
+pub(super) fn limit_bytes(options: &Options) -> Option<u64> {
+    options.memory_limit_bytes.or_else(|| limit_below(Path::new("/")))
 }
 
 fn limit_below(root: &Path) -> Option<u64> {
@@ -57,6 +59,6 @@ mod tests {
             assert_eq!(limit_below(&root), Some(expected), "{text}");
         }
         std::fs::remove_dir_all(root).expect("removed");
-        assert!(used_bytes().is_some_and(|used| used > 0) && used_bytes() < limit_bytes());
+        assert!(used_bytes().is_some_and(|used| used > 0) && used_bytes() < limit_below(Path::new("/")));
     }
 }

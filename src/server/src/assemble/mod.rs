@@ -37,8 +37,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 /// within this process: starting repairs both.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
-    let memory_bytes = options.memory_limit_bytes.or_else(memory::limit_bytes);
-    let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory_bytes);
+    let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
     // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
     let (parsers, controllers) = (threads("parse")?, threads("controllers")?);
     let mut repairs = 0;

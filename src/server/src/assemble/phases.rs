@@ -66,8 +66,7 @@ pub(super) async fn serve(
     let mut tasks = Tasks::default();
     let audit = audit_log.map(|log| start_audit(&mut tasks, log));
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
-    let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
-    let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
+    let memory = ClusterMemory::new(memory::limit_bytes(options).unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
