@@ -13,8 +13,8 @@ use serde_json::json;
 /// Compare three replicas with three etcd, three kube-apiserver, a controller manager and a scheduler.
 ///
 /// Both get the same work in alternating slices, from clients that decode and check the answers. Most rows are the CPU
-/// time of all servers for one operation. Each row is printed when it is done. The row kubelets takes as long as all
-/// before it, and so does failover-pods.
+/// time of all servers for one operation. Each row is printed when it is done. The rows kubelets and failover-pods
+/// take more than half of the time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
 pub(crate) struct Arguments {
@@ -67,7 +67,7 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let (ours, (share, pairs, slice_ms)) = match &arguments.instructions {
-        Some(_) => (Programs::Counted, (10, 3, 2_000)),
+        Some(_) => (Programs::Counted, (10, 5, 2_000)),
         None => (Programs::Quiltd(None), if arguments.selection.quick { (10, 3, 500) } else { (1, 5, 2_000) }),
     };
     let sizes = Sizes {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::{Dial, EtcdStatus, Freshness, Side};
 use super::etcd::Etcd;
@@ -79,8 +79,18 @@ impl Sides {
 pub(super) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
     let most = 1_u64 << 50;
     let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most, "requests": -1});
-    until("the budget is raised", || async {
-        let reply = cluster.admin(1)?.patch(&format!("/api/admin/tenants/{tenant}/budget"), &budget).await?;
+    change_if_known(cluster, &format!("/api/admin/tenants/{tenant}/budget"), &budget).await
+}
+
+/// Each replica would take its first backup five minutes after its start, at the cost of whichever row runs then. Backups
+/// have a row of their own. Earlier releases have no such route.
+pub(super) async fn stop_backups(cluster: &Cluster) -> Result<()> {
+    change_if_known(cluster, "/api/admin/backups/schedule", &json!({"every_seconds": 0})).await
+}
+
+async fn change_if_known(cluster: &Cluster, path: &str, change: &Value) -> Result<()> {
+    until(path, || async {
+        let reply = cluster.admin(1)?.patch(path, change).await?;
         ensure!([200, 404].contains(&reply.status.as_u16()), "{}", reply.body);
         Ok(())
     })
@@ -100,6 +110,7 @@ impl Servers {
         let plan = Plan { arguments: vec!["--kv-api".to_owned()], program, directory, ..Plan::default() };
         let cluster = Cluster::launch(plan).await?;
         raise_budget(&cluster, "default").await?;
+        stop_backups(&cluster).await?;
         Ok(Self::Quiltd(Box::new(cluster)))
     }
 

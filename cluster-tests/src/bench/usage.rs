@@ -2,6 +2,7 @@
 
 use std::fs::read_to_string;
 use std::ops::Sub;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -43,6 +44,13 @@ pub fn of(pids: &[u32]) -> Result<Usage> {
         }
     }
     Ok(sum)
+}
+
+/// How many CPUs the processes use on average for this long.
+pub async fn measure_cpus(pids: &[u32], time: Duration) -> Result<f64> {
+    let (begun, before) = (Instant::now(), of(pids)?);
+    tokio::time::sleep(time).await;
+    Ok(Duration::from_micros((of(pids)? - before).cpu_us).div_duration_f64(begun.elapsed()))
 }
 
 /// Of this process.

@@ -48,7 +48,6 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
     let cluster = servers.cluster()?;
     cluster.wait_for_features().await?;
     let client = cluster.admin(cluster.leader().await?)?;
-    client.patch(&format!("{BACKUPS}/schedule"), &json!({"every_seconds": 0})).await?.expect(200)?;
     say(&format!("  writing {} MiB", plan.backup_mib));
     fill_state(&client, plan.backup_mib).await?;
     let (mut latencies, mut times, mut sizes) = (Vec::new(), Vec::new(), Vec::new());

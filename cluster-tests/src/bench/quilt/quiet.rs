@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::bench::usage;
+use crate::bench::usage::{self, measure_cpus};
 
 /// What idle servers may need in a short sample beyond what they need on average, in CPUs.
 const SLACK: f64 = 0.1;
@@ -16,14 +16,6 @@ const IDLE_SAMPLE: Duration = Duration::from_secs(2);
 const LONG_IDLE_SAMPLE: Duration = super::fleet::CYCLE;
 /// The servers are given this long to become idle.
 const LIMIT: Duration = Duration::from_secs(15);
-
-/// How many CPUs the servers use on average for this long.
-async fn measure_cpus(pids: &[u32], time: Duration) -> Result<f64> {
-    let (begun, before) = (Instant::now(), usage::of(pids)?);
-    tokio::time::sleep(time).await;
-    let used = Duration::from_micros((usage::of(pids)? - before).cpu_us);
-    Ok(used.div_duration_f64(begun.elapsed()))
-}
 
 /// Waits until the servers have nothing to do but what needs `usual` CPUs.
 async fn settle(pids: &[u32], usual: f64) -> Result<()> {

@@ -355,10 +355,8 @@ impl<'a> Side<'a> {
     async fn live(&mut self, suffix: &str) -> Result<()> {
         let (pids, leader) = (self.servers.pids(), self.servers.settled().await?);
         tokio::time::sleep(REST).await;
-        let (begun, before) = (Instant::now(), usage::of(&pids)?);
-        tokio::time::sleep(CYCLE).await;
-        let used = Duration::from_micros((usage::of(&pids)? - before).cpu_us);
-        self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * used.div_duration_f64(begun.elapsed()));
+        let cpus = usage::measure_cpus(&pids, CYCLE).await?;
+        self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * cpus);
         let memory = usage::rss_kib(&pids)?;
         let leading = *memory.get(leader).context("the leader runs")?;
         self.note(&format!("leader-memory{suffix}"), "MB", megabytes(leading));

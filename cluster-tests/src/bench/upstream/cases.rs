@@ -9,7 +9,7 @@ use serde_json::json;
 use super::answers::{self, APPLY, JSON, MERGE, METADATA, PROTOBUF_FIRST, STRATEGIC, Selector, patch};
 use super::side::{CREATED, FILLED, Side};
 use super::watcher::Watcher;
-use super::{Figure, failover, kubelets, manifests};
+use super::{CPU, Figure, failover, kubelets, manifests};
 use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
@@ -145,11 +145,11 @@ impl Work {
             Self::WatchByLabel | Self::WatchByNode => side.measure_cost(self.create_watched(side)).await?,
             Self::List(request) => {
                 let cost = side.measure_cost(request.repeat(side, side.clients().len())).await?;
-                return Ok(vec![
-                    ("", side.unit(), cost.servers),
-                    ("/client", "ms of client CPU", cost.client),
-                    ("/both", "ms of server and client CPU", cost.servers + cost.client),
-                ]);
+                let mut figures = vec![("", side.unit(), cost.servers), ("/client", "ms of client CPU", cost.client)];
+                if side.unit() == CPU {
+                    figures.push(("/both", "ms of server and client CPU", cost.servers + cost.client));
+                }
+                return Ok(figures);
             }
             Self::Latency => return Ok(vec![("", "ms", measure_latency(side).await?)]),
             Self::Memory => return Ok(vec![("", "MiB", side.measure_mib()?)]),

@@ -14,8 +14,10 @@ use crate::wait::{LIMIT, within};
 
 /// The Pods of the cluster in which something happens, when there are many clusters.
 const PODS_BESIDE_CLUSTERS: usize = 1_000;
-/// Slices until new clusters count as idle, and slices in which they are then measured.
+/// Slices until new clusters count as idle, and slices in which the servers are measured without them.
 const IDLE_SLICES: u32 = 10;
+/// A restarted server loads the state after its API is ready. It gets this many times the usual time to become idle.
+const RESTART_SETTLES: usize = 4;
 
 /// Creates Pods, and gives upstream's controllers and scheduler a second host.
 pub(super) async fn prepare(side: &mut Side, pods: usize) -> Result<()> {
@@ -31,7 +33,7 @@ pub(super) async fn prepare(side: &mut Side, pods: usize) -> Result<()> {
 pub(super) async fn prepare_clusters(side: &mut Side) -> Result<()> {
     prepare(side, side.sizes.pods.min(PODS_BESIDE_CLUSTERS)).await?;
     side.settle().await?;
-    side.before_clusters = (side.measure_mib()?, side.measure_cpus(2 * side.sizes.slice).await?);
+    side.before_clusters = (side.measure_mib()?, side.measure_cpus(IDLE_SLICES * side.sizes.slice).await?);
     Ok(())
 }
 
@@ -76,6 +78,9 @@ pub(super) async fn measure(side: &mut Side, slice: usize) -> Result<Vec<Figure>
     let kill = |side: &mut Side| side.plane.kill(host);
     let bound = deploy(side, host + 1, &format!("after-failover-{slice}"), kill).await?;
     let ready = side.plane.restart(host).await?;
+    for _ in 0..RESTART_SETTLES {
+        side.settle().await?;
+    }
     Ok(vec![("", "ms", bound.as_secs_f64() * 1e3), ("/restart", "s", ready.as_secs_f64())])
 }
 

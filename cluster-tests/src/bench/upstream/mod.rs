@@ -174,6 +174,10 @@ impl Run<'_> {
             pairs.push(pair);
         }
         self.note(name, &pairs);
+        if matches!(work, Work::Failover(_)) {
+            let find_longest = |side: usize| pairs.iter().map(|pair| pair[side][0].2).fold(0.0, f64::max);
+            self.note(name, &[(0..sides.len()).map(|side| vec![("/longest", "ms", find_longest(side))]).collect()]);
+        }
         Ok(())
     }
 

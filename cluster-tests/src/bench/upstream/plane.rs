@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::instructions::{Counter, write_wrapper};
 use crate::bench::etcd::{Etcd, version};
-use crate::bench::servers::raise_budget;
+use crate::bench::servers::{raise_budget, stop_backups};
 use crate::binary;
 use crate::client::{Client, Credential};
 use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
@@ -76,7 +76,9 @@ impl Plane {
         let plan = Plan { directory: Some(directory.path().to_owned()), ..Plan::default() };
         match programs {
             Programs::Quiltd(program) => {
-                Box::pin(Self::start_quiltd(Plan { program: program.clone(), ..plan }, directory)).await
+                // Without a program the start would also wait until the replicas have published their addresses.
+                let program = Some(program.clone().map_or_else(binary::quiltd, Ok)?);
+                Box::pin(Self::start_quiltd(Plan { program, ..plan }, directory)).await
             }
             Programs::Counted => {
                 let program = Some(write_wrapper(&binary::quiltd()?, directory.path())?);
@@ -164,6 +166,7 @@ impl Plane {
     async fn start_quiltd(plan: Plan, directory: TempDir) -> Result<Self> {
         let cluster = Cluster::launch(plan).await?;
         raise_budget(&cluster, "default").await?;
+        stop_backups(&cluster).await?;
         let clusters = cluster.tenant(1)?.get("/api/clusters").await?.expect(200)?;
         for id in elements(&clusters["clusters"]).map(|cluster| text(&cluster["id"])) {
             let timeout = json!({"node_timeout_secs": NODE_TIMEOUT_SECS});

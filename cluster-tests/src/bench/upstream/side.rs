@@ -183,9 +183,7 @@ impl Side {
     }
 
     pub(super) async fn measure_cpus(&self, time: Duration) -> Result<f64> {
-        let (begun, before) = (Instant::now(), usage::of(&self.plane.pids())?);
-        tokio::time::sleep(time).await;
-        Ok(Duration::from_micros((usage::of(&self.plane.pids())? - before).cpu_us).div_duration_f64(begun.elapsed()))
+        usage::measure_cpus(&self.plane.pids(), time).await
     }
 
     /// Waits until the servers are idle.
