@@ -87,9 +87,16 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     let sizes =
         ["--pairs=1", "--slice-ms=20", "--pods=6", "--watchers=4", "--kubelets=3", "--failover-pods=6", "--clusters=2"];
     let (table, written) = run("upstream", &[&sizes[..], &["--against", &quiltd]].concat())?;
-    let parts =
-        ["list-protobuf/both", "kubelets/memory", "cluster-idle/memory", "cluster-idle/cpu", "failover-pods/restart"];
-    for name in upstream::names().filter(|name| *name != "cluster-idle").chain(parts).chain(["failover-pods/longest"]) {
+    let parts = [
+        "list-protobuf/client",
+        "list-protobuf/both",
+        "kubelets/memory",
+        "cluster-idle/memory",
+        "cluster-idle/cpu",
+        "failover-pods/restart",
+        "failover-pods/longest",
+    ];
+    for name in upstream::names().filter(|name| *name != "cluster-idle").chain(parts) {
         let is_paired = elements(&written["rows"]).any(|row| row["row"] == name && row["peer"].is_number());
         ensure!(is_paired && value(&written, name)? >= 0.0, "{name} is missing: {table}");
     }
