@@ -177,9 +177,9 @@ impl ClusterMemory {
         let mut caches = self.caches.lock();
         if caches.is_leading != is_leading {
             (caches.is_leading, caches.crowded, caches.least_bytes) = (is_leading, None, 0);
-            caches.aside.clear();
+            let retried = std::mem::take(&mut caches.aside);
             drop(caches);
-            self.set_aside.send_replace(());
+            self.set_aside.send_if_modified(|()| !retried.is_empty());
         }
     }
 }

@@ -43,7 +43,8 @@ impl<R: ClusterRunner> Audit<R> {
     /// The replica does not lead, or refuses a write.
     pub async fn run(self, steps: Vec<AuditStep>) -> Vec<[String; 2]> {
         let (replica, audit, compared) = (self.replica.clone(), Arc::new(self), Comparisons::default());
-        let runners = ClusterRunners::new("audited", 1, ClusterMemory::unlimited()).idle_after(Duration::ZERO);
+        let runners =
+            ClusterRunners::new("audited", 1, ClusterMemory::unlimited()).with_delays(Duration::ZERO, Duration::ZERO);
         let kept = Arc::clone(&compared);
         let new = move |_: &str, inbox| Audited((audit.new)(inbox), Arc::clone(&audit), Arc::clone(&kept));
         let history = async {

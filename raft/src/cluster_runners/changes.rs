@@ -148,10 +148,20 @@ impl Changes {
         self.events.head()
     }
 
+    /// Whether the cluster has changed lately.
+    pub(super) const fn is_active(&self) -> bool {
+        self.active_until.is_some()
+    }
+
+    /// Lets the work that can wait take turns. What has woken the runner of a follower was left to the leader of that time.
+    pub(super) fn end_urgency(&mut self) {
+        self.urgent_until = TypeConfig::now();
+    }
+
     /// Whether the cluster is small, and has not changed lately.
     #[must_use]
     pub const fn is_idle(&self) -> bool {
-        self.active_until.is_none() && self.bytes <= IDLE_BYTES_MAX
+        !self.is_active() && self.bytes <= IDLE_BYTES_MAX
     }
 
     /// Waits for a turn. The future keeps its place in the line, and has to be polled until it completes.

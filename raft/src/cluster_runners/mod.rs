@@ -48,6 +48,8 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 const RUN_REQUESTS_MAX: usize = 16;
 /// A runner stays for this long after the last change of its cluster.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// A new leader works only for clusters that change for this long, so that what has waited for it gets all of its CPU time.
+const CHECK_AFTER: Duration = Duration::from_millis(500);
 
 /// The index of one cluster, and the work of the leader on it. It is dropped while the cluster is idle.
 pub trait ClusterRunner: Send + 'static {
@@ -117,7 +119,7 @@ struct RunnerHandle<M> {
     record: watch::Sender<Bytes>,
     messages: mpsc::Sender<M>,
     run_requests: mpsc::Sender<oneshot::Sender<()>>,
-    /// Wakes the task of an idle cluster.
+    /// Wakes the task of a cluster without changes.
     wanted: Arc<Notify>,
     task: AbortHandle,
 }
@@ -135,8 +137,11 @@ pub struct ClusterRunners<M> {
     messages_max: usize,
     memory: Arc<ClusterMemory>,
     idle_after: Duration,
+    check_after: Duration,
     /// The leadership under which they act.
     leader: watch::Sender<Option<LeaderId>>,
+    /// Changes `check_after` after a leadership has begun. Tasks of clusters without changes wait for this instead of `leader`.
+    check_due: watch::Sender<()>,
     running: Mutex<HashMap<String, RunnerHandle<M>>>,
 }
 
@@ -189,13 +194,22 @@ impl<M: Send + 'static> ClusterRunners<M> {
     /// No runners yet. Up to `messages_max` messages may wait at each.
     #[must_use]
     pub fn new(name: &'static str, messages_max: usize, memory: Arc<ClusterMemory>) -> Self {
-        let (leader, running) = (watch::Sender::new(None), Mutex::default());
-        Self { name, messages_max, memory, idle_after: IDLE_AFTER, leader, running }
+        let (leader, check_due, running) = Default::default();
+        Self {
+            name,
+            messages_max,
+            memory,
+            idle_after: IDLE_AFTER,
+            check_after: CHECK_AFTER,
+            leader,
+            check_due,
+            running,
+        }
     }
 
-    /// Drops a runner this long after the last change of its cluster.
-    fn idle_after(self, idle_after: Duration) -> Self {
-        Self { idle_after, ..self }
+    /// Replaces [`IDLE_AFTER`] and [`CHECK_AFTER`].
+    fn with_delays(self, idle_after: Duration, check_after: Duration) -> Self {
+        Self { idle_after, check_after, ..self }
     }
 
     /// Has the runners act under this leadership until the future is dropped.
@@ -206,6 +220,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
         };
         set_leader(Some(leader));
         let _guard = OnDrop(|| set_leader(None));
+        TypeConfig::sleep(self.check_after).await;
+        self.check_due.send_replace(());
         pending::<()>().await;
     }
 
@@ -363,8 +379,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
             cache_size: CacheSize::new(&self.memory, cluster),
         };
         let (common, wanted) = (Arc::clone(common), Arc::new(Notify::new()));
-        let task =
-            Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader: self.leader.subscribe() };
+        let (leader, check_due) = (self.leader.subscribe(), self.check_due.subscribe());
+        let task = Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader, check_due };
         let (work, task) = abortable(task.run(inbox, cause));
         TypeConfig::spawn(work);
         running.insert(cluster.to_owned(), RunnerHandle { record, messages, run_requests, wanted, task });

@@ -81,6 +81,7 @@ pub(super) struct Task<R: ClusterRunner> {
     pub(super) cluster: String,
     pub(super) wanted: Arc<Notify>,
     pub(super) leader: watch::Receiver<Option<LeaderId>>,
+    pub(super) check_due: watch::Receiver<()>,
 }
 
 impl<R: ClusterRunner> Task<R> {
@@ -119,15 +120,15 @@ impl<R: ClusterRunner> Task<R> {
         }
     }
 
-    /// Waits for a reason to load the index. A check is due when this replica begins to lead, and when the settings change
-    /// while it leads.
+    /// Waits for a reason to load the index. A check is due soon after this replica begins to lead, and when the settings
+    /// change while it leads.
     async fn sleep(
         &mut self,
         inbox: &mut RunnerInbox<R::Message>,
         mut events: EventStream,
         mut is_check_due: bool,
     ) -> Wake {
-        let Self { common, wanted, leader, .. } = self;
+        let Self { common, wanted, leader, check_due, .. } = self;
         let changed = async {
             loop {
                 let batch = events.next().await.ok()?;
@@ -138,7 +139,7 @@ impl<R: ClusterRunner> Task<R> {
         };
         let check = pin!(async {
             while !is_check_due {
-                let changed = select(pin!(leader.changed()), pin!(inbox.record.changed())).await.factor_first().0;
+                let changed = select(pin!(check_due.changed()), pin!(inbox.record.changed())).await.factor_first().0;
                 is_check_due = changed.is_err() || leader.borrow().is_some();
             }
             Arc::clone(&common.checks).acquire_owned().await.ok()
@@ -161,23 +162,69 @@ impl<R: ClusterRunner> Task<R> {
         let mut changes = Changes::load(&self.common, &self.cluster, runner, wake).await?;
         runner.inbox().cache_size.note_loaded();
         loop {
+            self.check_due.mark_unchanged();
             let leader = *self.leader.borrow_and_update();
-            let acting = async {
-                match leader {
-                    Some(leader) => lead(&self.common, &self.cluster, runner, leader, &mut changes).await,
-                    None => follow(runner, &mut changes).await,
+            let Some(leader) = leader else {
+                if self.follow(runner, &mut changes).await? == Followed::UntilIdle {
+                    return Ok(changes.events);
                 }
+                changes.end_urgency();
+                continue;
             };
+            let acting = lead(&self.common, &self.cluster, runner, leader, &mut changes);
             let ended = match select(pin!(self.leader.changed()), pin!(acting)).await {
                 Either::Left((changed, _)) => changed.is_err().then_some(Err(WatchError::Stopped.into())),
                 Either::Right((ended, _)) => Some(ended),
             };
             match ended {
                 Some(ended) => return ended.map(|()| changes.events),
-                None if leader.is_some() => runner.stand_down()?,
-                None => {}
+                None => runner.stand_down()?,
             }
         }
+    }
+
+    /// Keeps the index current. A cluster without recent changes notices an election only with its next change, a request or
+    /// the check of all clusters.
+    async fn follow(&mut self, runner: &mut R, changes: &mut Changes) -> Result<Followed, RunnerError> {
+        let Self { wanted, leader, check_due, .. } = self;
+        runner.inbox().discard_requests();
+        while !changes.is_idle() || runner.has_timed_objects() {
+            let (is_active, turn) = (changes.is_active(), changes.take_turn());
+            let elected = async {
+                if is_active {
+                    return leader.changed().await;
+                }
+                let checked = async {
+                    check_due.changed().await?;
+                    // Thousands of runners would fill the thread's queue if they all began at once.
+                    drop(turn.await);
+                    Ok(())
+                };
+                select(pin!(wanted.notified().map(Ok)), pin!(checked)).await.factor_first().0
+            };
+            match select(pin!(elected), pin!(changes.next())).await {
+                Either::Left((changed, _)) => return Followed::until_election(changed),
+                Either::Right((batch, _)) => runner.follow(&batch?),
+            }
+            match select(pin!(leader.changed()), pin!(follow_with_pauses(runner, changes))).await {
+                Either::Left((changed, _)) => return Followed::until_election(changed),
+                Either::Right((followed, _)) => followed?,
+            }
+        }
+        Ok(Followed::UntilIdle)
+    }
+}
+
+/// Why a runner has stopped following.
+#[derive(PartialEq, Eq)]
+enum Followed {
+    UntilIdle,
+    UntilElection,
+}
+
+impl Followed {
+    fn until_election(changed: Result<(), watch::error::RecvError>) -> Result<Self, RunnerError> {
+        changed.map(|()| Self::UntilElection).map_err(|_| WatchError::Stopped.into())
     }
 }
 
@@ -192,20 +239,14 @@ async fn hold_for_a_turn<T: Send>(permit: Option<OwnedSemaphorePermit>, work: im
     work.await
 }
 
-/// Keeps the index current until the cluster is idle.
-async fn follow(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), RunnerError> {
-    runner.inbox().discard_requests();
-    while !changes.is_idle() || runner.has_timed_objects() {
-        runner.follow(&changes.next().await?);
-        // Pauses follow each other for as long as changes come.
-        loop {
-            TypeConfig::sleep(FOLLOW_PAUSE).await;
-            if changes.catch_up(runner, changes.head()).await? == 0 || changes.is_idle() {
-                break;
-            }
+/// Applies changes after each pause, for as long as they come.
+async fn follow_with_pauses(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), WatchError> {
+    loop {
+        TypeConfig::sleep(FOLLOW_PAUSE).await;
+        if changes.catch_up(runner, changes.head()).await? == 0 || changes.is_idle() {
+            return Ok(());
         }
     }
-    Ok(())
 }
 
 /// Has the runner act until the cluster is idle, and again after each error that leaves its index intact.

@@ -13,6 +13,7 @@ struct Echo {
     cluster: String,
     inbox: RunnerInbox<&'static str>,
     log: mpsc::UnboundedSender<String>,
+    unchanged: Arc<Notify>,
     records: usize,
     is_timed: bool,
 }
@@ -52,6 +53,9 @@ impl ClusterRunner for Echo {
     }
 
     fn has_timed_objects(&self) -> bool {
+        if self.cluster == "c" {
+            self.unchanged.notify_one();
+        }
         self.is_timed
     }
 
@@ -91,21 +95,30 @@ struct Scene {
     replica: Replica,
     runners: Arc<ClusterRunners<&'static str>>,
     log: mpsc::UnboundedReceiver<String>,
+    /// Notified when a follower has found that the cluster has no recent changes.
+    unchanged: Arc<Notify>,
 }
 
 impl Scene {
     /// The cluster has these records before its task starts.
     async fn start(records: Vec<Op>) -> Self {
+        Self::start_with_check_after(records, Duration::ZERO).await
+    }
+
+    async fn start_with_check_after(records: Vec<Op>, check_after: Duration) -> Self {
         let replica = Replica::memory(ReplicaId(1)).await;
-        let runners = ClusterRunners::new("echo", 8, ClusterMemory::unlimited()).idle_after(Duration::from_millis(20));
-        let (sender, log) = mpsc::unbounded_channel();
-        let scene = Self { replica: replica.clone(), runners: Arc::new(runners), log };
+        let runners = ClusterRunners::new("echo", 8, ClusterMemory::unlimited());
+        let runners = runners.with_delays(Duration::from_millis(20), check_after);
+        let ((sender, log), unchanged) = (mpsc::unbounded_channel(), Arc::new(Notify::new()));
+        let scene =
+            Self { replica: replica.clone(), runners: Arc::new(runners), log, unchanged: Arc::clone(&unchanged) };
         for op in records.into_iter().chain([Op::put(&Self::record(), "{}")]) {
             scene.write(op).await;
         }
         let (runners, stops) = (Arc::clone(&scene.runners), sender.clone());
         let new = move |cluster: &str, inbox| {
-            let echo = Echo { cluster: cluster.to_owned(), inbox, log: sender.clone(), records: 0, is_timed: false };
+            let (log, unchanged) = (sender.clone(), Arc::clone(&unchanged));
+            let echo = Echo { cluster: cluster.to_owned(), inbox, log, unchanged, records: 0, is_timed: false };
             echo.say("made with");
             echo
         };
@@ -198,4 +211,32 @@ async fn a_large_cluster_is_never_idle() {
     }
     scene.expect(&["dropped with 5"]).await;
     scene.replica.shutdown().await;
+}
+
+/// A new leader leaves a cluster without changes alone until its check, unless it changes or a request needs its runner.
+#[tokio::test]
+async fn an_election_does_not_wake_a_cluster_without_changes() {
+    for (has_index, is_requested) in [(false, false), (false, true), (true, false), (true, true)] {
+        let timed = has_index.then(|| put("secrets", "timed", 1));
+        let mut scene = Scene::start_with_check_after(timed.into_iter().collect(), 100 * DEADLINE).await;
+        scene.expect(&["made with 0"]).await;
+        scene.unchanged.notified().await;
+        if !has_index {
+            scene.expect(&["dropped with 0"]).await;
+        }
+        let _leading = scene.lead();
+        // It is the leader by the end of this write, which wakes no runner of the cluster.
+        scene.write(Op::put(&Key::new("other", "", "events", "n", "a").expect("valid"), "{}")).await;
+        assert!(scene.log.is_empty(), "has an index: {has_index}");
+        if is_requested {
+            scene.runners.run_now("c", DEADLINE).await.expect("answered");
+        } else {
+            scene.write(put("configmaps", "a", 1)).await;
+        }
+        if !has_index {
+            scene.expect(&["made with 0"]).await;
+        }
+        scene.expect(&[if is_requested { "leads with 0" } else { "leads with 1" }]).await;
+        scene.replica.shutdown().await;
+    }
 }

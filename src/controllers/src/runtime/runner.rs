@@ -1,6 +1,6 @@
 //! The controllers of one cluster while this replica leads: watch, reconcile, write.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::Work;
 use crate::runtime::charges::Charges;
-use crate::runtime::index::{Cache, Index, RECENT};
+use crate::runtime::index::{Cache, Index, Noted, RECENT};
 use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
@@ -56,6 +56,8 @@ const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 /// A runner that has reported a lasting problem stays for as long as that Event. A new one would report it as another.
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
+/// The last leader has probably not seen the changes of this last time, so their work does not wait for a turn.
+const UNSEEN: Duration = Duration::from_millis(250);
 
 /// What the runners of all clusters share.
 pub(super) struct Shared {
@@ -120,6 +122,8 @@ pub(super) struct Runner<'a> {
     memory: &'a mut Memory,
     settings: Settings,
     queue: Queue,
+    /// Changes that the last leader may not have finished. They stay in the index until their work is queued, before the resync.
+    recent: &'a mut VecDeque<(Instant, Noted)>,
     /// `None` once every object has been queued.
     resync: Option<Resync>,
     /// See [`REPORTING`].
@@ -140,10 +144,13 @@ impl<'a> Runner<'a> {
         let Index { shared, inbox, cache, recent, memory, .. } = index;
         let settings = read_settings(shared, &inbox.record.borrow_and_update());
         let mut queue = Queue::new(shared.metrics.queues.clone());
-        // The last leader may not have seen these. All other work is found by the resync.
-        for (_, noted) in std::mem::take(recent).into_iter().filter(|(at, _)| at.elapsed() < RECENT) {
-            cache.find_remaining_work(&noted, &shared.replica).into_iter().for_each(|work| queue.push(work));
-        }
+        recent.retain(|(at, noted)| {
+            let age = at.elapsed();
+            if age < UNSEEN {
+                cache.find_remaining_work(noted, &shared.replica).into_iter().for_each(|work| queue.push(work));
+            }
+            (UNSEEN..RECENT).contains(&age)
+        });
         Self {
             leader,
             settings,
@@ -152,6 +159,7 @@ impl<'a> Runner<'a> {
             shared,
             inbox,
             cache,
+            recent,
             resync: Some(Resync::default()),
             reporting_until: None,
             writing_events: false,
@@ -196,17 +204,28 @@ impl<'a> Runner<'a> {
                 () = sleep_until(wake), if wake.is_some() => {}
                 Some(granted) = OptionFuture::from(awaited_turn.as_mut()) => {
                     (awaited_turn, turn) = (None, Some(granted));
-                    self.resync.take_if(|resync| resync.advance(&self.cache.cluster, &mut self.queue));
+                    if self.recent.is_empty() {
+                        self.resync.take_if(|resync| resync.advance(&self.cache.cluster, &mut self.queue));
+                    }
+                    self.queue_recent();
                 }
                 Some(request) = self.inbox.run_requests.recv() => {
                     self.inbox.run_requests.accept(request, changes.head());
                     self.queue.hurry();
                     self.resync = None;
+                    self.queue_recent();
                     Resync::queue_everything(&self.cache.cluster, &mut self.queue);
                 }
                 Some(event) = self.inbox.messages.recv() => self.memory.node_recorder.add("quilt-agent", *event),
                 Ok(()) = self.inbox.record.changed() => self.update_settings(),
             }
+        }
+    }
+
+    fn queue_recent(&mut self) {
+        for (_, noted) in std::mem::take(self.recent) {
+            let work = self.cache.find_remaining_work(&noted, &self.shared.replica);
+            work.into_iter().for_each(|work| self.queue.push(work));
         }
     }
 

@@ -44,10 +44,11 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut clusters = Clusters::default();
         loop {
+            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+            sleep(CHECK_INTERVAL).await;
             if let Err(cause) = Box::pin(clusters.check(writer)).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
             }
-            sleep(CHECK_INTERVAL).await;
         }
     };
     writer.store.replica.while_leading(stop, lead).await;

@@ -35,9 +35,9 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
         replica.activation(Feature::Restores).await;
         let mut finisher = Finisher::default();
         loop {
-            if !Box::pin(finisher.advance(writer, replica.cluster_time_ms())).await.unwrap_or(false) {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
+            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            while Box::pin(finisher.advance(writer, replica.cluster_time_ms())).await.unwrap_or(false) {}
         }
     };
     replica.while_leading(stop, lead).await;

@@ -39,10 +39,11 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut checker = Checker::default();
         loop {
+            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+            tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(cause) = checker.check(writer).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     writer.store.replica.while_leading(stop, lead).await;
