@@ -15,6 +15,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
 use crate::error::{ReadError, WatchError};
+use crate::host;
 use crate::hub::EventStream;
 use crate::leadership::LeaderId;
 use crate::replica::Replica;
@@ -176,10 +177,19 @@ impl<R: ClusterRunner> Task<R> {
                 Either::Left((changed, _)) => changed.is_err().then_some(Err(WatchError::Stopped.into())),
                 Either::Right((ended, _)) => Some(ended),
             };
-            match ended {
-                Some(ended) => return ended.map(|()| changes.events),
-                None => runner.stand_down()?,
+            if let Some(ended) = ended {
+                self.skip_check();
+                return ended.map(|()| changes.events);
             }
+            runner.stand_down()?;
+        }
+    }
+
+    /// A runner that has led needs no check in that leadership. The check for a later one stays due.
+    fn skip_check(&mut self) {
+        self.check_due.mark_unchanged();
+        if self.leader.has_changed().unwrap_or(true) {
+            self.check_due.mark_changed();
         }
     }
 
@@ -197,7 +207,8 @@ impl<R: ClusterRunner> Task<R> {
                 let checked = async {
                     check_due.changed().await?;
                     // Thousands of runners would fill the thread's queue if they all began at once.
-                    drop(turn.await);
+                    let _turn = turn.await;
+                    host::yield_now().await;
                     Ok(())
                 };
                 select(pin!(wanted.notified().map(Ok)), pin!(checked)).await.factor_first().0

@@ -240,3 +240,22 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
         scene.replica.shutdown().await;
     }
 }
+
+/// A cluster that has begun to act before the check of all clusters is not loaded again for that check.
+#[tokio::test]
+async fn a_leader_checks_a_cluster_once() {
+    let large = ["a", "b", "c"].map(|name| put("configmaps", name, 1 << 20));
+    let mut scene = Scene::start_with_check_after(large.into(), 100 * DEADLINE).await;
+    let _leading = scene.lead();
+    scene.write(put("events", "before", 1)).await;
+    scene.expect(&["made with 0"]).await;
+    scene.runners.run_now("c", DEADLINE).await.expect("answered");
+    scene.runners.check_due.send_replace(());
+    for name in ["a", "b"] {
+        scene.write(put("configmaps", name, 1)).await;
+    }
+    scene.expect(&["leads with 3", "dropped with 5"]).await;
+    scene.write(put("events", "after", 1)).await;
+    assert!(scene.log.is_empty());
+    scene.replica.shutdown().await;
+}

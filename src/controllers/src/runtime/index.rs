@@ -219,28 +219,73 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use quilt_proto::{Op, ReplicaId, Txn};
+    use quilt_raft::ClusterMemory;
 
     use super::*;
+    use crate::runtime::Controllers;
+    use crate::runtime::runner::UNSEEN;
+
+    const DEADLINE: Duration = Duration::from_secs(60);
+
+    fn make_key(resource: &str) -> Key {
+        Key::new("default", "", resource, "n", "db").expect("valid")
+    }
+
+    /// Returns a replica with Endpoints that have no Service, and their revision.
+    async fn start_with_endpoints() -> (Replica, u64) {
+        let (replica, key) = (Replica::memory(ReplicaId(1)).await, make_key("endpoints"));
+        let txn = Txn::new(Vec::new(), vec![Op::put(&key, r#"{"metadata":{"uid":"e"}}"#)]);
+        replica.propose(txn, DEADLINE).await.expect("written");
+        let created = replica.own_view().get(&key).expect("readable").expect("stored").create_revision;
+        (replica, created)
+    }
+
+    /// The deletion or the creation of their Service.
+    fn note_service(is_deleted: bool, revision: u64) -> Noted {
+        let key = make_key("services");
+        let version = Object::read(&key, Revision::new(1), br#"{"metadata":{"uid":"u"}}"#).ok().map(Arc::new);
+        let (before, after) = if is_deleted { (version, None) } else { (None, version) };
+        let deleted_uid = before.as_ref().map(|before| before.uid.clone());
+        let change = Some(Change { key: key.clone(), before, after });
+        Noted { key, revision: Revision::new(revision), change, deleted_uid }
+    }
 
     /// A new leader deletes the Endpoints that a deleted Service has left, but not those that were created after it.
     #[tokio::test]
     async fn a_replayed_deletion_spares_newer_endpoints() {
-        let replica = Replica::memory(ReplicaId(1)).await;
-        let [service, endpoints] =
-            ["services", "endpoints"].map(|kind| Key::new("default", "", kind, "n", "db").expect("valid"));
-        let txn = Txn::new(Vec::new(), vec![Op::put(&endpoints, "{}")]);
-        replica.propose(txn, Duration::from_secs(60)).await.expect("written");
-        let created = replica.own_view().get(&endpoints).expect("readable").expect("stored").create_revision;
-        let version = Object::read(&service, Revision::new(1), br#"{"metadata":{"uid":"u"}}"#).ok().map(Arc::new);
-        let deletes = |before: Option<Arc<Object>>, after, revision| {
-            let deleted_uid = before.as_ref().map(|before| before.uid.clone());
-            let change = Some(Change { key: service.clone(), before, after });
-            let noted = Noted { key: service.clone(), revision: Revision::new(revision), change, deleted_uid };
+        let (replica, created) = start_with_endpoints().await;
+        let deletes = |is_deleted, revision| {
+            let noted = note_service(is_deleted, revision);
             let work = Cache { cluster: Cluster::new("default") }.find_remaining_work(&noted, &replica);
-            work.contains(&(Controller::Endpoints, service.clone()))
+            work.contains(&(Controller::Endpoints, noted.key))
         };
-        assert!(deletes(version.clone(), None, created + 1));
-        assert!(!deletes(version.clone(), None, created - 1) && !deletes(None, version, created + 1));
+        assert!(deletes(true, created + 1));
+        assert!(!deletes(true, created - 1) && !deletes(false, created + 1));
         replica.shutdown().await;
+    }
+
+    /// No resync finds this work. A new leader does it whether it queues the deletion at once or in a later turn.
+    #[tokio::test]
+    async fn a_new_leader_finishes_recent_deletions() {
+        for age in [Duration::ZERO, UNSEEN] {
+            let (replica, created) = start_with_endpoints().await;
+            let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited());
+            let shared = controllers.share();
+            let new = move |cluster: &str, inbox| Index {
+                recent: [(Instant::now() - age, note_service(true, created + 1))].into(),
+                ..Index::new(Arc::clone(&shared), cluster, inbox)
+            };
+            let leader = replica.leadership().borrow().held().expect("a leader");
+            let mut watch = replica.watch(KeyPrefix::exact(&make_key("endpoints")), Revision::new(created));
+            let deleted =
+                async { while watch.next().await.expect("open").events.iter().all(|event| event.record.is_some()) {} };
+            let is_deleted = tokio::select! {
+                () = controllers.lead(leader) => false,
+                () = controllers.runners.keep_running(&replica, new, |_| {}) => false,
+                waited = tokio::time::timeout(DEADLINE, deleted) => waited.is_ok(),
+            };
+            assert!(is_deleted, "after {age:?}");
+            replica.shutdown().await;
+        }
     }
 }

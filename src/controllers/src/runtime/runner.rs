@@ -57,7 +57,7 @@ const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// The last leader has probably not seen the changes of this last time, so their work does not wait for a turn.
-const UNSEEN: Duration = Duration::from_millis(250);
+pub(super) const UNSEEN: Duration = Duration::from_millis(250);
 
 /// What the runners of all clusters share.
 pub(super) struct Shared {
