@@ -31,6 +31,8 @@ use crate::store::{Head, NODES, PAGE, PODS, contains, corrupt, directory};
 /// How long a kubelet may take for its whole response, and how long before it counts as slow.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW: Duration = Duration::from_secs(2);
+/// A round reads every cluster, and must not compete with the requests that have waited for a leader.
+const FIRST_ROUND_AFTER: Duration = Duration::from_millis(500);
 /// A container takes about a kilobyte.
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// Requests at a time in each lane, for one tenant and for all.
@@ -59,18 +61,7 @@ impl Api {
 
     /// Collects the usage of all kubelets every `interval` while this replica leads, until `stop` completes.
     pub async fn scrape_kubelets(self: Arc<Self>, interval: Duration, stop: impl Future<Output = ()> + Send) {
-        let mut leadership = self.replica.leadership();
-        tokio::pin!(stop);
-        loop {
-            let held = leadership.borrow_and_update().held();
-            tokio::select! {
-                () = follow_nodes(&self, interval), if held.is_some() => {}
-                is_running = async { leadership.wait_for(|now| now.held() != held).await.is_ok() } => if !is_running {
-                    return;
-                },
-                () = &mut stop => return,
-            }
-        }
+        self.replica.while_leading(stop, |_| follow_nodes(&self, interval)).await;
     }
 }
 
@@ -78,6 +69,7 @@ impl Api {
 async fn follow_nodes(api: &Arc<Api>, interval: Duration) {
     let (mut tasks, mut followed) = (JoinSet::new(), HashSet::new());
     let (all, mut tenants) = (Lanes::new(OF_ALL_MAX), HashMap::<String, Arc<Lanes>>::new());
+    sleep(FIRST_ROUND_AFTER.min(interval)).await;
     loop {
         while let Some(Ok(ended)) = tasks.try_join_next() {
             followed.remove(&ended);
