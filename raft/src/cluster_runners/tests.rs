@@ -1,9 +1,11 @@
 //! The tasks on a single replica, with runners that report what happens to them.
 
+use futures::FutureExt;
 use futures::future::select;
 use quilt_proto::{Op, ReplicaId, Txn};
 
 use super::*;
+use crate::host::yield_now;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const LEADER: LeaderId = LeaderId { term: 1, replica: ReplicaId(1) };
@@ -142,10 +144,12 @@ impl Scene {
         }
     }
 
-    /// Leads until the sender is dropped.
+    /// Leads from now until the sender is dropped.
     fn lead(&self) -> oneshot::Sender<()> {
         let (runners, (end, ended)) = (Arc::clone(&self.runners), oneshot::channel());
-        TypeConfig::spawn(async move { drop(select(ended, pin!(runners.lead(LEADER))).await) });
+        let mut leading = Box::pin(async move { drop(select(ended, pin!(runners.lead(LEADER))).await) });
+        assert!(leading.as_mut().now_or_never().is_none());
+        TypeConfig::spawn(leading);
         end
     }
 }
@@ -225,7 +229,8 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
             scene.expect(&["dropped with 0"]).await;
         }
         let _leading = scene.lead();
-        // It is the leader by the end of this write, which wakes no runner of the cluster.
+        yield_now().await;
+        // A runner that the election has woken would get its read done during this write to another cluster.
         scene.write(Op::put(&Key::new("other", "", "events", "n", "a").expect("valid"), "{}")).await;
         assert!(scene.log.is_empty(), "has an index: {has_index}");
         if is_requested {
@@ -247,15 +252,13 @@ async fn a_leader_checks_a_cluster_once() {
     let large = ["a", "b", "c"].map(|name| put("configmaps", name, 1 << 20));
     let mut scene = Scene::start_with_check_after(large.into(), 100 * DEADLINE).await;
     let _leading = scene.lead();
-    scene.write(put("events", "before", 1)).await;
-    scene.expect(&["made with 0"]).await;
-    scene.runners.run_now("c", DEADLINE).await.expect("answered");
+    scene.expect(&["made with 0", "leads with 3"]).await;
     scene.runners.check_due.send_replace(());
     for name in ["a", "b"] {
         scene.write(put("configmaps", name, 1)).await;
     }
-    scene.expect(&["leads with 3", "dropped with 5"]).await;
-    scene.write(put("events", "after", 1)).await;
+    scene.expect(&["dropped with 5"]).await;
+    yield_now().await;
     assert!(scene.log.is_empty());
     scene.replica.shutdown().await;
 }
