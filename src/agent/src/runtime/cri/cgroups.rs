@@ -3,6 +3,7 @@
 //! The runtime also creates the pod's cgroup, as their parent, but neither limits nor removes it.
 
 mod counters;
+mod oom;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use quilt_values::quantity::Quantity;
 use tokio::process::Command;
+
+pub(super) use oom::OomWatch;
 
 use crate::runtime::Resize;
 use crate::runtime::cri::api;

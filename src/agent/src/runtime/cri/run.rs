@@ -16,6 +16,7 @@ use tracing::warn;
 use crate::clock;
 use crate::pod::{Container, Pod};
 use crate::runtime::cri::api::{self, ContainerState};
+use crate::runtime::cri::cgroups::OomWatch;
 use crate::runtime::cri::client::{self, Client, RETRY_INTERVAL};
 use crate::runtime::cri::process::{self, ExitWatch};
 use crate::runtime::cri::{Node, lock, logs, streams};
@@ -63,18 +64,25 @@ pub(super) struct CriRun {
 }
 
 impl CriRun {
-    pub(super) fn boxed(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str, found: Inspection) -> Box<dyn ContainerRun> {
-        let (client, own_id, bytes_max) = (node.client.clone(), id.to_owned(), node.log_bytes_max);
+    pub(super) fn boxed(
+        node: &Arc<Node>,
+        attempt: &Attempt<'_>,
+        id: &str,
+        found: Inspection,
+        oom: OomWatch,
+    ) -> Box<dyn ContainerRun> {
+        let (own_node, own_id) = (Arc::clone(node), id.to_owned());
         let (log, number, watch) = (Arc::clone(&attempt.log), attempt.number, ExitWatch::new(found.pid));
-        let was_killed = watch_oom_kills(node, &attempt.pod.uid, id);
         let (sender, exit) = oneshot::channel();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            let rotate = logs::rotate(&client, &own_id, &log, number, bytes_max).then(|_| pending());
+            let (client, bytes_max) = (&own_node.client, own_node.log_bytes_max);
+            let was_killed = || own_node.settings.cgroups.has_oom_kill(&oom, &own_id);
+            let rotate = logs::rotate(client, &own_id, &log, number, bytes_max).then(|_| pending());
             let exit = tokio::select! {
                 biased;
                 never = rotate => never,
-                exit = wait(&client, &own_id, watch, was_killed) => exit,
+                exit = wait(client, &own_id, watch, was_killed) => exit,
             };
             let _dropped = sender.send(exit);
         });
@@ -99,7 +107,8 @@ impl CriRun {
             }
         };
         if found.status.state() != ContainerState::ContainerExited {
-            return Adoption::Running(Self::boxed(node, attempt, id, found));
+            let oom = node.settings.cgroups.watch_oom_kills(&attempt.pod.uid);
+            return Adoption::Running(Self::boxed(node, attempt, id, found, oom));
         }
         let finished_at = jiff::Timestamp::from_nanosecond(found.status.finished_at.into());
         let finished_at = clock::to_seconds(finished_at.unwrap_or_else(|_| clock::now()));
@@ -107,23 +116,18 @@ impl CriRun {
     }
 }
 
-/// Returns a function that says whether the kernel has killed a process of the container for memory since now. The runtime
-/// may miss that. Once it has removed the cgroup of the container, that of the pod still tells it with version 2.
-fn watch_oom_kills(node: &Arc<Node>, uid: &str, id: &str) -> impl Fn() -> bool + use<> {
-    let (node, pod, own) =
-        (Arc::clone(node), node.settings.cgroups.parent(uid), node.settings.cgroups.find_container(uid, id));
-    let count = move |cgroup: &str| node.settings.cgroups.read(cgroup, &[Counter::OomKills]).get(Counter::OomKills);
-    let before = count(&pod);
-    move || own.as_deref().and_then(&count).map_or_else(|| before.is_some() && count(&pod) > before, |kills| kills > 0)
-}
-
 async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl Fn() -> bool) -> Exit {
-    let mut is_out_of_memory = false;
+    // This stays `None` if the runtime reports the end first, or the process cannot be watched.
+    let mut is_out_of_memory = None;
     loop {
         match Inspection::take(client, id, false).await {
             Ok(found) if found.status.state() == ContainerState::ContainerExited => {
                 let is_killed = found.status.exit_code == Exit::OutOfMemory.code();
-                return if is_killed && is_out_of_memory { Exit::OutOfMemory } else { found.exit() };
+                return if is_killed && is_out_of_memory.unwrap_or_else(was_killed) {
+                    Exit::OutOfMemory
+                } else {
+                    found.exit()
+                };
             }
             Ok(found) if found.status.state() == ContainerState::ContainerRunning => {}
             // The runtime has lost track of it. It must not run beside its successor.
@@ -131,7 +135,7 @@ async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl 
             Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
             _ => {}
         }
-        watch.next_poll(|| is_out_of_memory = was_killed()).await;
+        watch.next_poll(|| is_out_of_memory = Some(was_killed())).await;
     }
 }
 

@@ -374,6 +374,7 @@ impl Sandbox for CriSandbox {
             };
             let changing = Arc::clone(&self.changing).lock_owned().await;
             let (client, uid) = (node.client.clone(), pod.uid.clone());
+            let oom = node.settings.cgroups.watch_oom_kills(&uid);
             // Like the creation of a sandbox, it is never dropped half way.
             let task = tokio::spawn(async move {
                 let _held = changing;
@@ -383,7 +384,7 @@ impl Sandbox for CriSandbox {
             if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
                 warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
             }
-            Ok(CriRun::boxed(node, &attempt, &id, found))
+            Ok(CriRun::boxed(node, &attempt, &id, found, oom))
         })
     }
 
