@@ -4,8 +4,7 @@
 
 // With `narenas`, there is an arena for each CPU also when the process may use only some of them. Otherwise jemalloc gives
 // up these arenas, and says so on standard error. An arena is created when it is first used.
-// With `cache_oblivious`, the write buffer of each HTTP/2 connection would take 20 KiB instead of 16.
-const char *malloc_conf = "percpu_arena:percpu,narenas:1024,thp:always,cache_oblivious:false";
+const char *malloc_conf = "percpu_arena:percpu,narenas:1024,thp:always";
 
 // Each container has a keeper, which needs a few kilobytes. A huge page has two megabytes.
 void choose_allocator_options(int argc, char **argv, char **environment) {
