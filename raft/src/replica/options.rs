@@ -56,7 +56,7 @@ impl Options {
             cluster: cluster.into(),
             epoch: 0,
             timing: Timing::default(),
-            event_ring_bytes: 24 << 20,
+            event_ring_bytes: 12 << 20,
             history_window: Duration::from_secs(3_600),
             history_budget_bytes: 1 << 30,
             log_keep_bytes: 256 << 20,
