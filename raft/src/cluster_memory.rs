@@ -263,9 +263,7 @@ impl Drop for CacheSize {
 /// The memory for a cached object, within a factor of a few. Many short strings, such as labels, cost far more than their
 /// bytes. Long ones are mostly not cached.
 fn estimate(record: &Record) -> u64 {
-    // The count of a chunk fits into a byte, so the compiler can use vector instructions for it.
-    let count_quotes = |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum.wrapping_add(u8::from(*byte == b'"')));
-    let quotes: u64 = record.value.chunks(224).map(|chunk| u64::from(count_quotes(chunk))).sum();
+    let quotes = memchr::memchr_iter(b'"', &record.value).count() as u64;
     512 + 24 * quotes + record.value.len() as u64 / 4
 }
 
