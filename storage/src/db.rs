@@ -59,6 +59,11 @@ const DIAGNOSTIC_BYTES_MAX: usize = 1 << 20;
 /// Size of a table. Snapshots are sent table by table, and a table that the receiver already has is not sent again.
 const FILE_BYTES: u64 = 64 << 20;
 
+/// Tables of the log that may wait for compaction before its writes do. Both databases share one compaction thread with
+/// the lowest priority, which the state can occupy for minutes on a busy host. RocksDB's default would stop the log at 36
+/// tables, and the replica would exit as if its disk had stalled. There is a limit because a read opens all these tables.
+const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
+
 /// Family of all rows of the log that are not entries: vote, committed entry and purged position. In the family of
 /// entries, keys only increase, so its tables never overlap, and compaction moves them instead of rewriting the log.
 const MARKS: &str = "marks";
@@ -95,6 +100,10 @@ fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
     let mut marks = base();
     // A write-ahead log takes the size of the largest memtable on the disk, from its first byte on.
     marks.set_write_buffer_size(memory.log_memtable_bytes / 2);
+    for family in [&mut entries, &mut marks] {
+        family.set_level_zero_slowdown_writes_trigger(LOG_LEVEL_ZERO_TABLES_MAX);
+        family.set_level_zero_stop_writes_trigger(LOG_LEVEL_ZERO_TABLES_MAX);
+    }
     [
         ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, entries),
         ColumnFamilyDescriptor::new(MARKS, marks),
@@ -226,7 +235,12 @@ fn blocks(block_bytes: usize, cache: Option<&Cache>) -> BlockBasedOptions {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::{Sender, channel};
+    use std::time::Duration;
+
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// The newest options file of a database.
     fn options(dir: &Path) -> String {
@@ -259,6 +273,49 @@ mod tests {
         assert!(db.get_pinned_cf(family, key(500)).expect("readable").is_some());
         let read = counters.metric(rocksdb::PerfMetric::BlockReadByte);
         assert!((1..16 << 10).contains(&read), "{read} bytes");
+    }
+
+    /// Keeps the compaction thread busy with another database until the result is dropped.
+    fn occupy_compaction_thread(dir: &Path) -> (Sender<()>, DB) {
+        let ((release, released), (begin, begun)) = (channel(), channel());
+        let mut options = base();
+        options.create_if_missing(true);
+        options.set_compaction_filter("wait", move |_: u32, _: &[u8], _: &[u8]| {
+            let _ = begin.send(());
+            let _ = released.recv();
+            rocksdb::CompactionDecision::Keep
+        });
+        let db = DB::open(&options, dir).expect("opens");
+        // The first compactions may only move a table, without the filter.
+        for _ in 0..12 {
+            db.put("key", "value").expect("written");
+            db.flush().expect("flushed");
+        }
+        begun.recv_timeout(TIMEOUT).expect("a compaction begins");
+        (release, db)
+    }
+
+    /// The log takes writes while a long compaction of the state keeps its own tables waiting.
+    #[test]
+    fn the_log_does_not_wait_for_compactions() {
+        const TABLES: u64 = 40;
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = open_log(&dir.path().join("log"), &Memory::default()).expect("opens");
+        let _occupied = occupy_compaction_thread(&dir.path().join("other"));
+        let (finish, finished) = channel();
+        std::thread::spawn(move || {
+            for name in [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, MARKS] {
+                let family = log.cf_handle(name).expect("a family");
+                for number in 0..TABLES {
+                    log.put_cf(family, number.to_be_bytes(), "row").expect("written");
+                    // A flush waits if its table would slow writes down.
+                    log.flush_cf(family).expect("flushed");
+                }
+            }
+            let _ = finish.send(log);
+        });
+        let log = finished.recv_timeout(TIMEOUT).expect("the log does not wait");
+        assert_eq!(log.property_int_value("rocksdb.num-files-at-level0"), Ok(Some(TABLES)));
     }
 
     /// Both databases use direct IO if the file system supports it, and open in any case.
