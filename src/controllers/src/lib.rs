@@ -12,6 +12,7 @@ pub mod definition;
 pub mod deletion;
 pub mod entropy;
 pub mod heartbeats;
+mod label_index;
 pub mod object;
 mod outages;
 pub mod plan;

@@ -25,6 +25,7 @@ use crate::brake::Brake;
 use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
+use crate::label_index::LabelIndex;
 use crate::object::{Object, Owner};
 use crate::plan::WRITES_MAX;
 use crate::reconcile::addresses::Range;
@@ -32,6 +33,9 @@ use crate::scaling::ScalingHistory;
 use crate::tally::{self, Tallies};
 
 type Keys = BTreeSet<Arc<Key>>;
+
+/// Looking up one Pod takes at least as long as scanning this many.
+const SCANNED_PER_LOOKUP: usize = 4;
 
 /// The cached objects of one cluster, as of one revision.
 #[derive(Debug, Default)]
@@ -41,7 +45,8 @@ pub struct Cluster {
     objects: BTreeMap<Arc<Key>, Arc<Object>>,
     by_owner: HashMap<String, Keys>,
     by_node: HashMap<String, Keys>,
-    by_label: HashMap<(String, String, String), Keys>,
+    /// Holds clones of the keys of `objects`, which stay the same through all versions of a Pod.
+    by_label: LabelIndex,
     /// Definitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
     pub(crate) tallies: Tallies,
@@ -87,26 +92,27 @@ impl Cluster {
     }
 
     pub fn put(&mut self, mut object: Object) -> Change {
-        let known = self.objects.get(&object.key);
+        let (handle, known) = self.objects.get_key_value(&object.key).unzip();
+        let handle = Arc::clone(handle.unwrap_or(&object.handle));
         let sibling = || self.objects.get(self.by_owner.get(&object.owners.first()?.uid)?.first()?);
         if let Some(similar) = known.or_else(sibling) {
             object.share(similar);
         }
         let (key, object) = (object.key.clone(), Arc::new(object));
-        let before = self.objects.insert(Arc::clone(&object.handle), Arc::clone(&object));
+        let before = self.objects.insert(Arc::clone(&handle), Arc::clone(&object));
         match before.as_deref().map(|before| (before, before.pod().zip(object.pod()))) {
             // Most changes are those of a Pod's status, or its binding.
             Some((before, Some((old, new)))) if before.owners == object.owners && before.labels == object.labels => {
                 if old.node != new.node {
                     remove_from_index(&mut self.by_node, old.node.as_str(), &key);
-                    self.index_by_node(&new.node, &object.handle);
+                    self.index_by_node(&new.node, &handle);
                 }
             }
             Some((before, _)) => {
-                self.unindex(before);
-                self.index(&object);
+                self.unindex(&handle, before);
+                self.index(&handle, &object);
             }
-            None => self.index(&object),
+            None => self.index(&handle, &object),
         }
         let change = Change { key, before, after: Some(object) };
         self.tallies.note(self, &change);
@@ -114,27 +120,25 @@ impl Cluster {
     }
 
     pub fn remove(&mut self, key: &Key) -> Change {
-        let before = self.objects.remove(key);
-        if let Some(before) = &before {
-            self.unindex(before);
+        let before = self.objects.remove_entry(key);
+        if let Some((handle, before)) = &before {
+            self.unindex(handle, before);
         }
-        let change = Change { key: key.clone(), before, after: None };
+        let change = Change { key: key.clone(), before: before.map(|(_, object)| object), after: None };
         self.tallies.note(self, &change);
         change
     }
 
-    fn index(&mut self, object: &Object) {
+    fn index(&mut self, handle: &Arc<Key>, object: &Object) {
         for owner in object.owners.iter() {
-            self.by_owner.entry(owner.uid.clone()).or_default().insert(Arc::clone(&object.handle));
+            self.by_owner.entry(owner.uid.clone()).or_default().insert(Arc::clone(handle));
         }
         if let Some(definition) = object.definition() {
-            self.by_kind.entry(kind_index_key(definition)).or_default().insert(Arc::clone(&object.handle));
+            self.by_kind.entry(kind_index_key(definition)).or_default().insert(Arc::clone(handle));
         }
         if let Some(pod) = object.pod() {
-            self.index_by_node(&pod.node, &object.handle);
-            for entry in label_index_keys(object) {
-                self.by_label.entry(entry).or_default().insert(Arc::clone(&object.handle));
-            }
+            self.index_by_node(&pod.node, handle);
+            self.by_label.add_pod(handle, &object.labels);
         }
     }
 
@@ -144,7 +148,7 @@ impl Cluster {
         }
     }
 
-    fn unindex(&mut self, object: &Object) {
+    fn unindex(&mut self, handle: &Arc<Key>, object: &Object) {
         for owner in object.owners.iter() {
             remove_from_index(&mut self.by_owner, &owner.uid, &object.key);
         }
@@ -153,9 +157,7 @@ impl Cluster {
         }
         if let Some(pod) = object.pod() {
             remove_from_index(&mut self.by_node, pod.node.as_str(), &object.key);
-            for entry in label_index_keys(object) {
-                remove_from_index(&mut self.by_label, &entry, &object.key);
-            }
+            self.by_label.remove_pod(handle, &object.labels);
         }
     }
 
@@ -239,10 +241,10 @@ impl Cluster {
     /// Pods of `namespace` that `selector` selects.
     #[must_use]
     pub fn pods_matching(&self, namespace: &str, selector: &LabelSelector) -> Vec<&Arc<Object>> {
-        if let Some((label, value)) = selector.pinned() {
-            let entry = (namespace.to_owned(), label.to_owned(), value.to_owned());
-            let keys = self.by_label.get(&entry).into_iter().flatten();
+        let limit = self.objects.len() / SCANNED_PER_LOOKUP;
+        if let Some(keys) = selector.pinned().and_then(|label| self.by_label.find_pods(namespace, label, limit)) {
             return keys
+                .into_iter()
                 .filter_map(|key| self.objects.get(key))
                 .filter(|object| selector.matches_labels(&object.labels))
                 .collect();
@@ -301,11 +303,6 @@ pub enum Unresolvable {
 
 fn kind_index_key(definition: &Definition) -> (String, String) {
     (definition.group.clone(), definition.names.kind.clone())
-}
-
-fn label_index_keys(object: &Object) -> impl Iterator<Item = (String, String, String)> {
-    let namespace = object.namespace();
-    object.labels.iter().map(move |(label, value)| (namespace.to_owned(), label.clone(), value.clone()))
 }
 
 fn remove_from_index<K: Borrow<Q> + Hash + Eq, Q: Hash + Eq + ?Sized>(
