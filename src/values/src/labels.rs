@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::Deserialize;
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
 /// Sorted by key. A `BTreeMap` would take 600 bytes even for one label.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-#[serde(from = "BTreeMap<String, String>")]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Labels(Box<[(String, String)]>);
 
 impl Labels {
@@ -41,7 +40,29 @@ impl From<BTreeMap<String, String>> for Labels {
 /// Of several values for a key, the last one counts.
 impl FromIterator<(String, String)> for Labels {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(labels: I) -> Self {
-        BTreeMap::from_iter(labels).into()
+        let labels = Vec::from_iter(labels);
+        // Stored labels are sorted already.
+        if labels.is_sorted_by(|a, b| a.0 < b.0) { Self(labels.into()) } else { BTreeMap::from_iter(labels).into() }
+    }
+}
+
+impl<'de> Deserialize<'de> for Labels {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(LabelsVisitor)
+    }
+}
+
+struct LabelsVisitor;
+
+impl<'de> Visitor<'de> for LabelsVisitor {
+    type Value = Labels;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Labels, A::Error> {
+        std::iter::from_fn(|| map.next_entry::<String, String>().transpose()).collect()
     }
 }
 
@@ -62,5 +83,14 @@ mod tests {
             ["a", "b", "m", "z"].map(|key| labels.get(key).map(String::as_str)),
             [Some("2"), None, Some("3"), Some("1")]
         );
+    }
+
+    #[test]
+    fn labels_are_parsed_like_a_map() {
+        for text in ["{}", r#"{"a":"1","b":"2"}"#, r#"{"a":"1","a":"2"}"#, r#"{"a":"1","b":2}"#, "[]"] {
+            let map = serde_json::from_str::<BTreeMap<String, String>>(text).map(Labels::from);
+            let [parsed, expected] = [serde_json::from_str(text), map].map(|it| it.map_err(|error| error.to_string()));
+            assert_eq!(parsed, expected, "{text}");
+        }
     }
 }
