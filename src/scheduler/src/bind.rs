@@ -179,7 +179,7 @@ pub(crate) fn load(read: Read<'_>, key: &Key, revision: Revision) -> Option<Stor
     StoredObject::parse(key.clone(), &read_at(read, key, revision)?).ok()
 }
 
-fn read_at(read: Read<'_>, key: &Key, revision: Revision) -> Option<Record> {
+pub(crate) fn read_at(read: Read<'_>, key: &Key, revision: Revision) -> Option<Record> {
     read(key).filter(|record| record.mod_revision == revision.get())
 }
 

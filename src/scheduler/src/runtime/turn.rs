@@ -4,11 +4,12 @@ use quilt_proto::{Compare, Key, Txn};
 use quilt_raft::{Consistency, ProposeError, RunnerError, View};
 use quilt_values::event::EventType;
 use quilt_values::field;
+use quilt_values::partial::PartialObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::bind::{Basis, Batch, Binding, Read, load, unschedulable};
+use crate::bind::{Basis, Batch, Binding, Read, read_at, unschedulable};
 use crate::pod::Pod;
 use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
@@ -20,6 +21,9 @@ const BATCH_PODS: usize = 200;
 const BATCH_BYTES: usize = 512 << 10;
 /// Batches of one turn. The snapshot takes no changes until it ends.
 const BATCHES: usize = 8;
+/// The fields of a Pod that a refusal changes, and the one that its record is tagged with.
+const REFUSAL_FIELDS: [[&str; 2]; 3] =
+    [["status", "conditions"], ["status", "nominatedNodeName"], ["spec", "nodeName"]];
 
 /// What was decided.
 #[derive(Default)]
@@ -328,14 +332,15 @@ impl Runner {
                 self.queue.push(key, pod.priority, pod.created);
                 continue;
             }
-            let Some(mut object) = load(&read, key, pod.revision) else { continue };
+            let Some(record) = read_at(&read, key, pod.revision) else { continue };
+            let Ok(mut object) = PartialObject::parse(key, &record, &REFUSAL_FIELDS) else { continue };
             let is_news = unschedulable(&mut object.value, &message, now);
             if is_stranded {
                 field::remove(&mut object.value, &["status", "nominatedNodeName"]);
             }
             if is_news || is_stranded {
                 compares.push(Compare::at(key, pod.revision));
-                let put = object.put_built_in();
+                let put = object.put();
                 bytes += put.value.len();
                 ops.push(put.into());
                 reasons.push((key.clone(), message.clone()));
