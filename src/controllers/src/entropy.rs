@@ -1,17 +1,20 @@
 //! [`Entropy`]: the random numbers of one reconcile. The runtime seeds it, and reconcilers draw uids and name suffixes
 //! from it, so that a plan is a function of its inputs. Not for secrets.
 
+use std::collections::BTreeSet;
+
 /// A stream of numbers from one seed (SplitMix64 over two lanes).
 #[derive(Clone, Debug)]
 pub struct Entropy {
     lanes: [u64; 2],
+    drawn_suffixes: BTreeSet<String>,
 }
 
 impl Entropy {
     /// A stream that depends on `seed` alone.
     #[must_use]
     pub const fn new(seed: u128) -> Self {
-        Self { lanes: [(seed >> 64) as u64, seed as u64] }
+        Self { lanes: [(seed >> 64) as u64, seed as u64], drawn_suffixes: BTreeSet::new() }
     }
 
     fn next(&mut self) -> u64 {
@@ -29,9 +32,15 @@ impl Entropy {
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()
     }
 
-    /// Five letters and digits to end a generated name with.
+    /// Five letters and digits to end a generated name with. No suffix is returned twice: a plan's compares reject the name
+    /// of a stored object, but of two new objects with one name, the second would overwrite the first.
     pub fn suffix(&mut self) -> String {
-        quilt_values::names::encode_hash(self.next()).chars().take(5).collect()
+        loop {
+            let suffix: String = quilt_values::names::encode_hash(self.next()).chars().take(5).collect();
+            if self.drawn_suffixes.insert(suffix.clone()) {
+                return suffix;
+            }
+        }
     }
 
     /// Sixteen hexadecimal digits, for names of Events.
@@ -43,7 +52,13 @@ impl Entropy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
+
+    /// Among so many independent suffixes, about 14 pairs would be equal.
+    #[test]
+    fn no_suffix_is_drawn_twice() {
+        let mut entropy = Entropy::new(7);
+        assert_eq!((0..20_000).map(|_| entropy.suffix()).collect::<BTreeSet<_>>().len(), 20_000);
+    }
 
     /// A seed always gives the same stream, and a stream does not repeat itself.
     #[test]

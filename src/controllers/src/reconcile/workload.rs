@@ -199,12 +199,15 @@ impl SlotReconciler<'_, '_> {
     /// Keeps `slot` filled by a Pod of the current spec, on a node that may keep it.
     fn reconcile_slot(&mut self, mut slot: Slot, context: &mut ReconcileContext) -> Result<Slot, LoadError> {
         let replacement = self.replacement(&slot);
-        let Some(pod) = self.live.get(&slot.pod_name).cloned() else {
+        // In a Workload that 0.3.0 has written, two slots may name the same Pod. Agents go by the Pod's placement id.
+        let named = self.live.get(&slot.pod_name);
+        let Some(pod) = named.filter(|pod| pod.annotation(PLACEMENT_ID) == Some(&slot.placement_id)).cloned() else {
             // The Pod was deleted by someone else: its replacement fills the slot, or a new Pod if there is none.
             match replacement {
                 Some(replacement) => replacement.name().clone_into(&mut slot.pod_name),
                 None => {
-                    let message = format!("pod {} was removed", slot.pod_name);
+                    let cause = if named.is_some() { "has another placement id" } else { "was removed" };
+                    let message = format!("pod {} {cause}", slot.pod_name);
                     if let Some(name) = self.create_pod(&slot, &[(MESSAGE, &message)], context)? {
                         slot.pod_name = name;
                     }

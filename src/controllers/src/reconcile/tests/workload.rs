@@ -37,6 +37,22 @@ fn a_workload_has_one_slot_per_replica() {
     assert!(after[2..].iter().all(|slot| before.iter().all(|old| old.1 != slot.1)), "new slots, new ids");
 }
 
+/// If two slots name one Pod, the slot with its placement id keeps it, and the other slot gets a new Pod.
+#[test]
+fn two_slots_do_not_share_a_pod() {
+    let mut world = World::new();
+    let key = workload(&mut world, 2);
+    world.settle();
+    let before = slots(&world, &key);
+    world.delete(&World::key("", "pods", "default", &before[0].2));
+    world.change(&key, |workload| workload["status"]["slots"][0]["podName"] = json!(before[1].2));
+    world.settle();
+    let after = slots(&world, &key);
+    assert_eq!((&after[0].1, &after[1]), (&before[0].1, &before[1]));
+    assert_ne!(after[0].2, after[1].2);
+    assert_eq!(active(&world), 2);
+}
+
 /// A deleted Pod is replaced in the same slot. After a change of the spec a replacement is created that names the old
 /// Pod, and the slot keeps the old one until the scheduler has bound the new one.
 #[test]
