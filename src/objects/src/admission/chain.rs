@@ -405,9 +405,22 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     for field in hooks::OWN_METADATA {
         field::keep(&mut changed, object, &["metadata", field]);
     }
+    if matches!(request.author, Author::Controller) {
+        keep_reserved_keys(&mut changed, object);
+    }
     *object = changed;
     set_defaults(request, object)?;
     Ok(true)
+}
+
+/// A controller finds its Pods again by these labels and annotations. Without them it would replace each Pod at once.
+fn keep_reserved_keys(changed: &mut Value, own: &Value) {
+    for part in ["labels", "annotations"] {
+        let entries = field::map(own, &["metadata", part]).into_iter().flatten();
+        for (key, value) in entries.filter(|(key, _)| key.starts_with(quilt_values::well_known::PREFIX)) {
+            field::set(changed, &["metadata", part, key], value.clone());
+        }
+    }
 }
 
 /// Returns the warnings about a valid object.

@@ -171,6 +171,30 @@ fn reviewed_objects_can_be_refused() {
     }
 }
 
+#[test]
+fn a_reviewer_cannot_take_the_reserved_keys_from_the_pod_of_a_controller() {
+    const PARTS: [&str; 2] = ["labels", "annotations"];
+    fn with_keys(mut pod: Value, keys: &Value) -> Value {
+        for part in PARTS {
+            pod["metadata"][part] = keys.clone();
+        }
+        pod
+    }
+    let reviews = Reviews::new(Some(Arc::new(Answers(|question| {
+        Ok((question.phase == Phase::Mutate).then(|| with_keys(question.object.clone(), &json!({"new": "3"}))))
+    }))));
+    let admitted = loop {
+        let mut object = with_keys(pod(), &json!({"quilt.sh/placement-id": "1", "old": "2"}));
+        if admit(&mut Objects::default(), &request(Author::Controller, None, &reviews), &mut object).is_ok() {
+            break object;
+        }
+        fetch(&reviews).expect("an answer");
+    };
+    for part in PARTS {
+        assert_eq!(admitted["metadata"][part], json!({"quilt.sh/placement-id": "1", "new": "3"}));
+    }
+}
+
 /// An answer is for one object only, and a request whose object keeps changing ends.
 #[test]
 fn a_changed_object_is_reviewed_again() {
