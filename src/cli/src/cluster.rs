@@ -9,8 +9,9 @@ use quilt_api_types::clusters::{
 };
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
+use quilt_kube_api::store::cidr::Ipv4Block;
 use quilt_proto::ClusterId;
-use reqwest::Method;
+use reqwest::{Method, Url};
 
 use crate::client::{Connection, duration, whole_seconds};
 use crate::deletion::{self, Deletion};
@@ -47,8 +48,11 @@ enum ClusterVerb {
         /// IP range of the cluster's pods.
         #[arg(long, value_name = "CIDR")]
         pod_cidr: String,
+        /// IP range of the cluster's Services; 10.96.0.0/12 by default.
+        #[arg(long, value_name = "CIDR")]
+        service_cidr: Option<String>,
         /// Prefix length of the part of --pod-cidr that each node gets.
-        #[arg(long, value_name = "BITS")]
+        #[arg(long, default_value_t = clusters::NODE_CIDR_PREFIX, value_name = "BITS")]
         node_cidr_prefix: u8,
         /// Delete the cluster after this time, such as 2h; by default it stays.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -117,18 +121,18 @@ const CLUSTERS: &str = "/api/clusters";
 impl Cluster {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match &self.verb {
-            ClusterVerb::Create { name, pod_cidr, node_cidr_prefix, ttl } => {
-                let (name, pod_cidr) = (name.clone(), pod_cidr.clone());
+            ClusterVerb::Create { name, pod_cidr, service_cidr, node_cidr_prefix, ttl } => {
+                let (name, pod_cidr, service_cidr) = (name.clone(), pod_cidr.clone(), service_cidr.clone());
                 let node_cidr_prefix = Some(i64::from(*node_cidr_prefix));
                 let ttl_secs = ttl.map(whole_seconds);
-                let body = NewCluster { name, pod_cidr, node_cidr_prefix, ttl_secs, ..NewCluster::default() };
-                let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, &body)?;
-                if ttl.is_some() && created.expires_at.is_none() {
-                    self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{}", created.id), &())?;
-                    let failure = Failure::Refused("the replica is of an earlier release, which ignores --ttl".into());
-                    return Err(hinted(failure, "the cluster was deleted again; upgrade all replicas first"));
-                }
-                self.output.show(&created, |created| table(std::slice::from_ref(created)))
+                self.create(&NewCluster {
+                    name,
+                    pod_cidr,
+                    service_cidr,
+                    node_cidr_prefix,
+                    ttl_secs,
+                    ..NewCluster::default()
+                })
             }
             ClusterVerb::List { deleted: true } => deletion::list::<DeletedClusters>(&self.connection, &self.output),
             ClusterVerb::List { deleted: false } => {
@@ -188,6 +192,36 @@ impl Cluster {
                 self.output.show(&undeleted, |undeleted| table(std::slice::from_ref(undeleted)))
             }
         }
+    }
+
+    fn create(&self, new: &NewCluster) -> anyhow::Result<()> {
+        let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, new)?;
+        let ignored = [
+            ("--ttl", new.ttl_secs.is_some() && created.expires_at.is_none()),
+            ("--service-cidr", new.service_cidr.is_some() && created.service_cidr.is_empty()),
+        ];
+        if let Some((flag, _)) = ignored.iter().find(|(_, is_ignored)| *is_ignored) {
+            self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{}", created.id), &())?;
+            let failure = Failure::Refused(format!("the replica is of an earlier release, which ignores {flag}"));
+            return Err(hinted(failure, "the cluster was deleted again; upgrade all replicas first"));
+        }
+        if let [Ok(pods), Ok(services)] = [&created.pod_cidr, &created.service_cidr].map(|it| Ipv4Block::parse(it)) {
+            if pods.overlaps(services) {
+                output::note(&format!(
+                    "warning: {pods} overlaps the range of Services, {services}, so a Pod and a Service may get one \
+                     address; create the cluster with another --pod-cidr or --service-cidr"
+                ));
+            }
+            let mut replicas =
+                self.connection.address.iter().filter_map(|url| Url::parse(url).ok()?.host_str()?.parse().ok());
+            if let Some(address) = replicas.find(|address| pods.contains(*address)) {
+                output::note(&format!(
+                    "warning: {pods} contains the replica {address}, so hosts in its network cannot run containers for this \
+                     cluster; create it with another --pod-cidr"
+                ));
+            }
+        }
+        self.output.show(&created, |created| table(std::slice::from_ref(created)))
     }
 
     /// Such as `2 nodes, 4 namespaces, 1 pod`.

@@ -14,6 +14,7 @@ use quilt_proto::ReplicaId;
 use crate::client::API_PORT;
 use crate::kubeconfig::text::{self, Credential};
 use crate::server::member;
+use crate::server::ranges::RangeFlags;
 
 /// Runs a replica under systemd, configured by the `server.env` in its data directory.
 pub(super) const UNIT: &str = include_str!("../../quiltd/systemd/init.service");
@@ -38,11 +39,14 @@ pub(crate) struct Init {
     /// New directory to write to.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
+    #[command(flatten)]
+    ranges: RangeFlags,
 }
 
 impl Init {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         self.check()?;
+        self.ranges.read()?;
         let path = |name: &str| self.out.join(name);
         files::private_dir(&self.out)?;
         let serving = Authority::create("quiltd serving CA")?;
@@ -97,11 +101,12 @@ impl Init {
         let host = host(address).parse::<IpAddr>().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let listen = |port: &str| if host.is_ipv6() { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         format!(
-            "{}QUILTD_ID={id}\nQUILTD_LISTEN={}\nQUILTD_PEER_LISTEN={}\nQUILTD_INITIAL_CLUSTER={}\n",
+            "{}QUILTD_ID={id}\nQUILTD_LISTEN={}\nQUILTD_PEER_LISTEN={}\nQUILTD_INITIAL_CLUSTER={}\n{}",
             files::ENVIRONMENT_HEADING,
             listen(&API_PORT.to_string()),
             listen(port),
-            self.members()
+            self.members(),
+            self.ranges.format_variables()
         )
     }
 
@@ -115,9 +120,10 @@ impl Init {
             "Wrote to {}: the data directories of {} replicas, ca.crt, admin.key, admin.kubeconfig, root.key and quiltd.service.\n\
              Keep root.key and admin.key in a safe place: a backup is useless without them.\n\n\
              On the host of replica N, copy the contents of replica-N to /var/lib/quiltd (mode 700), then start quiltd.service or run\n  \
-             quiltd server --id N --initial-cluster {}",
+             {}quiltd server --id N --initial-cluster {}",
             self.out.display(),
             self.initial_cluster.len(),
+            self.ranges.format_variables().replace('\n', " "),
             self.members()
         ));
     }
@@ -138,7 +144,7 @@ mod tests {
 
     fn init(out: PathBuf, members: &[(u64, &str)]) -> Init {
         let initial_cluster = members.iter().map(|(id, address)| (ReplicaId(*id), (*address).to_owned())).collect();
-        Init { initial_cluster, name: vec!["api.example.org".into()], out }
+        Init { ranges: RangeFlags::default(), initial_cluster, name: vec!["api.example.org".into()], out }
     }
 
     /// Every replica gets a directory it can start from, with its own host in its certificate, and private keys that

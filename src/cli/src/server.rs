@@ -2,6 +2,7 @@
 
 mod audit;
 pub(crate) mod authentication;
+pub(crate) mod ranges;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -23,6 +24,7 @@ use quilt_values::size::parse_size;
 use crate::client::{API_PORT, tls_address};
 use crate::server::audit::AuditFlags;
 use crate::server::authentication::LoginFlags;
+use crate::server::ranges::RangeFlags;
 
 pub(super) const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), API_PORT);
 pub(super) const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7443);
@@ -102,6 +104,8 @@ pub(crate) struct Server {
     /// repeatable. Without it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
+    #[command(flatten)]
+    pub(super) ranges: RangeFlags,
     #[command(flatten)]
     ui: UiFlags,
     #[command(flatten)]
@@ -205,6 +209,7 @@ impl Server {
         if let Ok(Some(owner)) = Owner::of(&self.data_dir, self.join.is_some()) {
             owner.check_id(self.id)?;
         }
+        self.ranges.read()?;
         self.logins.open()?;
         self.ui.open()?;
         self.audit.options(&self.data_dir).map_or(Ok(()), |audit| AuditLog::new(&audit).map(drop))
@@ -212,6 +217,7 @@ impl Server {
 
     pub(crate) fn run(self, directives: &str, servers: Servers) -> anyhow::Result<()> {
         super::start_service(directives)?;
+        let ranges = self.ranges.read()?;
         let owner = self.owner()?;
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());
@@ -240,6 +246,7 @@ impl Server {
                 is_provisional: joined.is_some_and(|joined| joined.is_provisional),
             },
             members,
+            ranges,
             start: if joined.is_some() { Start::Join } else { Start::Bootstrap },
             names: self.name,
             kv_api: self.kv_api.into(),

@@ -13,6 +13,7 @@ use quilt_proto::ReplicaId;
 use rustls::server::danger::ClientCertVerifier;
 
 use crate::audit;
+use crate::identity::first_start::Ranges;
 use crate::identity::names::{self, host_of};
 use crate::machine::is_foreign;
 use crate::ui_port::UiPort;
@@ -37,6 +38,7 @@ pub struct Options {
     pub peer: PeerAddress,
     pub members: Vec<(ReplicaId, String)>,
     pub start: Start,
+    pub ranges: Ranges,
     /// Additional names for the serving certificate.
     pub names: Vec<String>,
     pub kv_api: KvApi,
@@ -64,7 +66,10 @@ impl Options {
 
     /// The names that the flags ask for in the serving certificate.
     pub fn own_names(&self) -> Vec<String> {
-        names::configured(self.listen, self.advertise, self.peer_address(), &self.names)
+        let mut names = names::configured(self.listen, self.advertise, self.peer_address(), &self.names);
+        // The first Pods need not wait for the next renewal.
+        names.extend(self.ranges.services.map(|range| range.address(1).to_string()));
+        names
     }
 }
 

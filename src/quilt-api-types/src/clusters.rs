@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 // Defaults of a new cluster.
+pub const SERVICE_CIDR: &str = "10.96.0.0/12";
 pub const NODE_CIDR_PREFIX: u8 = 24;
 pub const NODE_TIMEOUT_SECS: u32 = 40;
 pub const PLACEMENT_GRACE_SECS: u32 = 30;
@@ -30,7 +31,7 @@ pub struct Clusters {
 #[schemars(extend("examples" = [{
     "id": "5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111", "tenant_id": "default", "name": "prod", "pod_cidr": "10.42.0.0/16",
     "node_cidr_prefix": 24, "node_timeout_secs": 40, "placement_grace_secs": 30, "pod_toleration_secs": 300,
-    "created_at": 1_767_866_400
+    "service_cidr": "10.96.0.0/12", "created_at": 1_767_866_400
 }]))]
 pub struct Cluster {
     pub id: String,
@@ -39,6 +40,8 @@ pub struct Cluster {
     pub name: String,
     /// The network that the addresses of its Pods are from.
     pub pod_cidr: String,
+    /// The network that the cluster IPs of its Services are from.
+    pub service_cidr: String,
     /// Prefix length of the subnet of each node.
     pub node_cidr_prefix: u32,
     /// Seconds of silence after which a node is `not_ready`.
@@ -97,6 +100,9 @@ pub struct NewCluster {
     pub name: String,
     /// An IPv4 network with a prefix of 8 to 30, for the addresses of its Pods.
     pub pod_cidr: String,
+    /// An IPv4 network with a prefix of 12 to 27 outside of `pod_cidr`, for the cluster IPs of its Services.
+    #[schemars(extend("default" = SERVICE_CIDR))]
+    pub service_cidr: Option<String>,
     /// Prefix length of the subnet of each node, at least that of `pod_cidr`.
     #[schemars(range(min = 16, max = 30), extend("default" = NODE_CIDR_PREFIX))]
     pub node_cidr_prefix: Option<i64>,

@@ -8,7 +8,7 @@ use quilt_kube_api::store::cidr::Ipv4Block;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::directory::{
     self, Cluster, Expiry, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS,
-    POD_TOLERATION_SECS, SERVICE_CIDR,
+    POD_TOLERATION_SECS,
 };
 use quilt_kube_api::store::tenant_range;
 use quilt_kube_api::store::{put_record, record};
@@ -24,6 +24,7 @@ use super::deletion::{self, sweep};
 use super::fields::{self, clip, in_range, of_length};
 use super::refuse;
 use super::reply::Reply;
+use super::service_ranges;
 
 const OTHER_NAME: &str = "choose another name or delete the old cluster";
 
@@ -33,6 +34,7 @@ pub(crate) fn render(cluster: &Cluster) -> clusters::Cluster {
         tenant_id: cluster.tenant_id.clone(),
         name: cluster.name.clone(),
         pod_cidr: cluster.pod_cidr.clone(),
+        service_cidr: cluster.service_cidr.clone(),
         node_cidr_prefix: cluster.node_cidr_prefix.into(),
         node_timeout_secs: cluster.node_timeout_secs,
         placement_grace_secs: cluster.placement_grace_secs,
@@ -119,6 +121,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
     let NewCluster {
         name,
         pod_cidr: cidr,
+        service_cidr,
         node_cidr_prefix: prefix,
         node_timeout_secs,
         placement_grace_secs,
@@ -145,7 +148,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         placement_grace_secs: PLACEMENT_GRACE_SECS,
         pod_toleration_secs: check_level(&timeouts, call).await?.then_some(POD_TOLERATION_SECS),
         pod_security_floor: PodSecurityLevel::Privileged,
-        service_cidr: SERVICE_CIDR.into(),
+        service_cidr: service_ranges::choose_range(call, service_cidr.as_deref(), block).await?,
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at: call.replica().wall_ms() / 1000,
         expiry: compute_expiry(call, ttl_secs).await?,
@@ -154,6 +157,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
     // Refuse a name that is in use before anything is created.
     call.check(|view| {
         let tenant = call.tenant(view)?;
+        service_ranges::check_room(view, &tenant.id, &cluster.service_cidr)?;
         name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)
     })
     .await?;
@@ -163,6 +167,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         .write(|view| {
             let tenant = call.tenant(view)?;
             let name_key = name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)?;
+            service_ranges::check_room(view, &tenant.id, &cluster.service_cidr)?;
             let mut cluster = cluster.clone();
             let (policy, same_policy) = policies::read(view, &tenant.id)?;
             cluster.pod_security_floor = policy.pod_security_floor;

@@ -29,6 +29,7 @@ mod reconcile;
 mod refuse;
 mod reply;
 mod sender;
+mod service_ranges;
 #[cfg(test)]
 mod tests;
 mod view;

@@ -86,10 +86,12 @@ pub enum Feature {
     /// Claims are backed up, restored and cloned. Earlier releases would give a clone an empty directory, and would not seal
     /// the secret of the backups with a new root key.
     VolumeBackups,
+    /// A cluster has its own range for Services. Earlier releases would lack the address of its API in their certificates.
+    ServiceRanges,
 }
 
 impl Feature {
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -120,6 +122,7 @@ impl Feature {
         Self::StrictRules,
         Self::Commands,
         Self::VolumeBackups,
+        Self::ServiceRanges,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -153,7 +156,7 @@ impl Feature {
             | Self::Undelete
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
-            Self::StrictRules | Self::Commands | Self::VolumeBackups => 3,
+            Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges => 3,
         }
     }
 

@@ -122,7 +122,8 @@ pub(super) fn write(
     let (authorities, admin_key_sha256) = require_keys(backup, contents)?;
     let (paths, id) = (ReplicaFiles::new(data_dir), ReplicaId(membership.replica));
     let own = machine::names(addresses.listen.unwrap_or(LISTEN), None, &addresses.names(&membership.address));
-    let (all, shared) = Wanted { own, shared: Some(contents.shared_names.clone()) }.after(&[], &[].into());
+    let (all, shared) =
+        Wanted { api_addresses: None, own, shared: Some(contents.shared_names.clone()) }.after(&[], &[].into());
     let (serving, peer) = (authorities.serving.clone(), authorities.peer.clone());
     files::write_public(&paths.serving_ca(), serving.certificate.as_bytes())?;
     files::write_public(&paths.peer_ca(), peer.certificate.as_bytes())?;

@@ -248,7 +248,7 @@ impl Restore {
     /// Puts the addresses from the flags into the certificate and `server.env` of a replica that was restored in place.
     fn update_directory(&self, plan: &Plan<'_>, address: &str) -> anyhow::Result<()> {
         let paths = ReplicaFiles::new(plan.data_dir);
-        let wanted = Wanted { own: self.addresses.names(address), shared: None };
+        let wanted = Wanted { api_addresses: None, own: self.addresses.names(address), shared: None };
         let missing = wanted.missing(&paths)?;
         if !missing.is_empty() {
             let authorities = plan.contents.authorities.clone().or(identity::authorities(&paths)?);

@@ -3,7 +3,7 @@
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use quilt_api_types::clusters::{Cluster, Clusters, NewCluster};
+use quilt_api_types::clusters::{Cluster, Clusters, NewCluster, SERVICE_CIDR};
 use quilt_api_types::restore::{self, RestoreRequest};
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::signals;
@@ -104,6 +104,7 @@ impl Restore {
         NewCluster {
             name: name.to_owned(),
             pod_cidr: source.pod_cidr,
+            service_cidr: Some(source.service_cidr).filter(|range| !["", SERVICE_CIDR].contains(&range.as_str())),
             node_cidr_prefix: Some(source.node_cidr_prefix.into()),
             node_timeout_secs: Some(source.node_timeout_secs.into()),
             placement_grace_secs: Some(source.placement_grace_secs.into()),

@@ -18,6 +18,11 @@ pub(super) fn simplify(key: &str) -> String {
     key.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
+/// Some flags also have the name that k3s gives them.
+fn has_name(setting: &Setting, key: &str) -> bool {
+    setting.flag.get_long_and_visible_aliases().into_iter().flatten().any(|name| simplify(name) == simplify(key))
+}
+
 pub(super) fn parse_switch(text: &str) -> Option<bool> {
     BoolishValueParser::new().parse_ref(&Command::new(""), None, text.as_ref()).ok()
 }
@@ -72,13 +77,13 @@ pub fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) 
                 |line: &str| line.split(':').next().is_some_and(|it| it.trim_matches([' ', '"', '\'']) == key);
             let (line, number) = text.lines().zip(1..).find(|(line, _)| has_key(line)).unwrap_or((text, document.line));
             let place = format!("{name}:{number}");
-            let Some(setting) = settings.all.iter_mut().find(|setting| simplify(setting.key()) == simplify(key)) else {
+            let Some(setting) = settings.all.iter_mut().find(|setting| has_name(setting, key)) else {
                 let nearest = find_nearest(key, settings.all.iter().map(Setting::key));
                 let nearest = nearest.map(|key| format!("; did you mean '{key}'?")).unwrap_or_default();
                 let error = anyhow::anyhow!("{place}: unknown key '{}'{nearest}", output::printable(key));
                 return Err(hinted(error, format!("the keys are the flags in quiltd {} --help", settings.role.name())));
             };
-            let is_first = seen.insert(simplify(key)) && !document.parsed.duplicates.contains(key);
+            let is_first = seen.insert(setting.key().to_owned()) && !document.parsed.duplicates.contains(key);
             anyhow::ensure!(is_first, "{place}: '{}' is set twice; keep one", setting.key());
             let (items, written) = match value {
                 Value::Array(items) => (items.as_slice(), text),

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_kube_api::RootKey;
 use quilt_kube_api::authn::Digest;
 use quilt_kube_api::control_plane::{Authorities, Roster};
 use quilt_kube_api::limits::Settings;
+use quilt_kube_api::store::cidr::Ipv4Block;
+use quilt_kube_api::{RootKey, directory};
+use quilt_proto::ClusterId;
 use quilt_raft::{Leadership, Replica};
 
 use crate::identity;
@@ -20,10 +22,41 @@ pub struct FirstObjects {
     pub serving_ca_pem: String,
     /// The certificate authorities with their keys, if they are in this replica's data directory.
     pub authorities: Option<Authorities>,
+    pub ranges: Ranges,
 }
 
-/// IP range of the built-in cluster's pods.
-const POD_CIDR: &str = "10.244.0.0/16";
+/// The ranges that the flags of a replica give the built-in cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ranges {
+    pub pods: Option<Ipv4Block>,
+    pub services: Option<Ipv4Block>,
+}
+
+impl Ranges {
+    /// The ranges of Pods and of Services, each with its flag.
+    pub fn or_defaults(self) -> [(&'static str, Ipv4Block); 2] {
+        [("--pod-cidr", self.pods, directory::POD_CIDR), ("--service-cidr", self.services, directory::SERVICE_CIDR)]
+            .map(|(flag, given, default)| {
+                (flag, given.or_else(|| Ipv4Block::parse(default).ok()).expect("the default is valid"))
+            })
+    }
+
+    /// Logs the flags that have come too late, once the replica knows the cluster.
+    pub async fn warn_of_ignored(self, replica: Replica) {
+        if replica.ready().wait_for(|ready| *ready).await.is_err() {
+            return;
+        }
+        let Ok(Some(entry)) = directory::find(&replica.own_view(), ClusterId::built_in().as_str()) else { return };
+        let directory::Cluster { pod_cidr, service_cidr, .. } = entry.cluster;
+        for (flag, given, stored) in
+            [("--pod-cidr", self.pods, pod_cidr), ("--service-cidr", self.services, service_cidr)]
+        {
+            if given.is_some_and(|given| given.to_string() != stored) {
+                tracing::warn!("{flag} has no effect after the first start: the built-in cluster keeps {stored}");
+            }
+        }
+    }
+}
 
 /// Runs on every replica, and creates the objects once this one leads. Creating them again changes nothing.
 pub async fn bootstrap(replica: Replica, first: FirstObjects, root: RootKey, deadline: Duration, data_dir: PathBuf) {
@@ -43,10 +76,12 @@ pub async fn bootstrap(replica: Replica, first: FirstObjects, root: RootKey, dea
 }
 
 async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadline: Duration) -> anyhow::Result<()> {
+    let [pod_cidr, service_cidr] = first.ranges.or_defaults().map(|(_, range)| range.to_string());
     let control_plane = quilt_kube_api::bootstrap::ControlPlane {
         admin_key: digest(&first.admin_key_sha256)?,
         tenant_key: first.api_key_sha256.as_deref().map(digest).transpose()?,
-        pod_cidr: POD_CIDR.into(),
+        pod_cidr,
+        service_cidr,
         serving_ca_pem: first.serving_ca_pem.clone(),
         limits: Settings::of_new_control_plane(),
     };

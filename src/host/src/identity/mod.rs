@@ -1,5 +1,6 @@
 //! [`ReplicaIdentity`]: the certificates and keys in a replica's data directory, from their creation to their renewal.
 
+pub mod api_addresses;
 pub mod first_start;
 pub mod names;
 pub mod owner;
@@ -75,7 +76,7 @@ pub fn bootstrap(file: &Path) -> anyhow::Result<Bootstrap> {
 pub fn load(data_dir: &Path, id: ReplicaId, own_names: Vec<String>) -> anyhow::Result<ReplicaIdentity> {
     let paths = ReplicaFiles::new(data_dir);
     root_key::check_identity(data_dir)?;
-    let wanted = Wanted { own: own_names, shared: None };
+    let wanted = Wanted { own: own_names, ..Wanted::default() };
     // The present certificates may be valid for long: a directory that cannot be written must not prevent the start.
     if let Some(authorities) = authorities(&paths)?
         && let Err(error) =
@@ -97,6 +98,7 @@ pub fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
             api_key_sha256: bootstrap.api_key_sha256,
             serving_ca_pem: files::read(&paths.serving_ca())?,
             authorities: authorities(&paths)?,
+            ranges: first_start::Ranges::default(),
         },
         serving: files::read_pair(&paths.serving())?,
         peer: files::read_pair(&paths.peer())?,

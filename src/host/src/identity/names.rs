@@ -59,7 +59,7 @@ pub fn configured(listen: SocketAddr, advertise: Option<SocketAddr>, peer: &str,
 /// `names`, and those that every serving certificate has.
 pub fn complete<'a>(names: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
     let mut names: BTreeSet<String> = names.into_iter().cloned().chain(ALWAYS.map(str::to_owned)).collect();
-    // Programs in Pods connect to the address of the Service `kubernetes`, which is the same in every cluster.
+    // Programs in Pods connect to the address of the Service `kubernetes`, which is this one by default.
     names.extend(api_address(SERVICE_CIDR).map(|address| address.to_string()));
     names.retain(|name| name != "0.0.0.0" && name != "::");
     names
@@ -97,6 +97,8 @@ pub struct Wanted {
     pub own: Vec<String>,
     /// From the state; `None` leaves the shared names as they are.
     pub shared: Option<BTreeSet<String>>,
+    /// The same for [the addresses that only Pods use](super::api_addresses).
+    pub api_addresses: Option<BTreeSet<String>>,
 }
 
 impl Wanted {
@@ -110,7 +112,8 @@ impl Wanted {
     /// The names that the certificate in a data directory lacks.
     pub fn missing(&self, paths: &ReplicaFiles) -> anyhow::Result<Vec<String>> {
         let present = validity::names(&files::read(&paths.serving().0)?)?;
-        let wanted: BTreeSet<&String> = self.own.iter().chain(self.shared.iter().flatten()).collect();
+        let wanted: BTreeSet<&String> =
+            self.own.iter().chain(self.shared.iter().chain(&self.api_addresses).flatten()).collect();
         Ok(wanted.into_iter().filter(|name| !present.contains(name)).cloned().collect())
     }
 }
@@ -135,7 +138,7 @@ mod tests {
     #[test]
     fn only_shared_names_are_taken_out() {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-        let wanted = |shared| Wanted { own: Vec::new(), shared };
+        let wanted = |shared| Wanted { api_addresses: None, own: Vec::new(), shared };
         let (names, noted) = wanted(Some(set(&["api", "cp-1"]))).after(&["cp-1".into()], &set(&[]));
         assert_eq!((&names, &noted), (&complete(&set(&["api", "cp-1"])), &set(&["api"])));
         let present: Vec<String> = names.iter().cloned().collect();

@@ -16,6 +16,7 @@ use quilt_kube_api::{RootKey, ServingCa};
 use quilt_proto::{ReplicaId, Revision};
 use quilt_raft::{Consistency, Feature, Replica, View};
 
+use super::api_addresses::{self, ApiAddresses};
 use super::names::{self, Wanted};
 use super::rotation::Rotation;
 use super::token::ca_hash;
@@ -42,6 +43,7 @@ pub struct Renewal {
     own_names: Vec<String>,
     /// The names that could not be put into the certificate, as last logged.
     missing: Vec<String>,
+    api_addresses: ApiAddresses,
 }
 
 impl Renewal {
@@ -68,6 +70,7 @@ impl Renewal {
             handled: 0,
             own_names,
             missing: Vec::new(),
+            api_addresses: ApiAddresses::default(),
         };
         if let Err(error) = renewal.check() {
             tracing::error!("cannot renew the certificates of this replica: {error:#}");
@@ -87,7 +90,8 @@ impl Renewal {
         let mut names_read_at = None;
         loop {
             // The timeout is the regular check.
-            let _ = tokio::time::timeout(CHECK_INTERVAL, self.names_change(names_read_at)).await;
+            let interval = if self.api_addresses.has_clusters { CHECK_INTERVAL } else { RETRY_INTERVAL };
+            let _ = tokio::time::timeout(interval, self.names_change(names_read_at)).await;
             let has_shared_names = self.replica.is_active(Feature::SharedNames);
             let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
             names_read_at = latest.as_ref().ok().filter(|_| has_shared_names).map(View::revision);
@@ -149,7 +153,9 @@ impl Renewal {
         let authorities = authorities.as_ref().map(|authorities| (authorities, source));
         // An old state could take out names that the certificate has got since.
         let shared = Roster::shared_names(view)?.filter(|_| source == Source::Latest).map(|shared| shared.names);
-        let wanted = Wanted { own: self.own_names.clone(), shared };
+        self.api_addresses.update(view)?;
+        let api_addresses = (source == Source::Latest).then(|| self.api_addresses.all.clone());
+        let wanted = Wanted { own: self.own_names.clone(), shared, api_addresses };
         if renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)? {
             self.serving.replace(&files::read_pair(&paths.serving())?)?;
             self.serving_ca.replace(&files::read(&paths.serving_ca())?);
@@ -208,12 +214,18 @@ pub fn renew(
     let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
     let mut is_renewed = false;
     let (present, noted) = (validity::names(&files::read(&serving.leaf.0)?)?, names::shared_in(paths)?);
-    let (all, shared) = wanted.after(&present, &noted);
+    let noted_addresses = api_addresses::read_noted(paths)?;
+    let of_operator: Vec<String> = present.iter().filter(|name| !noted_addresses.contains(*name)).cloned().collect();
+    let (all, shared) = wanted.after(&of_operator, &noted);
+    let addresses = wanted.api_addresses.as_ref().unwrap_or(&noted_addresses) - &all;
+    let all = &all | &addresses;
     let has_other_names = serving.signer.is_some() && all != BTreeSet::from_iter(present);
     if let Some(old) = serving.due(if has_other_names { u64::MAX } else { requested_at }, now)? {
         // After a crash between these steps, no shared name counts as one of the replica's own.
         names::note_shared(paths, &(&noted | &shared))?;
+        api_addresses::note(paths, &(&noted_addresses | &addresses))?;
         serving.replace(&old, identity::serving_subject(&common_name, all), now)?;
+        api_addresses::note(paths, &addresses)?;
         if !noted.is_subset(&shared) {
             names::note_shared(paths, &shared)?;
         }
@@ -323,6 +335,28 @@ mod tests {
         assert!(renewed(Some((&both, Source::Local))) && !renewed(Some((&both, Source::Local))));
         assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
         std::fs::remove_dir_all(dir).expect("removed");
+    }
+
+    #[test]
+    fn the_addresses_for_pods_never_count_as_names_of_the_replica() -> anyhow::Result<()> {
+        let (dir, id) = (std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4())), ReplicaId(1));
+        let paths = ReplicaFiles::new(&dir);
+        identity::create(&paths, id, &["10.0.0.1".to_owned()])?;
+        let (both, own) = (identity::authorities(&paths)?.context("no CAs")?, api_addresses::read_other_names(&paths)?);
+        let addresses = ["10.0.0.1", "10.43.0.1"].map(str::to_owned);
+        for (api_addresses, added) in [(Some(addresses.into()), 1), (None, 1), (Some(BTreeSet::new()), 0)] {
+            renew(
+                &paths,
+                id,
+                (0, &Wanted { api_addresses, ..Wanted::default() }),
+                validity::now(),
+                Some((&both, Source::Latest)),
+            )?;
+            assert_eq!(validity::names(&files::read(&paths.serving().0)?)?.len(), own.len() + added);
+            assert_eq!(api_addresses::read_other_names(&paths)?, own);
+            assert!(names::shared_in(&paths)?.is_empty());
+        }
+        Ok(std::fs::remove_dir_all(dir)?)
     }
 
     /// Certificates are renewed on request and then not again. They keep their keys and names, and get new serial

@@ -45,8 +45,6 @@ pub struct ApiOptions {
     pub agent_credential: Option<Arc<dyn ResolvesClientCert>>,
     /// How long a request may wait for a leader.
     pub deadline: Duration,
-    /// Pod CIDR that the built-in cluster is created with.
-    pub built_in_pod_cidr: String,
     /// The CA of the serving certificates. Every namespace has it in the ConfigMap `kube-root-ca.crt`.
     pub serving_ca: ServingCa,
     /// The address of this replica's API, for the Endpoints of the Service `kubernetes`.
@@ -78,7 +76,6 @@ impl ApiOptions {
             client_ca: None,
             agent_credential: None,
             deadline: Duration::from_secs(10),
-            built_in_pod_cidr: "10.244.0.0/16".into(),
             serving_ca: ServingCa::default(),
             advertise: None,
             bodies: BodyLimits::default(),

@@ -292,6 +292,7 @@ mod tests {
             admin_key: Digest::of("qa_x"),
             tenant_key: None,
             pod_cidr: "10.244.0.0/16".into(),
+            service_cidr: "10.96.0.0/12".into(),
             serving_ca_pem: String::new(),
             limits: Settings::default(),
         };

@@ -2,12 +2,25 @@
 
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+/// The prefix lengths of a range for Services. The smallest one has room beside the addresses of the API and of DNS.
+pub const SERVICE_PREFIXES: RangeInclusive<u8> = 12..=27;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ipv4Block {
     base: u32,
     prefix: u8,
 }
+
+/// The networks whose addresses are not [`routable`].
+const SPECIAL: [Ipv4Block; 5] = [
+    Ipv4Block { base: 0, prefix: 8 },
+    Ipv4Block { base: Ipv4Addr::new(127, 0, 0, 0).to_bits(), prefix: 8 },
+    Ipv4Block { base: Ipv4Addr::new(169, 254, 0, 0).to_bits(), prefix: 16 },
+    Ipv4Block { base: Ipv4Addr::new(224, 0, 0, 0).to_bits(), prefix: 4 },
+    Ipv4Block { base: u32::MAX, prefix: 32 },
+];
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CidrError {
@@ -31,6 +44,21 @@ impl Ipv4Block {
         let base = u32::from(address) & mask(prefix);
         let block = Self { base, prefix };
         if base == u32::from(address) { Ok(block) } else { Err(CidrError::HostBits(block)) }
+    }
+
+    /// Parses the range of Pods or Services. The error says what was expected.
+    pub fn parse_range(text: &str, prefixes: RangeInclusive<u8>) -> Result<Self, String> {
+        match Self::parse(text.trim()) {
+            Err(CidrError::Malformed) => Err("expected one IPv4 network, such as 10.43.0.0/16".to_owned()),
+            Err(CidrError::HostBits(network)) => Err(format!("expected the address of a network, such as {network}")),
+            Ok(block) if !prefixes.contains(&block.prefix) => {
+                Err(format!("expected a prefix of {} to {}, not {}", prefixes.start(), prefixes.end(), block.prefix))
+            }
+            Ok(block) if SPECIAL.into_iter().any(|special| special.overlaps(block)) => {
+                Err("expected a network without loopback, link-local, multicast or broadcast addresses".to_owned())
+            }
+            Ok(block) => Ok(block),
+        }
     }
 
     /// As Kubernetes reads the CIDRs in objects: host bits and spaces around it are ignored.
@@ -77,8 +105,12 @@ impl Ipv4Block {
         u32::from(address) & mask(self.prefix) == self.base
     }
 
+    pub fn overlaps(self, other: Self) -> bool {
+        self.includes(other) || other.includes(self)
+    }
+
     /// Whether `other` is this network or a part of it.
-    pub(crate) fn includes(self, other: Self) -> bool {
+    pub fn includes(self, other: Self) -> bool {
         self.prefix <= other.prefix && self.contains(other.address(0))
     }
 }
@@ -92,9 +124,7 @@ impl fmt::Display for Ipv4Block {
 /// An IPv4 address to which traffic may be sent. Loopback and link-local ones would lead to the sender's own services, or
 /// to the metadata service of its cloud.
 pub fn routable(text: &str) -> Option<Ipv4Addr> {
-    let address: Ipv4Addr = text.parse().ok()?;
-    let is_special = address.is_loopback() || address.is_link_local() || address.is_multicast();
-    (!is_special && !address.is_broadcast() && address.octets()[0] != 0).then_some(address)
+    text.parse().ok().filter(|address| !SPECIAL.iter().any(|special| special.contains(*address)))
 }
 
 const fn mask(prefix: u8) -> u32 {

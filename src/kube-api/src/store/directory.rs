@@ -2,9 +2,12 @@
 //!
 //! Another tenant's cluster is looked up as one that does not exist, so no caller can distinguish the two by mistake.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-pub use quilt_api_types::clusters::{NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS};
+pub use quilt_api_types::clusters::{
+    NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS, SERVICE_CIDR,
+};
 use quilt_api_types::tenants::PodSecurityLevel;
 use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
@@ -61,9 +64,26 @@ impl Cluster {
     }
 }
 
-// Defaults of a new cluster.
-pub const SERVICE_CIDR: &str = "10.96.0.0/12";
+/// The default range of the Pods of the built-in cluster.
+pub const POD_CIDR: &str = "10.244.0.0/16";
 pub const LOAD_BALANCER_CIDR: &str = "203.0.113.0/24";
+
+/// How many ranges for Services there may be besides the default one: of one tenant, and of all.
+pub const SERVICE_RANGES_EACH_MAX: usize = 16;
+pub const SERVICE_RANGES_MAX: usize = 256;
+
+/// Takes pairs of a tenant and a range for Services, and returns the first ranges that are within the limits.
+pub fn limit_service_ranges<'a>(ranges: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<&'a str> {
+    let (mut all, mut by_tenant) = (BTreeSet::new(), BTreeMap::<_, BTreeSet<_>>::new());
+    for (tenant, range) in ranges.filter(|(_, range)| *range != SERVICE_CIDR) {
+        let own = by_tenant.entry(tenant).or_default();
+        if own.len() < SERVICE_RANGES_EACH_MAX && all.len() < SERVICE_RANGES_MAX {
+            own.insert(range);
+            all.insert(range);
+        }
+    }
+    all
+}
 
 #[derive(Clone, Debug)]
 pub struct Entry {

@@ -41,11 +41,12 @@ pub async fn bootstrap(replica: &Replica, service_cidr: &str, deadline: Duration
     let first = ControlPlane {
         admin_key: Digest::of(&fresh_id()),
         tenant_key: None,
-        pod_cidr: "10.244.0.0/16".into(),
+        pod_cidr: directory::POD_CIDR.into(),
+        service_cidr: service_cidr.into(),
         serving_ca_pem: String::new(),
         limits: limits::Settings::default(),
     };
-    bootstrap::control_plane_with(replica, &first, service_cidr, deadline).await?;
+    bootstrap::control_plane(replica, &first, deadline).await?;
     let until = Instant::now() + deadline;
     plan_and_commit(replica, until, DryRun::Off, plan_removal, || BootstrapError::Deadline).await.map(drop)
 }

@@ -24,8 +24,8 @@ use crate::http::query::DryRun;
 use crate::store::cidr::Ipv4Block;
 use crate::store::commit::{WritePlan, plan_and_commit};
 use crate::store::directory::{
-    Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
-    SERVICE_CIDR, restriction_key, stored_ids,
+    self, Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
+    restriction_key, stored_ids,
 };
 use crate::store::tenant_policy::{BUILT_IN_TENANT, enforcement_key};
 use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, tenant_range};
@@ -74,8 +74,9 @@ pub struct ControlPlane {
     pub admin_key: Digest,
     /// An API key for tenant `default`.
     pub tenant_key: Option<Digest>,
-    /// Of the built-in cluster.
+    /// The ranges of the built-in cluster, unless that exists.
     pub pod_cidr: String,
+    pub service_cidr: String,
     /// Signs the serving certificates.
     pub serving_ca_pem: String,
     /// What users may ask of it.
@@ -87,16 +88,6 @@ pub struct ControlPlane {
 /// # Errors
 /// See [`BootstrapError`]. Another call continues where this one stopped.
 pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Duration) -> Result<(), BootstrapError> {
-    control_plane_with(replica, first, SERVICE_CIDR, deadline).await
-}
-
-/// The same with this range for the addresses of Services.
-pub(super) async fn control_plane_with(
-    replica: &Replica,
-    first: &ControlPlane,
-    service_cidr: &str,
-    deadline: Duration,
-) -> Result<(), BootstrapError> {
     let block = Ipv4Block::parse(&first.pod_cidr);
     let fits = block.as_ref().is_ok_and(|block| (8..=NODE_CIDR_PREFIX).contains(&block.prefix()));
     if !fits {
@@ -114,12 +105,15 @@ pub(super) async fn control_plane_with(
         placement_grace_secs: PLACEMENT_GRACE_SECS,
         pod_toleration_secs: Some(POD_TOLERATION_SECS),
         pod_security_floor: PodSecurityLevel::Privileged,
-        service_cidr: service_cidr.into(),
+        service_cidr: first.service_cidr.clone(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         expiry: None,
         created_at,
     };
     let until = Instant::now() + deadline;
+    // A replica that has joined or was restored does not know the ranges of the first start.
+    let stored = directory::find(&replica.read(Consistency::Linearizable, deadline).await?, &id)?;
+    let cluster = stored.map_or(cluster, |entry| entry.cluster);
     cluster_objects(replica, &cluster, &first.serving_ca_pem, deadline).await?;
     let tenant = json!(TenantRecord {
         id: BUILT_IN_TENANT.into(),

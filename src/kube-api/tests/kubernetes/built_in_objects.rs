@@ -18,6 +18,7 @@ async fn start() -> Plane {
         admin_key: Digest::of("unused"),
         tenant_key: None,
         pod_cidr: "10.244.0.0/16".into(),
+        service_cidr: "10.96.0.0/12".into(),
         serving_ca_pem: String::new(),
         limits: Default::default(),
     };

@@ -115,6 +115,7 @@ async fn existing_control_planes_get_no_limits() {
         admin_key: Digest::of(&plane.admin),
         tenant_key: None,
         pod_cidr: "10.244.0.0/16".into(),
+        service_cidr: "10.96.0.0/12".into(),
         serving_ca_pem: String::new(),
         limits: Settings::of_new_control_plane(),
     };

@@ -122,6 +122,7 @@ impl Plane {
             admin_key: admin.digest(),
             tenant_key: Some(tenant.digest()),
             pod_cidr: "10.244.0.0/16".into(),
+            service_cidr: "10.96.0.0/12".into(),
             serving_ca_pem: "-----BEGIN CERTIFICATE-----\n".into(),
             limits: Settings::default(),
         };

@@ -31,7 +31,7 @@ fn with(mut base: Value, field: &str, value: Value) -> Value {
 
 fn cluster() -> Value {
     json!({"id": "string", "tenant_id": "string", "name": "string", "pod_cidr": "string", "node_cidr_prefix": "int",
-        "node_timeout_secs": "int", "placement_grace_secs": "int", "pod_toleration_secs": "int", "created_at": "int"})
+        "node_timeout_secs": "int", "placement_grace_secs": "int", "pod_toleration_secs": "int", "service_cidr": "string", "created_at": "int"})
 }
 
 fn node() -> Value {

@@ -252,7 +252,9 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     replica.serve(operator::status::SERVICE, operator::status::service(replica));
     let observed = replica.clone();
     api.add_metrics(move |registry| operator::metrics::register(registry, &observed.status(), observed.wall_ms()));
-    let (first, root_key) = (identity.first_objects.clone(), identity.root_key.key.clone());
+    let (mut first, root_key) = (identity.first_objects.clone(), identity.root_key.key.clone());
+    first.ranges = options.ranges;
+    tasks.spawn_until_stop(options.ranges.warn_of_ignored(replica.clone()));
     tasks.spawn_until_stop(first_start::bootstrap(
         replica.clone(),
         first,

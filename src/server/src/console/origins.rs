@@ -9,9 +9,8 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use quilt_api_types::console::{Origins, ReplicaOrigin};
 use quilt_api_types::status::About;
-use quilt_host::identity::names;
-use quilt_host::tls::files::{self, ReplicaFiles};
-use quilt_host::tls::validity;
+use quilt_host::identity::{api_addresses, names};
+use quilt_host::tls::files::ReplicaFiles;
 use quilt_host::ui_port::list_origins;
 use quilt_raft::Replica;
 
@@ -72,8 +71,7 @@ impl KnownOrigins {
 pub(crate) fn of_api(advertise: Option<SocketAddr>, data_dir: &Path) -> Vec<String> {
     let Some(advertise) = advertise else { return Vec::new() };
     let (own, common) = (advertise.ip().to_string(), names::complete(&Vec::new()));
-    let certificate = files::read(&ReplicaFiles::new(data_dir).serving().0);
-    let mut names = certificate.and_then(|pem| validity::names(&pem)).unwrap_or_default();
+    let mut names = api_addresses::read_other_names(&ReplicaFiles::new(data_dir)).unwrap_or_default();
     names.retain(|name| !common.contains(name) || [own.as_str(), "localhost", "127.0.0.1"].contains(&name.as_str()));
     names.sort_by_key(|name| (*name != own, common.contains(name)));
     list_origins(&names, advertise.port())

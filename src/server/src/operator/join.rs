@@ -104,7 +104,7 @@ pub(super) async fn join(
     }
     let members: BTreeMap<u64, String> = status.members.into_iter().map(|one| (one.id.0, one.address)).collect();
     let key = Digest::of(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
-    let wanted = Wanted { own: request.names, shared: Some(operator.shared_names(&view)?.names) };
+    let wanted = Wanted { api_addresses: None, own: request.names, shared: Some(operator.shared_names(&view)?.names) };
     let (names, shared_names) = wanted.after(&[], &BTreeSet::new());
     let id = operator.roster.join(&Digest::of(token), &key, &address, &members).await?;
     let certificates = sign(&authorities, id, names, &serving, &peer)
