@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use ipnet::Ipv4Net;
 use quilt_api_types::network::{ClusterNetwork, Endpoint, Protocol, Service, ServicePort};
 
 use crate::layout::{Layout, parse_cidr};
@@ -121,12 +120,11 @@ fn look_up_address(network: &ClusterNetwork, address: Option<Ipv4Addr>) -> Looku
             list.push(Record::Pointer(format!("{}.{name}.{namespace}.svc.{DOMAIN}", host_label(endpoint))));
         }
     }
-    let contains = |cidr: &String| cidr.parse::<Ipv4Net>().is_ok_and(|cidr| cidr.contains(&address));
     if !names.is_empty() {
         Lookup::Found(names)
     } else if !invented.is_empty() {
         Lookup::Found(invented)
-    } else if contains(&network.pod_cidr) || contains(&network.service_cidr) {
+    } else if parse_cidr(&network.pod_cidr).is_some_and(|pods| pods.contains(&address)) {
         Lookup::Missing
     } else {
         Lookup::Foreign

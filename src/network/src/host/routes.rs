@@ -28,9 +28,10 @@ struct Route {
     /// Empty unless it has exactly one.
     link: String,
     is_ours: bool,
+    /// Whether it leads somewhere, unlike a black hole.
+    is_unicast: bool,
 }
 
-/// All but the default route.
 async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
     let any = RouteMessageBuilder::<Ipv4Addr>::new().protocol(RouteProtocol::Unspec).kind(RouteType::Unspec);
     let all = netlink.route().get(any.build()).execute();
@@ -38,19 +39,24 @@ async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
     let names: BTreeMap<u32, String> =
         links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
     let read = |RouteMessage { header, attributes, .. }| {
-        let (mut to, mut link) = (None, String::new());
+        let (mut to, mut link) = (Ipv4Addr::UNSPECIFIED, String::new());
         for attribute in attributes {
             match attribute {
-                RouteAttribute::Destination(RouteAddress::Inet(address)) => to = Some(address),
+                RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
                 // A link that was deleted meanwhile has taken its routes along.
                 RouteAttribute::Oif(index) => link.clone_from(names.get(&index)?),
                 _ => {}
             }
         }
-        let to = Ipv4Net::new(to?, header.destination_prefix_length).ok()?;
+        let to = Ipv4Net::new(to, header.destination_prefix_length).ok()?;
         // The kernel keeps the path MTU of an address as a cloned route.
         let is_wanted = header.table == RouteHeader::RT_TABLE_MAIN && !header.flags.contains(RouteFlags::Cloned);
-        is_wanted.then_some(Route { to, link, is_ours: header.protocol == PROTOCOL })
+        is_wanted.then_some(Route {
+            to,
+            link,
+            is_ours: header.protocol == PROTOCOL,
+            is_unicast: header.kind == RouteType::Unicast,
+        })
     };
     Ok(all.into_iter().filter_map(read).collect())
 }
@@ -123,13 +129,18 @@ impl Change {
 fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, existing: &[Route]) -> Vec<Change> {
     let node = &layout.node;
     let uses_vxlan = |address: &Ipv4Addr| node.force_vxlan || !uplink.network.contains(address);
-    // With the second the host reaches Services without a default route, and from an address that every Pod can answer.
-    let mut changes = vec![Change::Unreachable(node.subnet), Change::ToBridge(layout.service_cidr)];
+    // A program of the host needs a route to a cluster IP before the rules see its packet. If the host has none, the range
+    // leads to the bridge. Otherwise its addresses that no Service has stay reachable.
+    let covering = existing.iter().filter(|route| !route.is_ours && route.to.contains(&layout.service_cidr));
+    let is_routed = covering.max_by_key(|route| route.to.prefix_len()).is_some_and(|route| route.is_unicast);
+    let services = (!is_routed).then_some(layout.service_cidr);
+    let mut changes = vec![Change::Unreachable(node.subnet)];
+    changes.extend(services.map(Change::ToBridge));
     for (subnet, address) in peers {
         changes.push(if uses_vxlan(address) { Change::ViaTunnel } else { Change::ViaPeer }(*subnet, *address));
     }
     for Route { to, link, .. } in existing.iter().filter(|route| route.is_ours) {
-        if !peers.contains_key(to) && ![node.subnet, layout.service_cidr].contains(to) {
+        if !peers.contains_key(to) && *to != node.subnet && Some(*to) != services {
             changes.push(Change::DeleteRoute(*to));
         }
         if link == VXLAN_LINK && !peers.get(to).is_some_and(uses_vxlan) {
@@ -234,7 +245,7 @@ mod tests {
     }
 
     fn route(to: &str, link: &str, is_ours: bool) -> Route {
-        Route { to: cidr(to), link: link.to_owned(), is_ours }
+        Route { to: cidr(to), link: link.to_owned(), is_ours, is_unicast: !link.is_empty() }
     }
 
     #[test]
@@ -253,6 +264,21 @@ mod tests {
         assert_eq!(mac_address(cidr("10.42.2.0/24")), [0x02, 0x71, 0x0a, 0x2a, 0x02, 0x00]);
         layout.node.force_vxlan = true;
         assert!(matches!(plan(&layout, &uplink, &peers, &[])[2..], [Change::ViaTunnel(..), Change::ViaTunnel(..)]));
+    }
+
+    #[test]
+    fn the_range_of_services_leads_to_the_bridge_only_without_another_route() {
+        let (layout, services) = (Layout::example(), cidr("10.96.0.0/12"));
+        let uplink = Uplink { name: "eth0".to_owned(), network: cidr("10.0.0.0/24"), pod_mtu: 1450 };
+        let mut existing = vec![route("10.96.0.0/12", "quilt0", true)];
+        for (added, expected) in [
+            (route("10.100.0.0/16", "eth1", false), Change::ToBridge(services)),
+            (route("0.0.0.0/0", "eth0", false), Change::DeleteRoute(services)),
+            (route("10.0.0.0/8", "", false), Change::ToBridge(services)),
+        ] {
+            existing.push(added);
+            assert_eq!(plan(&layout, &uplink, &BTreeMap::new(), &existing)[1..], [expected]);
+        }
     }
 
     #[test]

@@ -11,7 +11,8 @@ pub(super) const BY_PORT: &str = "meta l4proto . th dport";
 /// `nft` accepts a port only after this.
 pub(super) const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
-const SETS: [(&str, &str); 15] = [
+const SETS: [(&str, &str); 16] = [
+    ("cluster_ips", "type ipv4_addr"),
     ("services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("ports", "type inet_proto . inet_service : verdict"),
     // What differs for clients that are not on this node.
@@ -79,8 +80,10 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "jump reserved",
         "ip daddr != @serving {BY_ADDRESS} vmap @standby",
         "{BY_ADDRESS} vmap @services",
+        // The host's resolver, such as systemd's at 127.0.0.53.
+        "ip daddr 127.0.0.2-127.255.255.255 th dport 53 accept",
         "fib daddr type local {BY_PORT} vmap @ports",
-        // The route of all cluster IPs leads there, so this one has no such port.
+        // Without another route, the range of Services leads there.
         "oifname \"{bridge}\" goto refuse",
     ];
     let postrouting = rules![
@@ -104,9 +107,17 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ct state established,related accept",
         "ip saddr {subnet} ct state invalid drop",
         "oifname \"{bridge}\" goto refuse",
+        "ip daddr @cluster_ips jump untranslated",
         "ip saddr . ip daddr @hairpin accept",
         "ip saddr vmap @egress",
         "ip daddr vmap @ingress",
+    ];
+    // The Service has no such port, or is newer than the connection. In a network that overlaps the range of Services, a
+    // node or a replica may have the same address.
+    let untranslated = rules![
+        "ip daddr @peers return",
+        "ip daddr . tcp dport @replicas return",
+        "ct state new fib daddr type != local goto refuse",
     ];
     let input = rules![
         "{vxlan} ip saddr != @peers drop",
@@ -138,6 +149,8 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         base("input", "filter", "input", 0, input),
         base("dns_errors", "filter", "output", 0, errors),
         base("alive", "filter", "output", 1, alive),
+        base("own_clients", "filter", "output", 2, rules!["ip daddr @cluster_ips jump untranslated"]),
+        Object::chain("untranslated", untranslated),
         Object::chain("reserved", reserved),
         Object::chain("translated", translated),
         Object::chain("replace_source", rules!["masquerade fully-random"]),

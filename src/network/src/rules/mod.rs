@@ -38,6 +38,8 @@ pub(crate) struct Rules {
     /// By uid.
     pods: BTreeMap<String, (Vec<Claim>, Vec<Object>)>,
     peers: Vec<Object>,
+    /// How many claims each cluster IP in the range of Services has.
+    cluster_ips: BTreeMap<Ipv4Addr, isize>,
     replicas: Vec<Object>,
     /// The name servers of other nodes that stand in for this one, and the objects for them and for the API.
     name_servers: Vec<SocketAddrV4>,
@@ -57,6 +59,7 @@ impl Rules {
             claims: BTreeMap::new(),
             pods: BTreeMap::new(),
             peers: Vec::new(),
+            cluster_ips: BTreeMap::new(),
             replicas: Vec::new(),
             name_servers: Vec::new(),
             standby: Vec::new(),
@@ -162,7 +165,20 @@ impl Rules {
         replace_members(&mut self.table, &mut self.peers, "peers", others.map(|address| address.to_string()));
     }
 
+    fn count_cluster_ips(&mut self, claims: &[Claim], change: isize) {
+        let addresses = claims.iter().filter(|(_, rank, _)| *rank <= Rank::Dns).filter_map(|(at, ..)| at.address);
+        for address in addresses.filter(|address| self.layout.service_cidr.contains(address)) {
+            let before = self.cluster_ips.remove(&address).unwrap_or(0);
+            self.cluster_ips.extend((before + change > 0).then_some((address, before + change)));
+            let [old, new] =
+                [before, before + change].map(|count| (count > 0).then(|| Object::member("cluster_ips", address)));
+            self.table.replace(Vec::from_iter(old), Vec::from_iter(new));
+        }
+    }
+
     fn replace_claims(&mut self, owner: &str, old: Vec<Claim>, new: Vec<Claim>) {
+        self.count_cluster_ips(&old, -1);
+        self.count_cluster_ips(&new, 1);
         let frontends = old.iter().chain(&new).map(|(frontend, ..)| *frontend);
         let before: BTreeMap<_, _> = frontends.map(|frontend| (frontend, self.target(frontend).cloned())).collect();
         for (frontend, rank, _) in old {
