@@ -1,5 +1,7 @@
 //! DNS queries, as a Pod sends them to its node.
 
+use quilt_api_types::dns::DnsSettings;
+use quilt_api_types::network::ClusterNetwork;
 use serde_json::json;
 
 /// A response has the id of its query, and fits into a datagram.
@@ -12,6 +14,18 @@ pub(crate) fn check(query: &[u8]) -> Option<()> {
     assert!(response[..2] == query[..2] && response.len() <= 4096);
     // The code of a response without an error is 0.
     (response[3].trailing_zeros() >= 4).then_some(())
+}
+
+/// Whatever the settings are, they reach an agent unchanged, and its answers stay valid.
+pub(crate) fn check_settings(input: &[u8]) -> Option<()> {
+    let (settings, warnings) = DnsSettings::read(&json!({"data": {"a.server": crate::text(input)?}}));
+    let network: ClusterNetwork = serde_json::from_value(json!({"dns": settings})).expect("a network");
+    assert_eq!(network.dns.as_deref(), Some(&settings));
+    for query in seeds() {
+        let response = quilt_network::dns::answer_datagram(&network, &query);
+        assert!(response.is_none_or(|response| response[..2] == query[..2]));
+    }
+    warnings.is_empty().then_some(())
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

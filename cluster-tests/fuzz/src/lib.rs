@@ -31,6 +31,7 @@ pub const TARGETS: &[Target] = &[
     target!("apply", patches::check_apply),
     Target { name: "backup", run: backup::check, seeds: backup::seeds },
     target!("cel", schemas::check_cel),
+    target!("corefile", dns::check_settings),
     target!("cron", texts::check_cron),
     Target { name: "dns", run: dns::check, seeds: dns::seeds },
     target!("duration", texts::check_duration),

@@ -100,7 +100,10 @@ const INTERNAL: &[(&str, &[&str])] = &[
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
-    ("quilt-fuzz", &["quilt-storage", "quilt-network", "quilt-values", "quilt-objects", "quilt-streams"]),
+    (
+        "quilt-fuzz",
+        &["quilt-api-types", "quilt-storage", "quilt-network", "quilt-values", "quilt-objects", "quilt-streams"],
+    ),
     // Wraps functions of the C library in any process.
     ("cluster-tests-shim", &[]),
     (TEST_SUPPORT, &[]),

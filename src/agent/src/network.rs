@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,11 +60,12 @@ impl Network {
             dns_port: options.containers.dns_port,
             egress_limit_mbit: options.containers.egress_limit_mbit,
             force_vxlan: options.containers.force_vxlan,
+            resolv_conf: options.containers.resolv_conf.clone(),
         };
 
         let directory = data.join("network");
         let mut stored = Stored::open(directory.clone(), session.node_id()).map_err(AgentError::file(directory))?;
-        let mut poll = Poll { session, etag: None };
+        let mut poll = Poll { session, address, etag: None };
         if stored.is_empty() {
             let first = poll.next().await;
             stored.update(first.ok_or_else(|| AgentError::NodeRemoved { name: settings.name.clone() })?);
@@ -95,6 +97,10 @@ impl Network {
 
     pub(crate) fn dns_address(&self) -> Ipv4Addr {
         *self.node.layout.dns_address().ip()
+    }
+
+    pub(crate) fn resolv_conf(&self) -> Option<&Path> {
+        self.node.layout.node.resolv_conf.as_deref()
     }
 
     /// Where pods reach the API.
@@ -137,10 +143,20 @@ fn addresses(replicas: &Replicas) -> Vec<SocketAddrV4> {
 
 struct Poll {
     session: Session,
+    address: Ipv4Addr,
     etag: Option<String>,
 }
 
 impl Poll {
+    /// Pods resolve the names of nodes, and the network has only the other ones.
+    fn add_own_name(&self, mut network: ClusterNetwork) -> ClusterNetwork {
+        if !network.is_delta {
+            let hosts = &mut network.dns.get_or_insert_default().hosts;
+            hosts.entry(self.session.node_name().to_lowercase()).or_insert_with(|| [self.address].into());
+        }
+        network
+    }
+
     /// The next change, or the whole network at first. `None` if the node was removed.
     async fn next(&mut self) -> Option<ClusterNetwork> {
         let (mut backoff, mut last_refusal) = (RetryBackoff::default(), None);
@@ -150,7 +166,7 @@ impl Poll {
                     backoff.reset();
                     self.etag = response.etag.or_else(|| self.etag.take());
                     if response.status != 304 {
-                        return Some(response.body);
+                        return Some(self.add_own_name(response.body));
                     }
                 }
                 Err(SessionError::Removed) => return None,

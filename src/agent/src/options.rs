@@ -105,6 +105,8 @@ pub struct ContainerOptions {
     pub egress_limit_mbit: u32,
     /// Whether nodes on the same link are reached by VXLAN too.
     pub force_vxlan: bool,
+    /// The file that replaces the host's `/etc/resolv.conf` for Pods.
+    pub resolv_conf: Option<PathBuf>,
     /// When pods are evicted, as a kubelet's `--eviction-hard`: `memory.available<100Mi,nodefs.available<5%`.
     pub eviction_hard: Option<String>,
     /// Unused images are removed when their disk is this full.
@@ -124,6 +126,7 @@ impl Default for ContainerOptions {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            resolv_conf: None,
             eviction_hard: None,
             image_gc_threshold_percent: 85,
             reserved: BTreeMap::new(),

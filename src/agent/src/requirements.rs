@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quilt_durable as durable;
 use quilt_network::Missing;
+use quilt_network::dns::ResolvConf;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -54,6 +55,10 @@ impl ContainerOptions {
         if name.len() > 15 || !name.first().is_some_and(u8::is_ascii_alphabetic) || !name.iter().all(is_plain) {
             let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
             return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
+        }
+        if let Some(file) = self.resolv_conf.as_ref().filter(|file| ResolvConf::read(Some(file)).servers.is_empty()) {
+            let reason = format!("expected a file with a line such as nameserver 10.0.0.1, not {}", file.display());
+            return Err(AgentError::Option { option: "--resolv-conf", reason });
         }
         containerd::check_options(self)
     }

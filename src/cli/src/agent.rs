@@ -112,6 +112,9 @@ struct ContainerFlags {
     /// Use VXLAN also to nodes on the same link, for networks that drop packets with the addresses of pods.
     #[arg(long)]
     force_vxlan: bool,
+    /// File with the name servers and search domains for pods, in place of /etc/resolv.conf.
+    #[arg(long, value_name = "FILE")]
+    resolv_conf: Option<PathBuf>,
     /// When pods are evicted; by default `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`. Empty for
     /// never.
     #[arg(long, value_name = "THRESHOLDS")]
@@ -153,6 +156,7 @@ impl ContainerFlags {
             ("--dns-port", self.dns_port.is_some()),
             ("--egress-limit-mbit", self.egress_limit_mbit.is_some()),
             ("--force-vxlan", self.force_vxlan),
+            ("--resolv-conf", self.resolv_conf.is_some()),
             ("--eviction-hard", self.eviction_hard.is_some()),
             ("--image-gc-threshold", self.image_gc_threshold.is_some()),
             ("--system-reserved", !self.system_reserved.is_empty()),
@@ -170,6 +174,7 @@ impl ContainerFlags {
             dns_port: self.dns_port.unwrap_or(default.dns_port),
             egress_limit_mbit: self.egress_limit_mbit.unwrap_or(default.egress_limit_mbit),
             force_vxlan: self.force_vxlan,
+            resolv_conf: self.resolv_conf,
             eviction_hard: self.eviction_hard,
             reserved: self.system_reserved.into_iter().collect(),
             shutdown_grace: self.shutdown_grace_period,

@@ -1,6 +1,7 @@
 //! [`Layout`]: the addresses, ports and names of a node's network that stay the same while its agent runs.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 use quilt_api_types::network::{ClusterNetwork, Protocol};
@@ -32,6 +33,8 @@ pub struct Settings {
     /// 0 means no limit.
     pub egress_limit_mbit: u32,
     pub force_vxlan: bool,
+    /// The file that replaces the host's `/etc/resolv.conf`.
+    pub resolv_conf: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug)]
@@ -125,6 +128,7 @@ impl Layout {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            resolv_conf: None,
         };
         Self { node, pod_cidr: cidr("10.42.0.0/16"), service_cidr: cidr("10.96.0.0/12"), gateway_port: 4430 }
     }

@@ -83,14 +83,18 @@ impl Node {
             Missing::new(error, "run the agent as root, or switch forwarding on: sysctl -w net.ipv4.ip_forward=1")
         })?;
         let mtu = links::create(&layout, &stored.directory).await?.pod_mtu;
+        if let Some(given) = layout.node.mtu.filter(|given| *given > mtu) {
+            warn!("--mtu {given} leaves no room for the headers of VXLAN on the link of this node: Pods get {mtu}");
+        }
 
         let at = |port| SocketAddr::from((layout.bridge_address(), port));
-        let dns = dns::Server::bind(at(layout.node.dns_port)).await.map_err(|error| {
-            Missing::new(
-                format!("cannot serve DNS on {}: {error}", at(layout.node.dns_port)),
-                "choose another --dns-port",
-            )
-        })?;
+        let dns =
+            dns::Server::bind(at(layout.node.dns_port), layout.node.resolv_conf.clone()).await.map_err(|error| {
+                Missing::new(
+                    format!("cannot serve DNS on {}: {error}", at(layout.node.dns_port)),
+                    "choose another --dns-port",
+                )
+            })?;
         let no_port = |error| Missing::new(format!("cannot listen on {}: {error}", at(0)), "start the agent again");
         let listener = TcpListener::bind(at(0)).await.map_err(no_port)?;
         layout.gateway_port = listener.local_addr().map_err(no_port)?.port();

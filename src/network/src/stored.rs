@@ -93,12 +93,14 @@ impl Stored {
         keep_changes(&mut update.nodes, &current.nodes, update.is_delta);
         keep_changes(&mut update.services, &current.services, update.is_delta);
         keep_changes(&mut update.pods, &current.pods, update.is_delta);
+        update.dns.take_if(|dns| current.dns.as_ref() == Some(dns));
         let has_same_ranges = (&update.pod_cidr, &update.service_cidr) == (&current.pod_cidr, &current.service_cidr);
         let has_same_zone = update.zone == current.zone;
         drop(current);
         let mut replaced = ClusterNetwork::default();
         if has_same_ranges
             && has_same_zone
+            && update.dns.is_none()
             && update.nodes.is_empty()
             && update.services.is_empty()
             && update.pods.is_empty()
@@ -173,6 +175,7 @@ fn merge(cluster: &mut ClusterNetwork, delta: ClusterNetwork) -> ClusterNetwork 
         pod_cidr: std::mem::replace(&mut cluster.pod_cidr, delta.pod_cidr),
         service_cidr: std::mem::replace(&mut cluster.service_cidr, delta.service_cidr),
         zone: std::mem::replace(&mut cluster.zone, delta.zone),
+        dns: delta.dns.and_then(|dns| cluster.dns.replace(dns)),
         nodes: entries(&mut cluster.nodes, delta.nodes),
         services: entries(&mut cluster.services, delta.services),
         pods: entries(&mut cluster.pods, delta.pods),

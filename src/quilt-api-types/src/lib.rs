@@ -13,6 +13,7 @@ pub mod agents;
 pub mod backups;
 pub mod clusters;
 pub mod console;
+pub mod dns;
 pub mod history;
 pub mod keys;
 pub mod manifests;

@@ -6,6 +6,8 @@ use std::net::Ipv4Addr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::dns::DnsSettings;
+
 /// The network of a cluster as one node sees it, or its changes since the `ETag` of the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -19,6 +21,9 @@ pub struct ClusterNetwork {
     /// The label `topology.kubernetes.io/zone` of this node. Empty if it has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    /// Absent if the cluster has no such settings, and in a delta: a change of them brings the whole network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns: Option<Box<DnsSettings>>,
     /// The other nodes that have a subnet, by name.
     pub nodes: BTreeMap<String, Option<NodeRoute>>,
     /// By `NAMESPACE/NAME`.

@@ -35,7 +35,7 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
     let replicas: Vec<SocketAddr> =
         layout.replicas.iter().map(|replica| (Ipv4Addr::LOCALHOST, replica.api_port).into()).collect();
-    let resolvers = loopback_resolvers(ResolvConf::read());
+    let resolvers = loopback_resolvers(ResolvConf::read(None));
     let mut servers =
         loopback_servers(&format!("{} {}", proxies().join(" "), registries_file.map(read).unwrap_or_default()));
     servers.extend(replicas.iter().chain(&resolvers));

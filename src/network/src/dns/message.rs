@@ -1,12 +1,12 @@
 //! Turns a query into its response, as bytes. Pure.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use quilt_api_types::network::ClusterNetwork;
 use simple_dns::rdata::{CNAME, OPT, PTR, RData, SOA, SRV, TXT};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
-use super::zone::{DOMAIN, Lookup, Record, look_up};
+use super::zone::{DOMAIN, Lookup, Record, look_up, look_up_host};
 
 /// As in CoreDNS. Also for names that do not exist.
 const TTL_SECS: u32 = 5;
@@ -46,7 +46,14 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
     let Some(Parsed { name, question, edns_bytes }) = parse(query) else {
         return Step::Respond(refuse(query, RCODE::FormatError));
     };
-    let mut lookup = look_up(network, &name);
+    // The other records of a host, such as MX, are those of its name servers.
+    let wants_address = question.as_ref().is_some_and(|it| matches!(it.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA)));
+    let find = |name: &str| match look_up(network, name) {
+        Lookup::Foreign if wants_address => look_up_host(network, name).map_or(Lookup::Foreign, Lookup::Found),
+        lookup => lookup,
+    };
+    let rewritten = network.dns.as_ref().and_then(|dns| dns.rewrite_name(&name)).filter(|other| *other != name);
+    let mut lookup = rewritten.map_or_else(|| find(&name), |other| Lookup::Found(vec![Record::Alias(other)]));
     if lookup == Lookup::Foreign {
         return Step::Forward;
     }
@@ -62,7 +69,7 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
             Lookup::Missing => *response.packet.rcode_mut() = RCODE::NameError,
             Lookup::Found(records) => {
                 if let Some(target) = response.add(&owner, records, wanted) {
-                    (lookup, owner) = (look_up(network, &target), name_of(&target));
+                    (lookup, owner) = (find(&target), name_of(&target));
                     continue;
                 }
             }
@@ -77,6 +84,12 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         return Step::Respond(response.encode());
     }
     Step::Respond(refuse(query, RCODE::ServerFailure))
+}
+
+/// The name servers of the stub domain that a query is for, if there is one.
+pub(super) fn find_stub_servers(network: &ClusterNetwork, query: &[u8]) -> Vec<SocketAddr> {
+    let dns = network.dns.as_ref().filter(|dns| !dns.stub_domains.is_empty());
+    dns.and_then(|dns| Some(dns.find_servers(&parse(query)?.name).to_vec())).unwrap_or_default()
 }
 
 pub(super) fn is_response(message: &[u8]) -> bool {
@@ -184,9 +197,8 @@ impl Response {
         if packet.answers.is_empty() {
             let (mname, rname) = (name_of(&format!("ns.dns.{DOMAIN}")), name_of(&format!("hostmaster.{DOMAIN}")));
             let soa = SOA { mname, rname, serial: 1, refresh: 7200, retry: 1800, expire: 86_400, minimum: TTL_SECS };
-            let is_reverse =
-                packet.questions.iter().any(|it| it.qname.to_string().to_ascii_lowercase().ends_with(".arpa"));
-            let zone = if is_reverse { "in-addr.arpa" } else { DOMAIN };
+            let name = packet.questions.first().map(|it| it.qname.to_string().to_ascii_lowercase()).unwrap_or_default();
+            let zone = ["in-addr.arpa", DOMAIN].into_iter().find(|zone| name.ends_with(zone)).unwrap_or(&name);
             packet.name_servers.push(record_of(name_of(zone), RData::SOA(soa)));
         }
         loop {

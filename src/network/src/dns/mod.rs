@@ -13,6 +13,7 @@ pub use zone::DOMAIN;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::debug;
 
-use self::message::{DATAGRAM_BYTES_MAX, Step, Transport, answer, refuse};
+use self::message::{DATAGRAM_BYTES_MAX, Step, Transport, answer, find_stub_servers, refuse};
 use self::upstream::{Upstream, read_message, write_message};
 
 /// Connections and forwarded queries, of all clients and of one. Each has a socket.
@@ -108,13 +109,13 @@ impl Tasks {
 }
 
 impl Server {
-    /// Listens with UDP and TCP.
+    /// Listens with UDP and TCP. `resolv_conf` replaces the host's.
     ///
     /// # Errors
     /// The port is in use, or the host does not have the address.
-    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub async fn bind(address: SocketAddr, resolv_conf: Option<PathBuf>) -> io::Result<Self> {
         let (udp, tcp) = (UdpSocket::bind(address).await?, TcpListener::bind(address).await?);
-        Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::default() })
+        Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::new(address, resolv_conf) })
     }
 
     /// Serves until the future is dropped. `cluster` is whole, not a delta.
@@ -173,15 +174,16 @@ impl Resolver {
 
     async fn finish(&self, step: Step, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let own = zone::server_address(&self.cluster.borrow());
+        let stub = |query: &[u8]| find_stub_servers(&self.cluster.borrow(), query);
         match step {
             Step::Ignore => None,
             Step::Respond(response) => Some(response),
             Step::Forward => {
-                let response = self.upstream.ask(query, transport, own).await;
+                let response = self.upstream.ask(query, transport, stub(query), own).await;
                 Some(response.unwrap_or_else(|| refuse(query, RCODE::ServerFailure)))
             }
             Step::Complete(response, query) => {
-                Some(response.complete(self.upstream.ask(&query, transport, own).await.as_deref()))
+                Some(response.complete(self.upstream.ask(&query, transport, stub(&query), own).await.as_deref()))
             }
         }
     }

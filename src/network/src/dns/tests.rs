@@ -25,7 +25,10 @@ fn cluster() -> ClusterNetwork {
         "shop/circle": {"external_name": "circle.shop.svc.cluster.local"},
         "shop/outside": {"external_name": "example.com"},
     });
-    let network = json!({"pod_cidr": "10.42.0.0/16", "service_cidr": "10.96.0.0/12", "services": services});
+    let network = json!({"pod_cidr": "10.42.0.0/16", "service_cidr": "10.96.0.0/12", "services": services,
+        "nodes": {"host-2": {"address": "10.0.0.2", "subnet": "10.42.1.0/24"}},
+        "dns": {"hosts": {"nas.home": ["192.0.2.7"]}, "rewrites": {"files.home": "nas.home"},
+            "suffix_rewrites": {"apps": "shop.svc.cluster.local"}}});
     serde_json::from_value(network).expect("a network")
 }
 
@@ -91,6 +94,12 @@ fn names_follow_the_specification() {
         ("3.0.42.10.in-addr.arpa", TYPE::PTR, "10-42-0-3.db~"),
         ("4.0.42.10.in-addr.arpa", TYPE::PTR, "NameError"),
         ("1.2.0.192.in-addr.arpa", TYPE::PTR, "Forward"),
+        ("1.4.100.10.in-addr.arpa", TYPE::PTR, "Forward"),
+        ("host-2", TYPE::A, "10.0.0.2"),
+        ("nas.home", TYPE::AAAA, "NoError"),
+        ("nas.home", TYPE::MX, "Forward"),
+        ("files.home", TYPE::A, "alias nas.home, 192.0.2.7"),
+        ("web.apps", TYPE::A, "alias web~, 10.96.0.50"),
         ("notcluster.local", TYPE::A, "Forward"),
         ("example.com", TYPE::Unknown(60_000), "Forward"),
     ] {
@@ -131,10 +140,14 @@ fn resolv_conf_is_read_as_the_c_library_does() {
 async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<()> {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let (silent, outside) = (UdpSocket::bind(any).await?, UdpSocket::bind(any).await?);
-    let mut server = Server::bind(any).await?;
-    server.upstream.servers = Some(vec![silent.local_addr()?, outside.local_addr()?]);
+    let (server, mut network) = (Server::bind(any, Some("/dev/null".into())).await?, cluster());
+    network
+        .dns
+        .get_or_insert_default()
+        .stub_domains
+        .insert("com".into(), vec![silent.local_addr()?, outside.local_addr()?]);
     let (udp, tcp) = (server.udp.local_addr()?, server.tcp.local_addr()?);
-    tokio::spawn(server.serve(watch::channel(Arc::new(cluster())).1));
+    tokio::spawn(server.serve(watch::channel(Arc::new(network)).1));
     let (client, mut buffer) = (UdpSocket::bind(any).await?, [0; 512]);
     for (name, expected) in
         [("example.com", "192.0.2.1"), ("outside.shop.svc.cluster.local", "alias example.com, 192.0.2.1")]

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,10 +27,11 @@ pub struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// That of the host, as it is now. Empty if there is none.
+    /// This file or else that of the host, as it is now. Empty if there is none.
     #[must_use]
-    pub fn read() -> Self {
-        Self::parse(&String::from_utf8_lossy(&std::fs::read("/etc/resolv.conf").unwrap_or_default()))
+    pub fn read(file: Option<&Path>) -> Self {
+        let file = file.unwrap_or_else(|| Path::new("/etc/resolv.conf"));
+        Self::parse(&String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()))
     }
 
     #[must_use]
@@ -51,28 +53,44 @@ impl ResolvConf {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Upstream {
-    /// Instead of those of the host.
-    pub(super) servers: Option<Vec<SocketAddr>>,
+    /// Where this server listens.
+    address: SocketAddr,
+    resolv_conf: Option<PathBuf>,
     /// Those of the host, and when they were read.
     of_host: Mutex<Option<(Instant, Vec<IpAddr>)>>,
 }
 
 impl Upstream {
+    pub(super) fn new(address: SocketAddr, resolv_conf: Option<PathBuf>) -> Self {
+        Self { address, resolv_conf, of_host: Mutex::default() }
+    }
+
     fn servers_of_host(&self) -> Vec<IpAddr> {
         let mut known = self.of_host.lock().unwrap_or_else(PoisonError::into_inner);
         known.take_if(|(read_at, _)| read_at.elapsed() > REREAD_INTERVAL);
-        known.get_or_insert_with(|| (Instant::now(), ResolvConf::read().servers)).1.clone()
+        known.get_or_insert_with(|| (Instant::now(), ResolvConf::read(self.resolv_conf.as_deref()).servers)).1.clone()
     }
 
     /// The first response of a server. As on the host, each query begins with the first: a later one may not know its names.
-    /// `own` would send the query back.
-    pub(super) async fn ask(&self, query: &[u8], transport: Transport, own: Option<Ipv4Addr>) -> Option<Vec<u8>> {
-        let servers = self.servers.clone().unwrap_or_else(|| {
-            let others = self.servers_of_host().into_iter().filter(|server| Some(*server) != own.map(IpAddr::V4));
-            others.map(|server| SocketAddr::new(server, 53)).collect()
-        });
+    /// Without `servers`, those of the host are asked. `own` would send the query back.
+    pub(super) async fn ask(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        mut servers: Vec<SocketAddr>,
+        own: Option<Ipv4Addr>,
+    ) -> Option<Vec<u8>> {
+        let is_other = |server: &SocketAddr| {
+            let server = SocketAddr::new(server.ip().to_canonical(), server.port());
+            server != self.address && Some(server.ip()) != own.map(IpAddr::V4)
+        };
+        servers.retain(is_other);
+        if servers.is_empty() {
+            servers
+                .extend(self.servers_of_host().into_iter().map(|server| SocketAddr::new(server, 53)).filter(is_other));
+        }
         for server in servers {
             match timeout(TIMEOUT, exchange(server, query, transport)).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok(response) => return Some(response),

@@ -45,6 +45,14 @@ pub(super) fn look_up(network: &ClusterNetwork, name: &str) -> Lookup {
     Lookup::Found(records)
 }
 
+/// The addresses of a host in the cluster's settings, or of a node.
+pub(super) fn look_up_host(network: &ClusterNetwork, name: &str) -> Option<Vec<Record>> {
+    match network.dns.as_ref().and_then(|dns| dns.hosts.get(name)) {
+        Some(addresses) => Some(addresses.iter().copied().map(Record::Address).collect()),
+        None => Some(vec![Record::Address(network.nodes.get(name)?.as_ref()?.address)]),
+    }
+}
+
 fn look_up_in_domain(network: &ClusterNetwork, labels: &[&str]) -> Option<Vec<Record>> {
     match *labels {
         [] | ["svc" | "pod"] | [_, "pod"] => Some(Vec::new()),

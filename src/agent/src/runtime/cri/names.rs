@@ -1,6 +1,7 @@
 //! The hostname, `resolv.conf` and `hosts` file of a pod, as a kubelet makes them.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
 
 use quilt_network::dns::{DOMAIN, ResolvConf};
 
@@ -11,6 +12,9 @@ const LABEL_BYTES_MAX: usize = 63;
 /// The C library ignores further ones.
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
+/// The address of systemd-resolved, and the file with the servers that it asks.
+const SYSTEMD_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+const SYSTEMD_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 
 const LOOPBACK_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n";
@@ -36,8 +40,17 @@ fn full_name(pod: &Pod) -> Option<String> {
 }
 
 /// `server` is the name server of the cluster. A warning follows if name servers were left out.
-pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr) -> (DnsConfig, Option<String>) {
-    let mut config = merge_dns_config(pod, server, ResolvConf::read());
+pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr, resolv_conf: Option<&Path>) -> (DnsConfig, Option<String>) {
+    let mut host = ResolvConf::read(resolv_conf);
+    // Such a Pod may be the cluster's name server itself, so it must not be sent there.
+    if pod.spec.dns_policy == "Default" && !pod.spec.host_network && host.servers == [SYSTEMD_STUB] {
+        let mut servers = ResolvConf::read(Some(SYSTEMD_SERVERS.as_ref())).servers;
+        servers.retain(|server| server.is_ipv4() && !server.is_loopback());
+        if !servers.is_empty() {
+            host.servers = servers;
+        }
+    }
+    let mut config = merge_dns_config(pod, server, host);
     let is_cut = config.servers.len() > SERVERS_MAX;
     config.servers.truncate(SERVERS_MAX);
     let warning =

@@ -165,7 +165,8 @@ impl CriSandbox {
             }
         }
         let attempt = newest.map_or(0, |newest| attempt_of(newest) + 1);
-        let (dns_config, omission) = names::dns_config(&self.pod, self.node.network.dns_address());
+        let (dns_config, omission) =
+            names::dns_config(&self.pod, self.node.network.dns_address(), self.node.network.resolv_conf());
         omission.iter().for_each(|message| self.warn("DNSConfigForming", message));
         let request = api::RunPodSandboxRequest {
             config: Some(api::PodSandboxConfig { dns_config: Some(dns_config), ..self.config(attempt) }),

@@ -2,6 +2,7 @@
 //! who writes or on the cluster's pools.
 
 pub(crate) mod configured;
+mod effects;
 pub(crate) mod escalation;
 pub(crate) mod node_restriction;
 mod parameters;
@@ -88,6 +89,9 @@ pub(super) fn plan(
     let mut host =
         ApiHost { write, view, part, key, stored, has_no_account, claims: Claims::default(), outcome: Outcome::Stored };
     let charged = chain::admit(&mut host, &request, &mut object)?;
+    if part == Part::Main && write.store().api_only.is_none() {
+        effects::warn_of_no_effect(&host, key, &object)?;
+    }
     let mut ops = vec![match (host.outcome, stored) {
         (Outcome::Unchanged, Some((old, _))) => return Ok(WritePlan::Unchanged(old.clone())),
         (Outcome::Removed, _) => Op::delete(key),

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use http::header::IF_NONE_MATCH;
+use quilt_api_types::dns::{self, DnsSettings};
 use quilt_api_types::network::{NodeRoute, PodPolicy};
 use quilt_kube_api::store::cidr::{Ipv4Block, routable};
 use quilt_kube_api::store::index::Index;
 use quilt_kube_api::store::{
-    self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
+    self, CONFIG_MAPS, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
 };
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
@@ -38,6 +39,8 @@ pub(crate) struct Network {
     pods: HashMap<String, NodePods>,
     /// Of the nodes that have one, by name.
     zones: HashMap<String, String>,
+    /// The field `dns` of the document, and its hash.
+    dns: Option<(String, u128)>,
     /// Of nodes and Services.
     changed: watch::Sender<()>,
     follower: Arc<Mutex<()>>,
@@ -88,9 +91,10 @@ impl Network {
         let follower = Arc::clone(&self.follower);
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag of another node, such as an earlier one of this agent, matches nothing. Nor does that of another zone.
+        // The tag of another node, such as an earlier one of this agent, matches nothing. Nor does that of another zone,
+        // or of other settings of DNS.
         let zone = self.zones.get(node).map_or("", String::as_str);
-        let salt = hash(&format!("{}{zone}", agent.node.uid()));
+        let salt = hash(&format!("{}{zone}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
         let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
         let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
         if is_known(headers, &tag) {
@@ -104,8 +108,9 @@ impl Network {
         let [nodes, services, uids] = delta.unwrap_or_else(|| journals.map(|journal| journal.names().collect()));
         let policies = computed.or_else(|| (!uids.is_empty()).then(compute)).unwrap_or_default();
         let pods: BTreeMap<_, _> = uids.into_iter().map(|uid| (uid, policies.get(uid))).collect();
+        let dns = self.dns.as_ref().filter(|_| !is_delta).map_or("", |(text, _)| text);
         let document = format!(
-            r#"{{"is_delta":{is_delta},{zone}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
+            r#"{{"is_delta":{is_delta},{zone}{dns}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
             to_text(&cluster.pod_cidr),
             to_text(&cluster.service_cidr),
             self.nodes.render(nodes.into_iter().filter(|name| *name != node)),
@@ -133,7 +138,8 @@ fn known_digests(headers: &HeaderMap) -> Option<[u128; 3]> {
 
 impl Index for Network {
     fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
-        KINDS.iter().filter_map(|kind| kind.prefix(cluster))
+        let dns = CONFIG_MAPS.key(cluster, dns::CONFIG_MAP.0, dns::CONFIG_MAP.1).map(|key| KeyPrefix::exact(&key));
+        KINDS.iter().filter_map(|kind| kind.prefix(cluster)).chain(dns)
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
@@ -158,6 +164,11 @@ impl Index for Network {
             Some(NAMESPACES) => affected = self.policies.put_namespace(parts.name, value),
             Some(PODS) => affected = self.policies.put_pod(parts.namespace, parts.name, value),
             Some(NETWORK_POLICIES) => affected = self.policies.put_policy(parts.namespace, parts.name, value),
+            None if (parts.namespace, parts.name) == dns::CONFIG_MAP => {
+                let text = value.map(|map| format!(r#""dns":{},"#, to_text(&DnsSettings::read(map).0)));
+                let digest = text.as_deref().map(hash);
+                (self.dns, is_changed) = (text.zip(digest), true);
+            }
             _ => {}
         }
         if is_changed {
