@@ -11,9 +11,6 @@ use tokio::net::UdpSocket;
 
 use crate::error::AgentError;
 
-/// The default of a kubelet.
-const PODS_MAX: u32 = 110;
-
 /// The hostname in lower case, which is the default name of a node.
 pub(crate) fn name() -> Result<String, AgentError> {
     let path = "/proc/sys/kernel/hostname";
@@ -63,9 +60,9 @@ pub(crate) fn has_address(address: IpAddr) -> bool {
 }
 
 /// The capacity of the node, as Kubernetes quantities.
-pub(crate) fn capacity(data_dir: &Path) -> Strings {
+pub(crate) fn capacity(data_dir: &Path, pods_max: u16) -> Strings {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let mut capacity = Strings::from([("cpu".into(), cpus.to_string()), ("pods".into(), PODS_MAX.to_string())]);
+    let mut capacity = Strings::from([("cpu".into(), cpus.to_string()), ("pods".into(), pods_max.to_string())]);
     if let Some(kibibytes) = memory_kib() {
         capacity.insert("memory".into(), format!("{kibibytes}Ki"));
     }

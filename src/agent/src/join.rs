@@ -34,6 +34,8 @@ pub(crate) struct NodeInfo {
     kubelet_cert_sha256: String,
     version: String,
     labels: Strings,
+    taints_json: String,
+    external_address: Option<IpAddr>,
     pub(crate) capacity: Strings,
     /// Where it is less than the capacity.
     pub(crate) allocatable: Option<Strings>,
@@ -52,14 +54,18 @@ impl NodeInfo {
         kubelet_cert_sha256: String,
     ) -> Self {
         let containers = &options.containers;
+        let mut labels = options.labels.clone();
+        labels.entry(well_known::ARCH.to_owned()).or_insert_with(|| well_known::architecture().to_owned());
         Self {
             name,
             address,
             kubelet_port,
             kubelet_cert_sha256,
             version: options.version.clone(),
-            labels: options.labels.clone(),
-            capacity: host::capacity(&options.data_dir),
+            labels,
+            taints_json: json!(options.taints).to_string(),
+            external_address: options.external_address,
+            capacity: host::capacity(&options.data_dir, options.pods_max),
             allocatable: None,
             system: host::system(),
             network: NodeNetwork {
@@ -78,6 +84,9 @@ impl NodeInfo {
             network: self.runs_images.then(|| self.network.clone()),
             gpu_devices: self.runs_images.then(|| gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect()),
             private_ip: Some(self.address.to_string()),
+            public_ip: Some(self.external_address.map(|address| address.to_string()).unwrap_or_default()),
+            labels: Some(self.labels.clone()),
+            taints_json: Some(self.taints_json.clone()),
             agent_version: Some(self.version.clone()),
             capacity: Some(self.capacity.clone()),
             allocatable: self.allocatable.clone(),
@@ -192,8 +201,6 @@ async fn register(
 }
 
 fn body(node: &NodeInfo) -> agents::Registration {
-    let mut labels = node.labels.clone();
-    labels.entry(well_known::ARCH.to_owned()).or_insert_with(|| well_known::architecture().to_owned());
     let NodeNetwork { bridge_name, dns_port, egress_limit_mbit } = node.network.clone();
     // The runtime is opened later, since it needs the subnet of the node.
     let mut report = node.report(String::new());
@@ -204,7 +211,7 @@ fn body(node: &NodeInfo) -> agents::Registration {
         dns_port,
         egress_limit_mbit,
         pod_agent: Some(true),
-        report: NodeReport { labels: Some(labels), ..report },
+        report,
     }
 }
 

@@ -65,6 +65,7 @@ mod runtime;
 mod session;
 mod shared_file;
 mod shutdown;
+mod storage_path;
 mod stored_node;
 mod streaming;
 mod supervisor;
@@ -74,7 +75,7 @@ mod trust;
 mod usage;
 
 pub use error::AgentError;
-pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind};
+pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind, Taint};
 pub use quilt_network::dns::ResolvConf;
 pub use requirements::check_host;
 pub use reset::{Reset, remove_containers};
@@ -196,6 +197,7 @@ async fn serve(
     tasks: &mut JoinSet<()>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), AgentError> {
+    let volumes = storage_path::choose_root(data, options.storage_path.as_deref())?;
     let authority = Authority::read(&options.ca_file, data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
     let control = ControlPlane::new(&servers, &authority.certificates, data.join("replicas.json"))?;
@@ -244,7 +246,7 @@ async fn serve(
     let pods = Arc::new(Pods {
         runtime,
         directory: data.join("pods"),
-        volumes: Directories::new(data.join("volumes"), session.clone()),
+        volumes: Directories::new(volumes, session.clone()),
         sizes: Sizes::default(),
         csi: Arc::new(
             Csi::open(data.join(csi::RECORDS), session.clone()).map_err(AgentError::file(data.join(csi::RECORDS)))?,

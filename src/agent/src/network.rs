@@ -47,10 +47,14 @@ impl Network {
             return Err(AgentError::Option { option: "--address", reason });
         };
         let subnet = data.identity()?.and_then(|identity| identity.allocation["pod_cidr"].as_str()?.parse().ok());
-        let subnet = subnet.ok_or_else(|| AgentError::Content {
+        let subnet: Ipv4Net = subnet.ok_or_else(|| AgentError::Content {
             path: data.join("identity.json"),
             reason: "allocation.pod_cidr is not an IPv4 range".to_owned(),
         })?;
+        let room = subnet.hosts().count().saturating_sub(1);
+        if usize::from(options.pods_max) > room {
+            warn!("--max-pods is {}, but the subnet {subnet} has addresses for only {room} Pods", options.pods_max);
+        }
         let settings = Settings {
             name: session.node_name().to_owned(),
             address,
@@ -60,6 +64,7 @@ impl Network {
             dns_port: options.containers.dns_port,
             egress_limit_mbit: options.containers.egress_limit_mbit,
             force_vxlan: options.containers.force_vxlan,
+            mtu: options.containers.mtu.map(u32::from),
             resolv_conf: options.containers.resolv_conf.clone(),
         };
 

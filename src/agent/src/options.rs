@@ -48,6 +48,13 @@ impl Default for RestartBackoff {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct Taint {
+    pub key: String,
+    pub value: String,
+    pub effect: String,
+}
+
 pub(crate) type PrepareRestart = fn() -> futures::future::BoxFuture<'static, Result<(), String>>;
 
 #[derive(Debug, Clone)]
@@ -72,6 +79,12 @@ pub struct AgentOptions {
     pub metrics_listen: Option<std::net::SocketAddr>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
+    pub taints: Vec<Taint>,
+    /// The address at which clients outside of the nodes' network reach this one.
+    pub external_address: Option<IpAddr>,
+    pub pods_max: u16,
+    /// The directory below which the data of claims is, if not the data directory.
+    pub storage_path: Option<PathBuf>,
     pub on_shutdown: OnShutdown,
     /// Called when the control plane asks for a restart. If it succeeds, the agent ends and leaves its pods running.
     pub prepare_restart: Option<PrepareRestart>,
@@ -105,6 +118,12 @@ pub struct ContainerOptions {
     pub egress_limit_mbit: u32,
     /// Whether nodes on the same link are reached by VXLAN too.
     pub force_vxlan: bool,
+    /// Of the links of Pods. By default it follows from the link of the node.
+    pub mtu: Option<u16>,
+    /// The sysctls that Pods may set besides the safe ones: names, or their beginnings with a `*`.
+    pub unsafe_sysctls: Vec<String>,
+    /// Whether a container that names no seccomp profile gets that of the runtime.
+    pub has_default_seccomp: bool,
     /// The file that replaces the host's `/etc/resolv.conf` for Pods.
     pub resolv_conf: Option<PathBuf>,
     /// When pods are evicted, as a kubelet's `--eviction-hard`: `memory.available<100Mi,nodefs.available<5%`.
@@ -126,6 +145,9 @@ impl Default for ContainerOptions {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            mtu: None,
+            unsafe_sysctls: Vec::new(),
+            has_default_seccomp: true,
             resolv_conf: None,
             eviction_hard: None,
             image_gc_threshold_percent: 85,
@@ -136,6 +158,9 @@ impl Default for ContainerOptions {
 }
 
 impl AgentOptions {
+    /// The default of a kubelet.
+    pub const DEFAULT_PODS_MAX: u16 = 110;
+
     #[must_use]
     pub fn new(
         servers: Vec<String>,
@@ -155,6 +180,10 @@ impl AgentOptions {
             kubelet_port: 0,
             metrics_listen: None,
             labels: BTreeMap::new(),
+            taints: Vec::new(),
+            external_address: None,
+            pods_max: Self::DEFAULT_PODS_MAX,
+            storage_path: None,
             on_shutdown: OnShutdown::default(),
             prepare_restart: None,
             search_path: SEARCH_PATH.to_owned(),

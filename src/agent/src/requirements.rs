@@ -15,7 +15,7 @@ use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::options::{AgentOptions, ContainerOptions, RuntimeKind};
 use crate::runtime::cri::containerd;
-use crate::supervisor;
+use crate::{storage_path, supervisor};
 
 /// A data directory has this file while the host may have containers of its agent.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +85,7 @@ impl AgentOptions {
         {
             return refuse("--name", "a node name must have 1 to 253 characters");
         }
+        storage_path::check_root(&DataDirectory::without_lock(&self.data_dir), self.storage_path.as_deref())?;
         if self.heartbeat.is_zero() {
             return refuse("heartbeat", "the interval must not be zero");
         }

@@ -14,20 +14,22 @@ use crate::logs;
 use crate::mounts;
 use crate::requirements::CriRecord;
 use crate::runtime::cri::{self, containerd};
+use crate::storage_path;
 use crate::supervisor::{self, volumes};
 
 const LOCK: &str = "agent.lock";
 
 /// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
 const OWN_NAMES: &str = "ca.json cni containerd csi devices.json finished gateway.port host.json identity.json \
-    identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart volumes";
+    identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart \
+    storage.json volumes";
 
 /// The data directory of an agent that does not run, and cannot start until this is dropped.
 #[derive(Debug)]
 pub struct Reset {
     path: PathBuf,
     record: Option<CriRecord>,
-    _lock: DataDirectory,
+    data: DataDirectory,
 }
 
 impl Reset {
@@ -45,7 +47,7 @@ impl Reset {
         }
         let lock = DataDirectory::open(path)?;
         let path = path.canonicalize().map_err(AgentError::file(path))?;
-        Ok(Some(Self { record: CriRecord::read(&path)?, path, _lock: lock }))
+        Ok(Some(Self { record: CriRecord::read(&path)?, path, data: lock }))
     }
 
     #[must_use]
@@ -79,6 +81,10 @@ impl Reset {
         } else {
             supervisor::kill_processes(&path.join("pods"));
             done(&format!("ended the processes of all Pods ({pods})"));
+        }
+        // Other nodes may share that disk.
+        if let Ok(Some(root)) = storage_path::read_root(&self.data) {
+            done(&format!("kept {}, which has the data of claims", root.display()));
         }
         let others = delete_own_files(path)?;
         done(&format!("deleted the node's identity, the logs, and the data of all claims ({claims})"));

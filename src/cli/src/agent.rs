@@ -1,5 +1,7 @@
 //! `quiltd agent`: the node agent.
 
+mod node;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -51,7 +53,7 @@ pub(crate) struct Agent {
     #[arg(long, required = true, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Name of the node; the hostname by default.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, visible_alias = "node-name", value_name = "NAME")]
     name: Option<String>,
     /// Directory for the node's identity, its pods and their logs.
     #[arg(long, default_value = DATA_DIR, value_name = "DIR")]
@@ -60,7 +62,7 @@ pub(crate) struct Agent {
     #[arg(long, value_enum, default_value_t = Runtime::Process)]
     runtime: Runtime,
     /// IP address of the node; detected by default.
-    #[arg(long, value_name = "IP")]
+    #[arg(long, visible_alias = "node-ip", value_name = "IP")]
     address: Option<IpAddr>,
     /// Port for logs of containers and connections to them; 0 picks a free one.
     #[arg(long, default_value_t = 0, value_name = "PORT")]
@@ -71,6 +73,8 @@ pub(crate) struct Agent {
     /// What to do with running pods when the agent stops.
     #[arg(long, value_enum, default_value_t = Shutdown::Leave)]
     on_shutdown: Shutdown,
+    #[command(flatten)]
+    node: node::NodeFlags,
     #[command(flatten)]
     containers: ContainerFlags,
 }
@@ -112,6 +116,15 @@ struct ContainerFlags {
     /// Use VXLAN also to nodes on the same link, for networks that drop packets with the addresses of pods.
     #[arg(long)]
     force_vxlan: bool,
+    /// MTU of new pods; by default that of the node's link, less 50 for VXLAN.
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(576..))]
+    mtu: Option<u16>,
+    /// Sysctls that pods may set besides the safe ones, such as `net.core.somaxconn,kernel.msg*`.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = node::parse_sysctl)]
+    allowed_unsafe_sysctls: Vec<String>,
+    /// Run containers that name no seccomp profile without one, as a kubelet does by default.
+    #[arg(long)]
+    no_default_seccomp: bool,
     /// File with the name servers and search domains for pods, in place of /etc/resolv.conf.
     #[arg(long, value_name = "FILE")]
     resolv_conf: Option<PathBuf>,
@@ -156,6 +169,9 @@ impl ContainerFlags {
             ("--dns-port", self.dns_port.is_some()),
             ("--egress-limit-mbit", self.egress_limit_mbit.is_some()),
             ("--force-vxlan", self.force_vxlan),
+            ("--mtu", self.mtu.is_some()),
+            ("--allowed-unsafe-sysctls", !self.allowed_unsafe_sysctls.is_empty()),
+            ("--no-default-seccomp", self.no_default_seccomp),
             ("--resolv-conf", self.resolv_conf.is_some()),
             ("--eviction-hard", self.eviction_hard.is_some()),
             ("--image-gc-threshold", self.image_gc_threshold.is_some()),
@@ -174,6 +190,9 @@ impl ContainerFlags {
             dns_port: self.dns_port.unwrap_or(default.dns_port),
             egress_limit_mbit: self.egress_limit_mbit.unwrap_or(default.egress_limit_mbit),
             force_vxlan: self.force_vxlan,
+            mtu: self.mtu,
+            unsafe_sysctls: self.allowed_unsafe_sysctls,
+            has_default_seccomp: !self.no_default_seccomp,
             resolv_conf: self.resolv_conf,
             eviction_hard: self.eviction_hard,
             reserved: self.system_reserved.into_iter().collect(),
@@ -231,6 +250,7 @@ impl Agent {
         let (cluster, ca) = (self.cluster.unwrap_or_default(), self.ca.unwrap_or_default());
         let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
         options.join_token_file = self.join_token_file;
+        self.node.fill_options(&mut options)?;
         options.name = self.name;
         options.address = self.address;
         options.kubelet_port = self.kubelet_port;

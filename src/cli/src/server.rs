@@ -75,7 +75,7 @@ pub(crate) struct Server {
     peer_advertise: Option<String>,
     /// Additional name or IP address for this replica's certificate; repeatable. For all replicas, use quiltd operator
     /// endpoint.
-    #[arg(long, env = "QUILTD_NAME", value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
+    #[arg(long, visible_alias = "tls-san", env = "QUILTD_NAME", value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
     name: Vec<String>,
     /// URL of any replica of the control plane to join; ignored once this replica has joined.
     #[arg(long, env = "QUILTD_JOIN", requires = "token_file", conflicts_with_all = ["id", "initial_cluster"], value_parser = tls_address, value_name = "URL")]

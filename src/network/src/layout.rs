@@ -33,6 +33,8 @@ pub struct Settings {
     /// 0 means no limit.
     pub egress_limit_mbit: u32,
     pub force_vxlan: bool,
+    /// Of the links of Pods, for a path that is narrower than the link of the node.
+    pub mtu: Option<u32>,
     /// The file that replaces the host's `/etc/resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
 }
@@ -128,6 +130,7 @@ impl Layout {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            mtu: None,
             resolv_conf: None,
         };
         Self { node, pod_cidr: cidr("10.42.0.0/16"), service_cidr: cidr("10.96.0.0/12"), gateway_port: 4430 }

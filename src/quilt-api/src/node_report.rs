@@ -30,6 +30,8 @@ use super::view::node as view;
 const FACT_BYTES_MAX: usize = 48 << 10;
 /// Size of an agent's version.
 const VERSION_BYTES_MAX: usize = 1 << 10;
+/// The external address that the agent has reported last.
+const REPORTED_ADDRESS: [&str; 3] = ["metadata", "annotations", "quilt.sh/reported-address"];
 
 /// The fields of one report; `None` keeps the old value.
 #[derive(Debug, Default)]
@@ -70,7 +72,8 @@ impl NodeReport {
         faults.finish()?;
         let not_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         Ok(Self {
-            public_ip: not_empty(sent.public_ip),
+            // An agent that describes its whole node takes back its own address with an empty one.
+            public_ip: sent.public_ip.filter(|address| !address.is_empty() || sent.system.is_some()),
             private_ip: not_empty(sent.private_ip),
             agent_version: not_empty(sent.agent_version),
             labels: sent.labels.or(labels),
@@ -99,6 +102,7 @@ impl NodeReport {
     pub(crate) fn check(&self) -> Result<(), Problem> {
         for (field, address) in [("public_ip", &self.public_ip), ("private_ip", &self.private_ip)] {
             if let Some(address) = address
+                && !address.is_empty()
                 && address.parse::<IpAddr>().is_err()
             {
                 let expected = ["an IP address"];
@@ -210,10 +214,16 @@ impl NodeReport {
         if self.private_ip.is_none() && self.public_ip.is_none() {
             return;
         }
+        // An address that somebody else has set stays.
+        let is_own = field::text(node, &REPORTED_ADDRESS) == view::address(node, "ExternalIP");
+        let public_ip = self.public_ip.clone().filter(|address| is_own || !address.is_empty());
+        if let Some(address) = self.public_ip.as_ref().filter(|_| self.system.software.is_some()) {
+            field::set_or_remove(node, &REPORTED_ADDRESS, (!address.is_empty()).then(|| json!(address)));
+        }
         let kept = |new: &Option<String>, kind| new.clone().or_else(|| view::address(node, kind).map(str::to_owned));
         let found = [
             ("InternalIP", kept(&self.private_ip, "InternalIP")),
-            ("ExternalIP", kept(&self.public_ip, "ExternalIP")),
+            ("ExternalIP", kept(&public_ip, "ExternalIP").filter(|address| !address.is_empty())),
             ("Hostname", kept(&None, "Hostname")),
         ];
         let addresses: Vec<Value> = found
@@ -432,6 +442,16 @@ mod tests {
             json!({"network": {"bridge_name": "b", "dns_port": 53, "egress_limit_mbit": -1}}),
         ] {
             assert!(unchecked(&bad).check().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_agent_takes_back_only_its_own_external_address() {
+        let mut node = json!({"status": {"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]}});
+        for (sent, expected) in [("", Some("192.0.2.1")), ("192.0.2.2", Some("192.0.2.2")), ("", None)] {
+            let system = SystemReport { software: Some(agents::SystemInfo::default()), ..SystemReport::default() };
+            NodeReport { public_ip: Some(sent.to_owned()), system, ..NodeReport::default() }.apply_addresses(&mut node);
+            assert_eq!(view::address(&node, "ExternalIP"), expected);
         }
     }
 }

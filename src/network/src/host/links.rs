@@ -124,7 +124,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         let what = format!("the host has a link {bridge} that the agent has not made");
         return Err(Missing::new(what, "choose another --bridge-name"));
     }
-    let uplink = find_uplink(&links, node.address)?;
+    let mut uplink = find_uplink(&links, node.address)?;
+    uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
     let (own, mac) = (Ipv4Net::from(layout.bridge_address()), mac_address(node.subnet));
     let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
         let is_wanted = match link.name.as_str() {

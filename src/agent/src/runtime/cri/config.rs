@@ -27,6 +27,7 @@ pub(super) struct NodeSettings {
     pub(super) cgroups: Cgroups,
     pub(super) memory_bytes: i64,
     pub(super) features: NodeFeatures,
+    pub(super) has_default_seccomp: bool,
 }
 
 impl NodeSettings {
@@ -75,7 +76,10 @@ pub(super) fn of_container(
 ) -> Result<api::ContainerConfig, StartError> {
     let (pod, container) = (&*attempt.pod, attempt.container);
     let target = config.target.as_deref().map(bare_id);
-    let security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
+    let mut security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
+    if let (Ok(context), false) = (&mut security, node.has_default_seccomp) {
+        security::lift_default_seccomp(pod, container, context);
+    }
     let mut labels = labels(node, pod);
     labels.insert("io.kubernetes.container.name".to_owned(), container.name.clone());
     let variable = |(key, value): (&String, &String)| api::KeyValue { key: key.clone(), value: value.clone() };
@@ -198,6 +202,7 @@ pub(super) mod tests {
 
     fn node() -> NodeSettings {
         NodeSettings {
+            has_default_seccomp: true,
             data_dir: "/data".into(),
             cgroups: Cgroups::new(Path::new("/data"), false),
             memory_bytes: 1,

@@ -82,6 +82,7 @@ struct Node {
     runtime_name: String,
     has_own_containerd: bool,
     has_apparmor: bool,
+    unsafe_sysctls: Vec<String>,
     log_bytes_max: u64,
     sandbox_starts: Arc<Semaphore>,
     root_weighed: OnceCell<()>,
@@ -90,7 +91,7 @@ struct Node {
 
 impl Node {
     fn admit(&self, pod: &Pod) -> Result<(), StartError> {
-        security::admit(pod, self.has_apparmor, self.settings.features.supplemental_groups_policy)
+        security::admit(pod, &self.unsafe_sysctls, self.has_apparmor, self.settings.features.supplemental_groups_policy)
     }
 }
 
@@ -135,10 +136,12 @@ impl CriRuntime {
                 memory_bytes: i64::try_from(memory_kib * 1024).unwrap_or(i64::MAX),
                 data_dir,
                 features,
+                has_default_seccomp: options.containers.has_default_seccomp,
             },
             runtime_name: version.runtime_name,
             has_own_containerd: options.containers.socket.is_none(),
             has_apparmor: apparmor.starts_with('Y'),
+            unsafe_sysctls: options.containers.unsafe_sysctls.clone(),
             log_bytes_max: options.log_bytes_max,
             sandbox_starts: Arc::new(Semaphore::new(SANDBOX_STARTS_MAX.into())),
             root_weighed: OnceCell::new(),

@@ -44,13 +44,20 @@ const SAFE_SYSCTLS: [&str; 12] = [
 /// Followed by the name of a container. The field `appArmorProfile` has replaced it.
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// Refuses a Pod that asks for a protection which it would not get, or for a sysctl that is not safe.
-pub(super) fn admit(pod: &Pod, has_apparmor: bool, has_strict_groups: bool) -> Result<(), StartError> {
+/// Refuses a Pod that asks for a protection which it would not get, or for a sysctl that is neither safe nor `allowed`.
+pub(super) fn admit(
+    pod: &Pod,
+    allowed: &[String],
+    has_apparmor: bool,
+    has_strict_groups: bool,
+) -> Result<(), StartError> {
     let refuse = |reason, message: &str| Err(StartError { reason, message: message.to_owned() });
     let spec = &pod.spec;
     for name in sysctls(pod).keys() {
+        let matches =
+            |pattern: &String| pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start));
         let problem = match name.starts_with("net.") {
-            _ if !SAFE_SYSCTLS.contains(&name.as_str()) => "not allowlisted",
+            _ if !SAFE_SYSCTLS.contains(&name.as_str()) && !allowed.iter().any(matches) => "not allowlisted",
             true if spec.host_network => "not allowed with host net enabled",
             false if spec.host_ipc => "not allowed with host ipc enabled",
             _ => continue,
@@ -137,6 +144,13 @@ pub(super) fn of_container(
         context.run_as_username.clone_from(&image.username);
     }
     Ok(context)
+}
+
+/// Takes the runtime's seccomp profile from a container that has not asked for one.
+pub(super) fn lift_default_seccomp(pod: &Pod, container: &Container, context: &mut api::LinuxContainerSecurityContext) {
+    if effective(pod, container).seccomp_profile.is_none() {
+        context.seccomp = Some(profile("Unconfined", ""));
+    }
 }
 
 fn effective(pod: &Pod, container: &Container) -> ProcessSecurity {
@@ -330,8 +344,15 @@ mod tests {
                 Some("SupplementalGroupsPolicyNotSupported"),
             ),
         ] {
-            assert_eq!(admit(&pod(&spec), false, false).err().map(|error| error.reason), expected, "{spec}");
+            assert_eq!(admit(&pod(&spec), &[], false, false).err().map(|error| error.reason), expected, "{spec}");
         }
-        assert!(admit(&pod(&apparmor("RuntimeDefault")), true, false).is_ok());
+        assert!(admit(&pod(&apparmor("RuntimeDefault")), &[], true, false).is_ok());
+        for (pattern, host_network, is_admitted) in
+            [("net.core.*", false, true), ("net.core.*", true, false), ("net.core.so", false, false)]
+        {
+            let sysctls = json!([{"name": "net/core/somaxconn", "value": "9"}]);
+            let pod = pod(&json!({"hostNetwork": host_network, "securityContext": {"sysctls": sysctls}}));
+            assert_eq!(admit(&pod, &[pattern.to_owned()], false, false).is_ok(), is_admitted, "{pattern}");
+        }
     }
 }
