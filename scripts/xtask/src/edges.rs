@@ -149,12 +149,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/host/src/",
-        "options ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version",
+        "options add_ons ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version",
     ),
     (
         "src/cli/src/",
         "reference man_pages completions setup config arguments cluster undo restore operator init dev ui envtest login \
-         setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement manifest \
+         setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement add_on manifest \
          history token status backup_status image version listing follow scope find confirm format client discovery",
     ),
     (
@@ -165,7 +165,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/server/src/",
-        "reference assemble operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
+        "reference assemble add_ons operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
     ),
 ];
 

@@ -2,6 +2,7 @@
 //! completions.
 #![forbid(unsafe_code)]
 
+mod add_on;
 mod agent;
 mod arguments;
 mod backup_status;
@@ -101,6 +102,7 @@ enum Command {
     Apply(manifest::Apply),
     Diff(manifest::Diff),
     Export(manifest::Export),
+    Addon(add_on::AddOn),
     History(history::History),
     Undo(undo::Undo),
     Restore(restore::Restore),
@@ -221,6 +223,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, servers: Servers) -> anyhow::Result<
         Command::Apply(command) => command.run(),
         Command::Diff(command) => command.run(),
         Command::Export(command) => command.run(),
+        Command::Addon(command) => command.run(),
         Command::History(command) => command.run(),
         Command::Undo(command) => command.run(),
         Command::Restore(command) => command.run(),

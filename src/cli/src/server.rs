@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use quilt_host::add_ons::BuiltIn;
 use quilt_host::audit::AuditLog;
 use quilt_host::config::Role;
 use quilt_host::exit::Failure;
@@ -104,6 +105,12 @@ pub(crate) struct Server {
     /// repeatable. Without it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
+    /// Built-in add-on for the built-in cluster, which is applied again when an upgrade changes it; repeatable.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME")]
+    addon: Vec<BuiltIn>,
+    /// Directory of manifests for the built-in cluster. Each file is applied when it is new or changed.
+    #[arg(long, value_name = "DIR")]
+    addon_dir: Option<PathBuf>,
     #[command(flatten)]
     pub(super) ranges: RangeFlags,
     #[command(flatten)]
@@ -247,6 +254,8 @@ impl Server {
             },
             members,
             ranges,
+            add_ons: self.addon,
+            add_on_dir: self.addon_dir,
             start: if joined.is_some() { Start::Join } else { Start::Bootstrap },
             names: self.name,
             kv_api: self.kv_api.into(),

@@ -2,6 +2,7 @@
 //! directory, files of backups and of the audit log, and the rules of a restart.
 #![forbid(unsafe_code)]
 
+pub mod add_ons;
 pub mod audit;
 pub mod backup_files;
 pub mod config;

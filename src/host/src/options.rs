@@ -12,6 +12,7 @@ use quilt_kube_api::control_plane::PemPair;
 use quilt_proto::ReplicaId;
 use rustls::server::danger::ClientCertVerifier;
 
+use crate::add_ons::BuiltIn;
 use crate::audit;
 use crate::identity::first_start::Ranges;
 use crate::identity::names::{self, host_of};
@@ -39,6 +40,9 @@ pub struct Options {
     pub members: Vec<(ReplicaId, String)>,
     pub start: Start,
     pub ranges: Ranges,
+    /// What is applied to the built-in cluster: manifests in this program, and a directory of further ones.
+    pub add_ons: Vec<BuiltIn>,
+    pub add_on_dir: Option<PathBuf>,
     /// Additional names for the serving certificate.
     pub names: Vec<String>,
     pub kv_api: KvApi,
@@ -66,10 +70,7 @@ impl Options {
 
     /// The names that the flags ask for in the serving certificate.
     pub fn own_names(&self) -> Vec<String> {
-        let mut names = names::configured(self.listen, self.advertise, self.peer_address(), &self.names);
-        // The first Pods need not wait for the next renewal.
-        names.extend(self.ranges.services.map(|range| range.address(1).to_string()));
-        names
+        names::configured(self.listen, self.advertise, self.peer_address(), &self.names)
     }
 }
 

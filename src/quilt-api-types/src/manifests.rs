@@ -115,6 +115,8 @@ pub struct Issue {
 
 /// The code of the warning that the changes of some objects are left out.
 pub const DIFF_SHORTENED: &str = "DIFF_SHORTENED";
+/// The code of the warning that an object which exists becomes part of the application.
+pub const ADOPTED: &str = "ADOPTED";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

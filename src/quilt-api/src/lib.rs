@@ -86,6 +86,7 @@ use self::sender::{
 use self::volume_backups::restic::{self, Transfers};
 
 pub use self::deletion::sweep::sweep_clusters;
+pub use self::manifests::add_on::AddOn;
 pub use self::openapi::{OperatorRoute, operator_routes};
 pub use self::volume_backups::{BackupStore, StoreKeys, StoredFile};
 

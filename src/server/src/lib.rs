@@ -2,6 +2,7 @@
 //! services that need the host: operator routes, scheduled backups, the floating address and the web console.
 #![forbid(unsafe_code)]
 
+mod add_ons;
 mod assemble;
 mod backup;
 mod connections;

@@ -88,10 +88,12 @@ pub enum Feature {
     VolumeBackups,
     /// A cluster has its own range for Services. Earlier releases would lack the address of its API in their certificates.
     ServiceRanges,
+    /// Replicas apply add-ons, and record which version each has applied. Earlier releases do not have these records.
+    AddOns,
 }
 
 impl Feature {
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -123,6 +125,7 @@ impl Feature {
         Self::Commands,
         Self::VolumeBackups,
         Self::ServiceRanges,
+        Self::AddOns,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -156,7 +159,7 @@ impl Feature {
             | Self::Undelete
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
-            Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges => 3,
+            Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges | Self::AddOns => 3,
         }
     }
 

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::issue::{Issue, Subject};
 
 /// The kinds that are planned first, because other objects may need them.
-const FIRST: [&str; 4] = ["Namespace", "CustomResourceDefinition", "PriorityClass", "ServiceAccount"];
+const FIRST: [&str; 5] = ["Namespace", "CustomResourceDefinition", "PriorityClass", "ServiceAccount", "IngressClass"];
 
 /// The position of a kind in the order in which objects are planned and exported.
 pub(super) fn rank(kind: &str) -> usize {
@@ -75,6 +75,9 @@ pub(super) fn unknown_kind(subject: &Subject, api_version: &str) -> Issue {
     let known: Vec<&Arc<Kind>> = known.filter(|kind| is_applied(kind)).collect();
     let versions: Vec<String> = known.iter().map(|kind| kind.api_version()).collect();
     match known.first() {
+        None if group == "helm.cattle.io" => {
+            issue.hint("this kind belongs to k3s: install the chart with helm upgrade --install")
+        }
         None => issue.hint("a custom resource needs its CustomResourceDefinition, in the cluster or in the manifest"),
         Some(kind) if kind.kind == subject.kind => issue.hint(&format!("use apiVersion {}", versions.join(" or "))),
         Some(kind) => issue.hint(&format!("write {} with apiVersion {}", kind.kind, versions.join(" or "))),

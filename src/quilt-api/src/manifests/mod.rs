@@ -2,6 +2,7 @@
 //!
 //! Parsing and planning a manifest may take long, so it happens where it delays no other request.
 
+pub(crate) mod add_on;
 mod apply;
 mod document;
 mod export;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quilt_api_types::manifests::Action;
+use quilt_api_types::manifests::{ADOPTED, Action};
 use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::Api;
 use quilt_kube_api::access::Authorized;
@@ -370,7 +370,7 @@ impl Planner<'_> {
             }
             None => {
                 let message = "it exists already, and now becomes part of the application";
-                warnings.push(subject.issue("ADOPTED", "", message));
+                warnings.push(subject.issue(ADOPTED, "", message));
             }
         }
         if metadata::is_deleting(old) {

@@ -35,6 +35,9 @@ mod tests {
 
     fn options(listen: &str, advertise: Option<&str>, own: &str) -> Options {
         Options {
+            ranges: quilt_host::identity::first_start::Ranges::default(),
+            add_ons: Vec::new(),
+            add_on_dir: None,
             id: ReplicaId(2),
             data_dir: "/nowhere".into(),
             listen: listen.parse().expect("an address"),

@@ -274,6 +274,7 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     tasks.spawn(|stop| quilt_kube_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
     tasks.spawn(|stop| quilt_api::sweep_clusters(Arc::clone(api), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
+    tasks.spawn_until_stop(crate::add_ons::run(Arc::clone(api), options.add_ons.clone(), options.add_on_dir.clone()));
     tasks.spawn_until_stop(log_leadership(replica.clone()));
 }
 

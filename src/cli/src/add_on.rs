@@ -1,0 +1,154 @@
+//! `quiltd addon`: the manifests that come with this program.
+
+use clap::{Subcommand, ValueEnum};
+use quilt_api_types::manifests::{ADOPTED, Action, Apply, Differences, Manifest, ManifestObject, Resource, Resources};
+use quilt_host::add_ons::BuiltIn;
+use quilt_host::exit::{Failure, hinted};
+use quilt_host::output;
+use quilt_values::{field, manifest};
+use reqwest::Method;
+use serde::Serialize;
+use serde::de::IgnoredAny;
+
+use crate::client::block_on;
+use crate::confirm::Confirm;
+use crate::format::{Output, resource};
+use crate::scope::{Scope, TenantCluster, is_missing};
+
+/// Enable and disable add-ons, such as an ingress controller.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  quiltd addon enable traefik\n  quiltd addon list")]
+pub(crate) struct AddOn {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the built-in add-ons, and whether the cluster has them.
+    #[command(after_help = "Examples:\n  quiltd addon list\n  quiltd addon list --cluster prod -o json")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Create the objects of an add-on in one transaction, or update them to the version in this program.
+    #[command(after_help = "Examples:\n  quiltd addon enable traefik\n  quiltd addon enable traefik --cluster prod")]
+    Enable {
+        /// Name of the add-on.
+        name: BuiltIn,
+    },
+    /// Delete the objects of an add-on. Its CRDs stay, with your objects of their kinds. Asks for confirmation.
+    #[command(after_help = "Examples:\n  quiltd addon disable traefik --yes")]
+    Disable {
+        /// Name of the add-on.
+        name: BuiltIn,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Print the manifest of an add-on. If you apply a copy, leave out the CRDs that the cluster has.
+    #[command(after_help = "Examples:\n  quiltd addon show traefik > traefik.yaml")]
+    Show {
+        /// Name of the add-on.
+        name: BuiltIn,
+    },
+}
+
+#[derive(Serialize)]
+struct List {
+    addons: Vec<Listed>,
+}
+
+#[derive(Serialize)]
+struct Listed {
+    name: String,
+    enabled: bool,
+}
+
+impl AddOn {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        block_on(Box::pin(async {
+            match &self.verb {
+                Verb::List { output } => list(&self.scope.open().await?, output).await,
+                Verb::Enable { name } => enable(&self.scope.open().await?, *name).await,
+                Verb::Disable { name, confirm } => disable(&self.scope.open().await?, *name, *confirm).await,
+                Verb::Show { name } => name.render(|_| false).map(|manifest| output::line(manifest.trim_end())),
+            }
+        }))
+    }
+}
+
+/// The objects of an add-on in the cluster, without its CRDs. A user's copy of one has its label too, but another name.
+async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<Vec<Resource>> {
+    let path = format!("/api/k8s/resources?cluster_id={}&application={}", cluster.id, add_on.application());
+    let (Resources { mut resources }, own) =
+        (cluster.session.get(&path).await?, manifest::read(&add_on.render(|_| true)?)?);
+    resources.retain(|Resource { object, .. }| {
+        own.iter().map(|document| &document.parsed.value).any(|own| {
+            let namespace = field::text(own, &["metadata", "namespace"]);
+            own["kind"] == object.kind
+                && own["metadata"]["name"] == object.name
+                && namespace == object.namespace.as_deref()
+        })
+    });
+    Ok(resources)
+}
+
+async fn list(cluster: &TenantCluster, format: &Output) -> anyhow::Result<()> {
+    let mut addons = Vec::new();
+    for add_on in BuiltIn::value_variants() {
+        addons.push(Listed {
+            name: add_on.name().to_owned(),
+            enabled: !list_objects(cluster, *add_on).await?.is_empty(),
+        });
+    }
+    format.show(&List { addons }, |list| {
+        let row = |it: &Listed| vec![it.name.clone(), if it.enabled { "enabled" } else { "disabled" }.to_owned()];
+        output::table(&["NAME", "STATE"], &list.addons.iter().map(row).collect::<Vec<_>>());
+    })
+}
+
+fn name_object(object: &ManifestObject) -> String {
+    format!("{}/{}", resource(&object.api_version, &object.kind), object.name)
+}
+
+async fn enable(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<()> {
+    let crds = cluster.metadata("apis/apiextensions.k8s.io/v1/customresourcedefinitions").await?;
+    let manifest = Manifest {
+        manifest: add_on.render(|name| crds.iter().any(|crd| crd["name"] == name))?,
+        cluster_id: cluster.id.clone(),
+        application: Some(add_on.application()),
+        ..Manifest::default()
+    };
+    let planned: Differences = cluster.session.request(&Method::POST, "/api/k8s/diff", &manifest).await?;
+    if planned.warnings.iter().any(|warning| warning.code == ADOPTED) {
+        let taken: Vec<_> =
+            planned.diff.iter().filter(|it| it.action == Action::Update).map(|it| name_object(&it.object)).collect();
+        let error = Failure::Refused(format!("another installation has objects of the add-on: {}", taken.join(", ")));
+        return Err(hinted(error, "keep that installation, or remove it first"));
+    }
+    let Apply { differences, .. } = cluster.session.request(&Method::POST, "/api/k8s/apply", &manifest).await?;
+    differences.warnings.iter().for_each(|warning| output::note(&format!("warning: {}", warning.message)));
+    let errors: Vec<&str> = differences.errors.iter().map(|error| error.message.as_str()).collect();
+    anyhow::ensure!(errors.is_empty(), "nothing was changed: {}", errors.join("\n"));
+    output::line(&format!("enabled the add-on {}; its Pods are in the namespace kube-system", add_on.name()));
+    Ok(())
+}
+
+async fn disable(cluster: &TenantCluster, add_on: BuiltIn, confirm: Confirm) -> anyhow::Result<()> {
+    let objects = list_objects(cluster, add_on).await?;
+    if !objects.is_empty() {
+        let names: Vec<String> = objects.iter().map(|it| name_object(&it.object)).collect();
+        confirm.ask(&format!("Delete {}?", names.join(", ")))?;
+    }
+    for Resource { id, .. } in objects {
+        let path = format!("/api/k8s/resources/{id}?cluster_id={}", cluster.id);
+        match cluster.session.request::<IgnoredAny>(&Method::DELETE, &path, &()).await {
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ => {}
+        }
+    }
+    output::line(&format!("disabled the add-on {}; its CRDs stay", add_on.name()));
+    Ok(())
+}

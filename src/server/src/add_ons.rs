@@ -1,0 +1,152 @@
+//! Applies the add-ons of this replica to the built-in cluster, when they are new and whenever their files change.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures::future::{OptionFuture, join_all};
+use quilt_api::AddOn;
+use quilt_host::add_ons::BuiltIn;
+use quilt_host::{exit, input, secret};
+use quilt_kube_api::Api;
+use quilt_kube_api::store::cluster_kinds;
+use quilt_proto::{ClusterId, Key};
+use quilt_raft::{Consistency, Feature};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+/// A file is applied once two scans have read the same, since it may still be written.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// What has failed may need another add-on first, or a webhook that does not run yet.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Of the objects of all files, so that an object can move to another file.
+const APPLICATION: &str = "addon-files";
+
+/// What is known of a file.
+#[derive(Default)]
+struct Seen {
+    version: String,
+    is_edited: bool,
+    /// `None` once that version is applied.
+    due: Option<Instant>,
+    error: LastError,
+}
+
+/// Logs an error only if it is new.
+#[derive(Default)]
+struct LastError(String);
+
+impl LastError {
+    fn log(&mut self, name: &str, error: &anyhow::Error) {
+        let error = exit::text(error);
+        if error != self.0 {
+            warn!(name, error, "cannot apply an add-on: retrying");
+            self.0 = error;
+        }
+    }
+}
+
+pub(crate) async fn run(api: Arc<Api>, built_in: Vec<BuiltIn>, directory: Option<PathBuf>) {
+    if built_in.is_empty() && directory.is_none() {
+        return;
+    }
+    info!("add-ons are applied once all replicas have a release that supports them");
+    api.replica.activation(Feature::AddOns).await;
+    let files = OptionFuture::from(directory.map(|directory| follow_directory(&api, directory)));
+    tokio::join!(join_all(built_in.into_iter().map(|add_on| keep_applying(&api, add_on))), files);
+}
+
+async fn apply(api: &Arc<Api>, add_on: AddOn) -> anyhow::Result<()> {
+    let name = add_on.name.clone();
+    match add_on.apply(api).await.map_err(|problem| anyhow::anyhow!("{problem}"))? {
+        Some(warnings) => {
+            info!(name, "applied an add-on");
+            warnings.iter().for_each(|warning| warn!(name, "add-on: {warning}"));
+        }
+        None => info!(name, "skipped an add-on: this version was applied before"),
+    }
+    Ok(())
+}
+
+async fn keep_applying(api: &Arc<Api>, add_on: BuiltIn) {
+    let mut last = LastError::default();
+    // A new control plane has no cluster yet.
+    tokio::time::sleep(SCAN_INTERVAL).await;
+    while let Err(error) = apply_built_in(api, add_on).await {
+        last.log(add_on.name(), &error);
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn apply_built_in(api: &Arc<Api>, add_on: BuiltIn) -> anyhow::Result<()> {
+    let view = api.replica.read(Consistency::Linearizable, RETRY_INTERVAL).await?;
+    let manifest = add_on.render(|name| {
+        let key = Key::new(ClusterId::built_in().as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", name);
+        key.is_ok_and(|key| matches!(view.revision_of(&key), Ok(Some(_))))
+    })?;
+    let (name, version) = (add_on.name().to_owned(), secret::sha256_hex(&add_on.render(|_| false)?));
+    apply(api, AddOn { name, application: add_on.application(), manifest, version, is_edited: false, adopts: false })
+        .await
+}
+
+async fn follow_directory(api: &Arc<Api>, directory: PathBuf) {
+    let (mut known, mut has_scanned, mut last) = (BTreeMap::<String, Seen>::new(), false, LastError::default());
+    loop {
+        let path = directory.clone();
+        match tokio::task::spawn_blocking(move || read_directory(&path)).await.unwrap_or_else(|error| Err(error.into()))
+        {
+            Ok(files) => {
+                known.retain(|name, _| files.contains_key(name));
+                for (name, text) in files {
+                    let seen = known.entry(name.clone()).or_default();
+                    if let Err(error) = async { seen.follow(api, &name, text?, has_scanned).await }.await {
+                        seen.error.log(&name, &error);
+                    }
+                }
+                has_scanned = true;
+            }
+            Err(error) => last.log(&directory.to_string_lossy(), &error.context("cannot read --addon-dir")),
+        }
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+}
+
+impl Seen {
+    /// Notes a new version of the file, or applies the known one if that is due.
+    async fn follow(&mut self, api: &Arc<Api>, name: &str, manifest: String, has_scanned: bool) -> anyhow::Result<()> {
+        let (version, now) = (secret::sha256_hex(&manifest), Instant::now());
+        if version != self.version {
+            *self = Self { version, is_edited: has_scanned, due: Some(now), error: LastError::default() };
+        } else if self.due.is_some_and(|due| due <= now) {
+            self.due = Some(now + RETRY_INTERVAL);
+            let (name, application) = (name.to_owned(), APPLICATION.to_owned());
+            apply(api, AddOn { name, application, manifest, version, is_edited: self.is_edited, adopts: true }).await?;
+            self.due = None;
+        }
+        Ok(())
+    }
+}
+
+/// The text of each file, by its name.
+fn read_directory(directory: &Path) -> anyhow::Result<BTreeMap<String, anyhow::Result<String>>> {
+    let mut files = BTreeMap::new();
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // Editors leave such files.
+        if !name.starts_with('.') && !name.ends_with('~') {
+            files.insert(name, read_file(&entry.path()));
+        }
+    }
+    Ok(files)
+}
+
+fn read_file(path: &Path) -> anyhow::Result<String> {
+    let ending = path.extension().unwrap_or_default().to_ascii_lowercase();
+    let is_manifest = path.is_file() && ["yaml", "yml", "json"].iter().any(|known| ending == *known);
+    ensure!(is_manifest, "expected a file whose name ends with .yaml, .yml or .json");
+    input::read(path)
+}
