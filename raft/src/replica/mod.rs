@@ -358,8 +358,9 @@ impl Replica {
             |member: &&Member| leadership.held().is_some() && !member.voter && member.last_heard_ms.is_none();
         let unreached = members.iter().filter(is_unreached).map(|Member { id, address, .. }| {
             format!(
-                "replica {id} has not answered at {address}: start it; if that address is wrong, run quiltd operator \
-                 raft remove {id}, and let it join again with an empty directory and the right --peer-advertise"
+                "replica {id} has not answered at {address}: start it, and open that port in its firewall; if that \
+                 address is wrong, run quiltd operator raft remove {id}, and let it join again with an empty directory \
+                 and the right --peer-advertise"
             )
         });
         let mut clocks = inner.peers.wall_clocks();

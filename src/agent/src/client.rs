@@ -248,10 +248,14 @@ impl ControlPlane {
             replica.mark_failed(&format!("HTTP status {status}"));
         }
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            let first = response.chunk().await.ok().flatten().unwrap_or_default();
+            let why = serde_json::from_slice(&first)
+                .map(|body: ErrorBody| format!(": {:.300}", body.error))
+                .unwrap_or_default();
             // 503 guarantees that the request has no effect. Other 5xx do not.
             return Err(Failure {
                 may_have_applied: status.is_server_error() && status != StatusCode::SERVICE_UNAVAILABLE,
-                reason: format!("HTTP status {status}"),
+                reason: format!("HTTP status {status}{why}"),
             });
         }
         let failure = |reason: String| Failure { may_have_applied: true, reason };

@@ -77,6 +77,7 @@ mod usage;
 pub use error::AgentError;
 pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind, Taint};
 pub use quilt_network::dns::ResolvConf;
+pub use quilt_network::{check_firewall, list_routes_into};
 pub use requirements::check_host;
 pub use reset::{Reset, remove_containers};
 pub use runtime::cri::images;

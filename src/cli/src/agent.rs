@@ -14,7 +14,7 @@ use quilt_host::tls::files;
 use quilt_host::{http, output, signals};
 use quilt_values::quantity::Quantity;
 
-use crate::client::{duration, tls_address};
+use crate::client::{duration, parse_listen, tls_address};
 use crate::confirm::Confirm;
 
 /// Hidden subcommand by which the agent starts the keeper of a container.
@@ -68,7 +68,7 @@ pub(crate) struct Agent {
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     kubelet_port: u16,
     /// Address to serve the agent's /metrics on over plain HTTP, without credentials.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_parser = parse_listen, value_name = "IP:PORT")]
     metrics_listen: Option<std::net::SocketAddr>,
     /// What to do with running pods when the agent stops.
     #[arg(long, value_enum, default_value_t = Shutdown::Leave)]

@@ -22,7 +22,7 @@ use quilt_kube_api::WebhookAllow;
 use quilt_proto::ReplicaId;
 use quilt_values::size::parse_size;
 
-use crate::client::{API_PORT, tls_address};
+use crate::client::{API_PORT, parse_listen, tls_address};
 use crate::server::audit::AuditFlags;
 use crate::server::authentication::LoginFlags;
 use crate::server::ranges::RangeFlags;
@@ -53,7 +53,7 @@ pub(crate) struct Server {
     #[arg(long, env = "QUILTD_DATA_DIR", default_value = "/var/lib/quiltd", value_name = "DIR")]
     data_dir: PathBuf,
     /// Address to serve the API on, over TLS.
-    #[arg(long, env = "QUILTD_LISTEN", default_value_t = LISTEN, value_name = "IP:PORT")]
+    #[arg(long, env = "QUILTD_LISTEN", default_value_t = LISTEN, value_parser = parse_listen, value_name = "IP:PORT")]
     listen: SocketAddr,
     /// Address at which pods reach this replica's API, through the Service `kubernetes`; detected by default.
     #[arg(long, env = "QUILTD_ADVERTISE", value_name = "IP:PORT", value_parser = reachable)]
@@ -62,10 +62,10 @@ pub(crate) struct Server {
     #[arg(long, env = "QUILTD_HTTP_LISTEN", value_name = "IP:PORT", value_parser = loopback)]
     http_listen: Option<SocketAddr>,
     /// Address to serve /metrics on over plain HTTP, without credentials.
-    #[arg(long, env = "QUILTD_METRICS_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, env = "QUILTD_METRICS_LISTEN", value_parser = parse_listen, value_name = "IP:PORT")]
     metrics_listen: Option<SocketAddr>,
     /// Address to listen on for other replicas.
-    #[arg(long, env = "QUILTD_PEER_LISTEN", default_value_t = PEER_LISTEN, value_name = "IP:PORT")]
+    #[arg(long, env = "QUILTD_PEER_LISTEN", default_value_t = PEER_LISTEN, value_parser = parse_listen, value_name = "IP:PORT")]
     peer_listen: SocketAddr,
     /// The first replicas and their peer addresses, this one included; by default this replica only.
     #[arg(long, env = "QUILTD_INITIAL_CLUSTER", value_delimiter = ',', value_parser = member, value_name = "N=HOST:PORT")]

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
 use quilt_api_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
-use quilt_api_types::clusters::{JoinToken, NewJoinToken};
+use quilt_api_types::clusters::{Clusters, JoinToken, NewJoinToken};
 use quilt_api_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::identity::token::{ReplicaToken, ca_hash};
@@ -61,6 +61,9 @@ pub(crate) struct SetupToken {
     /// The ID of the cluster that agents join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
+    /// The range of its Pods, with which a host is checked before it registers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pod_cidr: Option<String>,
 }
 
 /// A replica of the token's control plane.
@@ -118,7 +121,8 @@ impl SetupToken {
             Ok(response) => Err(http::response_error(response).await),
             Err(error) => {
                 let why = exit::first_line(&http::unreachable(url, Some(""), &error));
-                let hint = format!("check that this host can connect to {}", self.addresses.join(" or "));
+                let hint = if why.contains("not valid yet") || why.contains("has expired") { http::CLOCK_HINT.to_owned() } else {
+format!("check that this host can connect to {}", self.addresses.join(" or ")) };
                 Err(hinted(Failure::Unavailable(why), hint))
             }
         };
@@ -196,7 +200,7 @@ impl NewSetupToken {
     async fn create(&self, session: &Session) -> anyhow::Result<SetupToken> {
         let ca = ca_hash(&session.send(&Request::get(CA)).await?.text().await?)?;
         let shared = session.get::<Endpoint>("/api/admin/endpoint").await?.url;
-        let (uses, mut cluster) = (self.uses.unwrap_or(1), None);
+        let (uses, mut cluster, mut pod_cidr) = (self.uses.unwrap_or(1), None, None);
         let secret = match self.purpose {
             Purpose::Server => {
                 let body = NewReplicaToken { ttl_secs: Some(self.ttl.as_secs()), max_uses: Some(uses.into()) };
@@ -204,7 +208,9 @@ impl NewSetupToken {
             }
             Purpose::Agent => {
                 let word = self.cluster.as_deref().unwrap_or("default");
-                let id = cluster.insert(find::cluster(&session.get("/api/clusters").await?, word)?);
+                let all: Clusters = session.get("/api/clusters").await?;
+let id = cluster.insert(find::cluster(&all, word)?);
+pod_cidr = all.clusters.into_iter().find(|it| it.id == *id).map(|it| it.pod_cidr);
                 let body = NewJoinToken { ttl_secs: Some(whole_seconds(self.ttl)), max_uses: Some(uses.into()) };
                 let path = format!("/api/clusters/{id}/join-tokens");
                 session.request::<JoinToken>(&Method::POST, &path, &body).await?.join_token
@@ -226,7 +232,7 @@ impl NewSetupToken {
             addresses.retain(|url| !is_local(url));
         }
         anyhow::ensure!(!addresses.is_empty(), "a token needs an https URL in --address");
-        Ok(SetupToken { addresses, ca, secret, cluster })
+        Ok(SetupToken { addresses, ca, secret, cluster, pod_cidr })
     }
 }
 
@@ -234,7 +240,7 @@ impl NewSetupToken {
 mod tests {
     use super::*;
 
-    fn token(address: &str) -> SetupToken {
+    fn token(address: &str) -> SetupToken { pod_cidr: None,
         SetupToken { addresses: vec![address.into()], ca: "a1".repeat(32), secret: "qj_a".into(), cluster: None }
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct Status {
     inactive: bool,
     /// Wait until there is a leader, all voters answer it and have caught up, the feature level is not about to rise, and
     /// the replica that is asked is ready; at most 60s, or this long. The exit code is 6 if the time is up
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, num_args = 0..=1, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
     wait: Option<Duration>,
     /// Keep running, and print the status again whenever its first line or the alarms change
     #[arg(short, long, conflicts_with = "wait")]

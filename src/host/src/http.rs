@@ -159,6 +159,9 @@ pub fn too_slow(address: &str) -> anyhow::Error {
     hinted(Failure::TimedOut(text), "use another replica with --address URL, or increase --timeout")
 }
 
+pub const CLOCK_HINT: &str =
+    "the clock of this host or of the replica is wrong: compare them, and run timedatectl set-ntp true";
+
 /// Reason and hint for an operator, from the error text of hyper or rustls.
 fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
     const OTHER: &str = "check the URL: it starts with https://, and the default port of the API is 6443";
@@ -169,7 +172,10 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
             "start the replica with `quiltd server`, or use a running one with --address URL or QUILTD_ADDRESS",
         )
     } else if has(&["UnknownIssuer"]) && !ca_given {
-        ("cannot verify its certificate", "pass the control plane's ca.crt with --ca FILE or QUILTD_CA")
+        (
+            "cannot verify its certificate",
+            "run quiltd login, or pass the control plane's ca.crt with --ca FILE or QUILTD_CA",
+        )
     } else if has(&["UnknownIssuer", "BadSignature"]) {
         // The CAs of all control planes have the same name, so only the signature is wrong.
         (
@@ -181,6 +187,8 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
             "its certificate is not valid for this address",
             "use an address that is in the certificate: those of `quiltd init`, including --name HOST",
         )
+    } else if has(&["NotValidYet", "not valid yet"]) {
+        ("its certificate is not valid yet", CLOCK_HINT)
     } else if has(&["Expired"]) {
         (
             "its certificate has expired",

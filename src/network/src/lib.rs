@@ -18,6 +18,8 @@ mod node;
 mod rules;
 mod stored;
 
+pub use host::firewall::check as check_firewall;
+pub use host::routes::list_routes_into;
 pub use host::{Missing, check_host, find_program, is_program, remove_all, search_path};
 pub use layout::{Layout, Settings};
 pub use node::Node;

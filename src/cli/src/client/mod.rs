@@ -2,12 +2,14 @@
 
 pub(crate) mod session;
 
+use std::net::{AddrParseError, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use quilt_api_types::Verbatim;
 use quilt_api_types::status::Status;
+use quilt_host::exit::Hinted;
 use quilt_host::tls::files;
 use reqwest::Method;
 use serde::Serialize;
@@ -116,7 +118,10 @@ impl Connection {
     /// The key to send with a request. An admin key grants no access to routes of tenants.
     pub(crate) fn key(&self, path: &str) -> anyhow::Result<Option<String>> {
         let read = |file: Option<&PathBuf>, flag: &'static str| -> anyhow::Result<Option<String>> {
-            Ok(file.map(|path| files::read(path)).transpose().context(flag)?.map(|key| key.trim().to_owned()))
+            let key = file.map(|path| files::read(path)).transpose().context(flag);
+            Ok(key
+                .hint("name a file with a key, or replace the stored login: quiltd login --join-file -")?
+                .map(|key| key.trim().to_owned()))
         };
         let key = read(self.token_file.as_ref(), "--token-file")?;
         if !is_tenant_route(path) || key.as_deref().is_some_and(|key| !key.starts_with(ADMIN_KEY_PREFIX)) {
@@ -139,6 +144,11 @@ pub(crate) fn is_quilt_route(path: &str) -> bool {
 /// Runs the requests of a command.
 pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+}
+
+/// Parses an address to listen on. As in programs that are written in Go, `:PORT` stands for all addresses.
+pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, AddrParseError> {
+    if text.starts_with(':') { format!("0.0.0.0{text}").parse() } else { text.parse() }
 }
 
 /// Parses `--address`. Without a scheme, `https` and the API's default port are assumed.
@@ -171,7 +181,7 @@ pub(crate) fn whole_seconds(duration: Duration) -> i64 {
 
 /// Parses a duration with its unit. A bare number is in seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let time = quilt_values::duration::parse_timeout(text).ok_or("expected a duration such as 500ms, 5s or 2m")?;
+    let time = quilt_values::duration::parse_timeout(text).ok_or("expected a duration such as 500ms, 5s, 2m or 24h")?;
     if time.is_zero() { Err("expected a duration greater than zero".into()) } else { Ok(time) }
 }
 

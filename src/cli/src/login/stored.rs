@@ -50,7 +50,9 @@ impl StoredLogin {
     pub(crate) fn choose(named: Option<&str>) -> anyhow::Result<Option<Self>> {
         let variable = std::env::var_os(CONTEXT).filter(|name| !name.is_empty());
         let Some(context) = named.or_else(|| variable.as_ref()?.to_str()) else {
-            return current_context().map_or(Ok(None), |context| Self::read(&context));
+            // The login of a first replica names files in its data directory, and ends with them.
+            let current = current_context().map_or(Ok(None), |context| Self::read(&context))?;
+            return Ok(current.filter(|login| login.ca.exists()));
         };
         let login = Self::read(context)?.ok_or_else(|| Failure::NotFound(format!("context '{context}' not found")));
         login.map(Some).hint(format!("log in: quiltd login --context {context} --join-file -"))

@@ -31,6 +31,7 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
     let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
     let (ca_file, token_file) = (host_path("/etc/quiltd/agent-ca.crt"), host_path("/etc/quiltd/agent-join.token"));
     let one = |path: &Path| vec![path.display().to_string()];
+    let pod_cidr = token.as_ref().and_then(|token| token.pod_cidr.clone()).filter(|_| node.is_none());
     let reached = match token {
         Some(mut token) => {
             // Behind address translation, only --server may lead to the replicas.
@@ -76,6 +77,9 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
     if agent.runtime == RuntimeKind::Cri {
         let or_processes = |text: &str| format!("{text}; or run Pods as processes, with --runtime process");
         quilt_agent::check_host(&agent.containers).map_err(|error| exit::reworded(agent_error(error), or_processes))?;
+        if let Some(range) = pod_cidr {
+            checks::check_pod_network(&range, "join a cluster with another --pod-cidr")?;
+        }
     }
     if !service.is_running() {
         let address = agent.address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());

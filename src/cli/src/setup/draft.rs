@@ -54,6 +54,8 @@ pub(super) struct Draft {
     path: PathBuf,
     /// What the file at `path` will have.
     own: BTreeMap<String, Vec<String>>,
+    /// What it has now.
+    stored: BTreeMap<String, Vec<String>>,
 }
 
 impl Draft {
@@ -64,11 +66,12 @@ impl Draft {
         }
         let (program, path) = (Cli::command(), role.default_file().with_extension("d").join("00-setup.yaml"));
         let defaults = Settings::new(role, &program, &ArgMatches::default());
-        let mut draft = Self { settings: defaults.read_files()?, path, own: BTreeMap::new() };
+        let mut draft = Self { settings: defaults.read_files()?, path, own: BTreeMap::new(), stored: BTreeMap::new() };
         if draft.path.exists() {
             let stored = Settings { file: Some(draft.path.clone()), ..defaults }.read_files()?.all;
             let stored = stored.into_iter().filter(|setting| setting.source != Source::Default);
             draft.own = stored.map(|setting| (setting.key().to_owned(), setting.values)).collect();
+            draft.stored = draft.own.clone();
         }
         let mut given = Settings::new(role, &program, matches).all;
         given.retain(|setting| setting.is_given());
@@ -102,6 +105,10 @@ impl Draft {
         self.own.insert(key.to_owned(), values);
         self.own.retain(|_, values| !values.is_empty());
         Ok(())
+    }
+
+    pub(super) fn is_changed(&self, key: &str) -> bool {
+        self.own.get(key) != self.stored.get(key)
     }
 
     /// Sets a key that is set nowhere.

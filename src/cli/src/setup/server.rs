@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quilt_host::config::Settings;
 use quilt_host::exit::{self, Failure, Hinted};
+use quilt_host::identity::first_start::Ranges;
 use quilt_host::identity::owner::Owner;
 use quilt_host::options::describe_lost_address;
 use quilt_host::tls::files::{self, ReplicaFiles};
@@ -16,7 +17,7 @@ use quilt_host::{http, machine, output};
 use super::draft::Draft;
 use super::service::{self, Service};
 use super::{Options, checks};
-use crate::client::block_on;
+use crate::client::{block_on, parse_listen};
 use crate::login::StoredLogin;
 use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
@@ -39,6 +40,12 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         checks::check_ports(settings)?;
     }
     checks::check_disk(data_dir, owner.is_none())?;
+    let ranges = read_ranges(settings)?;
+    if owner.is_none() && token.is_none() {
+        checks::check_ranges(ranges)?;
+    } else if ["pod-cidr", "service-cidr"].iter().any(|key| draft.is_changed(key)) {
+        output::note("warning: --pod-cidr and --service-cidr have no effect after the first start of a control plane");
+    }
     checks::check_time_server();
     let reached = token.as_ref().map(SetupToken::reach).transpose()?;
     if options.dry_run {
@@ -81,6 +88,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
     let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
     let served = service.wait("the replica to serve", timeout, || probe(&paths, &format!("{url}/{check}")));
+    let served = served.map_err(|error| if token.is_some() { blame_firewall(error, settings) } else { error });
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
     let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
     // Otherwise a login that follows at once would not learn of this replica.
@@ -103,10 +111,34 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         NewSetupToken::first().iter().try_for_each(|token| token.print(&connection))?;
         output::note("give each to --join-file of: quiltd setup server, quiltd setup agent, quiltd login");
     }
-    if token.is_none() {
+    if login.token_file.exists() {
         output::note("for more tokens: quiltd setup token server|agent|login");
+    } else if token.is_some() {
+        output::note("to use quiltd and kubectl on this host too, give a login token to: quiltd login --join-file -");
+    } else {
+        let (url, ca) = (login.addresses.join(","), login.ca.display());
+        output::note(&format!(
+            "to use quiltd on this host: quiltd login --address {url} --ca {ca} --token-file ADMIN_KEY"
+        ));
     }
     Ok(())
+}
+
+pub(super) fn read_ranges(settings: &Settings) -> anyhow::Result<Ranges> {
+    let Command::Server(server) = config::parse(settings)?.command else { return Ok(Ranges::default()) };
+    server.ranges.read()
+}
+
+/// A replica that has joined is ready only once the leader has connected to it.
+fn blame_firewall(error: anyhow::Error, settings: &Settings) -> anyhow::Error {
+    if !exit::is_temporary(&error) {
+        return error;
+    }
+    let port = settings.value("peer-listen").and_then(|address| address.rsplit(':').next()).unwrap_or_default();
+    let hint = format!(
+        "hint: the other replicas must reach port {port} of this host, so with ufw run: ufw allow {port}/tcp; else "
+    );
+    exit::reworded(error, |text| text.replacen("hint: ", &hint, 1))
 }
 
 /// Says which address this host has lost, if the others dial the replica there.
@@ -158,14 +190,14 @@ fn unit_lines(settings: &Settings) -> String {
         lines += &format!("EnvironmentFile=\nEnvironmentFile=-{}/server.env\n", escape(settings.data_dir()));
     }
     let addresses = settings.all.iter().filter(|it| it.key().ends_with("listen")).flat_map(|it| &it.values);
-    if addresses.filter_map(|it| it.parse::<SocketAddr>().ok()).any(|it| (1..1024).contains(&it.port())) {
+    if addresses.filter_map(|it| parse_listen(it).ok()).any(|it| (1..1024).contains(&it.port())) {
         lines += "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
     }
     lines
 }
 
 fn own_url(settings: &Settings) -> anyhow::Result<String> {
-    let listen: SocketAddr = settings.value("listen").unwrap_or_default().parse()?;
+    let listen = parse_listen(settings.value("listen").unwrap_or_default())?;
     let address = machine::reachable_address(listen).unwrap_or_else(|| (Ipv4Addr::LOCALHOST, listen.port()).into());
     Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
 }

@@ -120,7 +120,7 @@ impl Service {
             std::thread::sleep(POLL_INTERVAL);
             let outcome = probe();
             if !self.is_running() {
-                return Err(self.explain(anyhow::anyhow!("the service {} has stopped", self.name())));
+                return Err(self.explain(anyhow::anyhow!("the service {} has failed", self.name())));
             }
             match outcome {
                 Ok(value) => return Ok(value),
@@ -133,11 +133,16 @@ impl Service {
         }
     }
 
-    /// Prints the end of the service's log.
+    /// Adds the error with which the service has ended, and its hint. Without one, it prints the end of the log.
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {
-        if let Ok(log) = run("journalctl", &["-u", self.name(), "-n", "10"]) {
-            output::note(log.trim_end());
+        let log = run("journalctl", &["-u", self.name(), "-n", "10", "-o", "cat"]).unwrap_or_default();
+        if let Some((_, last)) = format!("\n{log}").rsplit_once("\nerror: ").filter(|_| !self.is_running()) {
+            let mut lines = last.lines();
+            let own = anyhow::anyhow!("{}: {}", exit::first_line(&error), lines.next().unwrap_or_default());
+            let hint = lines.find_map(|line| line.strip_prefix("hint: ")).unwrap_or("correct that");
+            return hinted(own, format!("{hint}; then repeat quiltd setup, since systemd may keep trying until then"));
         }
+        output::note(log.trim_end());
         hinted(error, format!("see journalctl -u {}; quiltd setup can be repeated", self.name()))
     }
 

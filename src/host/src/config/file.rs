@@ -118,6 +118,10 @@ fn parse_item(setting: &Setting, item: &Value, written: &str, path: &Path) -> Re
         return Err(format!("YAML reads it as {text}; put it in quotes"));
     }
     if setting.is_path() && !text.is_empty() {
+        // Releases took the tilde as a name, so data may be there.
+        if text.starts_with('~') && !path.with_file_name(&text).exists() {
+            return Err(format!("'{}': only a shell expands ~; write the whole path", output::printable(&text)));
+        }
         return Ok(vec![path.parent().unwrap_or(path).join(text).display().to_string()]);
     }
     let parts = text.split(|c| Some(c) == setting.flag.get_value_delimiter()).map(str::trim);

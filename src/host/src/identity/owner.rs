@@ -100,8 +100,11 @@ impl Owner {
             return Err(Failure::Refused(format!("{}: it is a first replica and cannot join", self.describe())))
                 .hint("leave out --join and --token-file");
         }
-        Err(Failure::Refused(self.describe()))
-            .hint("to join another control plane, use an empty directory with --data-dir")
+        Err(Failure::Refused(self.describe())).hint(format!(
+            "to join another control plane, run quiltd setup server --remove, move {} away, and repeat this command; \
+             or use an empty directory with --data-dir",
+            self.data_dir.display()
+        ))
     }
 }
 

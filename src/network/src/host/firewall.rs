@@ -21,7 +21,9 @@ struct Chain<'a> {
 
 type Chains<'a> = BTreeMap<&'a str, Chain<'a>>;
 
-pub(crate) async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
+/// # Errors
+/// A firewall of this host would drop the packets of Pods.
+pub async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
     let tables = run("nft", &["list", "tables"], "").await.unwrap_or_default();
     for line in tables.lines() {
         if let ["table", family @ ("ip" | "inet"), name] = line.split(' ').collect::<Vec<_>>()[..]

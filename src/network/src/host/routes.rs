@@ -30,6 +30,7 @@ struct Route {
     is_ours: bool,
     /// Whether it leads somewhere, unlike a black hole.
     is_unicast: bool,
+    has_gateway: bool,
 }
 
 async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
@@ -38,8 +39,9 @@ async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
     let all: Vec<RouteMessage> = all.try_collect().await.map_err(cannot("list the routes"))?;
     let names: BTreeMap<u32, String> =
         links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
-    let read = |RouteMessage { header, attributes, .. }| {
+    let read = |RouteMessage { header, attributes, .. }: RouteMessage| {
         let (mut to, mut link) = (Ipv4Addr::UNSPECIFIED, String::new());
+        let has_gateway = attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(_)));
         for attribute in attributes {
             match attribute {
                 RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
@@ -56,6 +58,7 @@ async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
             link,
             is_ours: header.protocol == PROTOCOL,
             is_unicast: header.kind == RouteType::Unicast,
+            has_gateway,
         })
     };
     Ok(all.into_iter().filter_map(read).collect())
@@ -188,6 +191,20 @@ pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ip
     find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
 }
 
+/// The routes of other programs into `range`, each as `NETWORK on LINK`. With each comes whether it could lead to the subnet
+/// of another node.
+pub async fn list_routes_into(range: Ipv4Net) -> Vec<(String, bool)> {
+    let Ok(netlink) = Netlink::open() else { return Vec::new() };
+    let is_foreign =
+        |route: &Route| !(route.is_ours || route.link.starts_with(POD_LINK_PREFIX) && route.to.prefix_len() == 32);
+    let routes = list(&netlink)
+        .await
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|route| range.contains(&route.to) && is_foreign(route));
+    routes.map(|Route { to, link, has_gateway, .. }| (format!("{to} on {link}"), has_gateway && to != range)).collect()
+}
+
 fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[Route]) -> Result<(), Missing> {
     for Route { to, link, .. } in routes.iter().filter(|route| !route.is_ours) {
         let to = *to;
@@ -245,7 +262,7 @@ mod tests {
     }
 
     fn route(to: &str, link: &str, is_ours: bool) -> Route {
-        Route { to: cidr(to), link: link.to_owned(), is_ours, is_unicast: !link.is_empty() }
+        Route { to: cidr(to), link: link.to_owned(), is_ours, is_unicast: !link.is_empty(), has_gateway: false }
     }
 
     #[test]

@@ -42,7 +42,9 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
     }
     let Some(given) = find_other(peer, known) else {
         if members.is_empty() {
-            tracing::warn!("waiting for the leader to connect to {known}; if it cannot reach that address, {remedy}");
+            tracing::warn!(
+                "waiting for the leader to connect to {known}: open that port in the firewall; if the address is wrong, {remedy}"
+            );
         }
         return;
     };

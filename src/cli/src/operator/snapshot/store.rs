@@ -81,6 +81,9 @@ impl Store {
 /// Reads the only profile or the default one of a file of the AWS CLI, or the same names as variables of a shell. Also
 /// returns the numbers of the lines with other settings. Errors quote nothing, since any text may be a key.
 fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
+    if let Some(credentials) = parse_table(text) {
+        return Ok((credentials, Vec::new()));
+    }
     let has_default = text.lines().any(|line| line.trim() == "[default]");
     let (mut values, mut ignored, mut is_skipped) = ([None, None, None], Vec::new(), false);
     for (line, number) in text.lines().map(str::trim).zip(1..) {
@@ -91,7 +94,13 @@ fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
             let (name, value) = pair.with_context(|| format!("line {number} is not NAME = VALUE"))?;
             match KEYS.iter().position(|key| name.trim().eq_ignore_ascii_case(key)) {
                 Some(key) if values[key].is_some() => bail!("line {number} has a second {}", KEYS[key]),
-                Some(key) => values[key] = Some(value.trim().trim_matches(['"', '\'']).to_owned()),
+                Some(key) => {
+                    let mut words = value.split_whitespace();
+                    values[key] = words.next().map(|word| word.trim_matches(['"', '\'']).to_owned());
+                    if words.next().is_some_and(|remark| !remark.starts_with(['#', ';'])) {
+                        bail!("line {number} has a space in its value");
+                    }
+                }
                 None => ignored.push(number),
             }
         }
@@ -102,6 +111,22 @@ fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
     Ok((Credentials { access_key_id, secret_access_key, session_token }, ignored))
 }
 
+/// Reads the CSV file that the console of AWS offers for a new key.
+fn parse_table(text: &str) -> Option<Credentials> {
+    let [names, values] = text.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let [names, values] = [names, values].map(|line| line.split([',', ';']).map(|cell| cell.trim().trim_matches('"')));
+    let find = |wanted| {
+        Some(names.clone().zip(values.clone()).find(|(name, _)| name.eq_ignore_ascii_case(wanted))?.1.to_owned())
+    };
+    Some(Credentials {
+        access_key_id: find("Access key ID")?,
+        secret_access_key: find("Secret access key")?,
+        session_token: None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use quilt_test_support::Rng;
@@ -110,6 +135,8 @@ mod tests {
 
     #[test]
     fn credentials_are_read_as_people_save_them() {
+        let (read, _) = parse_credentials("Access key ID,Secret access key\r\nid,key\r\n\r\n").expect("valid");
+        assert_eq!((&*read.access_key_id, &*read.secret_access_key), ("id", "key"));
         let mut rng = Rng::new(1);
         for _ in 0..500 {
             let mut text =
@@ -117,7 +144,7 @@ mod tests {
             for (name, value) in KEYS.into_iter().zip(["id", "HIDDEN/+:=="]) {
                 let name = if rng.percent(50) { format!("export {}", name.to_uppercase()) } else { name.to_owned() };
                 let (equals, quote) = (rng.one(&["=", " = ", ": "]), rng.one(&["", "'", "\""]));
-                text += &format!("{name}{equals}{quote}{value}{quote}{}", rng.one(&["\n", " \r\n"]));
+                text += &format!("{name}{equals}{quote}{value}{quote}{}", rng.one(&["\n", " \r\n", " # prod\n"]));
             }
             let (read, ignored) = parse_credentials(&format!("{text}region = x")).expect("valid");
             assert_eq!((&*read.access_key_id, &*read.secret_access_key), ("id", "HIDDEN/+:=="), "{text}");

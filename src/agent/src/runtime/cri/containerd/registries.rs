@@ -168,6 +168,9 @@ impl Registries {
             Err(DecodeError::NoDocument) => return Ok(Self::default()),
             // The description of the problem may quote a password.
             Err(DecodeError::Yaml { line, column, .. }) => {
+                if let Some(index) = String::from_utf8_lossy(content).lines().position(|line| line.contains('\u{a0}')) {
+                    return Err(format!("line {}: replace the no-break space with a space", index + 1));
+                }
                 return Err(format!("line {line}, column {column}: expected one document of valid YAML"));
             }
             Err(error) => return Err(error.to_string()),
