@@ -4,10 +4,10 @@ set -eu
 
 usage() {
     cat <<'END'
-Usage: sh install.sh [--from FILE|DIR|URL] [--key FILE] [server|agent [ARGUMENTS...]]
+Usage: sh install.sh [--from FILE|DIR|URL] [--key FILE] [host|server|agent [ARGUMENTS...]]
 
 Verifies the tarball of quiltd against SHA256SUMS and installs it in /usr/local. It restarts nothing.
-With a role, it then runs: quiltd setup server|agent ARGUMENTS...
+With a role, it then runs: quiltd setup host|server|agent ARGUMENTS...
 
   --from FILE|DIR|URL  The tarball or its directory, with SHA256SUMS in it. By default the directory of this script.
   --key FILE           The releaser's public key: ECDSA or RSA, in PEM. SHA256SUMS.sig must be a signature with it.
@@ -137,7 +137,7 @@ main() {
     [ ! -f "$0" ] || from=$(dirname -- "$0")
     while [ $# -gt 0 ]; do
         case $1 in
-            server | agent) break ;;
+            host | server | agent) break ;;
             --from=*) from=${1#*=} ;;
             --from)
                 [ $# -gt 1 ] || fail "--from needs a file, a directory or a URL" 2
@@ -156,7 +156,7 @@ main() {
                 usage
                 return
                 ;;
-            *) fail "unexpected argument '$1': expected --from, --key, server or agent; see sh install.sh --help" 2 ;;
+            *) fail "unexpected argument '$1': expected --from, --key, host, server or agent; see sh install.sh --help" 2 ;;
         esac
         shift
     done

@@ -104,9 +104,16 @@ impl AgentOptions {
 /// # Errors
 /// [`AgentError::Host`], which names all that is missing.
 pub fn check_host(options: &ContainerOptions) -> Result<(), AgentError> {
+    let missing = list_missing(options);
+    if missing.is_empty() { Ok(()) } else { Err(host_error(&missing)) }
+}
+
+/// What this host lacks to run containers.
+#[must_use]
+pub fn list_missing(options: &ContainerOptions) -> Vec<Missing> {
     let mut missing = if options.socket.is_none() { containerd::check_host() } else { Vec::new() };
     missing.extend(quilt_network::check_host());
-    if missing.is_empty() { Ok(()) } else { Err(host_error(&missing)) }
+    missing
 }
 
 fn host_error(missing: &[Missing]) -> AgentError {

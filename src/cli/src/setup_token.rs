@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
 use quilt_api_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
-use quilt_api_types::clusters::{Clusters, JoinToken, NewJoinToken};
+use quilt_api_types::clusters::{Cluster, Clusters, JoinToken, NewJoinToken};
 use quilt_api_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::identity::token::{ReplicaToken, ca_hash};
@@ -28,6 +28,8 @@ const CLOCKS_DIFFER_SECS: u64 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Purpose {
+    /// For quiltd setup host, on one host.
+    Host,
     /// For quiltd setup server.
     Server,
     /// For quiltd setup agent.
@@ -39,6 +41,7 @@ pub(crate) enum Purpose {
 impl Purpose {
     const fn name(self) -> &'static str {
         match self {
+            Self::Host => "host",
             Self::Server => "server",
             Self::Agent => "agent",
             Self::Login => "login",
@@ -121,8 +124,11 @@ impl SetupToken {
             Ok(response) => Err(http::response_error(response).await),
             Err(error) => {
                 let why = exit::first_line(&http::unreachable(url, Some(""), &error));
-                let hint = if why.contains("not valid yet") || why.contains("has expired") { http::CLOCK_HINT.to_owned() } else {
-format!("check that this host can connect to {}", self.addresses.join(" or ")) };
+                let hint = if why.contains("not valid yet") || why.contains("has expired") {
+                    http::CLOCK_HINT.to_owned()
+                } else {
+                    format!("check that this host can connect to {}", self.addresses.join(" or "))
+                };
                 Err(hinted(Failure::Unavailable(why), hint))
             }
         };
@@ -171,20 +177,20 @@ pub(crate) struct NewSetupToken {
 impl NewSetupToken {
     /// The tokens of a new control plane.
     pub(crate) fn first() -> [Self; 3] {
-        let ttl = Duration::from_secs(3_600);
-        [(Purpose::Server, Some(2)), (Purpose::Agent, Some(100)), (Purpose::Login, None)].map(|(purpose, uses)| Self {
-            purpose,
-            ttl,
-            uses,
-            cluster: None,
-            view: false,
-            key_ttl: None,
-        })
+        [Self::new(Purpose::Server, Some(2)), Self::new(Purpose::Agent, Some(100)), Self::new(Purpose::Login, None)]
+    }
+
+    pub(crate) const fn new(purpose: Purpose, uses: Option<u32>) -> Self {
+        Self { purpose, ttl: Duration::from_secs(3_600), uses, cluster: None, view: false, key_ttl: None }
+    }
+
+    pub(crate) fn request(&self, connection: &Connection) -> anyhow::Result<SetupToken> {
+        block_on(Box::pin(self.create(&Session::open(connection, Limit::Total)?)))
     }
 
     pub(crate) fn print(&self, connection: &Connection) -> anyhow::Result<()> {
         let misplaced = [
-            ("--uses", self.uses.is_some() && self.purpose == Purpose::Login),
+            ("--uses", self.uses.is_some() && matches!(self.purpose, Purpose::Login | Purpose::Host)),
             ("--cluster", self.cluster.is_some() && self.purpose != Purpose::Agent),
             ("--view", self.view && self.purpose != Purpose::Login),
             ("--key-ttl", self.key_ttl.is_some() && self.purpose != Purpose::Login),
@@ -192,8 +198,7 @@ impl NewSetupToken {
         if let Some((flag, _)) = misplaced.iter().find(|(_, is_misplaced)| *is_misplaced) {
             return Err(Failure::Usage(format!("{flag} has no effect on {} tokens", self.purpose.name())).into());
         }
-        let token = block_on(Box::pin(self.create(&Session::open(connection, Limit::Total)?)))?;
-        output::line(&token.text(self.purpose));
+        output::line(&self.request(connection)?.text(self.purpose));
         Ok(())
     }
 
@@ -209,13 +214,17 @@ impl NewSetupToken {
             Purpose::Agent => {
                 let word = self.cluster.as_deref().unwrap_or("default");
                 let all: Clusters = session.get("/api/clusters").await?;
-let id = cluster.insert(find::cluster(&all, word)?);
-pod_cidr = all.clusters.into_iter().find(|it| it.id == *id).map(|it| it.pod_cidr);
+                let id = cluster.insert(find::cluster(&all, word)?);
+                pod_cidr = all.clusters.into_iter().find(|it| it.id == *id).map(|it| it.pod_cidr);
                 let body = NewJoinToken { ttl_secs: Some(whole_seconds(self.ttl)), max_uses: Some(uses.into()) };
                 let path = format!("/api/clusters/{id}/join-tokens");
                 session.request::<JoinToken>(&Method::POST, &path, &body).await?.join_token
             }
-            Purpose::Login => {
+            // With its own admin key, a host makes the tokens for its replica and its node.
+            Purpose::Login | Purpose::Host => {
+                if self.purpose == Purpose::Host {
+                    pod_cidr = session.get::<Cluster>("/api/clusters/default").await.ok().map(|it| it.pod_cidr);
+                }
                 let body = NewLoginToken {
                     ttl_secs: Some(self.ttl.as_secs()),
                     role: self.view.then_some(AdminRole::View),
@@ -240,8 +249,14 @@ pod_cidr = all.clusters.into_iter().find(|it| it.id == *id).map(|it| it.pod_cidr
 mod tests {
     use super::*;
 
-    fn token(address: &str) -> SetupToken { pod_cidr: None,
-        SetupToken { addresses: vec![address.into()], ca: "a1".repeat(32), secret: "qj_a".into(), cluster: None }
+    fn token(address: &str) -> SetupToken {
+        SetupToken {
+            pod_cidr: None,
+            addresses: vec![address.into()],
+            ca: "a1".repeat(32),
+            secret: "qj_a".into(),
+            cluster: None,
+        }
     }
 
     /// Wherever the line is broken it is read, and wherever it is cut it is refused.

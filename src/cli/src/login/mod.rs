@@ -3,7 +3,7 @@
 mod merge;
 mod stored;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context;
 use quilt_api_types::admin_keys::{self, CreatedAdminKey};
@@ -67,6 +67,17 @@ struct Access {
 
 impl Login {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
+        let token = self.join_file.as_deref().map(|file| SetupToken::read(file, Purpose::Login)).transpose()?;
+        self.log_in(token.map(|token| (token, Purpose::Login))).map(drop)
+    }
+
+    /// The login of `quiltd setup host`.
+    pub(crate) fn of_host(connection: Connection, confirm: Confirm) -> Self {
+        Self { join_file: None, context: None, name: None, kubeconfig: None, confirm, connection }
+    }
+
+    /// Without a token it takes the connection options.
+    pub(crate) fn log_in(&self, token: Option<(SetupToken, Purpose)>) -> anyhow::Result<StoredLogin> {
         if let Some(plain) = self.connection.address.iter().find(|url| url.starts_with("http://")) {
             return Err(Failure::Usage(format!("a login needs https URLs in --address, not {plain}")).into());
         }
@@ -77,8 +88,8 @@ impl Login {
         let directory = stored::directory(context)?;
         files::private_dir(&directory)?;
         let confirm = |ca_pem: &str| self.confirm_replacement(context, &kubeconfig, ca_pem);
-        let access = match &self.join_file {
-            Some(file) => self.redeem_token(file, confirm)?,
+        let access = match token {
+            Some(token) => self.redeem_token(token, confirm)?,
             None => self.check_connection().and_then(|access| confirm(&access.ca_pem).map(|()| access))?,
         };
         let (ca, token_file) = (directory.join("ca.crt"), directory.join("key"));
@@ -99,7 +110,7 @@ impl Login {
         if !overrides.is_empty() {
             output::note(&format!("warning: variables override this login; run unset {}", overrides.join(" ")));
         }
-        Ok(())
+        Ok(login)
     }
 
     /// Asks before the key of another control plane is overwritten.
@@ -115,8 +126,11 @@ impl Login {
             .ask(&format!("The context {context} has other credentials; --context NAME keeps them. Replace them?"))
     }
 
-    fn redeem_token(&self, file: &Path, confirm: impl Fn(&str) -> anyhow::Result<()>) -> anyhow::Result<Access> {
-        let mut token = SetupToken::read(file, Purpose::Login)?;
+    fn redeem_token(
+        &self,
+        (mut token, purpose): (SetupToken, Purpose),
+        confirm: impl Fn(&str) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Access> {
         let mut addresses = token.addresses.clone();
         // From outside their network, only --address may lead to the replicas.
         token.addresses.extend(self.connection.address.iter().filter(|url| *url != DEFAULT_ADDRESS).cloned());
@@ -132,7 +146,7 @@ impl Login {
             let response = request.send().await.map_err(|error| http::unreachable(&url, Some(&ca_pem), &error))?;
             match response.status() {
                 reqwest::StatusCode::UNAUTHORIZED => {
-                    Err(Failure::Refused("the login token is used up or expired".into())).hint(Purpose::Login.hint())
+                    Err(Failure::Refused("the login token is used up or expired".into())).hint(purpose.hint())
                 }
                 status if status.is_success() => Ok(response.json().await?),
                 _ => Err(http::response_error(response).await),

@@ -4,15 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_agent::{RuntimeKind, StoredNode};
+use quilt_agent::{AgentOptions, RuntimeKind, StoredNode};
 use quilt_host::config::host_path;
-use quilt_host::exit::{self, Failure, Hinted, agent_error, hinted};
+use quilt_host::exit::{Failure, Hinted, agent_error, hinted};
 use quilt_host::tls::files;
 use quilt_host::{http, output};
 
 use super::draft::Draft;
 use super::service::{Service, write_shared};
-use super::{Options, checks};
+use super::{Options, checks, packages};
 use crate::client::block_on;
 use crate::setup_token::{Purpose, SetupToken};
 use crate::{Command, config};
@@ -26,8 +26,12 @@ const WITH_CONTAINERS: &str = "OOMScoreAdjust=-999\n";
 const WITH_PROCESSES: &str = "NoNewPrivileges=yes\nProtectClock=yes\nProtectControlGroups=yes\nProtectKernelModules=yes\n\
     ProtectKernelTunables=yes\nProtectSystem=full\nInaccessiblePaths=-/var/lib/quiltd\n";
 
-pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> anyhow::Result<()> {
-    let token = options.join_file.as_deref().map(|file| SetupToken::read(file, Purpose::Agent)).transpose()?;
+pub(super) fn set_up(
+    service: &Service,
+    mut draft: Draft,
+    options: &Options,
+    token: Option<SetupToken>,
+) -> anyhow::Result<()> {
     let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
     let (ca_file, token_file) = (host_path("/etc/quiltd/agent-ca.crt"), host_path("/etc/quiltd/agent-join.token"));
     let one = |path: &Path| vec![path.display().to_string()];
@@ -40,7 +44,7 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
             token.addresses.extend(other.filter(|url| !servers.contains(url)));
             let reached = token.reach()?;
             if let Some(node) = &node {
-                check_same_cluster(node, &draft, &token, &reached.ca_pem)?;
+                check_same_cluster(node, &draft, token.cluster.as_deref(), &reached.ca_pem)?;
             }
             servers.extend(Some(reached.url.clone()).filter(|url| !servers.contains(url)));
             draft.set("server", servers)?;
@@ -55,11 +59,7 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
         }
         None => None,
     };
-    if node.as_ref().is_none_or(|node| node.has_containers) {
-        draft.set_default("runtime", "cri")?;
-    }
-    // Firewalls need a fixed one.
-    draft.set_default("kubelet-port", "10250")?;
+    set_defaults(&mut draft, node.as_ref())?;
 
     let Command::Agent(command) = config::parse(&draft.settings)?.command else { return Ok(()) };
     let agent = command.options()?;
@@ -75,17 +75,12 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
         return Err(agent_error(error));
     }
     if agent.runtime == RuntimeKind::Cri {
-        let or_processes = |text: &str| format!("{text}; or run Pods as processes, with --runtime process");
-        quilt_agent::check_host(&agent.containers).map_err(|error| exit::reworded(agent_error(error), or_processes))?;
+        packages::check_containers(&agent.containers, options)?;
         if let Some(range) = pod_cidr {
             checks::check_pod_network(&range, "join a cluster with another --pod-cidr")?;
         }
     }
-    if !service.is_running() {
-        let address = agent.address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
-        checks::check_port("kubelet-port", SocketAddr::new(address, agent.kubelet_port))?;
-        checks::check_ports(&draft.settings)?;
-    }
+    check_ports(service, &draft, &agent)?;
     if options.dry_run {
         draft.print();
         output::line("would start the service quiltd-agent");
@@ -110,10 +105,32 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
     Ok(())
 }
 
+pub(super) fn set_defaults(draft: &mut Draft, node: Option<&StoredNode>) -> anyhow::Result<()> {
+    if node.is_none_or(|node| node.has_containers) {
+        draft.set_default("runtime", "cri")?;
+    }
+    // Firewalls need a fixed one.
+    draft.set_default("kubelet-port", "10250")
+}
+
+pub(super) fn check_ports(service: &Service, draft: &Draft, agent: &AgentOptions) -> anyhow::Result<()> {
+    if service.is_running() {
+        return Ok(());
+    }
+    let address = agent.address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
+    checks::check_port("kubelet-port", SocketAddr::new(address, agent.kubelet_port))?;
+    checks::check_ports(&draft.settings)
+}
+
 /// A node that finds itself unknown stops its Pods.
-fn check_same_cluster(node: &StoredNode, draft: &Draft, token: &SetupToken, ca_pem: &str) -> anyhow::Result<()> {
+pub(super) fn check_same_cluster(
+    node: &StoredNode,
+    draft: &Draft,
+    cluster: Option<&str>,
+    ca_pem: &str,
+) -> anyhow::Result<()> {
     let trusted = draft.settings.value("ca").and_then(|file| files::read(file.as_ref()).ok());
-    if token.cluster.as_ref() == Some(&node.cluster) && trusted.is_none_or(|it| http::share_certificate(&it, ca_pem)) {
+    if cluster == Some(&node.cluster) && trusted.is_none_or(|it| http::share_certificate(&it, ca_pem)) {
         return Ok(());
     }
     let error = Failure::Refused(format!("this host is the node {} of another cluster", node.name));

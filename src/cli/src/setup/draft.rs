@@ -25,16 +25,20 @@ pub(super) struct FlagsOf<T>(PhantomData<T>);
 
 impl<T: clap::Args> clap::Args for FlagsOf<T> {
     fn augment_args(command: Command) -> Command {
-        let other = T::augment_args(Command::new(""));
-        let stored = other.get_arguments().filter(|flag| !NOT_STORED.contains(&flag.get_id().as_str()));
-        let optional =
-            |flag: &Arg| flag.clone().required(false).requires(Resettable::Reset).default_value(None::<&str>);
-        command.args(stored.map(|flag| optional(flag).help_heading(super::STORED_FLAGS)))
+        add_flags::<T>(command, &[])
     }
 
     fn augment_args_for_update(command: Command) -> Command {
         Self::augment_args(command)
     }
+}
+
+/// Adds the flags of `T` as optional ones, except for those whose ID is `omitted`.
+pub(super) fn add_flags<T: clap::Args>(command: Command, omitted: &[&str]) -> Command {
+    let other = T::augment_args(Command::new(""));
+    let stored = other.get_arguments().filter(|flag| NOT_STORED.iter().chain(omitted).all(|id| flag.get_id() != id));
+    let optional = |flag: &Arg| flag.clone().required(false).requires(Resettable::Reset).default_value(None::<&str>);
+    command.args(stored.map(|flag| optional(flag).help_heading(super::STORED_FLAGS)))
 }
 
 impl<T> clap::FromArgMatches for FlagsOf<T> {

@@ -3,6 +3,8 @@
 mod agent;
 mod checks;
 mod draft;
+mod host;
+mod packages;
 mod server;
 pub(super) mod service;
 
@@ -14,18 +16,19 @@ use quilt_host::config::Role;
 use quilt_host::output;
 
 use self::draft::{Draft, FlagsOf};
+use self::host::{Host, WithBothRoles};
 use self::service::Service;
 use super::client::{Connection, duration};
 use super::confirm::Confirm;
-use crate::setup_token::NewSetupToken;
+use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 
 /// The heading of the flags that `setup` only stores.
 pub(super) const STORED_FLAGS: &str = "Settings, which are stored in /etc/quiltd";
 
-/// Make this host a replica or a node under systemd, and make tokens for further hosts.
+/// Make this host a replica, a node or both under systemd, and make tokens for further hosts.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd setup server\n  quiltd setup token agent --uses 10\n  quiltd setup agent --join-file -"
+    after_help = "Examples:\n  quiltd setup host\n  quiltd setup server\n  quiltd setup token agent --uses 10\n  quiltd setup agent --join-file -"
 )]
 pub(crate) struct Setup {
     #[command(subcommand)]
@@ -34,6 +37,15 @@ pub(crate) struct Setup {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
+    /// Run a replica and a node on this host, and connect kubectl to them.
+    ///
+    /// Without a token it starts a new cluster, which further hosts can join at any time. It takes the flags of quiltd server
+    /// and quiltd agent; set data-dir and metrics-listen in their files. It can be repeated.
+    #[command(
+        with_both_roles(),
+        after_help = "Examples:\n  quiltd setup host --install-packages\n  quiltd setup host --pod-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16 --addon traefik\n  quiltd setup host --join-file -"
+    )]
+    Host(Host),
     /// Run a replica on this host: the first of a new control plane, one that joins, or the one whose data is here.
     ///
     /// It checks the host, stores the flags of quiltd server that it is given, writes the unit quiltd, starts it, and waits
@@ -64,7 +76,7 @@ enum Verb {
         #[command(flatten)]
         _settings: FlagsOf<super::agent::Agent>,
     },
-    /// Print a token for setup server, setup agent or login; it has the addresses and the hash of the CA.
+    /// Print a token for setup host, setup server, setup agent or login; it has the addresses and the hash of the CA.
     #[command(
         after_help = "Examples:\n  quiltd setup token server\n  quiltd setup token agent --cluster prod --uses 10\n  quiltd setup token login --view --key-ttl 720h"
     )]
@@ -87,6 +99,9 @@ struct Options {
     /// Stop the service and remove its unit; data and configuration stay.
     #[arg(long)]
     remove: bool,
+    /// Install what a node lacks with apt-get: containerd and its tools, and for setup host also kubectl.
+    #[arg(long, conflicts_with = "remove")]
+    install_packages: bool,
     /// Only check the host, and print what would be done.
     #[arg(long)]
     dry_run: bool,
@@ -94,11 +109,22 @@ struct Options {
     confirm: Confirm,
 }
 
+impl Options {
+    fn read_token(&self, purpose: Purpose) -> anyhow::Result<Option<SetupToken>> {
+        self.join_file.as_deref().map(|file| SetupToken::read(file, purpose)).transpose()
+    }
+}
+
 impl Setup {
     /// `matches` has the settings.
     pub(crate) fn run(self, matches: &ArgMatches) -> anyhow::Result<()> {
         let (role, options, allow_vip) = match self.verb {
             Verb::Token { token, connection } => return token.print(&connection),
+            Verb::Host(host) if host.options.remove => {
+                let remove = |role| remove(&Service::open(role)?, &Draft::open(role, matches)?, &host.options);
+                return [Role::Agent, Role::Server].into_iter().try_for_each(remove);
+            }
+            Verb::Host(host) => return host.set_up(matches),
             Verb::Server { options, allow_vip, .. } => (Role::Server, options, allow_vip),
             Verb::Agent { options, .. } => (Role::Agent, options, false),
         };
@@ -110,7 +136,7 @@ impl Setup {
         service.check_unit()?;
         match role {
             Role::Server => server::set_up(&service, &draft, &options, allow_vip),
-            Role::Agent => agent::set_up(&service, draft, &options),
+            Role::Agent => agent::set_up(&service, draft, &options, options.read_token(Purpose::Agent)?),
         }
     }
 }

@@ -29,9 +29,52 @@ const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
 const STATE_DIRECTORY: &str = "/var/lib/quiltd";
 
 pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_vip: bool) -> anyhow::Result<()> {
+    let token = options.read_token(Purpose::Server)?;
+    let is_first = token.is_none() && Owner::of(draft.settings.data_dir(), false)?.is_none();
+    start(service, draft, options, allow_vip, token.as_ref())?;
+    if options.dry_run {
+        return Ok(());
+    }
+    let login = own_login(&draft.settings)?;
+    if login.token_file.exists() {
+        login.store_if_first()?;
+    }
+    if is_first {
+        let connection = login.connection();
+        service.wait("the first keys", options.wait_timeout, || connection.status())?;
+        output::note("tokens for two more replicas, 100 nodes and one login, valid for an hour:");
+        NewSetupToken::first().iter().try_for_each(|token| token.print(&connection))?;
+        output::note("give each to --join-file of: quiltd setup server, quiltd setup agent, quiltd login");
+    }
+    if login.token_file.exists() {
+        output::note("for more tokens: quiltd setup token server|agent|login");
+    } else if token.is_some() {
+        output::note("to use quiltd and kubectl on this host too, give a login token to: quiltd login --join-file -");
+    } else {
+        let (url, ca) = (login.addresses.join(","), login.ca.display());
+        output::note(&format!(
+            "to use quiltd on this host: quiltd login --address {url} --ca {ca} --token-file ADMIN_KEY"
+        ));
+    }
+    Ok(())
+}
+
+/// The login with the first admin key, which only the first replica has.
+pub(super) fn own_login(settings: &Settings) -> anyhow::Result<StoredLogin> {
+    let paths = ReplicaFiles::new(settings.data_dir());
+    Ok(StoredLogin { addresses: vec![own_url(settings)?], ca: paths.serving_ca(), token_file: paths.new_admin_key() })
+}
+
+/// Checks the host, starts the replica, and waits until it serves.
+pub(super) fn start(
+    service: &Service,
+    draft: &Draft,
+    options: &Options,
+    allow_vip: bool,
+    token: Option<&SetupToken>,
+) -> anyhow::Result<()> {
     let (settings, data_dir) = (&draft.settings, draft.settings.data_dir());
     config::parse(settings)?.check()?;
-    let token = options.join_file.as_deref().map(|file| SetupToken::read(file, Purpose::Server)).transpose()?;
     let (owner, was_running) = (Owner::of(data_dir, token.is_some())?, service.is_running());
     if owner.is_none() {
         check_free(data_dir, was_running)?;
@@ -47,7 +90,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         output::note("warning: --pod-cidr and --service-cidr have no effect after the first start of a control plane");
     }
     checks::check_time_server();
-    let reached = token.as_ref().map(SetupToken::reach).transpose()?;
+    let reached = token.map(SetupToken::reach).transpose()?;
     if options.dry_run {
         draft.print();
         output::line(&match (&owner, &reached) {
@@ -60,7 +103,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
 
     service::create_shared_dir(data_dir)?;
     std::fs::set_permissions(data_dir, PermissionsExt::from_mode(0o700))?;
-    if let Some((token, reached)) = token.as_ref().zip(reached) {
+    if let Some((token, reached)) = token.zip(reached) {
         join(draft, token, reached.url)?;
     }
     // A replica that still runs as root would write further files. systemd hands them over at its next start.
@@ -100,27 +143,6 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         })?;
     }
     output::note(&format!("replica {id} serves at {url}"));
-    let login = StoredLogin { addresses: vec![url], ca: paths.serving_ca(), token_file: paths.new_admin_key() };
-    if login.token_file.exists() {
-        login.store_if_first()?;
-    }
-    if owner.is_none() && token.is_none() {
-        let connection = login.connection();
-        service.wait("the first keys", options.wait_timeout, || connection.status())?;
-        output::note("tokens for two more replicas, 100 nodes and one login, valid for an hour:");
-        NewSetupToken::first().iter().try_for_each(|token| token.print(&connection))?;
-        output::note("give each to --join-file of: quiltd setup server, quiltd setup agent, quiltd login");
-    }
-    if login.token_file.exists() {
-        output::note("for more tokens: quiltd setup token server|agent|login");
-    } else if token.is_some() {
-        output::note("to use quiltd and kubectl on this host too, give a login token to: quiltd login --join-file -");
-    } else {
-        let (url, ca) = (login.addresses.join(","), login.ca.display());
-        output::note(&format!(
-            "to use quiltd on this host: quiltd login --address {url} --ca {ca} --token-file ADMIN_KEY"
-        ));
-    }
     Ok(())
 }
 

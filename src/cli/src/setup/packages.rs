@@ -1,0 +1,54 @@
+//! The programs of the distribution that a host needs. They are installed on request, and named otherwise.
+
+use std::collections::BTreeSet;
+
+use quilt_agent::{ContainerOptions, find_program};
+use quilt_host::exit::{self, agent_error};
+use quilt_host::output;
+
+use super::Options;
+use super::service::run;
+
+pub(super) fn check_containers(containers: &ContainerOptions, options: &Options) -> anyhow::Result<()> {
+    let missing: BTreeSet<&str> =
+        quilt_agent::list_missing(containers).iter().flat_map(|it| it.packages).copied().collect();
+    let can_install = !missing.is_empty() && find_program("apt-get").is_some();
+    if can_install && options.install_packages {
+        let missing = Vec::from_iter(missing);
+        if options.dry_run {
+            output::line(&format!("would install {}", missing.join(" ")));
+            return Ok(());
+        }
+        install(&missing)?;
+    }
+    let offer = if can_install && !options.install_packages { "; or add --install-packages" } else { "" };
+    let add_hints = |text: &str| format!("{text}{offer}; or run Pods as processes, with --runtime process");
+    quilt_agent::check_host(containers).map_err(|error| exit::reworded(agent_error(error), add_hints))
+}
+
+/// A cluster works without kubectl, so its lack is only a warning. Debian 13 has a package, and Ubuntu a snap.
+pub(super) fn check_kubectl(options: &Options) {
+    let snap = |error| {
+        find_program("snap").ok_or(error).and_then(|_| run("snap", &["install", "--classic", "kubectl"]).map(drop))
+    };
+    let why = match find_program("kubectl") {
+        Some(_) => return,
+        None if !options.install_packages => "kubectl is not installed: repeat this with --install-packages".to_owned(),
+        None => match install(&["kubectl"]).or_else(snap) {
+            Ok(()) => return,
+            Err(error) => format!("cannot install kubectl ({}): use it on another machine", exit::first_line(&error)),
+        },
+    };
+    output::note(&format!("warning: {why}, or get it from https://kubernetes.io/docs/tasks/tools/"));
+}
+
+fn install(packages: &[&str]) -> anyhow::Result<()> {
+    output::note(&format!("installing {}", packages.join(" ")));
+    // One source that cannot be reached need not be that of these packages.
+    if let Err(error) = run("apt-get", &["update"]) {
+        output::note(&format!("warning: {}", exit::first_line(&error)));
+    }
+    // A new host often installs its updates at the same time. No package that conflicts is removed, such as Docker's containerd.
+    let command = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-remove --no-install-recommends -o DPkg::Lock::Timeout=300";
+    run("env", &command.split(' ').chain(packages.iter().copied()).collect::<Vec<_>>()).map(drop)
+}
