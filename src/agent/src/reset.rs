@@ -62,12 +62,13 @@ impl Reset {
             .map_or(0, |names| names.iter().filter(|name| !name.starts_with('.')).count())
     }
 
-    /// Calls `done` with a sentence after each step.
+    /// Removes the Pods, the images and the network. The node's identity and the data of claims stay. Calls `done` with a
+    /// sentence after each step.
     ///
     /// # Errors
     /// A step has failed. A later run continues there.
-    pub async fn run(self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
-        let (path, pods, claims) = (&self.path, self.pods(), self.claims());
+    pub async fn remove_pods(&self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
+        let (path, pods) = (&self.path, self.pods());
         if let Some(CriRecord { socket }) = &self.record {
             remove_pods(path, socket.as_deref()).await?;
             done(&format!("removed the containers, mounts and cgroups of all Pods ({pods})"));
@@ -86,6 +87,16 @@ impl Reset {
         if let Ok(Some(root)) = storage_path::read_root(&self.data) {
             done(&format!("kept {}, which has the data of claims", root.display()));
         }
+        Ok(())
+    }
+
+    /// As [`Reset::remove_pods`], and then deletes the data.
+    ///
+    /// # Errors
+    /// A step has failed. A later run continues there.
+    pub async fn run(self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
+        let (path, claims) = (&self.path, self.claims());
+        self.remove_pods(&mut done).await?;
         let others = delete_own_files(path)?;
         done(&format!("deleted the node's identity, the logs, and the data of all claims ({claims})"));
         if !others.is_empty() {

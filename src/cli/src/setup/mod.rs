@@ -7,6 +7,7 @@ mod host;
 mod packages;
 mod server;
 pub(super) mod service;
+pub(super) mod uninstall;
 
 use std::path::PathBuf;
 use std::time::Duration;

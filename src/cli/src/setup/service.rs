@@ -13,8 +13,8 @@ use quilt_host::tls::files::{self, ReplicaFiles};
 
 const USER: &str = "quiltd";
 /// As in the units.
-const PROGRAM: &str = "/usr/local/bin/quiltd";
-const PACKAGED_PROGRAM: &str = "/usr/bin/quiltd";
+pub(super) const PROGRAM: &str = "/usr/local/bin/quiltd";
+pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/quiltd";
 const HEADING: &str = "# Written by quiltd setup. Make your own changes with systemctl edit.\n";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -33,7 +33,7 @@ impl Service {
             return Ok(Self { role, program: PROGRAM.into() });
         }
         if !rustix::process::geteuid().is_root() {
-            return Err(Failure::Refused("quiltd setup needs root".into())).hint("run it with sudo");
+            return Err(Failure::Refused("this command needs root".into())).hint("run it with sudo");
         }
         if run("systemctl", &["list-jobs"]).is_err() {
             return Err(Failure::Refused("this host does not run systemd".into()))
@@ -67,6 +67,11 @@ impl Service {
             return Err(Failure::Refused(format!("a service cannot run {program}")))
                 .hint(format!("install {program} {PROGRAM}, and use that"));
         }
+        self.check_own_settings()
+    }
+
+    /// Refuses a unit with settings that the configuration files do not show.
+    pub(super) fn check_own_settings(&self) -> anyhow::Result<()> {
         if self.read_foreign_unit().is_some_and(|text| text.contains(" --") || text.contains("\nEnvironment=")) {
             return Err(Failure::Refused(format!("{} has settings of its own", self.unit().display())))
                 .hint(format!("move them to {}, and delete that unit", self.role.default_file().display()));
