@@ -1,8 +1,32 @@
-// The health of Pods and workloads in a word, with the reason if there is one.
+// The health of Pods, workloads and nodes in a word, with the reasons if there are any.
 
-/** @import { Condition, ContainerStatus, Pod, Workload } from './kubernetes.js' */
+import { asPod, asWorkload, listFamily } from './owners.js';
+
+/** @import { Cause, Condition, ContainerStatus, KubeEvent, Pod, Workload } from './kubernetes.js' */
 /** @import { Branch } from './owners.js' */
-/** @typedef {{tone: import('./parts.js').Tone, text: string, message?: string}} Health */
+/** @typedef {{tone: import('./parts.js').Tone, text: string, message?: string}} Health A reason is a line. */
+
+/** A Pod's status has the same. As the newest warning, these would hide the one with the cause. */
+const REDUNDANT_WARNINGS = ['BackOff', 'FailedScheduling'];
+
+/** @param {Health} health */
+export const needsAttention = ({ tone }) => tone === 'bad' || tone === 'warn';
+
+/** @param {Health[]} all */
+const findWorst = (all) => all.find(({ tone }) => tone === 'bad') ?? all.find(needsAttention);
+
+/** @param {...(string | undefined)} reasons */
+const joinReasons = (...reasons) => reasons.filter(Boolean).join('\n') || undefined;
+
+/** The newest warning about each object, by its UID. @param {KubeEvent[]} warnings */
+export function indexWarnings(warnings) {
+  const useful = warnings.filter(({ reason = '' }) => !REDUNDANT_WARNINGS.includes(reason));
+  useful.sort((a, b) => Number(a.metadata.resourceVersion) - Number(b.metadata.resourceVersion));
+  return new Map(useful.map((event) => [event.involvedObject.uid, event]));
+}
+
+/** @param {Cause} cause */
+export const describeExit = ({ reason = 'Error', exitCode }) => `${reason}, exit code ${exitCode}`;
 
 /** @param {{status?: {conditions?: Condition[]}}} object @param {string} type */
 export function findCondition(object, type, status = 'True') {
@@ -21,12 +45,12 @@ export function judgeContainer(status) {
   const { running, terminated, waiting } = status?.state ?? {};
   if (running) return status?.ready ? { tone: 'ok', text: 'Running' } : { tone: 'info', text: 'Not ready' };
   if (terminated?.exitCode === 0) return { tone: 'idle', text: 'Completed' };
-  if (terminated) {
-    const message = terminated.message ?? `Container ${status?.name} ended with exit code ${terminated.exitCode}.`;
-    return { tone: 'bad', text: terminated.reason ?? 'Error', message };
-  }
+  const exit = terminated ?? status?.lastState?.terminated;
+  const ending = exit && `Last exit of the container ${status?.name}: ${describeExit(exit)}.`;
+  const message = joinReasons(ending, exit?.message?.trim(), waiting?.message);
+  if (terminated) return { tone: 'bad', text: terminated.reason ?? 'Error', message };
   const text = waiting?.reason ?? 'Waiting';
-  return { tone: /Err|BackOff|Invalid/.test(text) ? 'bad' : 'info', text, message: waiting?.message };
+  return { tone: /Err|BackOff|Invalid/.test(text) ? 'bad' : 'info', text, message };
 }
 
 /** @param {Pod} pod @returns {Health} */
@@ -60,23 +84,72 @@ export function countReplicas({ kind, object, pods }) {
 /** @param {string} kind */
 export const hasRollouts = (kind) => ['Deployment', 'StatefulSet', 'DaemonSet'].includes(kind);
 
+/** The health of each Pod at and below a branch. @param {Branch} branch @param {(pod: Pod) => boolean} selects */
+export function judgePods(branch, selects = () => true) {
+  return listFamily(branch).flatMap((member) => {
+    const pod = asPod(member);
+    return pod && selects(pod) ? [judgeBranch(member)] : [];
+  });
+}
+
 /** @param {Branch} branch @returns {Health} */
 export function judgeBranch(branch) {
-  if (branch.kind === 'Pod') return judgePod(/** @type {Pod} */ (branch.object));
+  const pod = asPod(branch);
+  const health = pod ? judgePod(pod) : judgeWorkload(branch);
+  const { reason = 'Warning', message } = branch.warning ?? {};
+  if (!message) return health;
+  if (health.tone === 'info' && isHeldUp(branch, reason)) {
+    return { tone: 'warn', text: reason === 'Unhealthy' ? 'Probe fails' : reason, message };
+  }
+  if (!needsAttention(health) || health.message?.includes(message.replace(/^Error[^:]*: /, ''))) return health;
+  return { ...health, message: joinReasons(health.message, `Newest warning: ${message}`) };
+}
+
+/** Whether a warning still explains the wait: Events outlive their causes. @param {Branch} branch @param {string} reason */
+function isHeldUp(branch, reason) {
+  const pod = asPod(branch);
+  if (pod) return pod.status?.phase !== 'Running' || reason === 'Unhealthy';
+  return reason === 'FailedCreate' && branch.pods.length < Math.max(1, countReplicas(branch).desired);
+}
+
+/** Undefined unless the last run that has ended has failed. @param {Branch} cronJob @returns {Health | undefined} */
+function judgeLastRun(cronJob) {
+  const { active, lastScheduleTime = '', lastSuccessfulTime = '' } = asWorkload(cronJob)?.status ?? {};
+  const startOf = (/** @type {Branch} */ job) => job.object.metadata.creationTimestamp;
+  const last = cronJob.children
+    .filter(({ object }) => findCondition(object, 'Failed') ?? findCondition(object, 'Complete'))
+    .sort((a, b) => startOf(a).localeCompare(startOf(b)))
+    .at(-1);
+  const text = 'Last run failed';
+  // The limits of the history can have removed the Job of a later success, or that of the failure.
+  if (last && findCondition(last.object, 'Failed') && startOf(last) >= lastSuccessfulTime) {
+    return { tone: 'bad', text, message: judgeBranch(last).message };
+  }
+  const isGone = !active && cronJob.children.every((job) => startOf(job) < lastScheduleTime);
+  if (!isGone || lastScheduleTime <= lastSuccessfulTime) return undefined;
+  return { tone: 'bad', text, message: `The run of ${lastScheduleTime} did not succeed, and its Job is gone.` };
+}
+
+/** @param {Branch} branch @returns {Health} */
+function judgeWorkload(branch) {
   const object = /** @type {Workload} */ (branch.object);
   if (object.metadata.deletionTimestamp) return { tone: 'idle', text: 'Terminating' };
   if (findCondition(object, 'Complete')) return { tone: 'idle', text: 'Completed' };
   const failed = findCondition(object, 'Failed');
-  if (failed) return { tone: 'bad', text: 'Failed', message: failed.message };
+  if (failed)
+    return { tone: 'bad', text: 'Failed', message: joinReasons(failed.message, findWorst(judgePods(branch))?.message) };
+  const pods = judgePods(branch, (pod) => !hasEnded(pod));
+  const worst = findWorst(pods);
   const stalled = findCondition(object, 'ReplicaFailure') ?? findCondition(object, 'Progressing', 'False');
-  if (stalled) return { tone: 'bad', text: 'Stalled', message: stalled.message };
+  if (stalled) return { tone: 'bad', text: 'Stalled', message: joinReasons(stalled.message, worst?.message) };
 
-  const pods = branch.pods.filter((pod) => !hasEnded(pod)).map(judgePod);
-  const worst = pods.find(({ tone }) => tone === 'bad') ?? pods.find(({ tone }) => tone === 'warn');
   if (worst) return worst;
   if (object.spec?.suspend) return { tone: 'idle', text: 'Suspended' };
   if (object.spec?.paused) return { tone: 'idle', text: 'Paused' };
-  if (branch.kind === 'CronJob' && pods.length === 0) return { tone: 'idle', text: 'Scheduled' };
+  if (branch.kind === 'CronJob') {
+    const problem = judgeLastRun(branch) ?? branch.children.map(judgeBranch).find(({ tone }) => tone === 'warn');
+    if (problem || pods.length === 0) return problem ?? { tone: 'idle', text: 'Scheduled' };
+  }
   if (branch.kind.endsWith('Job')) return { tone: 'info', text: 'Running' };
 
   const { desired, ready, outdated } = countReplicas(branch);
@@ -84,4 +157,14 @@ export function judgeBranch(branch) {
   if (outdated > (rollingUpdate?.partition ?? 0) && type !== 'OnDelete') return { tone: 'info', text: 'Rolling out' };
   if (ready !== desired) return { tone: 'info', text: 'Progressing' };
   return desired === 0 ? { tone: 'idle', text: 'Scaled to 0' } : { tone: 'ok', text: 'Healthy' };
+}
+
+/** @param {{status?: {conditions?: Condition[]}}} node @returns {Health} */
+export function judgeNode(node) {
+  const faults = (node.status?.conditions ?? []).filter(({ type, status }) =>
+    type === 'Ready' ? status !== 'True' : status === 'True' && /(Pressure|Unavailable)$/.test(type),
+  );
+  const message = joinReasons(...faults.map(({ message, reason }) => message ?? reason));
+  if (!findCondition(node, 'Ready')) return { tone: 'bad', text: 'Not ready', message };
+  return faults.length > 0 ? { tone: 'warn', text: faults[0].type, message } : { tone: 'ok', text: 'Ready' };
 }

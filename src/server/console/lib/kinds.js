@@ -20,9 +20,13 @@ const builtIn = (group, kind) => ({ group, version: 'v1', kind, resource: `${kin
 export const PODS = builtIn('', 'Pod');
 export const EVENTS = builtIn('', 'Event');
 export const NODES = { ...builtIn('', 'Node'), namespaced: false };
+export const NAMESPACES = { ...builtIn('', 'Namespace'), namespaced: false };
+export const JOBS = builtIn('batch', 'Job');
+export const ENDPOINT_SLICES = builtIn('discovery.k8s.io', 'EndpointSlice');
 export const WORKLOAD_KINDS = [
   ...['Deployment', 'StatefulSet', 'DaemonSet', 'ReplicaSet'].map((kind) => builtIn('apps', kind)),
-  ...['CronJob', 'Job'].map((kind) => builtIn('batch', kind)),
+  builtIn('batch', 'CronJob'),
+  JOBS,
   builtIn('quilt.sh', 'Workload'),
   builtIn('', 'ReplicationController'),
   PODS,

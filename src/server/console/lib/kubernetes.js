@@ -25,11 +25,18 @@ import { html, live, nothing } from './view.js';
  *   resources?: {requests?: Quantities, limits?: Quantities}}} PodSpec
  * @typedef {KubeObject & {spec: PodSpec, status?: Cause & {phase?: string, podIP?: string, conditions?: Condition[],
  *   containerStatuses?: ContainerStatus[], initContainerStatuses?: ContainerStatus[]}}} Pod
- * @typedef {{replicas?: number, paused?: boolean, suspend?: boolean, schedule?: string, template?: {spec?: PodSpec},
+ * @typedef {{labels?: Record<string, string>, annotations?: Record<string, string>}} TemplateMetadata
+ * @typedef {{metadata?: TemplateMetadata, spec?: PodSpec}} Template
+ * @typedef {{replicas?: number, paused?: boolean, suspend?: boolean, schedule?: string, template?: Template,
+ *   selector?: {matchLabels?: Record<string, string>},
+ *   jobTemplate?: {metadata?: TemplateMetadata, spec?: {template?: Template}},
  *   updateStrategy?: {type?: string, rollingUpdate?: {partition?: number}}}} WorkloadSpec
  * @typedef {{replicas?: number, readyReplicas?: number, updatedReplicas?: number, desiredNumberScheduled?: number,
  *   currentNumberScheduled?: number, updatedNumberScheduled?: number, numberReady?: number}} Counts
- * @typedef {KubeObject & {spec?: WorkloadSpec, status?: Counts & {conditions?: Condition[]}}} Workload
+ * @typedef {KubeObject & {spec?: WorkloadSpec, status?: Counts & {conditions?: Condition[], active?: unknown,
+ *   lastScheduleTime?: string, lastSuccessfulTime?: string}}} Workload
+ * @typedef {KubeObject & {type?: string, reason?: string, message?: string, count?: number, lastTimestamp?: string,
+ *   involvedObject: {kind?: string, name?: string, uid?: string}}} KubeEvent
  */
 
 /** @type {Record<string, string | undefined>} */

@@ -1,6 +1,6 @@
 // The owner tree: which workload has made which, down to the Pods.
 
-/** @import { Pod, Workload } from './kubernetes.js' */
+/** @import { KubeEvent, Pod, Template, Workload } from './kubernetes.js' */
 /**
  * @typedef {object} Branch
  * @property {string} kind
@@ -8,18 +8,27 @@
  * @property {Branch} [owner] Absent for a root, whose owner may be gone, of another kind, or not to be listed.
  * @property {Branch[]} children
  * @property {Pod[]} pods All at and below this branch.
+ * @property {KubeEvent} [warning] The newest about the object.
  */
 
-/** One branch for each object. @param {[kind: string, objects: (Workload | Pod)[]][]} lists */
-export function linkOwners(lists) {
+/** A workload owns only kinds of a higher rank. @param {Branch} branch */
+const rank = ({ kind }) => ['Job', 'ReplicaSet', 'Pod'].indexOf(kind);
+
+/**
+ * One branch for each object.
+ * @param {[kind: string, objects: (Workload | Pod)[]][]} lists @param {Map<unknown, KubeEvent>} [warnings] By UID.
+ */
+export function linkOwners(lists, warnings) {
   /** @type {Branch[]} */
-  const branches = lists.flatMap(([kind, list]) => list.map((object) => ({ kind, object, children: [], pods: [] })));
+  const branches = lists.flatMap(([kind, list]) =>
+    list.map((object) => ({ kind, object, children: [], pods: [], warning: warnings?.get(object.metadata.uid) })),
+  );
   const byUid = new Map(branches.map((branch) => [branch.object.metadata.uid, branch]));
   for (const branch of branches) {
     const { ownerReferences = [], namespace } = branch.object.metadata;
     const owner = byUid.get((ownerReferences.find(({ controller }) => controller) ?? ownerReferences[0])?.uid);
-    // Users write these references, so they can form a cycle.
-    if (!owner || owner.object.metadata.namespace !== namespace || listLineage(owner).includes(branch)) continue;
+    // Users write these references, so they can form a cycle or a very long chain.
+    if (!owner || owner.object.metadata.namespace !== namespace || rank(owner) >= rank(branch)) continue;
     branch.owner = owner;
     owner.children.push(branch);
   }
@@ -45,3 +54,19 @@ export const asPod = ({ kind, object }) => (kind === 'Pod' ? /** @type {Pod} */ 
 
 /** @param {Branch} branch */
 export const asWorkload = ({ kind, object }) => (kind === 'Pod' ? undefined : /** @type {Workload} */ (object));
+
+/** What the Pods of a branch are made from. A Pod is its own template. @param {Branch} branch @returns {Template} */
+export function templateOf(branch) {
+  const spec = asWorkload(branch)?.spec;
+  return asPod(branch) ?? (spec?.jobTemplate?.spec ?? spec)?.template ?? {};
+}
+
+/** @param {Branch} branch */
+export function listImages(branch) {
+  const { containers = [], initContainers = [] } = templateOf(branch).spec ?? {};
+  return [...new Set([...containers, ...initContainers].map(({ image }) => image))];
+}
+
+/** Of a Deployment or ReplicaSet, and else 0. @param {Branch} branch */
+export const revisionOf = ({ object }) =>
+  Number(object.metadata.annotations?.['deployment.kubernetes.io/revision'] ?? 0);

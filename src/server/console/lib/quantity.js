@@ -1,6 +1,7 @@
 // Quantities of Kubernetes, and what a Pod takes of a node.
 
-/** @import { Container, Pod, PodSpec } from './kubernetes.js' */
+/** @import { Container, Pod, PodSpec, Quantities } from './kubernetes.js' */
+/** @typedef {{usage?: Quantities, containers?: {name: string, usage?: Quantities}[]}} Metrics */
 
 const QUANTITY = /^([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?:([KMGTPE])i|([numkMGTPE]))?$/;
 
@@ -40,4 +41,11 @@ export function sumRequests({ spec }, resource) {
   const whole = requests?.[resource];
   const amount = whole ? parseQuantity(whole) : (sumContainers(spec, resource) ?? parseQuantity(limits?.[resource]));
   return amount + parseQuantity(spec.overhead?.[resource]);
+}
+
+/** Of nodes, Pods or containers. Undefined if none was measured. @param {(Metrics | undefined)[]} metrics
+ * @param {string} resource */
+export function sumUsage(metrics, resource) {
+  const amounts = metrics.flatMap((one) => (one?.containers ?? [one]).flatMap((part) => part?.usage?.[resource] ?? []));
+  return amounts.length > 0 ? amounts.reduce((total, amount) => total + parseQuantity(amount), 0) : undefined;
 }

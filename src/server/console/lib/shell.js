@@ -3,9 +3,9 @@
 import { toError } from './client.js';
 import { BUILT_IN, clusterLabel, findCluster, useClusters } from './clusters.js';
 import { connection, listOtherPages } from './connection.js';
-import { useList } from './data.js';
 import { capitalize, clock } from './format.js';
 import { icon } from './icons.js';
+import { namespacePicker } from './namespaces.js';
 import {
   badge,
   button,
@@ -35,7 +35,6 @@ import { html, keyed, nothing } from './view.js';
 
 const STALE_AFTER_MS = 5000;
 const STORED_THEME = 'quilt-theme';
-const NAMESPACES = { group: '', version: 'v1', resource: 'namespaces', namespaced: false };
 
 document.documentElement.dataset.theme = localStorage.getItem(STORED_THEME) ?? '';
 
@@ -63,6 +62,9 @@ export function frame(pages) {
   const needsCluster = page?.scope ? !route.cluster : !findCluster();
   if (needsCluster && clusters.length > 0) setParams({ cluster: (findCluster(BUILT_IN) ?? clusters[0]).id });
   document.title = `${capitalize(page?.name ?? 'not found')} · Quilt`;
+  // This can choose a namespace, which the links then have.
+  const namespaces =
+    (page?.scope === 'namespace' || page?.name === 'overview') && findCluster() ? namespacePicker() : nothing;
   /** @param {boolean} isScoped */
   const links = (isScoped) =>
     pages
@@ -77,7 +79,7 @@ export function frame(pages) {
       <p class="brand"><img src="/ui/logo.svg" alt=""><span>Quilt</span></p>
       <div class="pickers">
         ${clusters.length > 0 ? picker('Cluster', route.cluster, choices, chooseCluster) : nothing}
-        ${page?.scope === 'namespace' && findCluster() ? namespacePicker() : nothing}
+        ${namespaces}
       </div>
       <div id="connection" role="status" aria-label="Connection">${connectionBadge()}</div>
       ${iconButton('theme', 'Change theme', changeTheme)}${iconButton('logout', 'Log out', leave)}
@@ -118,18 +120,6 @@ function content(page) {
     reportError(error);
     return titled(errorNotice(toError(error)));
   }
-}
-
-function namespacePicker() {
-  /** @type {import('./data.js').Loaded<import('./data.js').KubeObject[]>} */
-  const { value = [], error } = useList(NAMESPACES);
-  /** @param {string} namespace */
-  const choose = (namespace) => go(href(route.page, { namespace, resource: route.params.resource }));
-  const names = value.map(({ metadata }) => metadata.name).sort();
-  if (!error) return picker('Namespace', route.namespace, [['', 'All'], ...names.map((name) => [name, name])], choose);
-  // Who may not list namespaces types the name.
-  return html`<input aria-label="Namespace" placeholder="Namespace" .value=${route.namespace}
-    @change=${(/** @type {{target: HTMLInputElement}} */ event) => choose(event.target.value.trim())}>`;
 }
 
 const isStale = () => connection.state !== 'live' && Date.now() - connection.liveAt > STALE_AFTER_MS;

@@ -1,5 +1,6 @@
 // Tables that sort, and that draw only the visible rows of a long list.
 
+import { parseFilter } from './filter.js';
 import { icon } from './icons.js';
 import { emptyState } from './parts.js';
 import { route, setParams } from './router.js';
@@ -89,21 +90,26 @@ function spacer(rows) {
 }
 
 /** Edits the parameter `q`. @param {string} label */
-export function filterBox(label) {
+export function filterBox(label, placeholder = label) {
   /** @param {Event & {target: HTMLInputElement}} event */
   const onInput = ({ target }) => setParams({ q: target.value });
   return html`<span class="filter">
     ${icon('search')}
-    <input type="search" aria-label=${label} placeholder=${label} .value=${live(route.params.q ?? '')}
+    <input type="search" aria-label=${label} placeholder=${placeholder} .value=${live(route.params.q ?? '')}
       @input=${onInput}>
   </span>`;
 }
 
-/** The rows whose text has all words of `q`. @template T @param {T[]} rows @param {(row: T) => string} textOf */
-export function filtered(rows, textOf) {
+/**
+ * The rows that `q` selects.
+ * @template T @param {T[]} rows @param {(row: T) => string} textOf
+ * @param {(row: T) => Record<string, string> | undefined} [labelsOf]
+ */
+export function filtered(rows, textOf, labelsOf) {
   const { q } = route.params;
   if (!q) return rows;
-  const words = q.toLowerCase().split(/\s+/);
-  const matches = (/** @type {string} */ text) => words.every((word) => text.includes(word));
-  return memo('filtered', [rows, q], () => rows.filter((row) => matches(textOf(row).toLowerCase())));
+  const matches = parseFilter(q);
+  return memo('filtered', [rows, q], () =>
+    rows.filter((row) => matches(textOf(row), labelsOf && (labelsOf(row) ?? {}))),
+  );
 }

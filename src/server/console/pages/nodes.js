@@ -3,7 +3,7 @@
 import { request } from '../lib/client.js';
 import { can, resourcePath, useList } from '../lib/data.js';
 import { openDialog } from '../lib/dialog.js';
-import { bytes, count, plural, shell } from '../lib/format.js';
+import { count, plural, shell } from '../lib/format.js';
 import { findCondition, hasEnded, judgePod } from '../lib/health.js';
 import { NODES, PODS } from '../lib/kinds.js';
 import * as objects from '../lib/kubernetes.js';
@@ -11,6 +11,7 @@ import { badge, button, card, emptyState, facts, loaded, meter, notice, pageHead
 import { parseQuantity, sumRequests } from '../lib/quantity.js';
 import { go, href, route } from '../lib/router.js';
 import { filterBox, filtered, table } from '../lib/table.js';
+import { RESOURCES, usageColumns, usageFacts, useUsage } from '../lib/usage.js';
 import { html, memo, nothing, style, use } from '../lib/view.js';
 import { eventTable } from './workloads/events.js';
 import { healthBadge, nodeLink, podMarks } from './workloads/parts.js';
@@ -23,14 +24,11 @@ import { healthBadge, nodeLink, podMarks } from './workloads/parts.js';
  *   status?: {allocatable?: Quantities, conditions?: Condition[], addresses?: {address: string}[],
  *   nodeInfo?: {kubeletVersion?: string}}}} Node
  * @typedef {{requested: number, capacity: number}} Load A capacity of 0 is not reported, and no limit.
- * @typedef {{name: string, node: Node, pods: Pod[], loads: Load[]}} Row `loads` are in the order of `RESOURCES`.
+ * @typedef {{name: string, node: Node, pods: Pod[], loads: Load[], metrics?: import('../lib/quantity.js').Metrics}} Row
+ *   `loads` are in the order of `RESOURCES`.
  */
 
 const DRAINING = { key: 'quilt.sh/draining', effect: 'NoSchedule' };
-const RESOURCES = [
-  { key: 'cpu', title: 'CPU', format: (/** @type {number} */ cores) => String(Number(cores.toFixed(3))) },
-  { key: 'memory', title: 'Memory', format: bytes },
-];
 const PICTURES_MAX = 24;
 const SEGMENTS_MAX = 110;
 /** Further namespaces share the next colour. */
@@ -53,10 +51,15 @@ export function render() {
   /** @type {[Loaded<Node[]>, Loaded<Pod[]>]} */
   const [nodes, pods] = [useList(NODES), useList(PODS)];
   const known = seesPods() ? pods.value : [];
-  const rows = memo('nodes', [nodes.value, known], () => nodes.value && known && joinPods(nodes.value, known));
+  const usage = useUsage(NODES);
+  const rows = memo(
+    'nodes',
+    [nodes.value, known, usage],
+    () => nodes.value && known && joinPods(nodes.value, known, usage),
+  );
   const state = { value: rows, error: nodes.error ?? pods.error };
   if (!name) {
-    return html`${pageHeader('Nodes', 'What each node offers, and what its Pods request', filterBox('Filter nodes'))}
+    return html`${pageHeader('Nodes', 'What each node offers, and what its Pods request and use', filterBox('Filter nodes'))}
       ${loaded(state, (rows) => drawAll(rows, known ?? []))}`;
   }
   const row = rows?.find((row) => row.name === name);
@@ -66,8 +69,8 @@ export function render() {
     ${loaded(state, () => (row ? drawNode(row) : emptyState('No such node', 'It may have been deleted.')))}`;
 }
 
-/** @param {Node[]} nodes @param {Pod[]} all @returns {Row[]} */
-function joinPods(nodes, all) {
+/** @param {Node[]} nodes @param {Pod[]} all @param {import('../lib/usage.js').Usage} [usage] @returns {Row[]} */
+function joinPods(nodes, all, usage) {
   const byNode = Map.groupBy(all, (pod) => !hasEnded(pod) && pod.spec.nodeName);
   const rows = nodes.map((node) => {
     const pods = byNode.get(node.metadata.name) ?? [];
@@ -75,7 +78,7 @@ function joinPods(nodes, all) {
       requested: sum(pods.map((pod) => sumRequests(pod, key))),
       capacity: parseQuantity(node.status?.allocatable?.[key]),
     }));
-    return { name: node.metadata.name, node, pods, loads };
+    return { name: node.metadata.name, node, pods, loads, metrics: usage?.(node) };
   });
   const { compare } = new Intl.Collator('en', { numeric: true });
   return rows.sort((a, b) => compare(a.name, b.name));
@@ -102,7 +105,11 @@ function drawAll(all, pods) {
     const hint = html`A host joins with a token from <a href=${href('clusters')}>Clusters</a>. Until then Pods wait.`;
     return card('', emptyState('No nodes yet', hint, 'nodes'));
   }
-  const rows = filtered(all, ({ name, node }) => `${name} ${Object.values(node.metadata.labels ?? {}).join(' ')}`);
+  const rows = filtered(
+    all,
+    ({ name, node }) => `${name} ${Object.values(node.metadata.labels ?? {}).join(' ')}`,
+    ({ node }) => node.metadata.labels,
+  );
   /** @type {Column<Row>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => nodeLink(name), sort: ({ name }) => name },
@@ -114,6 +121,7 @@ function drawAll(all, pods) {
       sort: (/** @type {Row} */ { loads }) => loads[index].requested,
       wide: true,
     })),
+    ...usageColumns((/** @type {Row} */ { metrics }) => [metrics]),
     { title: '', cell: drawActions, width: '11rem', wide: true },
   ];
   const list = table({ label: 'Nodes', rows, key: ({ name }) => name, columns, sortBy: 'Name' });
@@ -185,7 +193,7 @@ function drawCapacity({ pods, loads }, namespaces) {
     </div>`;
   });
   return html`${bars}
-    <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods)}</p>`;
+    <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods.map(judgePod))}</p>`;
 }
 
 /** The progress of a drain, whoever has started it. @param {Row} row */
@@ -209,6 +217,7 @@ function drawNode(row) {
   const { spec, status, metadata } = row.node;
   const problems = status?.conditions?.filter(({ type, status }) => (type === 'Ready') !== (status === 'True'));
   const details = facts([
+    ...usageFacts([row.metrics]),
     ['Addresses', status?.addresses?.map(({ address }) => address).join(', ') || '–'],
     ['Pod network', spec?.podCIDR ?? '–'],
     ['Version', status?.nodeInfo?.kubeletVersion || '–'],

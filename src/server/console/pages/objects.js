@@ -35,7 +35,7 @@ export function render() {
   const mayCreate = kind && may('create', kind, { name: '', namespace });
   const actions = [
     picker('Kind', resource, listChoices(kinds.value ?? []), (resource) => go(href('objects', { resource }))),
-    filterBox('Filter objects'),
+    filterBox('Filter objects', 'Text, label=value'),
     mayCreate ? button('Create', () => go(hrefWith({ create: true })), { kind: 'primary', icon: 'plus' }) : nothing,
   ];
   /** @type {Parameters<typeof tabs>[1]} */
@@ -80,7 +80,11 @@ function drawList(kind) {
   const where = namespace ? `The namespace ${namespace}` : 'This cluster';
   const empty = card('', emptyState(`No ${kind.kind} yet`, `${where} has none. New ones appear here at once.`));
   return loaded(list, (all) => {
-    const rows = filtered(all, (row) => `${row.metadata.name} ${namespaceOf(row)} ${row.cells?.join(' ')}`);
+    const rows = filtered(
+      all,
+      (row) => `${row.metadata.name} ${namespaceOf(row)} ${row.cells?.join(' ')}`,
+      (row) => row.metadata.labels,
+    );
     return html`${table({ label: 'Objects', rows, key, columns, empty, sortBy: 'Name' })}
       <div class="spread">
         <p class="muted small">${plural(rows.length, 'object')}</p>

@@ -4,20 +4,19 @@ import { chart } from '../lib/chart.js';
 import { request, withQuery } from '../lib/client.js';
 import { clusterLabel, findCluster, POLL_MS, useClusters } from '../lib/clusters.js';
 import { connection } from '../lib/connection.js';
-import { clusterPath, useList, useLoad } from '../lib/data.js';
+import { clusterPath, useLoad } from '../lib/data.js';
 import { capitalize, count, plural } from '../lib/format.js';
 import { icon } from '../lib/icons.js';
 import { badge, card, command, emptyState, loaded, notice, pageHeader, stat, time } from '../lib/parts.js';
-import { href } from '../lib/router.js';
+import { href, route } from '../lib/router.js';
 import { session } from '../lib/session.js';
 import { answers, isLed, newestBackup, useStatus } from '../lib/status.js';
 import { table } from '../lib/table.js';
 import { html, nothing } from '../lib/view.js';
+import { drawCluster } from './overview/cluster.js';
 import { replicaColumns } from './replicas.js';
 
-/** @import { Loaded } from '../lib/data.js' */
 /** @import { Tone } from '../lib/parts.js' */
-/** @typedef {{status?: {phase?: string, conditions?: {type: string, status: string}[]}}} WithConditions */
 /** @typedef {{revision: number, time?: string, user?: string, action: string, kind: string, name: string}} Change */
 
 const READ_LOG = 'journalctl -u quiltd -n 20';
@@ -35,12 +34,6 @@ const REMEDIES = [
   [/clock/, 'Check the time service on that host:', 'timedatectl status'],
   [/disk/, 'Check the disk of the data directory on that host:', 'df -h /var/lib/quiltd'],
   [/./, 'Collect the status and the recent log of all replicas:', 'quiltd operator debug'],
-];
-/** What is counted in a cluster, and the condition of those that are well. */
-const COUNTED = [
-  { resource: 'nodes', group: '', namespaced: false, condition: 'Ready', page: 'nodes' },
-  { resource: 'deployments', group: 'apps', namespaced: true, condition: 'Available', page: 'workloads' },
-  { resource: 'pods', group: '', namespaced: true, condition: 'Ready', page: 'workloads' },
 ];
 /** @type {Record<string, [Tone, string]>} */
 const ACTIONS = { create: ['ok', 'Created'], update: ['info', 'Changed'] };
@@ -78,11 +71,11 @@ function forOperator(status) {
   const tenants = clusters && `of ${plural(new Set(clusters.map(({ tenant_id }) => tenant_id)).size, 'tenant')}`;
   const [backup, upload] = [newestBackup(status, 'local'), newestBackup(status, 'upload')];
   const tone = summary.startsWith('healthy') ? 'ok' : 'warn';
-  const note = `${plural(alarms.length, 'alarm')} · revision ${count(status.revision)}`;
+  const note = `The control plane has ${plural(alarms.length, 'alarm')} · revision ${count(status.revision)}`;
   const answering = `${members.filter(({ id }) => answers(status, id)).length} of ${members.length}`;
   const columns = replicaColumns(status);
   const replicas = table({ label: 'Replicas', rows: members, key: ({ id }) => `${id}`, columns });
-  return html`${card('', [health(isLed(status) ? tone : 'bad', summary, note), alarms.map(alarm)])}
+  return html`${card('', [health(isLed(status) ? tone : 'bad', summary, note), alarms.map(alarm)])}${chosenCluster()}
     <div class="stats">
       ${stat('Failures tolerated', isLed(status) ? status.failures_tolerated : 0, 'without an outage')}
       ${stat('Replicas', answering, isLed(status) ? 'answer the leader' : `answer replica ${status.id}`)}
@@ -104,25 +97,18 @@ function forTenant() {
     ? health('ok', 'The control plane is available', 'It serves reads and writes.')
     : health('bad', 'No leader', 'Running Pods go on, but nothing can be read or changed. Tell your operator.');
   const none = card('', emptyState('No cluster', html`<a href=${href('clusters')}>Choose or create one</a>`));
-  const body = () => (findCluster() ? html`<div class="stats">${COUNTED.map(tally)}</div>${recentChanges(8)}` : none);
+  const body = () => (findCluster() ? [chosenCluster(), recentChanges(8)] : none);
   return html`${card('', sentence)}${connection.state === 'leaderless' ? nothing : loaded(useClusters(), body)}`;
 }
 
-/** @param {typeof COUNTED[number]} counted */
-function tally({ condition, page, ...resource }) {
-  /** @type {Loaded<WithConditions[]>} */
-  const { value, error } = useList({ ...resource, version: 'v1' });
-  const label = `${capitalize(resource.resource)} ${condition.toLowerCase()}`;
-  if (!value) return stat(label, '–', error?.message);
-  const all = value.filter(({ status }) => status?.phase !== 'Succeeded');
-  const well = all.filter(({ status }) => status?.conditions?.some((c) => c.type === condition && c.status === 'True'));
-  const link = html`<a href=${href(page, { namespace: '' })}>Show ${resource.resource}</a>`;
-  return stat(label, `${count(well.length)} of ${count(all.length)}`, link);
+function chosenCluster() {
+  const cluster = findCluster();
+  return cluster && connection.state !== 'leaderless' ? drawCluster(clusterLabel(cluster)) : nothing;
 }
 
 /** Each poll reads only what is new. @param {number} limit */
 function useChanges(limit) {
-  const path = clusterPath('/quilt/history');
+  const path = withQuery(clusterPath('/quilt/history'), { namespace: route.namespace });
   /** @type {{changes: Change[], revision?: number}} */
   let known = { changes: [] };
   /** @param {AbortSignal} signal */
@@ -153,6 +139,6 @@ function recentChanges(limit) {
   const key = (/** @type {Change} */ { revision, kind, name }) => `${revision} ${kind} ${name}`;
   const empty = html`<p class="muted">No recent changes by users.</p>`;
   const body = loaded(history, ({ changes }) => table({ label: 'Recent changes', rows: changes, key, columns, empty }));
-  const link = html`<a href=${href('history', { namespace: '' })}>All changes</a>`;
-  return card(`Changes in ${clusterLabel(cluster)}`, body, link);
+  const link = html`<a href=${href('history')}>All changes</a>`;
+  return card(`Changes in ${route.namespace || clusterLabel(cluster)}`, body, link);
 }

@@ -1,16 +1,17 @@
 // Workloads: all that runs Pods, with its health.
 
-import { hasStatus } from '../lib/client.js';
-import { useList } from '../lib/data.js';
 import { count } from '../lib/format.js';
-import { judgeBranch } from '../lib/health.js';
-import { findKind, WORKLOAD_KINDS } from '../lib/kinds.js';
+import { judgeBranch, judgePods, needsAttention } from '../lib/health.js';
+import { findKind, PODS, WORKLOAD_KINDS } from '../lib/kinds.js';
 import { createdColumn } from '../lib/kubernetes.js';
-import { linkOwners } from '../lib/owners.js';
+import { askForNamespace } from '../lib/namespaces.js';
+import { listImages, templateOf } from '../lib/owners.js';
 import { card, command, emptyState, loaded, pageHeader, tabs } from '../lib/parts.js';
 import { hrefWith, route } from '../lib/router.js';
 import { filterBox, filtered, table } from '../lib/table.js';
+import { usageColumns, useUsage } from '../lib/usage.js';
 import { html, memo, nothing } from '../lib/view.js';
+import { useBranches } from './workloads/branches.js';
 import { drawWorkload } from './workloads/detail.js';
 import { branchLink, describeReady, healthBadge, podMarks } from './workloads/parts.js';
 
@@ -22,17 +23,23 @@ import { branchLink, describeReady, healthBadge, podMarks } from './workloads/pa
 /** @type {[title: string, parameter: string, selects: (row: Row) => boolean][]} */
 const VIEWS = [
   ['All', '', ({ owner }) => !owner],
-  ['Need attention', 'problems', ({ owner, health }) => !owner && ['bad', 'warn'].includes(health.tone)],
+  ['Need attention', 'problems', ({ owner, health }) => !owner && needsAttention(health)],
   ['Pods', 'pods', ({ kind }) => kind === 'Pod'],
 ];
 /** @type {import('../lib/table.js').Column<Row>[]} */
 const COLUMNS = [
   { title: 'Name', cell: branchLink, sort: ({ object }) => object.metadata.name },
-  { title: 'Namespace', cell: namespaceOf, sort: namespaceOf, width: '14%', wide: true },
-  { title: 'Kind', cell: ({ kind }) => kind, sort: ({ kind }) => kind, width: '8rem', wide: true },
+  { title: 'Namespace', cell: namespaceOf, sort: namespaceOf, width: '11%', wide: true },
+  { title: 'Kind', cell: ({ kind }) => kind, sort: ({ kind }) => kind, width: '7rem', wide: true },
   { title: 'Health', cell: ({ health }) => healthBadge(health), sort: ({ health }) => health.text, width: '10.5rem' },
-  { title: 'Ready', cell: describeReady, width: '5rem', wide: true },
-  { title: 'Pods', cell: ({ pods }) => podMarks(pods, 6), sort: ({ pods }) => pods.length, width: '10rem', wide: true },
+  { title: 'Ready', cell: describeReady, width: '4.5rem', wide: true },
+  {
+    title: 'Pods',
+    cell: (row) => podMarks(judgePods(row), 4),
+    sort: ({ pods }) => pods.length,
+    width: '7rem',
+    wide: true,
+  },
   createdColumn(({ object }) => object),
 ];
 
@@ -46,26 +53,9 @@ export function render() {
   const kind = findKind(WORKLOAD_KINDS, resource);
   if (kind && name) return drawWorkload(kind, { name, namespace }, useBranches(namespace, kind));
   const branches = useBranches(route.namespace);
-  const refused = html`<p class="muted small">Kinds that you may not list: ${branches.refused.join(', ')}.</p>`;
-  return html`${pageHeader('Workloads', 'What runs in this cluster, and how well', filterBox('Filter workloads'))}
-    ${loaded(branches, (all) => [drawList(all), branches.refused.length > 0 ? refused : nothing])}`;
-}
-
-/** The objects of the kinds that the user may list. @param {string} namespace @param {object} [neededKind] */
-function useBranches(namespace, neededKind) {
-  /** @type {import('../lib/data.js').Loaded<Branch['object'][]>[]} */
-  const lists = WORKLOAD_KINDS.map((kind) => useList(kind, { namespace }));
-  const refused = WORKLOAD_KINDS.filter((kind, index) => kind !== neededKind && hasStatus(lists[index].error, 403));
-  const needed = lists.filter(
-    (_, index) => refused.length === lists.length || !refused.includes(WORKLOAD_KINDS[index]),
-  );
-  const values = lists.map(({ value }) => value);
-  const link = () => linkOwners(WORKLOAD_KINDS.map(({ kind }, index) => [kind, values[index] ?? []]));
-  return {
-    value: needed.every(({ value }) => value) ? memo('branches', values, link) : undefined,
-    error: needed.findLast(({ error }) => error)?.error,
-    refused: refused.map(({ kind }) => kind),
-  };
+  const filter = filterBox('Filter workloads', 'Name, image, label=value');
+  return html`${pageHeader('Workloads', 'What runs in this cluster, and how well', filter)}
+    ${askForNamespace(branches.error) ?? loaded(branches, (all) => [drawList(all), branches.refusalNote])}`;
 }
 
 /** @param {Branch[]} branches */
@@ -74,7 +64,9 @@ function drawList(branches) {
     const hint = html`They appear here as soon as they are created.${command('kubectl apply -f FILE')}`;
     return card('', emptyState('No workloads yet', hint, 'workloads'));
   }
-  const views = memo('views', [branches], () => {
+  const usage = useUsage(PODS, route.namespace);
+  // New rows are sorted again, which new figures need too.
+  const views = memo('views', [branches, usage], () => {
     const rows = branches.map((branch) => ({ ...branch, health: judgeBranch(branch) }));
     return VIEWS.map(([title, show, selects]) => ({ title, show, rows: rows.filter(selects) }));
   });
@@ -89,10 +81,13 @@ function drawList(branches) {
     label: 'Workloads',
     rows: filtered(
       current.rows,
-      (row) => `${row.object.metadata.name} ${namespaceOf(row)} ${row.kind} ${row.health.text}`,
+      (row) => `${row.object.metadata.name} ${namespaceOf(row)} ${row.kind} ${row.health.text} ${listImages(row)}`,
+      (row) => ({ ...templateOf(row).metadata?.labels, ...row.object.metadata.labels }),
     ),
     key: ({ object }) => object.metadata.uid,
-    columns: COLUMNS,
+    columns: usage
+      ? COLUMNS.toSpliced(-1, 0, ...usageColumns((/** @type {Row} */ { pods }) => pods.map(usage)))
+      : COLUMNS,
     empty: current.show === 'pods' ? emptyState('No Pods') : emptyState('Nothing needs attention', nothing, 'check'),
     sortBy: 'Name',
   });

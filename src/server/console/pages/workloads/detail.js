@@ -1,11 +1,14 @@
 // One workload or Pod: its owner tree and rollout, its events, logs and terminal.
 
+import { selectLabels } from '../../lib/filter.js';
 import { capitalize, count, plural } from '../../lib/format.js';
 import { countReplicas, findCondition, hasRollouts, judgeBranch, listStatuses } from '../../lib/health.js';
+import { PODS } from '../../lib/kinds.js';
 import { breadcrumbs, deleteButton, labelList, missingState, pageButton } from '../../lib/kubernetes.js';
-import { asPod, asWorkload, listFamily, listLineage } from '../../lib/owners.js';
+import { asPod, asWorkload, listFamily, listImages, listLineage, revisionOf } from '../../lib/owners.js';
 import { card, facts, loaded, meter, notice, pageHeader, stat, tabs, time } from '../../lib/parts.js';
 import { href, hrefWith, route } from '../../lib/router.js';
+import { usageFacts, useUsage } from '../../lib/usage.js';
 import { html, nothing, repeat } from '../../lib/view.js';
 import { restartButton, scaleButton } from './actions.js';
 import { eventTable } from './events.js';
@@ -60,17 +63,20 @@ function drawSummary(branch) {
   const [pod, spec] = [asPod(branch), asWorkload(branch)?.spec];
   const pending = branch.pods.find((pod) => findCondition(pod, 'PodScheduled', 'False')?.reason === 'Unschedulable');
   const lineage = listLineage(branch);
+  const labels = pod ? pod.metadata.labels : spec?.selector?.matchLabels;
+  const usage = useUsage(PODS, branch.object.metadata.namespace, selectLabels(labels));
   /** @type {[string, View][]} */
   const details = [
     ['Node', pod?.spec.nodeName && nodeLink(pod.spec.nodeName)],
     ['Address', pod?.status?.podIP],
-    ['Images', spec?.template?.spec?.containers.map(({ image }) => image).join(', ')],
+    ['Images', listImages(branch).join(', ')],
+    ...(usage ? usageFacts(branch.pods.map(usage)) : []),
     ['Schedule', spec?.schedule],
     ['Created', time(branch.object.metadata.creationTimestamp)],
     ['Labels', labelList(branch.object)],
   ];
-  return html`${message && notice(tone, message)}${pending && drawRejections(pending)}
-    ${hasRollouts(branch.kind) ? drawRollout(branch) : nothing}${pod && drawContainers(pod)}
+  return html`${message && notice(tone, html`<p class="reasons">${message}</p>`)}${pending && drawRejections(pending)}
+    ${hasRollouts(branch.kind) ? drawRollout(branch) : nothing}${pod && drawContainers(pod, usage?.(pod))}
     ${card('Owner tree', html`<ul class="tree" aria-label="Owner tree">${drawBranch(lineage[0], lineage)}</ul>`)}
     ${card('Details', facts(details.filter(([, value]) => value)))}`;
 }
@@ -91,9 +97,6 @@ function drawRollout(branch) {
     ${stat('Restarts', count(countRestarts(branch)), 'in the current Pods')}
   </div>`;
 }
-
-/** @param {Branch} branch */
-const revisionOf = ({ object }) => Number(object.metadata.annotations?.['deployment.kubernetes.io/revision'] ?? 0);
 
 /** @param {Branch} branch @param {Branch[]} lineage Leads to the object of the page. @returns {View} */
 function drawBranch(branch, lineage) {

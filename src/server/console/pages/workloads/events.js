@@ -6,10 +6,7 @@ import { badge, emptyState, loaded, time } from '../../lib/parts.js';
 import { table } from '../../lib/table.js';
 import { html, nothing } from '../../lib/view.js';
 
-/**
- * @typedef {import('../../lib/data.js').KubeObject & {type?: string, reason?: string, message?: string, count?: number,
- *   lastTimestamp?: string, involvedObject: {kind?: string, name?: string, uid?: string}}} KubeEvent
- */
+/** @import { KubeEvent } from '../../lib/kubernetes.js' */
 
 /** A longer table would cut the messages to one line. */
 const SHOWN_MAX = 100;

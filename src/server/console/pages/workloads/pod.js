@@ -2,12 +2,13 @@
 
 import { can, clusterPath, useGet } from '../../lib/data.js';
 import { capitalize } from '../../lib/format.js';
-import { judgeContainer, listStatuses } from '../../lib/health.js';
+import { describeExit, judgeContainer, listStatuses } from '../../lib/health.js';
 import { NODES, PODS } from '../../lib/kinds.js';
 import { may } from '../../lib/kubernetes.js';
 import { card, emptyState, loaded, picker } from '../../lib/parts.js';
 import { route, setParams, withQuery } from '../../lib/router.js';
 import { table } from '../../lib/table.js';
+import { usageColumns } from '../../lib/usage.js';
 import { html, nothing, use } from '../../lib/view.js';
 import { healthBadge, nodeLink } from './parts.js';
 
@@ -27,16 +28,22 @@ function listContainers(pod) {
   return all.map((spec) => ({ ...spec, status: listStatuses(pod).find(({ name }) => name === spec.name) }));
 }
 
-/** @param {Pod} pod */
-export function drawContainers(pod) {
+/** @param {Pod} pod @param {import('../../lib/quantity.js').Metrics} [metrics] */
+export function drawContainers(pod, metrics) {
+  const metricsOf = (/** @type {Container} */ { name }) => [metrics?.containers?.find((one) => one.name === name)];
   /** @type {Column<Container & {status?: ContainerStatus}>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => name },
     { title: 'State', cell: ({ status }) => healthBadge(judgeContainer(status)) },
     { title: 'Image', cell: ({ image }) => image, wide: true },
-    { title: 'CPU', cell: ({ resources }) => resources?.requests?.cpu ?? '–', wide: true },
-    { title: 'Memory', cell: ({ resources }) => resources?.requests?.memory ?? '–', wide: true },
-    { title: 'Last exit code', cell: ({ status }) => status?.lastState?.terminated?.exitCode ?? '–', wide: true },
+    { title: 'CPU request', cell: ({ resources }) => resources?.requests?.cpu ?? '–', wide: true },
+    { title: 'Memory request', cell: ({ resources }) => resources?.requests?.memory ?? '–', wide: true },
+    ...(metrics ? usageColumns(metricsOf) : []),
+    {
+      title: 'Last exit',
+      cell: ({ status }) => (status?.lastState?.terminated ? describeExit(status.lastState.terminated) : '–'),
+      wide: true,
+    },
     { title: 'Restarts', cell: ({ status }) => status?.restartCount ?? 0, numeric: true },
   ];
   return card(

@@ -1,0 +1,23 @@
+// What the text in a filter selects.
+
+/**
+ * All words have to match, in any case. `key=value` and `key!=value` compare a label, for rows that can have labels.
+ * Any other word is a part of the row's text.
+ * @param {string} query @returns {(text: string, labels?: Record<string, string>) => boolean}
+ */
+export function parseFilter(query) {
+  const words = query.toLowerCase().split(/[\s,]+/);
+  return (text, labels) =>
+    words.every((word) => {
+      if (!labels || !word.includes('=')) return text.toLowerCase().includes(word);
+      const wanted = word.replace(/[!=]=/, '=');
+      const hasLabel = Object.entries(labels).some((label) => label.join('=').toLowerCase() === wanted);
+      return hasLabel !== word.includes('!=');
+    });
+}
+
+/** As the parameter `labelSelector`. @param {Record<string, string>} labels */
+export const selectLabels = (labels = {}) =>
+  Object.entries(labels)
+    .map((label) => label.join('='))
+    .join(',');
