@@ -23,6 +23,7 @@ export { sleep };
 
 const TIMEOUT_MS = 30_000;
 const RETRY_MS = 100;
+const RATE_LIMIT_PAUSE_MS = 3000;
 const ATTEMPTS_MAX = 5;
 
 export const credential = { bearer: '' };
@@ -119,6 +120,22 @@ export async function request(path, options = {}) {
   }
   options.signal?.throwIfAborted();
   throw new ApiError(0, connection.state === 'leaderless' ? 'There is no leader.' : 'No replica has answered.', doubt);
+}
+
+/**
+ * For a step of a job with many requests: it waits while the user's rate limit is used up.
+ * @template T @param {() => Promise<T>} step @param {AbortSignal} signal @returns {Promise<T>}
+ */
+export async function patiently(step, signal) {
+  for (;;) {
+    signal.throwIfAborted();
+    try {
+      return await step();
+    } catch (error) {
+      if (!hasStatus(error, 429)) throw error;
+      await sleep(RATE_LIMIT_PAUSE_MS, signal);
+    }
+  }
 }
 
 /**

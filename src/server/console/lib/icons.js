@@ -13,6 +13,8 @@ const PATHS = {
   workloads: 'M12 3l8 4.5v9L12 21l-8-4.5v-9zM4 7.5l8 4.5 8-4.5M12 12v9',
   objects: 'M5 3h9l5 5v13H5zM14 3v5h5M9 13h6M9 17h4',
   history: `${CIRCLE}M12 7v5l3 2`,
+  apply: 'M12 16V5M7 9l5-5 5 5M5 20h14',
+  play: 'M7 4l13 8-13 8z',
   plus: 'M12 5v14M5 12h14',
   undo: 'M9 14L4 9l5-5M4 9h10a5.5 5.5 0 0 1 0 11h-3',
   restart: 'M20 4v5h-5M20 9a8.3 8.3 0 1 0 0 6',

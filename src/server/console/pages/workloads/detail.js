@@ -11,10 +11,12 @@ import { href, hrefWith, route } from '../../lib/router.js';
 import { usageFacts, useUsage } from '../../lib/usage.js';
 import { html, nothing, repeat } from '../../lib/view.js';
 import { restartButton, scaleButton } from './actions.js';
+import { cronButtons } from './cron.js';
 import { eventTable } from './events.js';
-import { drawLog } from './logs.js';
+import { drawLogs } from './logs.js';
 import { branchLink, describeReady, healthBadge, nodeLink } from './parts.js';
 import { drawContainers, drawRejections, withContainer } from './pod.js';
+import { rollBackButton } from './rollback.js';
 import { drawTerminal } from './terminal.js';
 
 /**
@@ -27,7 +29,7 @@ const CHILDREN_MAX = 30;
 const TABS = [
   ['summary', drawSummary],
   ['events', drawEvents],
-  ['logs', (branch) => withContainer(branch, drawLog)],
+  ['logs', drawLogs],
   ['terminal', (branch) => withContainer(branch, drawTerminal)],
 ];
 
@@ -43,6 +45,7 @@ export function drawWorkload(kind, named, branches) {
   if (!branch) return [way, pageHeader(name), loaded(branches, () => missingState(kind, named))];
   const workload = asWorkload(branch);
   const actions = html`${workload && [scaleButton(kind, workload), restartButton(kind, workload)]}
+    ${workload && [rollBackButton(kind, branch), cronButtons(kind, workload)]}
     ${pageButton('objects', kind, named)}${pageButton('history', kind, named)}${deleteButton(kind, branch.object)}`;
   const subtitle = html`<p class="row">${healthBadge(judgeBranch(branch))} ${kind.kind} in ${namespace}</p>`;
   const [current, draw] = TABS.find(([tab]) => tab === route.params.tab) ?? TABS[0];

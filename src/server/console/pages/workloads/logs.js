@@ -1,115 +1,150 @@
-// The log of a container, followed as it grows.
+// The logs of a Pod or of a whole workload, merged by time.
 
-import { openSocket, request, sleep, toError, waitForReplica, withQuery } from '../../lib/client.js';
-import { resourcePath } from '../../lib/data.js';
-import { count, flags } from '../../lib/format.js';
+import { withQuery } from '../../lib/client.js';
+import { can, resourcePath } from '../../lib/data.js';
+import { selectLabels } from '../../lib/filter.js';
+import { capitalize, count, flags, shell } from '../../lib/format.js';
+import { judgeBranch, listStatuses } from '../../lib/health.js';
 import { PODS } from '../../lib/kinds.js';
-import { checkbox, kubectl, may } from '../../lib/kubernetes.js';
-import { card, command, emptyState, errorNotice, forbiddenState, loaded, loadingState } from '../../lib/parts.js';
+import { checkbox } from '../../lib/kubernetes.js';
+import { mergeLines } from '../../lib/log-lines.js';
+import { asWorkload } from '../../lib/owners.js';
+import {
+  button,
+  card,
+  command,
+  emptyState,
+  errorNotice,
+  forbiddenState,
+  loadingState,
+  picker,
+} from '../../lib/parts.js';
 import { route, setParams } from '../../lib/router.js';
-import { html, live, memo, redraw, repeat, use } from '../../lib/view.js';
+import { html, live, memo, nothing, repeat } from '../../lib/view.js';
+import { askToDownload } from './log-download.js';
+import { LINES_MAX, useLog } from './log-stream.js';
+import { DEFAULT_CONTAINER } from './pod.js';
 
-/** @typedef {{number: number, text: string}} Line */
+/**
+ * @import { Pod } from '../../lib/kubernetes.js'
+ * @import { Line } from '../../lib/log-lines.js'
+ * @import { Branch } from '../../lib/owners.js'
+ * @import { Source } from './log-stream.js'
+ */
 
-const LINES_MAX = 2000;
-const LINE_LENGTH_MAX = 16_384;
-const RECONNECT_MS = 2000;
+const ALL = '*';
+/** Each is a connection through a replica to a node. */
+const STREAMS_MAX = 10;
 /** The sequences with which programs colour their output. */
 const ESCAPES = /\p{Cc}(?<![\t\r])\[[\d;?]*[A-Za-z]/gu;
 
-class Log {
-  /** The last line is incomplete or empty. @type {Line[] | undefined} */
-  value;
-  /** @type {Error | undefined} */
-  error;
-
-  /** @param {string} chunk */
-  append(chunk) {
-    const { number, text } = this.value?.pop() ?? { number: 0, text: '' };
-    const added = (text + chunk).split('\n').map((line, index) => ({
-      number: number + index,
-      text: line.length > LINE_LENGTH_MAX ? `${line.slice(0, LINE_LENGTH_MAX)}…` : line,
-    }));
-    this.value = (this.value ?? []).concat(added).slice(-LINES_MAX - 1);
-    redraw();
-  }
-
-  /** Each connection reads the tail anew, so no line is repeated. @param {string} path @param {AbortSignal} signal */
-  async follow(path, signal) {
-    const socket = openSocket(withQuery(path, { follow: true }), ['binary.k8s.io'], signal);
-    const decoder = new TextDecoder();
-    let wasOpen = false;
-    socket.addEventListener('open', () => {
-      wasOpen = true;
-      this.value = this.error = undefined;
-      this.append('');
-    });
-    socket.addEventListener('message', ({ data }) => this.append(decoder.decode(data, { stream: true })));
-    await new Promise((resolve) => socket.addEventListener('close', resolve));
-    return wasOpen;
-  }
-
-  /** @param {string} path @param {boolean} grows @param {AbortSignal} signal */
-  async read(path, grows, signal) {
-    do {
-      await waitForReplica(signal);
-      try {
-        // A browser does not tell why a socket was refused. A plain request does.
-        if (!grows || signal.aborted || !(await this.follow(path, signal))) {
-          const text = String(await request(path, { signal }));
-          this.value = this.error = undefined;
-          this.append(text);
-        }
-      } catch (error) {
-        this.error = toError(error);
-        redraw();
-      }
-      await sleep(RECONNECT_MS, signal);
-    } while ((grows || this.error) && !signal.aborted);
-  }
-}
-
-/** @param {import('./pod.js').Target} target @returns {import('./pod.js').Panel} */
-export function drawLog({ pod: { metadata }, container, status }) {
-  const isAllowed = may('get', PODS, metadata, 'log');
-  if (!isAllowed) return { body: isAllowed === false ? forbiddenState('You may not read this log.') : loadingState() };
-  const { running, terminated, waiting } = status?.state ?? {};
-  const hasRunBefore = Boolean(status?.lastState?.terminated);
-  if (!running && !terminated && !hasRunBefore) {
-    return { body: card('', emptyState('No log yet', waiting?.message ?? 'The container has not started.')) };
-  }
-  const previous = hasRunBefore && Boolean(route.params.previous);
-  const [options, follow] = [
-    { container, previous, timestamps: Boolean(route.params.timestamps) },
-    Boolean(running) && !previous,
-  ];
-  const path = withQuery(`${resourcePath(PODS, metadata.namespace, metadata.name)}/log`, options);
-  const log = use(`log ${path} ${metadata.uid} ${status?.restartCount} ${follow}`, (signal) => {
-    const log = new Log();
-    void log.read(withQuery(path, { tailLines: LINES_MAX }), follow, signal);
-    return log;
-  });
-  const { find = '' } = route.params;
+/** @param {Branch} branch */
+export function drawLogs(branch) {
+  const { kind, object, pods } = branch;
+  if (pods.length === 0) return card('', emptyState('No Pods', `This ${kind} has none at the moment.`));
+  const pod = pods.find(({ metadata }) => kind === 'Pod' || metadata.name === route.params.pod);
+  const chosen = pod ? [pod] : pods;
+  const statuses = chosen.flatMap(listStatuses);
+  const names = [...new Set(statuses.map(({ name }) => name))];
+  const wanted = route.params.container ?? chosen[0].metadata.annotations?.[DEFAULT_CONTAINER];
+  const container = names.find((name) => name === wanted);
+  const hasRunBefore = statuses.some(({ name, lastState }) => name === (container ?? name) && lastState?.terminated);
+  const [previous, timestamps] = [hasRunBefore && Boolean(route.params.previous), Boolean(route.params.timestamps)];
+  const sources = memo('sources', [pods, pod, container, previous], () => listSources(chosen, container, previous));
+  const { name, namespace } = object.metadata;
+  const options = flags({ namespace, container, 'all-containers': !container, previous, timestamps });
+  const asCommand = shell('kubectl', 'logs', ...(pod ? [pod.metadata.name] : selectPods(branch)), ...options);
+  const isAllowed = can('get', { ...PODS, resource: 'pods/log' }, namespace, pod?.metadata.name);
+  const download = () => askToDownload(`${pod?.metadata.name ?? name}.log`, sources, timestamps, asCommand);
   const controls = html`${checkbox('Timestamps', 'timestamps')}
-    ${hasRunBefore ? checkbox('Previous run', 'previous') : ''}
-    <input type="search" aria-label="Filter lines" placeholder="Filter lines" .value=${live(find)}
-      @input=${(/** @type {{target: HTMLInputElement}} */ event) => setParams({ find: event.target.value })}>`;
-  const body = html`${log.value && log.error && errorNotice(log.error)}
-    ${loaded(log, (lines) => memo('log', [lines, find], () => drawLines(lines, find.toLowerCase())))}
-    <p class="muted small">${follow ? 'Following' : 'This run has ended'}.
-      At most the last ${count(LINES_MAX)} lines are shown.</p>
-    ${command(kubectl('logs', PODS, metadata, ...flags({ ...options, follow })))}`;
-  return { controls, body };
+    ${hasRunBefore ? checkbox('Previous run', 'previous') : nothing}
+    <input type="search" aria-label="Filter lines" placeholder="Filter lines" .value=${live(route.params.find ?? '')}
+      @input=${(/** @type {{target: HTMLInputElement}} */ event) => setParams({ find: event.target.value })}>
+    ${button('Download', download, { icon: 'download' })}`;
+  const drawBody = () => {
+    if (!isAllowed) return isAllowed === false ? forbiddenState('You may not read these logs.') : loadingState();
+    if (sources.length > 0) return [drawStreams(sources, timestamps), command(asCommand)];
+    return card('', emptyState('No log yet', judgeBranch(branch).message ?? 'No container has started.'));
+  };
+  const podNames = pods.map(({ metadata }) => metadata.name);
+  return html`<div class="spread">
+      <div class="row">
+        ${kind === 'Pod' ? nothing : choose('pod', podNames, pod?.metadata.name)}
+        ${choose('container', names, container)}
+      </div>
+      <div class="row">${isAllowed && sources.length > 0 ? controls : nothing}</div>
+    </div>
+    ${drawBody()}`;
 }
 
-/** @param {Line[]} lines @param {string} find */
-function drawLines(lines, find) {
-  const shown = lines.filter(
-    ({ text }, index) => (text || index < lines.length - 1) && text.toLowerCase().includes(find),
+/** @param {string} parameter @param {string[]} names */
+function choose(parameter, names, value = ALL) {
+  const choices = [[ALL, 'All'], ...names.map((name) => [name, name])];
+  return picker(capitalize(parameter), value, choices, (name) => setParams({ [parameter]: name }));
+}
+
+/** The options with which kubectl reads the logs of a workload's Pods. @param {Branch} branch */
+function selectPods(branch) {
+  const jobs =
+    branch.kind === 'CronJob' && `job-name in (${branch.children.map(({ object }) => object.metadata.name)})`;
+  const selector =
+    jobs || selectLabels(asWorkload(branch)?.spec?.selector?.matchLabels ?? branch.pods[0].metadata.labels);
+  return [...flags({ selector }), '--prefix', '--tail=-1'];
+}
+
+/**
+ * The containers that have a log: first those that should run, and of these first those of the newest Pods.
+ * @param {Pod[]} pods @param {string | undefined} container @param {boolean} previous @returns {Source[]}
+ */
+function listSources(pods, container, previous) {
+  return pods
+    .flatMap((pod) =>
+      listStatuses(pod).map((status) => ({
+        ...status,
+        pod: pod.metadata,
+        isDone: status.state?.terminated?.exitCode === 0,
+      })),
+    )
+    .filter(({ name }) => name === (container ?? name))
+    .filter(({ state, lastState }) => lastState?.terminated || (!previous && (state?.running || state?.terminated)))
+    .sort(
+      (a, b) => Number(a.isDone) - Number(b.isDone) || b.pod.creationTimestamp.localeCompare(a.pod.creationTimestamp),
+    )
+    .map(({ pod, name, state, restartCount }) => ({
+      name: `${pod.name}/${name}`,
+      path: withQuery(`${resourcePath(PODS, pod.namespace, pod.name)}/log`, { container: name, previous }),
+      run: `${pod.uid} ${restartCount}`,
+      grows: Boolean(state?.running) && !previous,
+    }));
+}
+
+/** @param {Source[]} sources @param {boolean} timestamps */
+function drawStreams(sources, timestamps) {
+  const shown = sources.slice(0, STREAMS_MAX);
+  const [logs, tail] = [shown.map(useLog), Math.floor(LINES_MAX / shown.length)];
+  const [values, find] = [logs.map(({ value }) => value), route.params.find?.toLowerCase() ?? ''];
+  const drawLine = (/** @type {Line} */ { source, stamp, text }) => {
+    const prefix = shown.length > 1 ? html`<b>${source} </b>` : nothing;
+    return html`<span>${prefix}${`${timestamps ? stamp : ''}${text.replace(ESCAPES, '')}\n`}</span>`;
+  };
+  const drawScreen = () => {
+    const all = mergeLines(
+      values.map((lines) => lines ?? []),
+      tail,
+    );
+    const lines = all.filter(({ stamp, text }) => (timestamps ? stamp + text : text).toLowerCase().includes(find));
+    const none = html`<i>${find ? 'No line matches.' : 'Nothing has been written.'}</i>`;
+    return html`<div class="screen log" role="log" aria-label="Log" aria-live="off" tabindex="0">
+      <pre>${lines.length > 0 ? repeat(lines, (line) => line, drawLine) : none}</pre>
+    </div>`;
+  };
+  const errors = logs.flatMap(({ error, name }) =>
+    error ? [errorNotice(new Error(`${name}: ${error.message}`))] : [],
   );
-  const drawLine = (/** @type {Line} */ { text }) => html`<span>${`${text.replace(ESCAPES, '')}\n`}</span>`;
-  const none = html`<i>${find ? 'No line matches.' : 'The container has written nothing.'}</i>`;
-  return html`<div class="screen log" role="log" aria-label="Log" aria-live="off" tabindex="0">
-    <pre>${shown.length > 0 ? repeat(shown, ({ number }) => number, drawLine) : none}</pre>
-  </div>`;
+  if (!values.some(Boolean)) return errors.length > 0 ? errors : loadingState();
+  const cut = `These are ${shown.length} of ${count(sources.length)} containers: choose a Pod, or download all.`;
+  return html`${errors}${memo('log', [...values, find, timestamps], drawScreen)}
+    <p class="muted small">${shown.some(({ grows }) => grows) ? 'Following' : 'This run has ended'}.
+      At most the last ${count(tail)} lines of each container are shown.
+      ${sources.length > shown.length ? cut : nothing}</p>`;
 }

@@ -20,6 +20,7 @@ import { healthBadge, nodeLink } from './parts.js';
  * @typedef {{controls?: View, body: View}} Panel
  */
 
+export const DEFAULT_CONTAINER = 'kubectl.kubernetes.io/default-container';
 const REJECTIONS_EVERY_MS = 3000;
 
 /** @param {Pod} pod */
@@ -85,7 +86,7 @@ export function withContainer({ kind, object, pods }, draw) {
   if (!pod) return card('', emptyState('No Pods', `This ${kind} has none at the moment.`));
   last.name = pod.metadata.name;
   const containers = listContainers(pod);
-  const wanted = route.params.container ?? pod.metadata.annotations?.['kubectl.kubernetes.io/default-container'];
+  const wanted = route.params.container ?? pod.metadata.annotations?.[DEFAULT_CONTAINER];
   const { name: container, status } = containers.find(({ name }) => name === wanted) ?? containers[0];
   /** @param {string} parameter @param {string} value @param {{name: string}[]} all */
   const choose = (parameter, value, all) => {
