@@ -3,7 +3,19 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+
+// The parts of pages that several modules name, in the form of `load`.
+pub const THREE_HOSTS: &str = "docs/start/three-hosts.md#..more-nodes-and-logins";
+pub const MORE_HOSTS: &str = "docs/start/three-hosts.md#more-nodes-and-logins..removal";
+pub const REMOVAL: &str = "docs/start/three-hosts.md#removal..";
+pub const LOCAL_BACKUPS: &str = "docs/operate/backup.md#..backups-in-s3";
+pub const S3_BACKUPS: &str = "docs/operate/backup.md#backups-in-s3..";
+pub const VOLUME_BACKUPS: &str = "docs/operate/backup-volumes.md#..get-a-database-back";
+pub const DATABASE: &str = "docs/operate/backup-volumes.md#get-a-database-back..";
+pub const FLOATING_ADDRESS: &str = "docs/operate/one-address.md#a-floating-address..";
+pub const BUG_REPORT: &str = "docs/operate/troubleshooting.md#collect-details-for-a-bug-report..";
+pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..history";
 
 /// A line that begins with one of these words is a command.
 const COMMANDS: &[&str] =
@@ -80,6 +92,40 @@ pub fn all(root: &Path) -> Result<(Vec<Page>, Vec<String>)> {
         complaints.extend(wrong);
     }
     Ok((pages, complaints))
+}
+
+/// Reads a page of this repository, or a part of one.
+///
+/// `PATH#FROM..TO` is the part from the heading with the anchor `FROM` up to the heading `TO`. Without `FROM` the part
+/// begins with the page, and without `TO` it ends with the page.
+pub fn load(part: &str) -> Result<Page> {
+    let (name, range) = part.split_once('#').unwrap_or((part, ".."));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
+    let text = std::fs::read_to_string(path).with_context(|| format!("{name} cannot be read"))?;
+    read_part(name, &text, range)
+}
+
+fn read_part(name: &str, text: &str, range: &str) -> Result<Page> {
+    let (from, to) = range.split_once("..").with_context(|| format!("{name}#{range}: expected FROM..TO"))?;
+    let find_line = |anchor: &str, default: usize| {
+        if anchor.is_empty() {
+            return Ok(default);
+        }
+        let line = text.lines().position(|line| make_anchor(line).is_some_and(|found| found == anchor));
+        line.with_context(|| format!("{name} has no heading for #{anchor}"))
+    };
+    let lines = find_line(from, 0)?..find_line(to, usize::MAX)?;
+    let (mut page, complaints) = read(name, text);
+    ensure!(complaints.is_empty(), "{}", complaints.join("\n"));
+    page.blocks.retain(|block| lines.contains(&block.line));
+    ensure!(!page.blocks.is_empty(), "{name}#{range} has no commands");
+    Ok(page)
+}
+
+/// The anchor of a line that is the heading of a section.
+fn make_anchor(line: &str) -> Option<String> {
+    let title = line.strip_prefix("##")?.trim_start_matches('#').strip_prefix(' ')?;
+    Some(title.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
 }
 
 /// Reads one page. There is a complaint for each command that would not be tested.
@@ -176,6 +222,18 @@ fn is_command(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_part_has_the_blocks_between_its_headings() {
+        let text = "```sh\na\n```\n## The `b`\n```sh\nb\n```\n### C\n```sh\nc\n```\n## End\n";
+        for (range, commands) in [("..", "abc"), ("..the-b", "a"), ("the-b..c", "b"), ("the-b..", "bc")] {
+            let page = read_part("a.md", text, range).expect("a part");
+            assert_eq!(page.blocks.iter().map(|block| block.text.trim()).collect::<String>(), commands);
+        }
+        for wrong in ["c", "missing..", "..missing", "c..the-b", "end.."] {
+            assert!(read_part("a.md", text, wrong).is_err(), "{wrong}");
+        }
+    }
 
     /// Blocks are returned in order with the line of their first command, and only those with commands.
     #[test]

@@ -34,9 +34,6 @@ const STOP_LIMIT: Duration = Duration::from_secs(30);
 /// The cluster of `one-machine.md`, for pages that use it without starting one.
 const DEV_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
 
-/// The page that sets up the control plane for pages that mention hosts without starting one.
-const HOSTS_PAGE: &str = "docs/start/three-hosts.md";
-
 const HOSTS: u8 = 9;
 
 /// Gives each host what `cargo xtask dist` makes, with a link to the program `$1` in its place. `$2` is `install.sh`.
@@ -211,8 +208,7 @@ impl Reader {
         let makes_hosts =
             |block: &Block| ["quiltd init ", "install.sh server)"].iter().any(|it| block.text.contains(it));
         if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {
-            let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(HOSTS_PAGE))?;
-            self.each(&pages::read(HOSTS_PAGE, &text).0).await?;
+            self.each(&pages::load(pages::THREE_HOSTS)?).await?;
         }
         self.each(page).await?;
         if let Some(block) = page.blocks.last()

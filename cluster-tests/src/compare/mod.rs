@@ -1,5 +1,5 @@
 //! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. [`node`] does the like
-//! with an agent and a kubelet. `docs/extend/comparisons.md` describes both.
+//! with an agent and a kubelet. `docs/extend/tests.md` describes both.
 
 mod answer;
 mod exceptions;

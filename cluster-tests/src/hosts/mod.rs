@@ -145,8 +145,7 @@ impl Hosts {
 
     /// The same for a page of this repository, by its path.
     pub async fn follow_page(&self, name: &str) -> Result<()> {
-        let (pages, _) = pages::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
-        self.follow(pages.iter().find(|page| page.name == name).with_context(|| format!("no page {name}"))?).await
+        self.follow(&pages::load(name)?).await
     }
 
     /// Makes hosts nodes with real containers, in the built-in cluster of `provisioning.md`. `registries` is added to their

@@ -20,7 +20,7 @@ const WALK: &str = "docs/start/one-machine.md";
 /// The first tutorial works from its first command to its last, and uses the commands that `quiltd dev` prints.
 #[tokio::test]
 async fn the_first_walk_is_what_dev_prints() -> Result<()> {
-    let page = page(WALK)?;
+    let page = pages::load(WALK)?;
     let read = reader::follow(&page).await?;
     let typed: Vec<String> = page.blocks.iter().map(|block| read.substitute(&block.text)).collect();
     let typed: Vec<&str> = typed.iter().flat_map(|text| text.lines()).map(str::trim).collect();
@@ -40,32 +40,30 @@ const KUBELETS: &str = "docs/start/kubelets.md";
 /// The pages that the tests of their topics follow.
 const TESTED_ELSEWHERE: &[&str] = &[
     "docs/extend/releasing.md",
-    "docs/operate/backup.md",
-    "docs/operate/backup-s3.md",
-    "docs/operate/backup-volumes.md",
-    "docs/operate/floating-address.md",
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",
-    "docs/operate/support.md",
-    "docs/start/database.md",
     "docs/start/install.md",
-    "docs/start/undo.md",
+    pages::LOCAL_BACKUPS,
+    pages::S3_BACKUPS,
+    pages::VOLUME_BACKUPS,
+    pages::DATABASE,
+    pages::FLOATING_ADDRESS,
+    pages::BUG_REPORT,
+    pages::DELETED_NAMESPACE,
 ];
 
-fn page(name: &str) -> Result<Page> {
-    pages()?.into_iter().find(|page| page.name == name).with_context(|| format!("{name} does not exist"))
-}
-
 async fn follow(name: &str) -> Result<()> {
-    reader::follow(&page(name)?).await.map(drop)
+    reader::follow(&pages::load(name)?).await.map(drop)
 }
 
-/// Makes a test for each page, which works on its own.
+/// Makes a test for each page or part of a page, which works on its own.
 macro_rules! page_tests {
-    ($($test:ident: $page:literal,)*) => {
+    ($($test:ident: $page:expr,)*) => {
         const TESTED: &[&str] = &[WALK, KUBELETS, containers::README, containers::NODES, $($page),*];
 
         mod page {
+            use cluster_tests::pages;
+
             $(#[tokio::test]
             async fn $test() -> anyhow::Result<()> {
                 super::follow($page).await
@@ -75,59 +73,56 @@ macro_rules! page_tests {
 }
 
 page_tests! {
-    extend_a_controller: "docs/extend/a-controller.md",
     extend_a_feature: "docs/extend/a-feature.md",
-    extend_a_kind: "docs/extend/a-kind.md",
-    extend_a_route: "docs/extend/a-route.md",
-    extend_tests: "docs/extend/tests.md",
+    extend_a_rule: "docs/extend/a-rule.md",
+    extend_code: "docs/extend/code.md",
+    extend_tests: "docs/extend/tests.md#..the-simulation",
+    extend_tests_simulation: "docs/extend/tests.md#the-simulation..",
     operate_access: "docs/operate/access.md",
     operate_audit: "docs/operate/audit.md",
-    operate_budgets: "docs/operate/budgets.md",
     operate_chaos: "docs/operate/chaos.md",
     operate_configuration: "docs/operate/configuration.md",
     operate_console: "docs/operate/console.md",
-    operate_copies: "docs/operate/copies.md",
     operate_failover: "docs/operate/failover.md",
-    operate_history: "docs/operate/history.md",
-    operate_undo: "docs/operate/undo.md",
-    operate_logins: "docs/operate/logins.md",
-    operate_one_address: "docs/operate/one-address.md",
-    operate_pod_security: "docs/operate/pod-security.md",
+    operate_one_address: "docs/operate/one-address.md#..a-floating-address",
     operate_recovery: "docs/operate/recovery.md",
-    operate_removal: "docs/operate/removal.md",
     operate_replicas: "docs/operate/replicas.md",
-    operate_troubleshooting: "docs/operate/troubleshooting.md",
-    operate_undelete: "docs/operate/undelete.md",
+    operate_security: "docs/operate/security.md",
+    operate_tenants: "docs/operate/tenants.md#..budgets",
+    operate_tenants_budgets: "docs/operate/tenants.md#budgets..",
+    operate_troubleshooting: "docs/operate/troubleshooting.md#..collect-details-for-a-bug-report",
+    operate_undo: "docs/operate/undo.md#history..",
     operate_upgrading: "docs/operate/upgrading.md",
-    reference_custom_resources: "docs/reference/custom-resources.md",
+    reference_extensions: "docs/reference/extensions.md",
     reference_kubernetes: "docs/reference/kubernetes.md",
     reference_limits: "docs/reference/limits.md",
-    reference_manifests: "docs/reference/manifests.md",
     reference_metrics: "docs/reference/metrics.md",
     reference_quilt_api: "docs/reference/quilt-api.md",
-    reference_service_accounts: "docs/reference/service-accounts.md",
-    reference_simulation: "docs/reference/simulation.md",
     start_agents: "docs/start/agents.md",
     start_daily_work: "docs/start/daily-work.md",
-    start_envtest: "docs/start/envtest.md",
     start_provisioning: "docs/start/provisioning.md",
-    start_setup: "docs/start/setup.md",
-    start_three_hosts: "docs/start/three-hosts.md",
+    start_three_hosts: pages::THREE_HOSTS,
+    start_three_hosts_more: pages::MORE_HOSTS,
+    start_three_hosts_removal: pages::REMOVAL,
 }
 
 /// After a replacement, the ID of a replica is not the number of its host.
 #[tokio::test]
 async fn upgrading_works_after_a_replacement() -> Result<()> {
-    let (mut replacing, upgrading) = (page("docs/operate/replicas.md")?, page("docs/operate/upgrading.md")?);
+    let (mut replacing, upgrading) =
+        (pages::load("docs/operate/replicas.md")?, pages::load("docs/operate/upgrading.md")?);
     replacing.blocks.extend(upgrading.blocks);
     reader::follow(&replacing).await.map(drop)
 }
 
 #[test]
 fn every_page_with_commands_has_a_test() -> Result<()> {
-    for page in pages()?.iter().filter(|page| !page.blocks.is_empty()) {
-        let is_tested = TESTED.iter().chain(TESTED_ELSEWHERE).any(|name| *name == page.name);
-        ensure!(is_tested, "add {} to page_tests!", page.name);
+    let parts: Vec<Page> = TESTED.iter().chain(TESTED_ELSEWHERE).copied().map(pages::load).collect::<Result<_>>()?;
+    for page in pages()? {
+        for block in &page.blocks {
+            let is_tested = parts.iter().any(|part| part.name == page.name && part.blocks.contains(block));
+            ensure!(is_tested, "{}:{}: no test runs this block: add its page to page_tests!", page.name, block.line);
+        }
     }
     Ok(())
 }

@@ -191,7 +191,7 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
 async fn the_page_works() -> Result<()> {
     let hosts = Hosts::start(4).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
-    hosts.follow_page("docs/operate/floating-address.md").await
+    hosts.follow_page(cluster_tests::pages::FLOATING_ADDRESS).await
 }
 
 /// Prints the time from each fault until a new connection reaches another replica.

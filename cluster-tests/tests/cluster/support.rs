@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
@@ -172,6 +171,5 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
 
 #[tokio::test]
 async fn the_page_works() -> Result<()> {
-    let (pages, _) = pages::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
-    reader::follow(pages.iter().find(|page| page.name == "docs/operate/support.md").context("no page")?).await.map(drop)
+    reader::follow(&pages::load(pages::BUG_REPORT)?).await.map(drop)
 }

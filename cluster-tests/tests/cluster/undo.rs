@@ -5,7 +5,6 @@ mod clones;
 mod commands;
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
@@ -200,10 +199,8 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
 
 #[tokio::test]
 async fn the_page_brings_an_application_back() -> Result<()> {
-    const PAGE: &str = "docs/start/undo.md";
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE))?;
     let hosts = Hosts::start(0).await?;
-    if let Err(error) = hosts.follow(&rules::on_hosts(pages::read(PAGE, &text).0)).await {
+    if let Err(error) = hosts.follow(&rules::on_hosts(pages::load(pages::DELETED_NAMESPACE)?)).await {
         return Err(error.context(hosts.run("tail -n 25 dev.log /tmp/quilt/logs/node-*.log || true").await?));
     }
     Ok(())

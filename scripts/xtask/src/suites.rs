@@ -29,7 +29,7 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
         budget: 150,
-        tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::reference_simulation")],
+        tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_tests_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
@@ -129,16 +129,17 @@ const SAMPLES: &[Tests] = &[
 const PAGES: &[(&str, &str)] = &[
     ("docs/extend/releasing.md", "packages::*"),
     ("docs/operate/backup*", "backups::pages::*"),
-    ("docs/operate/floating-address.md", "floating_address::the_page_works"),
+    ("docs/operate/one-address.md", "floating_address::the_page_works"),
     ("docs/operate/keys.md", "keys::the_page_works"),
     ("docs/operate/monitoring.md", "monitoring::*"),
-    ("docs/operate/support.md", "support::the_page_works"),
+    ("docs/operate/troubleshooting.md", "support::the_page_works"),
     ("docs/reference/compatibility.md", "differences::the_page_*"),
     ("docs/reference/metrics.md", "monitoring::*"),
     ("docs/start/containers.md", "documentation::containers::*"),
+    ("docs/start/install.md", "packages::*"),
     ("docs/start/kubelets.md", "kubelets::*"),
     ("docs/start/one-machine.md", "documentation::the_first_walk_*"),
-    ("docs/start/undo.md", "undo::the_page_*"),
+    ("docs/operate/undo.md", "undo::the_page_*"),
 ];
 
 /// A suite fails the gate when it takes this many times its budget.
@@ -183,7 +184,7 @@ pub(crate) fn select(changed: &[String]) -> (String, String) {
 /// The tests with processes that follow a page, or that a file defines.
 fn find_own_tests(file: &str) -> Vec<String> {
     let page = file.strip_prefix("docs/").and_then(|page| page.strip_suffix(".md"));
-    let page = page.map(|page| format!("documentation::page::{}", page.replace(['/', '-'], "_")));
+    let page = page.map(|page| format!("documentation::page::{}*", page.replace(['/', '-'], "_")));
     let module = file.strip_prefix("cluster-tests/tests/cluster/").and_then(|path| path.split(['/', '.']).next());
     let named = PAGES.iter().filter(|(pages, _)| matches(pages, file)).map(|(_, names)| (*names).to_owned());
     // Any other character would be part of the filter's syntax.
@@ -253,8 +254,8 @@ mod tests {
             let names: Vec<_> = added.lines().filter_map(|line| line.split([' ', ',']).nth(3)).collect();
             assert_eq!(names, suites, "{file}");
         }
-        assert_eq!(find_own_tests("docs/operate/pod-security.md"), ["documentation::page::operate_pod_security"]);
-        assert_eq!(find_own_tests("docs/start/undo.md")[0], "undo::the_page_*");
+        assert_eq!(find_own_tests("docs/operate/security.md"), ["documentation::page::operate_security*"]);
+        assert_eq!(find_own_tests("docs/operate/undo.md")[0], "undo::the_page_*");
         assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
         assert_eq!(find_own_tests("docs/a (copy).md"), [""; 0]);
     }

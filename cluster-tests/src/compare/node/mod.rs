@@ -1,5 +1,5 @@
 //! Runs the same Pods on an agent and on upstream's kubelet, and compares what a user sees: their status and Events after
-//! each stage, and what their containers see. `docs/extend/comparisons.md` describes it.
+//! each stage, and what their containers see. `docs/extend/tests.md` describes it.
 
 mod corpus;
 mod recording;

@@ -2,8 +2,6 @@
 
 mod volumes;
 
-use std::path::Path;
-
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
 use cluster_tests::pages::{self, Page};
@@ -90,7 +88,7 @@ async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
 async fn the_page_about_backups_works() -> Result<()> {
     let hosts = Hosts::start(3).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
-    add_logs(&hosts, hosts.follow_page("docs/operate/backup.md").await).await
+    add_logs(&hosts, hosts.follow_page(pages::LOCAL_BACKUPS).await).await
 }
 
 #[tokio::test]
@@ -101,10 +99,9 @@ async fn the_bucket_and_the_root_key_replace_all_hosts() -> Result<()> {
 
 /// The blocks of a page before the first one with this text, and the others.
 fn split_page(name: &str, text: &str) -> Result<(Page, Page)> {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name))?;
-    let (mut before, mut after) = (pages::read(name, &page).0, pages::read(name, "").0);
+    let mut before = pages::load(name)?;
     let place = before.blocks.iter().position(|block| block.text.contains(text)).context("a block")?;
-    after.blocks = before.blocks.split_off(place);
+    let after = Page { name: before.name.clone(), blocks: before.blocks.split_off(place) };
     Ok((before, after))
 }
 
@@ -116,7 +113,7 @@ async fn start_store_and_replicas(hosts: &Hosts) -> Result<()> {
 }
 
 async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
-    let (before, after) = split_page("docs/operate/backup-s3.md", "backup list s3://")?;
+    let (before, after) = split_page(pages::S3_BACKUPS, "backup list s3://")?;
     start_store_and_replicas(hosts).await?;
     hosts.run(START_WORK).await?;
     hosts.run(CREATE_BUCKET).await?;

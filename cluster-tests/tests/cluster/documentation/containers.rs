@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
-use cluster_tests::rules;
+use cluster_tests::{pages, rules};
 
 pub(super) const README: &str = "README.md";
 pub(super) const NODES: &str = "docs/start/containers.md";
@@ -50,7 +50,7 @@ async fn the_readme_serves_nginx() -> Result<()> {
     // The registry's worker is among the processes of the state, and starts in the background.
     hosts.run("curl -fsS 10.0.0.254:5000/v2/library/nginx/manifests/1.21").await?;
     let before = hosts.run(STATE).await?;
-    if let Err(error) = hosts.follow(&rules::on_hosts(super::page(README)?)).await {
+    if let Err(error) = hosts.follow(&rules::on_hosts(pages::load(README)?)).await {
         return Err(error.context(hosts.run(DEV_LOGS).await?));
     }
     hosts.run("kill -INT $dev; while kill -0 $dev 2> /dev/null; do sleep 0.1; done").await?;

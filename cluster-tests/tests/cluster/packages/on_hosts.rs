@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
-use cluster_tests::pages::matches_output;
+use cluster_tests::pages::{self, matches_output};
 use cluster_tests::wait::until;
 
 use super::read_install_page;
@@ -112,7 +112,7 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
         check_container(hosts).await?;
 
         let started = Instant::now();
-        hosts.follow_page("docs/start/three-hosts.md").await?;
+        hosts.follow_page(pages::THREE_HOSTS).await?;
         println!("from the packages to a Ready node: {:.1?}", started.elapsed());
         check_confinement(hosts).await?;
         check_reload(hosts).await?;
@@ -121,14 +121,14 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
         hosts
             .run("quiltd operator snapshot save cp.quilt; quiltd operator snapshot verify cp.quilt --root-key root.key")
             .await?;
-        for page in ["operate/floating-address", "operate/configuration", "start/setup"] {
-            hosts.follow_page(&format!("docs/{page}.md")).await?;
+        for page in [pages::FLOATING_ADDRESS, "docs/operate/configuration.md", pages::MORE_HOSTS] {
+            hosts.follow_page(page).await?;
         }
         // A crash would go unnoticed otherwise.
         for n in 1..=4 {
             expect_on(hosts, n, "journalctl --unit 'quiltd*' | sed -n '/Scheduled restart job/p'", "").await?;
         }
-        hosts.follow_page("docs/operate/removal.md").await
+        hosts.follow_page(pages::REMOVAL).await
     })
     .await
 }

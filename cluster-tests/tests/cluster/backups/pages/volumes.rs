@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
+use cluster_tests::pages;
 
 use super::{CREATE_BUCKET, add_logs, split_page, start_store_and_replicas};
-
-const PAGE: &str = "docs/operate/backup-volumes.md";
 
 const FUNCTIONS: &str = r#"
 node=$(kubectl get pod db-0 -o 'jsonpath={.spec.nodeName}')
@@ -106,7 +105,7 @@ async fn a_claim_outlives_its_node_and_crashes_of_its_agent() -> Result<()> {
 #[tokio::test]
 async fn a_database_survives_three_accidents() -> Result<()> {
     let hosts = Hosts::start(5).await?;
-    let (before, after) = split_page("docs/start/database.md", "delete node")?;
+    let (before, after) = split_page(pages::DATABASE, "delete node")?;
     let follow = async {
         start_with_bucket(&hosts).await?;
         hosts.run("serve-images postgres").await?;
@@ -124,11 +123,11 @@ async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
     start_store_and_replicas(hosts).await?;
     hosts.start_agents(&[4, 5], "").await?;
     hosts.run(CREATE_BUCKET).await?;
-    hosts.follow(&split_page("docs/operate/backup-s3.md", "keys export")?.0).await
+    hosts.follow(&split_page(pages::S3_BACKUPS, "keys export")?.0).await
 }
 
 async fn follow(hosts: &Hosts) -> Result<()> {
-    let (before, after) = split_page(PAGE, "volume restore")?;
+    let (before, after) = split_page(pages::VOLUME_BACKUPS, "volume restore")?;
     start_with_bucket(hosts).await?;
     hosts.follow(&before).await?;
     for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, &format!("{DESTROY_HOST}{LOSE_NODE}")] {
