@@ -63,7 +63,7 @@ pub(crate) fn comment<'a>(name: &str, line: &'a str) -> Option<&'a str> {
     line.strip_prefix('#')
 }
 
-/// Targets of Markdown links to files. Anchors are not checked, and rustdoc checks links to items.
+/// Targets of Markdown links to files. The module `manual` checks anchors, and rustdoc checks links to items.
 fn links(line: &str) -> impl Iterator<Item = &str> {
     let targets = line.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()).map(str::trim);
     let is_external = |target: &str| ["://", "mailto:", "::"].iter().any(|mark| target.contains(mark));
@@ -71,7 +71,7 @@ fn links(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Resolves the target of a link in a file of `dir` to a path from the root.
-fn resolve(dir: &Path, target: &str) -> PathBuf {
+pub(crate) fn resolve(dir: &Path, target: &str) -> PathBuf {
     let mut path = PathBuf::new();
     for part in dir.join(target).components() {
         match part {

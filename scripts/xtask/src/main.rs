@@ -28,6 +28,7 @@ mod kindgen;
 mod kinds;
 mod kubectl;
 mod licences;
+mod manual;
 mod nightly;
 mod nodes;
 mod rocksdb;

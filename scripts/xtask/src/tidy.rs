@@ -1,11 +1,12 @@
 //! Conventions that no compiler checks: module docs, file sizes, banned words, lint settings, and citations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
 use crate::citations::{Citations, comment, dangling_reference};
+use crate::manual;
 use crate::workspace::{Workspace, fail_on, shown};
 
 /// Longer files do more than one job. Generated files are exempt.
@@ -39,11 +40,13 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let files = workspace.files()?;
     let citations = Citations { root, files: &files };
     let mut errors = Vec::new();
+    let mut documents = BTreeMap::new();
     for name in files.iter().filter(|name| is_checked(name)) {
         let text = read(&root.join(name))?;
         errors.extend(banned(name, &text));
         if name.ends_with(".md") {
             errors.extend(document(&citations, name, &text));
+            documents.insert(name.as_str(), text);
             continue;
         }
         if name.ends_with(".rs") || name.ends_with(".js") {
@@ -55,6 +58,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
         errors.extend(manifest(root, &package.name, &package.manifest_path)?);
     }
     errors.extend(crate_lints(root, &files)?);
+    errors.extend(manual::check(&documents));
     errors.extend(architecture(workspace)?);
     fail_on(errors)
 }

@@ -1,0 +1,124 @@
+//! The manual as a whole: its size, its two lists of pages, and links that also work on its site.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::citations::resolve;
+
+/// Besides the decisions. With more pages, a reader no longer finds the right one.
+const PAGES_MAX: usize = 60;
+
+const INDEX: &str = "docs/README.md";
+/// The site has only the pages that this file lists.
+const SUMMARY: &str = "docs/SUMMARY.md";
+
+/// Checks the texts of all Markdown files, which are given by their paths.
+pub(crate) fn check(documents: &BTreeMap<&str, String>) -> Vec<String> {
+    let mut errors = Vec::new();
+    for (name, text) in documents {
+        for link in find_links(name, text) {
+            let (line, file) = (link.line, link.file.to_string_lossy());
+            if name.starts_with("docs/") && !file.starts_with("docs/") {
+                errors.push(format!("{name}:{line}: the site does not have {file}: name it without a link"));
+            }
+            if let (Some(anchor), Some(target)) = (link.anchor, documents.get(&*file))
+                && !read_prose(target).any(|(_, line)| make_anchor(line).is_some_and(|found| found == anchor))
+            {
+                errors.push(format!("{name}:{line}: {file} has no heading for #{anchor}"));
+            }
+        }
+    }
+    let all: Vec<&str> = documents.keys().copied().filter(|name| name.starts_with("docs/")).collect();
+    let pages: Vec<&str> = all.iter().copied().filter(|name| !name.starts_with("docs/decisions/")).collect();
+    for (list, names) in [(SUMMARY, &all), (INDEX, &pages)] {
+        let links = find_links(list, documents.get(list).map_or("", String::as_str));
+        for name in names {
+            if ![list, SUMMARY].contains(name) && !links.iter().any(|link| link.file == Path::new(name)) {
+                errors.push(format!("{list} does not list {name}"));
+            }
+        }
+    }
+    if pages.len() > PAGES_MAX {
+        errors.push(format!("the manual has {} pages, but the limit is {PAGES_MAX}: merge some", pages.len()));
+    }
+    errors
+}
+
+struct Link<'a> {
+    line: usize,
+    /// From the root of the repository.
+    file: PathBuf,
+    anchor: Option<&'a str>,
+}
+
+/// The links of a document to files of the repository.
+fn find_links<'a>(name: &str, text: &'a str) -> Vec<Link<'a>> {
+    let dir = Path::new(name).parent().unwrap_or_else(|| Path::new(""));
+    let mut links = Vec::new();
+    for (line, prose) in read_prose(text) {
+        let targets = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.contains(':')) {
+            let (path, anchor) = target.split_once('#').map_or((target, None), |(path, anchor)| (path, Some(anchor)));
+            let file = if path.is_empty() { name.into() } else { resolve(dir, path) };
+            links.push(Link { line, file, anchor });
+        }
+    }
+    links
+}
+
+/// The lines outside of fenced blocks, with their numbers.
+fn read_prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_fenced = false;
+    (1..).zip(text.lines()).filter(move |(_, line)| {
+        is_fenced ^= line.trim_start().starts_with("```");
+        !is_fenced
+    })
+}
+
+/// The anchor of a line that is a heading.
+fn make_anchor(line: &str) -> Option<String> {
+    let title = line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')?;
+    Some(title.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check_with(more: &[(&str, &str)]) -> Vec<String> {
+        let lists = [(INDEX, "# Index\n[a](a.md)"), (SUMMARY, "[index](README.md) [a](a.md)")];
+        check(&lists.iter().chain(more).map(|(name, text)| (*name, (*text).to_owned())).collect())
+    }
+
+    #[test]
+    fn links_need_their_headings_and_stay_on_the_site() {
+        let errors = |link: &str| {
+            check_with(&[("docs/a.md", &format!("[x]({link})\n## The `local-path` class?\n```sh\n# comment\n```\n"))])
+        };
+        for valid in ["#the-local-path-class", "README.md#index", "https://example.org/#x"] {
+            assert_eq!(errors(valid), [""; 0], "{valid}");
+        }
+        assert_eq!(errors("#comment"), ["docs/a.md:1: docs/a.md has no heading for #comment"]);
+        assert_eq!(errors("README.md#x"), ["docs/a.md:1: docs/README.md has no heading for #x"]);
+        assert_eq!(errors("../LICENSE"), ["docs/a.md:1: the site does not have LICENSE: name it without a link"]);
+    }
+
+    #[test]
+    fn every_page_is_listed() {
+        let missing = [SUMMARY, INDEX].map(|list| format!("{list} does not list docs/b.md"));
+        assert_eq!(check_with(&[("docs/b.md", "")]), missing);
+        assert_eq!(check_with(&[("docs/decisions/1.md", "")]), ["docs/SUMMARY.md does not list docs/decisions/1.md"]);
+    }
+
+    #[test]
+    fn the_number_of_pages_is_limited() {
+        let is_too_many = |dir: &str, count: usize| {
+            let names: Vec<String> = (2..count).map(|number| format!("{dir}/{number}.md")).collect();
+            let pages: Vec<_> = names.iter().map(|name| (name.as_str(), "")).collect();
+            check_with(&pages).iter().any(|error| error.contains("the limit"))
+        };
+        assert!(!is_too_many("docs", PAGES_MAX));
+        assert!(is_too_many("docs", PAGES_MAX + 1));
+        assert!(!is_too_many("docs/decisions", PAGES_MAX + 1));
+    }
+}
