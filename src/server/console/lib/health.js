@@ -85,7 +85,7 @@ export function countReplicas({ kind, object, pods }) {
 export const hasRollouts = (kind) => ['Deployment', 'StatefulSet', 'DaemonSet'].includes(kind);
 
 /** The health of each Pod at and below a branch. @param {Branch} branch @param {(pod: Pod) => boolean} selects */
-export function judgePods(branch, selects = () => true) {
+function judgePods(branch, selects = () => true) {
   return listFamily(branch).flatMap((member) => {
     const pod = asPod(member);
     return pod && selects(pod) ? [judgeBranch(member)] : [];
@@ -101,11 +101,14 @@ export function judgeBranch(branch) {
   if (health.tone === 'info' && isHeldUp(branch, reason)) {
     return { tone: 'warn', text: reason === 'Unhealthy' ? 'Probe fails' : reason, message };
   }
-  if (!needsAttention(health) || health.message?.includes(message.replace(/^Error[^:]*: /, ''))) return health;
+  if (!needsAttention(health) || health.message?.includes(message.replace(/^(\w+: )+/, ''))) return health;
   return { ...health, message: joinReasons(health.message, `Newest warning: ${message}`) };
 }
 
-/** Whether a warning still explains the wait: Events outlive their causes. @param {Branch} branch @param {string} reason */
+/**
+ * Whether a warning still explains the wait: Events outlive their causes.
+ * @param {Branch} branch @param {string} reason
+ */
 function isHeldUp(branch, reason) {
   const pod = asPod(branch);
   if (pod) return pod.status?.phase !== 'Running' || reason === 'Unhealthy';

@@ -193,7 +193,7 @@ function drawCapacity({ pods, loads }, namespaces) {
     </div>`;
   });
   return html`${bars}
-    <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods.map(judgePod))}</p>`;
+    <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods)}</p>`;
 }
 
 /** The progress of a drain, whoever has started it. @param {Row} row */

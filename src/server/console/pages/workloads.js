@@ -1,7 +1,7 @@
 // Workloads: all that runs Pods, with its health.
 
 import { count } from '../lib/format.js';
-import { judgeBranch, judgePods, needsAttention } from '../lib/health.js';
+import { judgeBranch, needsAttention } from '../lib/health.js';
 import { findKind, PODS, WORKLOAD_KINDS } from '../lib/kinds.js';
 import { createdColumn } from '../lib/kubernetes.js';
 import { askForNamespace } from '../lib/namespaces.js';
@@ -13,7 +13,7 @@ import { usageColumns, useUsage } from '../lib/usage.js';
 import { html, memo, nothing } from '../lib/view.js';
 import { useBranches } from './workloads/branches.js';
 import { drawWorkload } from './workloads/detail.js';
-import { branchLink, describeReady, healthBadge, podMarks } from './workloads/parts.js';
+import { branchLink, describeReady, healthBadge } from './workloads/parts.js';
 
 /**
  * @import { Branch } from '../lib/owners.js'
@@ -28,18 +28,11 @@ const VIEWS = [
 ];
 /** @type {import('../lib/table.js').Column<Row>[]} */
 const COLUMNS = [
-  { title: 'Name', cell: branchLink, sort: ({ object }) => object.metadata.name },
-  { title: 'Namespace', cell: namespaceOf, sort: namespaceOf, width: '11%', wide: true },
+  { title: 'Name', cell: branchLink, sort: ({ object }) => object.metadata.name, width: 'min(13.5rem, 44vw)' },
+  { title: 'Namespace', cell: namespaceOf, sort: namespaceOf, width: '7rem', wide: true },
   { title: 'Kind', cell: ({ kind }) => kind, sort: ({ kind }) => kind, width: '7rem', wide: true },
   { title: 'Health', cell: ({ health }) => healthBadge(health), sort: ({ health }) => health.text, width: '10.5rem' },
-  { title: 'Ready', cell: describeReady, width: '4.5rem', wide: true },
-  {
-    title: 'Pods',
-    cell: (row) => podMarks(judgePods(row), 4),
-    sort: ({ pods }) => pods.length,
-    width: '7rem',
-    wide: true,
-  },
+  { title: 'Ready', cell: describeReady, width: '4.75rem', wide: true },
   createdColumn(({ object }) => object),
 ];
 

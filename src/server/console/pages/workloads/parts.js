@@ -1,7 +1,7 @@
 // How Pods and workloads appear in lists.
 
 import { count } from '../../lib/format.js';
-import { countReplicas } from '../../lib/health.js';
+import { countReplicas, judgePod } from '../../lib/health.js';
 import { icon } from '../../lib/icons.js';
 import { PODS, WORKLOAD_KINDS } from '../../lib/kinds.js';
 import { objectLink } from '../../lib/kubernetes.js';
@@ -33,9 +33,9 @@ export function describeReady(branch) {
   return `${count(ready)}/${count(desired)}`;
 }
 
-/** A mark for each Pod, or for each state if there are many. @param {import('../../lib/health.js').Health[]} pods */
+/** A mark for each Pod, or for each state if there are many. @param {import('../../lib/kubernetes.js').Pod[]} pods */
 export function podMarks(pods, most = 10) {
-  const states = [...Map.groupBy(pods, ({ text }) => text).values()];
+  const states = [...Map.groupBy(pods.map(judgePod), ({ text }) => text).values()];
   const label = states.map((same) => `${count(same.length)} ${same[0].text}`).join(', ') || 'No Pods';
   const marks = states.map((same) => {
     const mark = (text = '') => html`<span class="tone-${same[0].tone}">${icon(same[0].tone)}${text}</span>`;
