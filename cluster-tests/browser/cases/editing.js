@@ -140,7 +140,8 @@ test('an object of a custom kind is created and deleted', async () => {
   await tab.press('Create');
   await tab.field('YAML').fill(`${await tab.field('YAML').inputValue()}percent: 125\n`);
   await tab.press('Review changes');
-  await tab.confirm('Save');
+  await tab.confirm('Apply');
+  await tab.find('link', 'example', tab.dialog).click();
   await tab.see('percent: 125', tab.find('region', 'YAML'));
   await tab.go(list);
   await tab.row('Objects', '125').getByRole('link').click();

@@ -5,6 +5,7 @@ import { enter, loginPage } from './lib/login.js';
 import { session } from './lib/session.js';
 import { frame } from './lib/shell.js';
 import { html, mount } from './lib/view.js';
+import * as apply from './pages/apply.js';
 import * as backups from './pages/backups.js';
 import * as clusters from './pages/clusters.js';
 import * as history from './pages/history.js';
@@ -12,6 +13,7 @@ import * as nodes from './pages/nodes.js';
 import * as objects from './pages/objects.js';
 import * as overview from './pages/overview.js';
 import * as replicas from './pages/replicas.js';
+import * as search from './pages/search.js';
 import * as workloads from './pages/workloads.js';
 
 /** @type {import('./lib/shell.js').Page[]} */
@@ -23,6 +25,8 @@ const PAGES = [
   { name: 'nodes', render: nodes.render, scope: 'cluster' },
   { name: 'workloads', render: workloads.render, scope: 'namespace' },
   { name: 'objects', render: objects.render, scope: 'namespace' },
+  { name: 'search', render: search.render, scope: 'namespace' },
+  { name: 'apply', render: apply.render, scope: 'namespace' },
   { name: 'history', render: history.render, scope: 'namespace' },
 ];
 

@@ -1,7 +1,7 @@
 // Reads the versions of an object, and draws them and their differences.
 
-import { request, withQuery } from './client.js';
-import { resourcePath } from './data.js';
+import { hasStatus, request, withQuery } from './client.js';
+import { isAllowed, resourcePath } from './data.js';
 import { findHunks, splitLines } from './diff.js';
 import { maskSecret, removeManagedFields } from './fields.js';
 import { plural } from './format.js';
@@ -27,6 +27,17 @@ const COLOURED_LINES_MAX = 5000;
  * @param {Kind} kind @param {Named} object @param {AbortSignal} signal @returns {Promise<Manifest | null>}
  */
 export async function readManifest(kind, { name, namespace }, signal, revision = '') {
+  // A list is preferred, because browsers log the answer 404 as an error.
+  if (!revision && !(await isAllowed('list', kind, namespace))) {
+    try {
+      return removeManagedFields(
+        parseExactly(await request(resourcePath(kind, namespace, name), { asText: true, signal })),
+      );
+    } catch (error) {
+      if (hasStatus(error, 404)) return null;
+      throw error;
+    }
+  }
   const at = { resourceVersion: revision, resourceVersionMatch: revision && 'Exact' };
   const path = withQuery(resourcePath(kind, namespace), { fieldSelector: selectName(name), ...at });
   /** @type {{items: Manifest[]}} */

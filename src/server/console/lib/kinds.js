@@ -41,26 +41,32 @@ export const typeFields = ({ group, version, kind }) => ({ apiVersion: group ? `
 /** @param {Kind[] | undefined} kinds @param {string | undefined} resource */
 export const findKind = (kinds, resource) => kinds?.find((kind) => qualify(kind) === resource);
 
-/** Those that can be listed, each in its preferred version. @param {Group} group */
+/** Those that can be listed, with the preferred version first. @param {Group} group */
 function readKinds({ metadata: { name: group = '' }, versions = [] }) {
-  /** @type {Map<string, Kind>} */
-  const kinds = new Map();
+  /** @type {Kind[]} */
+  const kinds = [];
   for (const { version, resources = [] } of versions) {
     for (const { resource, responseKind, scope, verbs, subresources } of resources) {
-      if (kinds.has(resource) || !responseKind || !verbs?.includes('list')) continue;
+      if (!responseKind || !verbs?.includes('list')) continue;
       const hasStatus = subresources?.some(({ subresource }) => subresource === 'status');
       const namespaced = scope === 'Namespaced';
-      kinds.set(resource, { group, version, resource, kind: responseKind.kind, namespaced, verbs, hasStatus });
+      kinds.push({ group, version, resource, kind: responseKind.kind, namespaced, verbs, hasStatus });
     }
   }
-  return [...kinds.values()];
+  return kinds;
 }
 
+/** Each kind in each of its versions. @param {AbortSignal} signal */
+export async function loadKinds(signal) {
+  /** @type {Promise<{items: Group[]}>[]} */
+  const lists = ['/api', '/apis'].map((path) => request(clusterPath(path), { accept: DISCOVERY, signal }));
+  return (await Promise.all(lists)).flatMap(({ items }) => items.flatMap(readKinds));
+}
+
+/** Each kind in its preferred version. */
 export function useKinds() {
   const load = async (/** @type {AbortSignal} */ signal) => {
-    /** @type {Promise<{items: Group[]}>[]} */
-    const lists = ['/api', '/apis'].map((path) => request(clusterPath(path), { accept: DISCOVERY, signal }));
-    const kinds = (await Promise.all(lists)).flatMap(({ items }) => items.flatMap(readKinds));
+    const kinds = [...Map.groupBy(await loadKinds(signal), qualify).values()].map(([preferred]) => preferred);
     return kinds.sort((a, b) => a.kind.localeCompare(b.kind));
   };
   return useLoad(`kinds ${route.cluster}`, load, DISCOVERY_EVERY_MS);

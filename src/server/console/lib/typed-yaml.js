@@ -58,7 +58,7 @@ function toTrees(events) {
 }
 
 /** @param {string} source @param {Node | undefined} mapping @param {string} name */
-function findField(source, mapping, name) {
+export function findField(source, mapping, name) {
   const children = mapping?.event.type === EVENT_ID.MAPPING ? mapping.children : [];
   for (let at = children.length - 2; at >= 0; at -= 2) {
     const [{ event: key }, value] = [children[at], children[at + 1]];
@@ -66,10 +66,22 @@ function findField(source, mapping, name) {
   }
 }
 
-/** @param {string} text */
-function findMetadata(text) {
+/** Empty if there is none. @param {string} source @param {Node | undefined} root @param {string[]} path */
+export function readScalar(source, root, path) {
+  const value = path.reduce((node, name) => findField(source, node, name)?.value, root)?.event;
+  return value?.type === EVENT_ID.SCALAR ? getScalarValue(source, value) : '';
+}
+
+/** `root` is the first document that is a mapping. Its positions are those in `source`. @param {string} text */
+export function parseTree(text) {
   const { source, events } = parse(text);
   const root = toTrees(events).find(({ children }) => children[0]?.event.type === EVENT_ID.MAPPING)?.children[0];
+  return { source, root };
+}
+
+/** @param {string} text */
+function findMetadata(text) {
+  const { source, root } = parseTree(text);
   return { source, metadata: findField(source, root, 'metadata')?.value };
 }
 
@@ -77,8 +89,7 @@ function findMetadata(text) {
 export function readMetadata(text, name) {
   try {
     const { source, metadata } = findMetadata(text);
-    const value = findField(source, metadata, name)?.value.event;
-    return value?.type === EVENT_ID.SCALAR ? getScalarValue(source, value) : '';
+    return readScalar(source, metadata, [name]);
   } catch (error) {
     if (error instanceof UnreadableYaml) return '';
     throw error;

@@ -48,5 +48,8 @@ export function usageColumns(metricsOf) {
   });
 }
 
-/** The same for a list of facts. @param {(Metrics | undefined)[]} metrics @returns {[string, import('./view.js').View][]} */
+/**
+ * The same for a list of facts.
+ * @param {(Metrics | undefined)[]} metrics @returns {[string, import('./view.js').View][]}
+ */
 export const usageFacts = (metrics) => usageColumns(() => metrics).map(({ title, cell }) => [title, cell(metrics)]);

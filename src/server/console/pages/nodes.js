@@ -13,7 +13,7 @@ import { go, href, route } from '../lib/router.js';
 import { filterBox, filtered, table } from '../lib/table.js';
 import { RESOURCES, usageColumns, usageFacts, useUsage } from '../lib/usage.js';
 import { html, memo, nothing, style, use } from '../lib/view.js';
-import { eventTable } from './workloads/events.js';
+import { eventCard } from './workloads/events.js';
 import { healthBadge, nodeLink, podMarks } from './workloads/parts.js';
 
 /**
@@ -214,7 +214,7 @@ function drawDrain({ name, node, pods }) {
 
 /** @param {Row} row */
 function drawNode(row) {
-  const { spec, status, metadata } = row.node;
+  const { spec, status } = row.node;
   const problems = status?.conditions?.filter(({ type, status }) => (type === 'Ready') !== (status === 'True'));
   const details = facts([
     ...usageFacts([row.metrics]),
@@ -245,7 +245,7 @@ function drawNode(row) {
     <div class="split">${capacity}${card('Details', details)}</div>${card('Pods', pods)}`;
   return html`${problems?.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
     ${seesPods() ? withPods : card('Details', details)}
-    ${card('Events', eventTable({ fieldSelector: `involvedObject.kind=Node,involvedObject.name=${metadata.name}` }))}`;
+    ${eventCard(NODES, row.node)}`;
 }
 
 /** @param {Row} row */

@@ -5,10 +5,11 @@ import { flags, plural, shell } from '../lib/format.js';
 import { findKind, listChoices, qualify, useKinds } from '../lib/kinds.js';
 import { createdColumn, may, objectLink } from '../lib/kubernetes.js';
 import { button, card, command, emptyState, loaded, pageHeader, picker, tabs } from '../lib/parts.js';
-import { go, href, hrefWith, route } from '../lib/router.js';
+import { go, href, route } from '../lib/router.js';
 import { filterBox, filtered, table } from '../lib/table.js';
 import { html, keyed, nothing } from '../lib/view.js';
-import { drawNewObject, drawObject } from './objects/detail.js';
+import { startObject } from './apply.js';
+import { drawObject } from './objects/detail.js';
 
 /**
  * @import { Column } from '../lib/table.js'
@@ -25,18 +26,17 @@ const SHORTCUTS = [
 ];
 
 export function render() {
-  const { resource = 'pods', name, ns = route.namespace || 'default', create } = route.params;
+  const { resource = 'pods', name, ns = route.namespace || 'default' } = route.params;
   const kinds = useKinds();
   const kind = findKind(kinds.value, resource);
   const namespace = kind?.namespaced ? ns : undefined;
   if (kind && name) return drawObject(kind, { name, namespace });
-  if (kind && create) return drawNewObject(kind, namespace);
 
   const mayCreate = kind && may('create', kind, { name: '', namespace });
   const actions = [
     picker('Kind', resource, listChoices(kinds.value ?? []), (resource) => go(href('objects', { resource }))),
     filterBox('Filter objects', 'Text, label=value'),
-    mayCreate ? button('Create', () => go(hrefWith({ create: true })), { kind: 'primary', icon: 'plus' }) : nothing,
+    mayCreate ? button('Create', () => startObject(kind, namespace), { kind: 'primary', icon: 'plus' }) : nothing,
   ];
   /** @type {Parameters<typeof tabs>[1]} */
   const links = SHORTCUTS.map(([title, key]) => [title, href('objects', { resource: key }), key === resource]);

@@ -1,15 +1,19 @@
-// One object as YAML, and the page for a new one.
+// One object as YAML, with its Events.
 
 import { readManifest, useMask, yamlView } from '../../lib/changes.js';
-import { resourcePath, useList, useLoad } from '../../lib/data.js';
+import { hasStatus } from '../../lib/client.js';
+import { POLL_MS } from '../../lib/clusters.js';
+import { can, resourcePath, useGet, useList, useLoad } from '../../lib/data.js';
 import { bytes } from '../../lib/format.js';
-import { findKind, qualify, typeFields, WORKLOAD_KINDS } from '../../lib/kinds.js';
+import { findKind, qualify, WORKLOAD_KINDS } from '../../lib/kinds.js';
 import { breadcrumbs, deleteButton, kubectl, may, missingState, pageButton, selectName } from '../../lib/kubernetes.js';
 import { button, card, command, facts, loaded, notice, pageHeader, time } from '../../lib/parts.js';
 import { href } from '../../lib/router.js';
 import { html, memo, nothing } from '../../lib/view.js';
 import { toYaml } from '../../lib/yaml.js';
+import { eventCard } from '../workloads/events.js';
 import { Draft, findDraft } from './editor.js';
+import { drawService } from './service.js';
 
 /**
  * @import { KubeObject, Loaded } from '../../lib/data.js'
@@ -19,19 +23,27 @@ import { Draft, findDraft } from './editor.js';
 /** @param {Kind} kind @param {string} name */
 const drawWay = (kind, name) => breadcrumbs('Objects', href('objects', { resource: qualify(kind) }), kind.kind, name);
 
-/** @param {Kind} kind @param {string | undefined} namespace */
-export function drawNewObject(kind, namespace) {
-  const named = { name: '', namespace };
-  const skeleton = { ...typeFields(kind), metadata: { name: 'example', namespace } };
-  const draft = findDraft(kind, named) ?? new Draft(kind, named, skeleton);
-  return [drawWay(kind, 'New'), pageHeader(`New ${kind.kind}`), draft.draw()];
+/**
+ * A list with the object, or an empty one. For a user who may only get the object, it is polled.
+ * @param {Kind} kind @param {import('../../lib/kubernetes.js').Named} named @returns {Loaded<KubeObject[]>}
+ */
+function useObject(kind, named) {
+  const { name, namespace } = named;
+  const isPolled = can('list', kind, namespace) === false && may('get', kind, named);
+  if (isPolled === undefined) return { value: undefined, error: undefined };
+  if (!isPolled) return useList(kind, { namespace, fieldSelector: selectName(name) });
+  const path = resourcePath(kind, namespace, name);
+  /** @type {Loaded<KubeObject>} */
+  const { value, error } = useGet(path, { everyMs: POLL_MS });
+  const list = memo(path, [value?.metadata.resourceVersion, !value], () => (value ? [value] : []));
+  return hasStatus(error, 404) ? { value: list, error: undefined } : { value: value && list, error };
 }
 
 /** @param {Kind} kind @param {import('../../lib/kubernetes.js').Named} named */
 export function drawObject(kind, named) {
   const { name, namespace } = named;
   /** @type {Loaded<(KubeObject & {data?: Record<string, string>})[]>} */
-  const list = useList(kind, { namespace, fieldSelector: selectName(name) });
+  const list = useObject(kind, named);
   const object = list.value?.[0];
   const key = `yaml ${resourcePath(kind, namespace, name)}`;
   const manifest = list.value && useLoad(key, (signal) => readManifest(kind, named, signal));
@@ -49,8 +61,12 @@ export function drawObject(kind, named) {
   const actions = [
     mask.button,
     may('update', kind, named) ? button('Edit', edit, { icon: 'edit', disabled: !manifest.value }) : nothing,
-    findKind(WORKLOAD_KINDS, qualify(kind)) && pageButton('workloads', kind, named),
-    pageButton('history', kind, named),
+    can('list', kind, namespace)
+      ? [
+          findKind(WORKLOAD_KINDS, qualify(kind)) && pageButton('workloads', kind, named),
+          pageButton('history', kind, named),
+        ]
+      : nothing,
     deleteButton(kind, object),
   ];
   const { deletionTimestamp, finalizers } = object.metadata;
@@ -58,6 +74,8 @@ export function drawObject(kind, named) {
   const body = [
     deletionTimestamp && notice('warn', `This ${kind.kind} is being deleted.${waits}`),
     mask.isLifted ? card('Values', facts(Object.entries(object.data ?? {}).map(drawValue))) : nothing,
+    qualify(kind) === 'services' ? drawService(object) : nothing,
+    kind.kind === 'Event' ? nothing : eventCard(kind, object),
     loaded(manifest, (read) => memo('yaml view', [read, mask.apply], () => yamlView(toYaml(read && mask.apply(read))))),
     command(kubectl('get', kind, named, '--output', 'yaml')),
   ];

@@ -9,9 +9,8 @@ import { findMarker, merge, splitLines } from '../../lib/diff.js';
 import { removeBookkeeping } from '../../lib/fields.js';
 import { kubectl, objectHref } from '../../lib/kubernetes.js';
 import { button, notice } from '../../lib/parts.js';
-import { go, setParams } from '../../lib/router.js';
 import { session } from '../../lib/session.js';
-import { readMetadata, setResourceVersion, UnreadableYaml } from '../../lib/typed-yaml.js';
+import { setResourceVersion, UnreadableYaml } from '../../lib/typed-yaml.js';
 import { drawNow, html, live, memo, nothing, redraw } from '../../lib/view.js';
 import { parseExactly, toYaml } from '../../lib/yaml.js';
 
@@ -22,7 +21,6 @@ import { parseExactly, toYaml } from '../../lib/yaml.js';
  */
 
 const YAML = 'application/yaml';
-const NAMESPACE = /^[a-z0-9-]+$/;
 
 /** Only in memory, since they can have the values of Secrets. @type {Map<string, Draft>} */
 const drafts = new Map();
@@ -39,7 +37,7 @@ const keyOf = (kind, { name, namespace }) =>
 export const findDraft = (kind, object) => drafts.get(keyOf(kind, object));
 
 export class Draft {
-  /** @param {Kind} kind @param {Named} object A new one has no name. @param {Manifest} manifest */
+  /** @param {Kind} kind @param {Named} object @param {Manifest} manifest */
   constructor(kind, object, manifest) {
     this.kind = kind;
     this.object = object;
@@ -65,7 +63,6 @@ export class Draft {
   discard() {
     if (this.text !== this.base && !confirm('Discard your changes?')) return;
     drafts.delete(this.key);
-    setParams({ create: '' });
     document.querySelector('main')?.focus();
   }
 
@@ -75,10 +72,10 @@ export class Draft {
     this.focus();
   }
 
-  /** @param {boolean} isDryRun @param {string} [namespace] */
-  pathOfWrite(isDryRun, namespace = this.object.namespace) {
+  /** @param {boolean} isDryRun */
+  pathOfWrite(isDryRun) {
     const query = { dryRun: isDryRun && 'All', fieldValidation: 'Strict', fieldManager: 'quilt-console' };
-    return withQuery(resourcePath(this.kind, namespace, this.object.name), query);
+    return withQuery(resourcePath(this.kind, this.object.namespace, this.object.name), query);
   }
 
   /** The text, as a change of this version only. @param {string} version @param {AbortSignal} signal */
@@ -97,34 +94,26 @@ export class Draft {
 
   /**
    * @param {boolean} isDryRun @param {AbortSignal} signal
-   * @returns {Promise<{stored: string, named: Named, warnings: string[]}>}
+   * @returns {Promise<{stored: string, warnings: string[]}>}
    */
   async write(isDryRun, signal, retries = 3) {
     const { kind, object } = this;
-    let [body, namespace] = [this.text, object.namespace];
-    if (object.name) {
-      const latest = await readManifest(kind, object, signal);
-      if (!latest?.metadata.resourceVersion || this.toEditable(latest) !== this.base) {
-        throw new Error('The server has a newer version. Your text is kept: close this dialog to merge the two.');
-      }
-      body = await this.toConditional(latest.metadata.resourceVersion, signal);
-    } else {
-      const typed = readMetadata(body, 'namespace');
-      if (NAMESPACE.test(typed)) namespace = typed;
+    const latest = await readManifest(kind, object, signal);
+    if (!latest?.metadata.resourceVersion || this.toEditable(latest) !== this.base) {
+      throw new Error('The server has a newer version. Your text is kept: close this dialog to merge the two.');
     }
-    const path = this.pathOfWrite(isDryRun, namespace);
-    const [method, once] = object.name ? ['PUT', false] : ['POST', !isDryRun];
+    const body = await this.toConditional(latest.metadata.resourceVersion, signal);
     /** @type {string[]} */
     const warnings = [];
     const onWarning = warnings.push.bind(warnings);
     try {
-      const options = { method, body, contentType: YAML, asText: true, once, onWarning };
-      /** @type {Manifest & {metadata: Named}} */
-      const answer = parseExactly(await request(path, options));
-      return { stored: this.toEditable(answer), named: answer.metadata, warnings };
+      const options = { method: 'PUT', body, contentType: YAML, asText: true, onWarning };
+      /** @type {Manifest} */
+      const answer = parseExactly(await request(this.pathOfWrite(isDryRun), options));
+      return { stored: this.toEditable(answer), warnings };
     } catch (error) {
       // Perhaps only the status has changed since the read.
-      if (object.name && hasStatus(error, 409) && retries > 0) return this.write(isDryRun, signal, retries - 1);
+      if (hasStatus(error, 409) && retries > 0) return this.write(isDryRun, signal, retries - 1);
       throw this.renumber(toError(error), body);
     }
   }
@@ -140,21 +129,20 @@ export class Draft {
 
   review() {
     const { kind, object } = this;
-    const before = object.name && this.base;
+    const before = this.base;
     openDialog({
-      title: object.name ? `Save ${kind.kind} ${object.name}` : `Create ${kind.kind}`,
+      title: `Save ${kind.kind} ${object.name}`,
       wide: true,
       plan: (_, signal) => this.write(true, signal),
       show: ({ stored, warnings }) => html`<p>The server has accepted this in a dry run.</p>
         ${warnings.map((text) => notice('warn', text))}${memo('review', [stored], () => diffView([before, stored]))}`,
       ready: ({ stored }) => stored !== before,
-      command: () => (object.name ? kubectl('edit', kind, object) : 'kubectl create -f FILE'),
+      command: () => kubectl('edit', kind, object),
       confirm: 'Save',
       run: async (_values, _plan, _progress, signal) => {
-        const { named } = await this.write(false, signal);
+        await this.write(false, signal);
         drafts.delete(this.key);
-        if (!object.name && !signal.aborted) go(objectHref('objects', kind, named));
-        return `Saved ${kind.kind} ${named.name}`;
+        return `Saved ${kind.kind} ${object.name}`;
       },
     });
   }
@@ -176,32 +164,45 @@ export class Draft {
   /** @param {Manifest | null} [current] The object as it is now, or null if it was deleted. */
   draw(current) {
     const marker = findMarker(this.text);
-    const disabled = marker > 0 || current === null || (this.text === this.base && Boolean(this.object.name));
-    /** @param {{target: HTMLTextAreaElement}} event */
-    const onInput = ({ target }) => {
-      this.text = target.value;
-      redraw();
-    };
-    /** @param {KeyboardEvent} event */
-    const onKey = (event) => {
-      if (event.key !== 'Enter' || !(event.ctrlKey || event.metaKey) || disabled) return;
-      event.preventDefault();
-      this.review();
-    };
-    const numbers = this.text.split('\n').map((_, index) => index + 1);
+    const disabled = marker > 0 || current === null || this.text === this.base;
     const both = `Both have changed the same lines. At line ${marker}, keep what you want and remove the markers.`;
     const drawConflict = () => (current === undefined ? nothing : this.drawConflict(this.toEditable(current)));
     return html`${memo('conflict', [this, current, this.base], drawConflict)}
       ${marker > 0 ? html`<div role="alert">${notice('warn', both)}</div>` : nothing}
-      <div class="editor">
-        <pre aria-hidden="true">${numbers.join('\n')}</pre>
-        <textarea aria-label="YAML" wrap="off" spellcheck="false" autocapitalize="off" autocomplete="off"
-          rows=${numbers.length + 2} .value=${live(this.text)} @input=${onInput} @keydown=${onKey}></textarea>
-      </div>
-      <div class="row">
-        ${button('Review changes', () => this.review(), { kind: 'primary', disabled })}
-        ${button('Discard', () => this.discard())}
-        <p class="muted small wide">Nothing is saved before you have seen the difference. Ctrl+Enter shows it.</p>
-      </div>`;
+      ${yamlEditor(
+        this,
+        () => this.review(),
+        disabled,
+        button('Discard', () => this.discard()),
+      )}`;
   }
+}
+
+/**
+ * A text area with line numbers, and the buttons below it.
+ * @param {{text: string}} draft @param {() => void} review @param {boolean} disabled Of the review.
+ * @param {import('../../lib/view.js').View} [buttons]
+ */
+export function yamlEditor(draft, review, disabled, buttons) {
+  /** @param {{target: HTMLTextAreaElement}} event */
+  const onInput = ({ target }) => {
+    draft.text = target.value;
+    redraw();
+  };
+  /** @param {KeyboardEvent} event */
+  const onKey = (event) => {
+    if (event.key !== 'Enter' || !(event.ctrlKey || event.metaKey) || disabled) return;
+    event.preventDefault();
+    review();
+  };
+  const numbers = draft.text.split('\n').map((_, index) => index + 1);
+  return html`<div class="editor">
+      <pre aria-hidden="true">${numbers.join('\n')}</pre>
+      <textarea aria-label="YAML" wrap="off" spellcheck="false" autocapitalize="off" autocomplete="off"
+        rows=${numbers.length + 2} .value=${live(draft.text)} @input=${onInput} @keydown=${onKey}></textarea>
+    </div>
+    <div class="row">
+      ${button('Review changes', review, { kind: 'primary', disabled })}${buttons}
+      <p class="muted small wide">Nothing is saved before you have seen the difference. Ctrl+Enter shows it.</p>
+    </div>`;
 }

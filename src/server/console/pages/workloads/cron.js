@@ -30,7 +30,8 @@ export function cronButtons(kind, workload) {
 
 /** @param {Kind} kind @param {Workload} cronJob */
 function askToRun(kind, { metadata: { name, namespace, uid }, spec }) {
-  // The name of a CronJob leaves room for 11 characters. A repeated request has the same name, and starts no second Job.
+  // The name of a CronJob leaves room for 11 characters.
+  // A repeated request has this name too, so it starts no second Job.
   const job = `${name}-${Date.now().toString(36)}`;
   const template = spec?.jobTemplate;
   const metadata = {

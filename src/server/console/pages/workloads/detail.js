@@ -4,7 +4,7 @@ import { selectLabels } from '../../lib/filter.js';
 import { capitalize, count, plural } from '../../lib/format.js';
 import { countReplicas, findCondition, hasRollouts, judgeBranch, listStatuses } from '../../lib/health.js';
 import { PODS } from '../../lib/kinds.js';
-import { breadcrumbs, deleteButton, labelList, missingState, pageButton } from '../../lib/kubernetes.js';
+import { breadcrumbs, deleteButton, labelList, may, missingState, pageButton } from '../../lib/kubernetes.js';
 import { asPod, asWorkload, listFamily, listImages, listLineage, revisionOf } from '../../lib/owners.js';
 import { card, facts, loaded, meter, notice, pageHeader, stat, tabs, time } from '../../lib/parts.js';
 import { href, hrefWith, route } from '../../lib/router.js';
@@ -42,7 +42,10 @@ export function drawWorkload(kind, named, branches) {
   const branch = branches.value?.find((branch) => branch.kind === kind.kind && branch.object.metadata.name === name);
   const owners = branch?.owner ? listLineage(branch.owner).map(branchLink) : [];
   const way = breadcrumbs('Workloads', href('workloads'), ...owners, name);
-  if (!branch) return [way, pageHeader(name), loaded(branches, () => missingState(kind, named))];
+  if (!branch) {
+    const yaml = branches.error && may('get', kind, named) ? pageButton('objects', kind, named) : nothing;
+    return [way, pageHeader(name, nothing, yaml), loaded(branches, () => missingState(kind, named))];
+  }
   const workload = asWorkload(branch);
   const actions = html`${workload && [scaleButton(kind, workload), restartButton(kind, workload)]}
     ${workload && [rollBackButton(kind, branch), cronButtons(kind, workload)]}

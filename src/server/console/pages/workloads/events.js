@@ -1,8 +1,8 @@
 // The Events of some objects, the newest first.
 
-import { useList } from '../../lib/data.js';
+import { can, useList } from '../../lib/data.js';
 import { EVENTS } from '../../lib/kinds.js';
-import { badge, emptyState, loaded, time } from '../../lib/parts.js';
+import { badge, card, loaded, time } from '../../lib/parts.js';
 import { table } from '../../lib/table.js';
 import { html, nothing } from '../../lib/view.js';
 
@@ -29,8 +29,19 @@ export function eventTable(selection, uids) {
     const rows = events.filter(({ involvedObject }) => uids?.has(involvedObject.uid) ?? true);
     rows.sort((a, b) => Number(b.metadata.resourceVersion) - Number(a.metadata.resourceVersion));
     const isCut = rows.splice(SHOWN_MAX).length > 0;
-    const empty = emptyState('No recent events');
+    const empty = html`<p class="muted">There are no recent events.</p>`;
     return html`${table({ label: 'Events', rows, key: ({ metadata }) => metadata.uid, columns: COLUMNS, empty })}
       ${isCut ? html`<p class="muted small">These are the newest ${SHOWN_MAX}.</p>` : nothing}`;
   });
+}
+
+/** The Events of one object. @param {import('../../lib/kinds.js').Kind} kind
+ * @param {import('../../lib/data.js').KubeObject} object */
+export function eventCard({ kind, group }, { metadata: { name, namespace, uid } }) {
+  if (!uid) return nothing;
+  if (can('list', EVENTS, namespace) === false) return html`<p class="muted small">You may not list its Events.</p>`;
+  // Kubelets do not give the UID of their node.
+  const isNode = kind === 'Node' && !group;
+  const fieldSelector = isNode ? `involvedObject.kind=Node,involvedObject.name=${name}` : `involvedObject.uid=${uid}`;
+  return card('Events', eventTable({ namespace, fieldSelector }));
 }
