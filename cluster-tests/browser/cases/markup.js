@@ -35,6 +35,8 @@ test('markup is shown as it was written', async () => {
     `${roles}&q=planted`,
     `${roles}&name=${encodeURIComponent(MARKUP)}`,
     `objects?resource=${encodeURIComponent(MARKUP)}`,
+    'search?q=planted',
+    WEB_PAGE.replace('workloads', 'objects'),
     'history',
     SETTINGS_PAGE.replace('objects', 'history'),
     `clusters?tenant=${tenant.id}`,

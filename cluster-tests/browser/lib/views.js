@@ -2,6 +2,7 @@
 
 export const WEB_PAGE = 'workloads?resource=deployments.apps&ns=shop&name=web';
 export const SETTINGS_PAGE = 'objects?resource=configmaps&ns=shop&name=settings';
+export const SERVICE_PAGE = 'objects?resource=services&ns=shop&name=web';
 export const SECRET_PAGE = 'objects?resource=secrets&ns=shop&name=database';
 
 /** `text` shows that it has loaded. `needs` is what a tenant's viewer lacks. */
@@ -21,6 +22,9 @@ export const VIEWS = [
   { route: 'objects', text: 'checkout-' },
   { route: SETTINGS_PAGE, text: 'currency: EUR' },
   { route: SECRET_PAGE, text: 'password:', needs: 'edit' },
+  { route: SERVICE_PAGE, text: 'app=web' },
+  { route: 'search?namespace=shop&q=checkout', text: 'ReplicaSet' },
+  { route: 'apply', text: 'Review changes' },
   { route: 'history', text: 'created Deployment checkout' },
   { route: 'history?resource=secrets&ns=shop&name=database', text: 'password:', needs: 'edit' },
 ];

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import { judgeBranch } from '../../../src/server/console/lib/health.js';
+import { indexWarnings, judgeBranch, judgeNode } from '../../../src/server/console/lib/health.js';
 import { linkOwners, listFamily } from '../../../src/server/console/lib/owners.js';
 
 /** @param {string} name Also its UID. */
@@ -21,7 +21,7 @@ test('every object is in one tree, also with a missing owner or in a cycle', () 
     ['ReplicaSet', [make('set', 'web')]],
   ]).filter(({ owner }) => !owner);
   const families = roots.map((root) => listFamily(root).map(({ object }) => object.metadata.name));
-  assert.deepEqual(families.map(String), ['web,set,a,b', 'egg,hen', 'self', 'orphan', 'far']);
+  assert.deepEqual(families.map(String), ['web,set,a,b', 'hen', 'egg', 'self', 'orphan', 'far']);
   assert.equal(roots[0].pods.length, 2);
 });
 
@@ -50,4 +50,81 @@ test('a workload is as healthy as its counts and its worst Pod', () => {
   assert.equal(judge('StatefulSet', partitioned, { ...all, updatedReplicas: 1 }), 'Healthy');
   assert.equal(judge('Job', {}, { conditions: [{ type: 'Complete', status: 'True' }] }, crashing), 'Completed');
   assert.equal(judge('CronJob', {}, {}, { phase: 'Succeeded' }), 'Scheduled');
+});
+
+/** A workload with one Pod. @param {string[]} warnings As `UID REASON MESSAGE`, the oldest first. */
+function judgeWith(podStatus = {}, warnings = [], status = {}) {
+  const events = warnings.map((text, index) => {
+    const [uid, reason, message] = text.split(' ');
+    return {
+      metadata: { ...make('').metadata, resourceVersion: `${index + 9}` },
+      involvedObject: { uid },
+      reason,
+      message,
+    };
+  });
+  const pod = make('pod', 'web', { spec: { nodeName: 'a' }, status: podStatus });
+  const web = make('web', '', { spec: { replicas: 2 }, status });
+  return judgeBranch(
+    linkOwners(
+      [
+        ['Deployment', [web]],
+        ['Pod', [pod]],
+      ],
+      indexWarnings(events.reverse()),
+    )[0],
+  );
+}
+
+test('a warning counts only while it explains a wait', () => {
+  const [pending, running] = [{ phase: 'Pending' }, { phase: 'Running' }];
+  const ready = { ...running, conditions: [{ type: 'Ready', status: 'True' }] };
+  assert.equal(judgeWith(pending, ['pod FailedMount secret']).text, 'FailedMount');
+  assert.equal(judgeWith(running, ['pod Unhealthy 500']).text, 'Probe fails');
+  assert.equal(judgeWith(ready, ['web FailedCreate quota']).text, 'FailedCreate');
+  assert.equal(judgeWith(pending, ['pod FailedScheduling cpu']).tone, 'info');
+  assert.equal(judgeWith(running, ['pod FailedMount secret']).tone, 'info');
+  assert.equal(judgeWith(ready, ['pod Unhealthy 500']).tone, 'info');
+});
+
+test('a stalled workload keeps the last exit and the newest warning of its Pod', () => {
+  const lastState = { terminated: { reason: 'OOMKilled', exitCode: 137 } };
+  const containerStatuses = [{ name: 'app', state: { waiting: { reason: 'CrashLoopBackOff' } }, lastState }];
+  const conditions = [{ type: 'Progressing', status: 'False', message: 'timed out' }];
+  const { message } = judgeWith({ containerStatuses }, ['pod Failed old', 'pod Unhealthy new', 'pod BackOff again'], {
+    conditions,
+  });
+  assert.equal(message, 'timed out\nLast exit of the container app: OOMKilled, exit code 137.\nNewest warning: new');
+});
+
+test('a CronJob is as healthy as its last run, even if that Job is gone', () => {
+  /** @param {string[]} ends Of the Jobs that began at the times 0, 1 and so on. */
+  const fails = (ends, status = {}) => {
+    const jobs = ends.map((type, index) => ({
+      metadata: { ...make(`${index}`, 'cron').metadata, creationTimestamp: `${index}` },
+      status: { conditions: [{ type, status: 'True' }] },
+    }));
+    return (
+      judgeBranch(
+        linkOwners([
+          ['CronJob', [make('cron', '', { status })]],
+          ['Job', jobs.reverse()],
+        ])[0],
+      ).tone === 'bad'
+    );
+  };
+  assert(fails(['Complete', 'Failed', 'none yet']));
+  assert(fails(['Complete'], { lastSuccessfulTime: '1', lastScheduleTime: '2' }));
+  assert(!fails(['Failed', 'Complete']));
+  assert(!fails(['Failed'], { lastScheduleTime: '1', lastSuccessfulTime: '2' }));
+  assert(!fails([], { lastScheduleTime: '1', active: [{}] }));
+});
+
+test('a node needs attention if it is not ready or under pressure', () => {
+  const judge = (/** @type {string[]} */ ...types) =>
+    judgeNode({ status: { conditions: types.map((type) => ({ type, status: 'True' })) } }).text;
+  assert.deepEqual(
+    [judge(), judge('Ready', 'DiskPressure'), judge('Ready', 'Custom')],
+    ['Not ready', 'DiskPressure', 'Ready'],
+  );
 });

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import test from 'node:test';
-import { parseQuantity, sumRequests } from '../../../src/server/console/lib/quantity.js';
+import { parseQuantity, sumRequests, sumUsage } from '../../../src/server/console/lib/quantity.js';
 
 /** @import { PodSpec } from '../../../src/server/console/lib/kubernetes.js' */
 
@@ -39,4 +39,13 @@ test('a Pod requests what the server reserves for it', () => {
   for (const { name, spec, resource, expected } of cases) {
     assert.equal(sumRequests({ metadata, spec }, resource), parseQuantity(expected), name);
   }
+});
+
+test('usage is the sum of what was measured', () => {
+  const usage = { cpu: '250000000n' };
+  assert.equal(
+    sumUsage([{ usage }, undefined, { containers: ['a', 'b'].map((name) => ({ name, usage })) }], 'cpu'),
+    0.75,
+  );
+  assert.equal(sumUsage([undefined, { containers: [] }], 'cpu'), undefined);
 });

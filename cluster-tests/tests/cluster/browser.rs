@@ -45,6 +45,7 @@ macro_rules! cases {
 cases!(
     accessibility,
     editing,
+    everyday,
     failover,
     keyboard,
     many_pods,
