@@ -142,6 +142,9 @@ test('a manifest is applied in the order that it needs, and each refusal names i
   await tab.see('serial: 9007199254740993', tab.find('region', 'YAML'));
   await tab.go('search?q=coupon+sale');
   await seeNames(tab, 'Results', ['spring']);
+  await tab.go('history');
+  await tab.press('Undo: changed ConfigMap settings');
+  await tab.see(/console apply by.*Namespace sale/s, tab.dialog);
 });
 
 test('a Deployment is rolled back, and the logs of all its Pods are shown and downloaded', async () => {

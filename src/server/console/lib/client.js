@@ -13,6 +13,7 @@ export { sleep };
  * @property {string} [accept]
  * @property {string} [tenant] For whom an operator uses a route of tenants.
  * @property {string} [bearer] Instead of the session's credential.
+ * @property {{id: string, name: string}} [command] Writes with the same one are undone together.
  * @property {boolean} [once] For a write that must not be repeated on another replica.
  * @property {boolean} [leaderless] For a route that works without a leader. Others wait for one.
  * @property {boolean} [asText] Leaves JSON unparsed, which keeps large integers exact.
@@ -62,6 +63,8 @@ export async function send(path, options, idempotencyKey = '') {
     Authorization: bearer && `Bearer ${bearer}`,
     'Content-Type': body === undefined ? '' : contentType,
     'Idempotency-Key': idempotencyKey,
+    'Kubectl-Command': options.command?.name ?? '',
+    'Kubectl-Session': options.command?.id ?? '',
     'X-Quilt-Tenant': options.tenant ?? '',
   });
   const response = await fetch(connection.origin + path, {

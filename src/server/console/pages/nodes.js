@@ -59,7 +59,7 @@ export function render() {
   );
   const state = { value: rows, error: nodes.error ?? pods.error };
   if (!name) {
-    return html`${pageHeader('Nodes', 'What each node offers, and what its Pods request and use', filterBox('Filter nodes'))}
+    return html`${pageHeader('Nodes', 'What each node offers, and what its Pods take', filterBox('Filter nodes'))}
       ${loaded(state, (rows) => drawAll(rows, known ?? []))}`;
   }
   const row = rows?.find((row) => row.name === name);

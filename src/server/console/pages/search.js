@@ -111,7 +111,8 @@ function drawResults(kinds) {
   return html`${index.left > 0 && rows.length === 0 ? loadingState() : list}
     ${index.gaps.length > 0 ? notice('warn', gaps) : nothing}
     <div class="spread">
-      <p class="muted small" aria-busy=${index.left > 0}>${count(rows.length)} of ${plural(index.rows.length, 'object')}.
+      <p class="muted small" aria-busy=${index.left > 0}>
+        ${count(rows.length)} of ${plural(index.rows.length, 'object')}.
         ${index.left > 0 ? `Reading ${plural(index.left, 'more kind')}.` : nothing}
         ${index.refused > 0 ? `You may not list ${plural(index.refused, 'kind')}.` : nothing}</p>
       ${button('Refresh', refresh, { icon: 'restart', disabled: index.left > 0 })}

@@ -1,7 +1,7 @@
 // One pass over the documents of a manifest with server-side apply, as a dry run or for real.
 
 import { readManifest } from '../../lib/changes.js';
-import { patiently, request, sleep, toError, withQuery } from '../../lib/client.js';
+import { patiently, randomText, request, sleep, toError, withQuery } from '../../lib/client.js';
 import { isAllowed, resourcePath } from '../../lib/data.js';
 import { maskSecret, removeBookkeeping } from '../../lib/fields.js';
 import { loadKinds, qualify, typeFields } from '../../lib/kinds.js';
@@ -31,6 +31,7 @@ const DISCOVERY_ATTEMPTS = 20;
 const comesFirst = ({ kind, defines }) => kind === 'Namespace' || Boolean(defines);
 
 export class Run {
+  #command = { id: randomText(), name: 'console apply' };
   /** @type {Kind[]} */
   #kinds = [];
   /** @type {Set<string | undefined>} */
@@ -129,6 +130,7 @@ export class Run {
       contentType,
       body,
       asText: true,
+      command: this.#command,
       once: !isApply && !isDry,
       onWarning: notes.push.bind(notes),
     };

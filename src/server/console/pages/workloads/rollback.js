@@ -33,7 +33,8 @@ export function rollBackButton(kind, branch) {
 /** @param {Branch} set */
 function describe(set) {
   const { annotations, creationTimestamp } = set.object.metadata;
-  return `${revisionOf(set)}: ${annotations?.[CHANGE_CAUSE] ?? listImages(set).join(', ')}, ${age(creationTimestamp)} old`;
+  const cause = annotations?.[CHANGE_CAUSE] ?? listImages(set).join(', ');
+  return `${revisionOf(set)}: ${cause}, ${age(creationTimestamp)} old`;
 }
 
 /** @param {Workload} deployment @param {Branch} set */
@@ -43,7 +44,7 @@ function planRollBack({ metadata, spec }, set) {
   const annotations = { ...metadata.annotations, [CHANGE_CAUSE]: set.object.metadata.annotations?.[CHANGE_CAUSE] };
   const operations = [
     // Not the resource version: the status of a failing Deployment keeps changing it.
-    { op: 'test', path: '/metadata/uid', value: metadata.uid },
+    { op: 'test', path: '/metadata/uid', value: set.owner?.object.metadata.uid },
     { op: 'test', path: '/metadata/annotations', value: metadata.annotations },
     { op: 'test', path: '/spec/template', value: spec?.template },
     { op: 'add', path: '/metadata/annotations', value: annotations },
