@@ -251,7 +251,9 @@ impl Drop for MeasuredRequest {
         api.count(&labels, self.code, took);
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
-        if !is_observer && !labels.is_long_running() {
+        // A heartbeat waits for its batch on purpose, which would look like a spike of latency every ten seconds.
+        let is_heartbeat = labels.routes.is_some() && self.uri.path().ends_with("/heartbeat");
+        if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);
         }
         if took > SLOW && !labels.is_long_running() {
@@ -259,6 +261,21 @@ impl Drop for MeasuredRequest {
             if metrics.may_log(Instant::now()) {
                 self.log(took);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeats_are_not_in_the_charts_of_the_console() {
+        let metrics = Arc::<RequestMetrics>::default();
+        for (route, requests) in [("heartbeat", 0), ("events", 1)] {
+            let request = Request::post(format!("/api/agent/clusters/c/nodes/n/{route}")).body(Body::empty());
+            drop(MeasuredRequest::begin(&metrics, &request.expect("a request"), true, None));
+            assert_eq!(metrics.traffic.lock().requests, requests);
         }
     }
 }
