@@ -30,13 +30,15 @@ const LAPTOP: &str = r#"iptables-nft -P FORWARD DROP
 const KILLED_RUN: &str = r#"start --runtime auto --agents 1 --dir /tmp/quilt --restart --registries-file registries.yaml
     . /tmp/quilt/env
     eval "$(grep -E '^  kubectl (create|expose)' dev.log | sed 's/--replicas=3//')"
-    kubectl run pulled --image nginx:1.21
-    kubectl wait --for=condition=Ready pod/pulled --timeout=2m
-    kubectl rollout status deployment hello --timeout=2m
-    hello() { eval "$(grep '^  curl' dev.log)" | grep 'Hello from hello-'; }
+    kubectl run demo --image demo:1
+    kubectl wait --for=condition=Ready pod/demo --timeout=2m
+    kubectl rollout status deployment nginx --timeout=2m
+    hello() { eval "$(grep '^  curl' dev.log)" | grep 'nginx on nginx-'; }
     until hello; do sleep 0.2; done
+    demo=$(kubectl get pod demo -o 'jsonpath={.status.podIP}')
+    kubectl exec deployment/nginx -- curl -s --retry 9 --retry-connrefused "$demo:8080" | grep 'Hello from demo'
     kill -9 "$(cat /tmp/quilt/run/node-1.pid)"
-    until kubectl exec pulled -- curl -fsS http://mirror.test:5000/v2/library/nginx/manifests/1.21; do sleep 0.2; done
+    until kubectl exec deployment/nginx -- curl -fsS http://mirror.test:5000/v2/library/nginx/manifests/1.21; do sleep 0.2; done
     hello
     kill -9 $dev
     wait $dev || quiltd dev --clean-up"#;

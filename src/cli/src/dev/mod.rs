@@ -161,6 +161,7 @@ async fn start(
     supervisor: &mut Supervisor,
     started: Instant,
 ) -> anyhow::Result<()> {
+    output::note(&format!("starting the replicas; all logs are in {}", layout.dir.join("logs").display()));
     for replica in &layout.replicas {
         supervisor.start(Child::replica(replica, layout, options))?;
     }
@@ -169,6 +170,7 @@ async fn start(
     let client = http::client(Some(&layout.ca_pem), Duration::from_secs(5))?;
     wait_ready(&client, layout, supervisor).await?;
     if options.agents > 0 {
+        output::note("starting the agents");
         let token = join_token(&client, layout, options.agents).await?;
         layout.write_join_token(&token)?;
         runtime.remember(&layout.dir)?;
@@ -181,6 +183,7 @@ async fn start(
     }
     supervisor.write_manifest()?;
     if runtime.network().is_some() {
+        output::note("waiting for containerd, and importing the image demo:1");
         import_demo(layout, supervisor).await?;
     }
     shell::prepare(layout)?;

@@ -21,10 +21,11 @@ const REPLICAS_FOR_FAILOVER: usize = 3;
 const PROCESS_WORKLOAD: &str = "kubectl create deployment hello --image=none --replicas=3 -- /bin/sh -c 'while :; do date; sleep 1; done'\n  \
     kubectl rollout status deployment hello";
 
-const CONTAINER_WORKLOAD: &str = "kubectl create deployment hello --image=demo:1 --replicas=3\n  \
-    kubectl expose deployment hello --port=8080 --type=LoadBalancer\n  \
-    kubectl rollout status deployment hello\n  \
-    curl \"http://$(kubectl get service hello -o jsonpath='{.status.loadBalancer.ingress[0].ip}'):8080\"";
+/// The example of the README.
+const CONTAINER_WORKLOAD: &str = "kubectl create deployment nginx --image=nginx:1.21 --port=80 --replicas=3\n  \
+    kubectl expose deployment nginx --port=80 --type=LoadBalancer\n  \
+    kubectl rollout status deployment nginx\n  \
+    curl \"http://$(kubectl get service nginx -o jsonpath='{.status.loadBalancer.ingress[0].ip}')\"";
 
 /// Writes `DIR/env` and fills `DIR/bin`.
 pub(crate) fn prepare(layout: &Layout) -> anyhow::Result<()> {
@@ -85,10 +86,10 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
     let count = layout.replicas.len();
     let several = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
     let (replicas, agents) = (several(count, "replica"), several(layout.agents.len(), "agent"));
-    let (pods, workload) = match layout.runtime {
-        "cri" => (" with containers", CONTAINER_WORKLOAD),
-        "simulated" => (" with simulated Pods", PROCESS_WORKLOAD),
-        _ => ("", PROCESS_WORKLOAD),
+    let (pods, workload, name) = match layout.runtime {
+        "cri" => (" with containers", CONTAINER_WORKLOAD, "nginx"),
+        "simulated" => (" with simulated Pods", PROCESS_WORKLOAD, "hello"),
+        _ => ("", PROCESS_WORKLOAD, "hello"),
     };
     let mut text = format!(
         "Started {replicas} and {agents}{pods} in {seconds:.1} s; data in {dir}\n\n\
@@ -103,13 +104,16 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
         dir = layout.dir.display(),
         env = path("env"),
     );
+    if layout.runtime == "cri" {
+        text.push_str("Without a registry, use the image demo:1.\n\n");
+    }
     if count >= REPLICAS_FOR_FAILOVER {
         let _infallible = write!(
             text,
             "Kill the leader and continue with another replica:\n  \
              leader=$(quiltd status -o jsonpath={{.leader}})\n  \
              kill -9 \"$(cat {run}/replica-$leader.pid)\"\n  \
-             kubectl --context \"replica-$((leader % {count} + 1))\" scale deployment hello --replicas=5\n  \
+             kubectl --context \"replica-$((leader % {count} + 1))\" scale deployment {name} --replicas=5\n  \
              quiltd status\n\n",
             run = path("run"),
         );
