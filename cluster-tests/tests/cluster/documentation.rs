@@ -117,7 +117,13 @@ async fn upgrading_works_after_a_replacement() -> Result<()> {
 
 #[test]
 fn every_page_with_commands_has_a_test() -> Result<()> {
-    let parts: Vec<Page> = TESTED.iter().chain(TESTED_ELSEWHERE).copied().map(pages::load).collect::<Result<_>>()?;
+    let parts: Vec<Page> = TESTED
+        .iter()
+        .chain(TESTED_ELSEWHERE)
+        .chain(&crate::first_cluster::PAGES)
+        .copied()
+        .map(pages::load)
+        .collect::<Result<_>>()?;
     for page in pages()? {
         for block in &page.blocks {
             let is_tested = parts.iter().any(|part| part.name == page.name && part.blocks.contains(block));

@@ -21,6 +21,7 @@ mod documentation;
 mod endpoints;
 mod envtest;
 mod failover;
+mod first_cluster;
 mod floating_address;
 mod health;
 mod keys;

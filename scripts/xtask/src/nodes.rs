@@ -12,19 +12,20 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
 /// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
-    findutils grep iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool restic \
-    rsyslog rsyslog-kubernetes runc sed tar util-linux";
+    diffutils findutils grep gzip iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus \
+    promtool restic rsyslog rsyslog-kubernetes runc sed tar util-linux";
 
-const CONDA: [&str; 5] = [
+const CONDA: [&str; 6] = [
     "kubernetes-node==1.34.3",
     "kubernetes-client==1.34.3",
     "coredns==1.8.4",
     "seaweedfs==4.18",
     "kubernetes-helm==4.2.0",
+    "traefik==3.7.1",
 ];
 
 /// What the hosts get of the packages in [`CONDA`].
-const CONDA_PROGRAMS: [&str; 7] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed", "helm"];
+const CONDA_PROGRAMS: [&str; 8] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed", "helm", "traefik"];
 
 /// Returns the root of the file system.
 pub(crate) fn ensure() -> Result<PathBuf> {

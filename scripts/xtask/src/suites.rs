@@ -66,8 +66,16 @@ const SUITES: &[Suite] = &[
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
+        name: "first cluster",
+        budget: 90,
+        tests: &[(CLUSTER, "first_cluster::*")],
+        paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
+            docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
+            docs/operate/nodes.md docs/reference/dns.md",
+    },
+    Suite {
         name: "browser",
-        budget: 190,
+        budget: 220,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },

@@ -9,6 +9,7 @@ use cluster_tests::pages::{self, matches_output};
 use cluster_tests::wait::until;
 
 use super::read_install_page;
+use crate::first_cluster::{THE_MOVE, TO_THREE_HOSTS, follow_steps};
 
 const JOURNALS: &str = r#"for host in /run/hosts/*; do
     ssh -n "${host##*/}" "journalctl --quiet --lines 25 --unit quiltd --unit quiltd-agent" | cut -c -400; done"#;
@@ -67,6 +68,19 @@ async fn the_static_program_has_the_options_of_the_allocator() -> Result<()> {
         quiltd version |& grep thp:always
         quiltd container-keeper exit.json /bin/true true |& grep thp:never";
     run_on_hosts(0, async |hosts| hosts.run(script).await.map(drop)).await
+}
+
+#[tokio::test]
+#[ignore = "needs the packages: cargo xtask dist --test"]
+async fn the_first_cluster_works_under_the_real_units() -> Result<()> {
+    for (count, steps) in [(3, TO_THREE_HOSTS.as_slice()), (2, THE_MOVE.as_slice())] {
+        run_on_hosts(count, async |hosts| {
+            hosts.run("sh target/dist/install.sh").await?;
+            follow_steps(hosts, steps).await
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 /// The same package with a higher version.

@@ -12,7 +12,7 @@ use crate::{cache, nodes};
 
 /// lintian needs `perl-openssl-defaults` by a virtual name, which debootstrap does not resolve.
 const PACKAGES: &str = "systemd,dbus,containerd,runc,containernetworking-plugins,iproute2,nftables,curl,procps,nginx,\
-    busybox-static,openssl,libnss-myhostname,lintian,perl-openssl-defaults,skopeo";
+    busybox-static,openssl,libnss-myhostname,lintian,perl-openssl-defaults,skopeo,jq";
 
 /// Units that would act on the machine, reach out of it, or only take time.
 const MASKED: &str = "apt-daily.timer apt-daily-upgrade.timer fstrim.timer getty.target man-db.timer modprobe@.service \
@@ -43,7 +43,7 @@ pub(super) fn ensure() -> Result<PathBuf> {
     // debootstrap copies those of the machine.
     run(Command::new("rm").current_dir(&root).args(["-f", "etc/hostname", "etc/resolv.conf"]))?;
     let programs = nodes::ensure()?;
-    for name in ["usr/local/bin/kubectl", "usr/local/bin/coredns"] {
+    for name in ["usr/local/bin/kubectl", "usr/local/bin/coredns", "usr/local/bin/helm", "usr/local/bin/traefik"] {
         dir.copy_program(&format!("root/{name}"), &programs.join(name))?;
     }
     dir.write("installed", &wanted)?;

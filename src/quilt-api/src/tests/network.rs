@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::Request;
 use http_body_util::BodyExt;
 use quilt_kube_api::store::{
-    ENDPOINT_SLICES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject, parsed_objects,
+    CONFIG_MAPS, ENDPOINT_SLICES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject, parsed_objects,
 };
 use quilt_proto::{Op, Txn};
 use quilt_values::well_known::POD_NETWORK;
@@ -379,4 +379,38 @@ async fn placements_show_the_address_of_their_pod() {
     agent.put(PODS, "p", pod("n1", "a", &json!({"podIP": "10.42.0.2", "hostIP": "10.0.0.10"}))).await;
     let path = format!("/api/clusters/{}/placements", agent.node.cluster);
     assert_eq!(agent.plane.tenant("GET", &path, Value::Null).await.expect(200)["placements"][0]["pod_ip"], "10.42.0.2");
+}
+
+#[tokio::test]
+async fn a_change_of_the_dns_settings_brings_the_whole_network() {
+    let mut agent = Agent::start().await;
+    let key = CONFIG_MAPS.key(&agent.node.cluster, "kube-system", "coredns-custom").expect("a key");
+    let map = StoredObject::new(key.clone(), json!({"metadata": {}, "data": {"a.override": "rewrite name a b"}}));
+    assert!(agent.poll().await["dns"].is_null());
+    let whole = agent.poll_during(async |agent| agent.plane.store(&map).await).await;
+    assert_eq!((&whole["is_delta"], &whole["dns"]["rewrites"]), (&json!(false), &json!({"a": "b"})));
+    agent.put(SERVICES, "web", service("10.96.0.5")).await;
+    let delta = agent.poll().await;
+    assert_eq!((&delta["is_delta"], &delta["dns"]), (&json!(true), &Value::Null));
+    agent.plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("proposed");
+    let whole = agent.poll().await;
+    assert_eq!((&whole["is_delta"], &whole["dns"]), (&json!(false), &Value::Null));
+}
+
+#[tokio::test]
+async fn ranges_of_services_are_checked_and_counted() {
+    let plane = Plane::start().await;
+    let create = async |name: &str, range: &str| {
+        plane
+            .tenant("POST", "/api/clusters", json!({"name": name, "pod_cidr": "10.42.0.0/16", "service_cidr": range}))
+            .await
+    };
+    for wrong in ["", "10.42.1.0/24", "10.32.0.0/12", "10.43.0.1/16", "10.43.0.0/28", "169.240.0.0/12", "fd00::/112"] {
+        assert_eq!(create("wrong", wrong).await.expect(400)["details"]["field"], "service_cidr", "{wrong}");
+    }
+    for range in (0..16).map(|n| format!("10.43.{n}.0/24")) {
+        assert_eq!(create(&range, &range).await.expect(201)["service_cidr"], range);
+    }
+    create("further", "10.44.0.0/24").await.expect(400);
+    create("shared", "10.43.0.0/24").await.expect(201);
 }

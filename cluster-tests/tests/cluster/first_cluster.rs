@@ -1,0 +1,244 @@
+//! The pages for a new user: from the package on empty hosts to an application, and the move from k3s.
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::hosts::Hosts;
+use cluster_tests::pages;
+
+/// The pages whose commands these tests run.
+pub(crate) const PAGES: [&str; 7] = [ONE_HOST, APPLICATION, ADD_ONS, OFFLINE, FROM_K3S, NODES, DNS];
+const ONE_HOST: &str = "docs/start/one-host.md";
+const APPLICATION: &str = "docs/start/application.md";
+const ADD_ONS: &str = "docs/operate/add-ons.md";
+const OFFLINE: &str = "docs/start/offline.md";
+const FROM_K3S: &str = "docs/start/from-k3s.md";
+const NODES: &str = "docs/operate/nodes.md";
+const DNS: &str = "docs/reference/dns.md";
+
+/// Takes `quiltd` away from the hosts, and packs a link to it: the program itself would take long to compress.
+const PACK: &str =
+    "mkdir -p files/{bin,share/man/man1}; ln -s /mnt/quiltd files/bin; touch files/share/man/man1/quiltd-setup.1.gz
+    for architecture in amd64 arm64; do tar -czf target/dist/quiltd-0-linux-$architecture.tar.gz files; done
+    (cd target/dist; sha256sum *.gz > SHA256SUMS)
+    for host in $(ls /run/hosts); do
+        ssh -n $host 'cd /usr/local/bin; touch /mnt/quiltd; mount --bind quiltd /mnt/quiltd; umount quiltd; rm quiltd'
+    done";
+
+/// Gives the hosts the packages and the mirror.
+const PREPARE: &str = r#"serve-images traefik
+    mkdir quiltd; echo 'registries-file: mirror' > quiltd/agent.yaml
+    echo 'mirrors: {docker.io: {endpoint: ["http://10.0.0.254:5000"]}}' > quiltd/mirror
+    for host in $(ls /run/hosts); do scp -r target/dist root@$host:; scp -r quiltd root@$host:/etc; done"#;
+
+/// `refused CODE TEXT COMMAND…` expects that exit code and text. `eventually COMMAND…` waits until it succeeds.
+const FUNCTIONS: &str = r#"refused() { local code=0; "${@:3}" &> said || code=$?; cat said; [ $code = "$1" ]; grep -qF -- "$2" said; }
+    eventually() { until "$@"; do [ $SECONDS -lt 150 ] || return 1; sleep 0.5; done; }
+    # Until then, kubectl may choose a Pod that is being deleted.
+    has_one_pod() { [ "$(kubectl get pods -A -l "app=$1" --field-selector status.phase!=Failed -o name | wc -l)" = 1 ]; }"#;
+
+pub(crate) enum Step {
+    /// A page, and the anchors of its part.
+    Follow(&'static str, &'static str),
+    /// What a script shows, and the script.
+    Check(&'static str, &'static str),
+}
+use Step::{Check, Follow};
+
+async fn run(count: u8, steps: &[Step]) -> Result<()> {
+    let hosts = Hosts::start(count).await?;
+    let installer = include_str!("../../../scripts/install.sh");
+    hosts
+        .run(&format!("mkdir -p target/dist; cat > target/dist/install.sh <<'INSTALLER'\n{installer}INSTALLER\n{PACK}"))
+        .await?;
+    follow_steps(&hosts, steps).await
+}
+
+/// The administrator's host must have the packages in `target/dist`.
+pub(crate) async fn follow_steps(hosts: &Hosts, steps: &[Step]) -> Result<()> {
+    hosts.run(PREPARE).await?;
+    for step in steps {
+        let result = match step {
+            Follow(page, part) => hosts.follow_page(&format!("{page}{part}")).await,
+            Check(claim, script) => hosts.run(&format!("{FUNCTIONS}\n{script}")).await.map(drop).context(*claim),
+        };
+        if let Err(error) = result {
+            return Err(error.context(hosts.logs(12).await));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) const TO_THREE_HOSTS: [Step; 12] = [
+    Check(
+        "a wrong range or a missing program stops setup before anything runs",
+        r#"on_3() { ssh -n 10.0.0.3 "$@"; }
+        refused 5 'route to 10.0.0.0/24 on eth0' on_3 sh dist/install.sh host --pod-cidr 10.0.0.0/16
+        refused 5 'choose another --service-cidr' on_3 quiltd setup host --service-cidr 10.0.0.0/16
+        refused 2 'overlaps that of Services' on_3 quiltd setup host --pod-cidr 10.100.0.0/16
+        on_3 'mv /usr/sbin/nft .; cd /usr/local/sbin
+            printf "\043!/bin/sh\ncase \$* in install*nftables) mv /root/nft /usr/sbin;; esac" > apt-get; chmod +x apt-get'
+        refused 1 'nftables; or add --install-packages' on_3 quiltd setup host
+        on_3 test ! -e /var/lib/quiltd"#,
+    ),
+    Follow(ONE_HOST, "#the-first-host..two-more-hosts"),
+    Check(
+        "kubectl works on the host, and an Ingress names the command that it needs",
+        "refused 0 'quiltd addon enable traefik' ssh -n 10.0.0.1 kubectl create ingress a --rule a/=a:80 --dry-run=server",
+    ),
+    Follow(APPLICATION, "#run-it..survive-the-loss-of-a-host"),
+    Follow(ADD_ONS, ""),
+    Check(
+        "a route that would stop Traefik is refused",
+        "refused 1 'requestRedirect is missing' \
+            kubectl -n shop patch httproute web --type merge -p 'spec: {rules: [{filters: [{type: RequestRedirect}]}]}'",
+    ),
+    Check(
+        "the Pods are noted",
+        "ssh -n 10.0.0.1 'pgrep -o nginx; pgrep traefik; pgrep -of quiltd.serve[r]; pgrep -of quiltd.agen[t]' > before",
+    ),
+    Follow(ONE_HOST, "#two-more-hosts..settings"),
+    Check(
+        "nothing has restarted",
+        "ssh -n 10.0.0.1 'pgrep -o nginx; pgrep traefik; pgrep -of quiltd.serve[r]; pgrep -of quiltd.agen[t]' | diff before -",
+    ),
+    Follow(APPLICATION, "#survive-the-loss-of-a-host.."),
+    Check(
+        "the other two hosts serve without the first",
+        r#"quiltd cluster set default --node-timeout 25s
+        ip link set host-1 down; kill -9 "$(< /run/hosts/10.0.0.1)"; rm /run/hosts/10.0.0.1
+        eventually kubectl wait node host-1 --for=condition=Ready=Unknown --request-timeout 10s
+        for n in 2 3; do
+            ssh -n 10.0.0.$n kubectl -n shop create configmap written-on-$n
+            eventually curl -fs --fail-early -m 2 --cacert shop.crt --resolve shop.example:443:10.0.0.$n 'https://shop.example/?[1-20]'
+        done"#,
+    ),
+    Check(
+        "a disabled add-on keeps the routes, and takes over no other installation",
+        "kubectl -n kube-system get serviceaccount traefik -o yaml | sed s/kube-system/shop/ | kubectl create -f -
+        quiltd addon disable traefik --yes; kubectl -n shop get serviceaccount traefik
+        quiltd addon list | grep 'traefik *disabled'; kubectl -n shop get httproute web
+        kubectl -n kube-system create serviceaccount traefik
+        refused 5 serviceaccount/traefik quiltd addon enable traefik",
+    ),
+];
+
+#[tokio::test]
+async fn one_host_grows_to_three_and_is_lost() -> Result<()> {
+    run(3, &TO_THREE_HOSTS).await
+}
+
+/// From an empty host to an application with TLS and a claim on three hosts, without those that only look or wait.
+#[test]
+fn the_way_takes_eleven_commands() -> Result<()> {
+    let parts = [
+        (ONE_HOST, "#the-first-host..settings"),
+        (APPLICATION, "#run-it..update-it"),
+        (APPLICATION, "#survive-the-loss-of-a-host.."),
+    ];
+    let changes = |line: &&str| {
+        ["ssh ", "quiltd ", "kubectl ", "openssl "].iter().any(|program| line.starts_with(program))
+            && !line.split(' ').any(|word| ["get", "logs", "status", "wait"].contains(&word))
+    };
+    let mut count = 0;
+    for (page, part) in parts {
+        count += pages::load(&format!("{page}{part}"))?
+            .blocks
+            .iter()
+            .flat_map(|block| block.text.lines())
+            .filter(changes)
+            .count();
+    }
+    ensure!(count == 11, "{count} commands");
+    Ok(())
+}
+
+/// An application of Helm on host-2, which stands in for k3s.
+const OLD_CLUSTER: &str = r#"ssh -n 10.0.0.2 quiltd kubeconfig > k3s.yaml; export KUBECONFIG=k3s.yaml
+    mkdir -p chart/templates; echo '{apiVersion: v2, name: blog, version: 1.0.0}' > chart/Chart.yaml
+    cat > chart/templates/all.yaml <<'END'
+kind: PersistentVolumeClaim
+apiVersion: v1
+metadata: {name: posts}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+kind: Deployment
+apiVersion: apps/v1
+metadata: {name: blog}
+spec:
+  selector: {matchLabels: {app: blog}}
+  template:
+    metadata: {labels: {app: blog}}
+    spec:
+      containers: [{name: main, image: "nginx:{{ .Values.tag }}", volumeMounts: [{name: posts, mountPath: /posts}]}]
+      volumes: [{name: posts, persistentVolumeClaim: {claimName: posts}}]
+---
+kind: StatefulSet
+apiVersion: apps/v1
+metadata: {name: db}
+spec:
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
+  selector: {matchLabels: {app: db}}
+  template: {metadata: {labels: {app: db}}, spec: {containers: [{name: main, image: "nginx:1.21"}]}}
+  volumeClaimTemplates: [{metadata: {name: kept}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
+END
+    helm install blog chart -n blog --create-namespace --set tag=1.21
+    kubectl -n blog expose deployment blog --port 80; kubectl -n blog create ingress blog --rule 'blog.example/*=blog:80'
+    kubectl -n blog rollout status deployment blog
+    kubectl -n blog exec deployment/blog -- sh -c 'seq 300000 > /posts/first; chown 7:8 /posts/first; chmod 640 /posts/first'
+    ssh -n 10.0.0.1 'mkdir -p /var/lib/disk; echo default-local-storage-path: /var/lib/disk >> /etc/quiltd/agent.yaml'"#;
+
+pub(crate) const THE_MOVE: [Step; 11] = [
+    Follow(OFFLINE, ""),
+    Check("the old cluster runs an application", OLD_CLUSTER),
+    Follow(FROM_K3S, ""),
+    Check(
+        "the data and the release of Helm have moved",
+        r#"refused 1 'is not empty' copy_claim posts host-1; old get pvc kept-db-0
+        helm upgrade blog chart -n blog --set tag=1.22; new rollout status deployment/blog; eventually has_one_pod blog
+        [ "$(new exec deployment/blog -- stat -c '%u:%g %a %s' /posts/first)" = '7:8 640 1988895' ]
+        new get pods -o wide | grep -F ' 10.42.0.'; new get service blog | grep -F ' 10.43.'"#,
+    ),
+    Follow(DNS, ""),
+    Check(
+        "a node rejects a sysctl that it does not allow",
+        r#"kubectl create deployment tuned --image nginx:1.21 --dry-run=client -o json |
+            jq '.spec.template.spec.securityContext.sysctls = [{name: "net.core.somaxconn", value: "777"}]' | kubectl create -f -
+        eventually sh -c 'kubectl get pods | grep SysctlForbidden'"#,
+    ),
+    Follow(NODES, ""),
+    Check(
+        "the settings of the node and of DNS reach a Pod",
+        r#"kubectl rollout restart deployment tuned; kubectl rollout status deployment tuned; eventually has_one_pod tuned
+        kubectl describe node host-1 | grep slow:PreferNoSchedule
+        inside() { kubectl exec deployment/tuned -- "$@"; }
+        [ "$(inside cat /proc/sys/net/core/somaxconn /sys/class/net/eth0/mtu | xargs)" = '777 1300' ]
+        printf '.:5353 {\n hosts {\n 10.43.255.255 wiki.corp.example\n }\n}\n' > Corefile; coredns &> /dev/null &
+        inside nslookup -type=a nas.example. | grep 192.0.2.7; inside nslookup -type=a host-1. | grep -w 10.0.0.1
+        eventually inside curl -fs -m 5 blog.example
+        # No Service can have this address of their range.
+        ip address add 10.43.255.255 dev lan
+        eventually inside curl -fs -m 5 wiki.corp.example:5000/v2/library/nginx/manifests/1.21
+        refused 7 'Failed to connect' inside curl -sS -m 20 blog.blog:81
+        refused 7 'Failed to connect' ssh -n 10.0.0.1 curl -sS -m 20 10.43.0.1:81"#,
+    ),
+    Check(
+        "settings can be removed, and the API of a cluster with its own range has a valid certificate",
+        r#"quiltd cluster create own --pod-cidr 10.60.0.0/16 --service-cidr 10.61.0.0/24
+        ssh -n 10.0.0.1 'sed -i /^node-/d /etc/quiltd/agent.d/00-setup.yaml; quiltd setup host'
+        is_plain() { kubectl get node host-1 -o json > node && ! grep -E 'ssd|PreferNoSchedule|192.0.2.1' node; }
+        eventually is_plain
+        eventually curl -fs --cacert ~/.config/quiltd/contexts/quilt/ca.crt --connect-to ::10.0.0.1:6443 https://10.61.0.1/livez"#,
+    ),
+    Follow(ONE_HOST, "#uninstall.."),
+    Check(
+        "only the data is left, and a new installation goes on with it",
+        r#"left=$(ssh -n 10.0.0.1 'pgrep -l -r R,S,D "containerd|nginx|traefik"; nft list ruleset; ip link | grep -E "quilt|veth"
+            grep /var/lib/quilt /proc/mounts; find /usr/local /etc/systemd -name "*quiltd*"'); echo "$left"; [ -z "$left" ]
+        ssh -n 10.0.0.1 'ls /var/lib/disk/quilt-volumes/*/first && sh dist/install.sh host'
+        eventually new exec deployment/blog -- ls /posts/first"#,
+    ),
+];
+
+#[tokio::test]
+async fn an_application_moves_with_its_data() -> Result<()> {
+    run(2, &THE_MOVE).await
+}
