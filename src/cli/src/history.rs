@@ -1,12 +1,15 @@
 //! `quiltd history`: who changed what, and when.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quilt_api_types::history::{self, Action, FieldChange, HistoryQuery, ObjectChange};
+use quilt_host::exit::Failure;
 use quilt_host::output::{self, Table};
 use serde_json::Value;
 
-use crate::client::{block_on, duration};
+use crate::client::kubectl::Kubectl;
+use crate::client::{DEFAULT_ADDRESS, block_on, duration};
 use crate::format::{Output, resource};
 use crate::scope::{Scope, TenantCluster};
 
@@ -40,6 +43,10 @@ pub(crate) struct History {
     limit: usize,
     #[command(flatten)]
     output: Output,
+    /// Ask through kubectl, as the user and in the cluster of this kubeconfig. Without a login and connection options, the
+    /// kubeconfig of kubectl is used.
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     scope: Scope,
 }
@@ -58,7 +65,25 @@ impl History {
             ..HistoryQuery::default()
         };
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let history = block_on(async { read(&self.scope.open_any().await?, query, limit).await })?;
+        let Scope { cluster, connection } = &self.scope;
+        let has_options = cluster.is_some() || connection.ca.is_some() || connection.address != [DEFAULT_ADDRESS];
+        let kubectl = match self.kubeconfig {
+            Some(_) if cluster.is_some() => {
+                return Err(Failure::Usage(
+                    "--kubeconfig names the cluster: leave out --cluster and QUILTD_CLUSTER".into(),
+                )
+                .into());
+            }
+            Some(file) => Some(Kubectl::open(Some(file))?),
+            None if has_options => None,
+            None => Kubectl::open(None).ok(),
+        };
+        let history = block_on(async {
+            match kubectl {
+                Some(kubectl) => read_pages(async |path: &str| kubectl.get(path), query, limit).await,
+                None => read(&self.scope.open_any().await?, query, limit).await,
+            }
+        })?;
         self.output.show(&history, print)
     }
 }
@@ -66,14 +91,21 @@ impl History {
 /// Reads pages until there are `limit` changes, or no more.
 pub(super) async fn read(
     cluster: &TenantCluster,
+    query: HistoryQuery,
+    limit: usize,
+) -> anyhow::Result<history::History> {
+    read_pages(async |path: &str| cluster.session.get(&cluster.kubernetes(path)).await, query, limit).await
+}
+
+async fn read_pages(
+    get: impl AsyncFn(&str) -> anyhow::Result<history::History>,
     mut query: HistoryQuery,
     limit: usize,
 ) -> anyhow::Result<history::History> {
     let (mut changes, mut revision) = (Vec::new(), None);
     loop {
         query.limit = Some(PAGE_MAX.min(limit - changes.len()));
-        let path = cluster.kubernetes(&format!("quilt/history?{}", serde_urlencoded::to_string(&query)?));
-        let mut page: history::History = cluster.session.get(&path).await?;
+        let mut page = get(&format!("quilt/history?{}", serde_urlencoded::to_string(&query)?)).await?;
         changes.append(&mut page.changes);
         let revision = *revision.get_or_insert(page.revision);
         if page.next.is_none() || changes.len() >= limit {
