@@ -100,7 +100,7 @@ enum TenantVerb {
         #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
         ttl: Duration,
     },
-    /// Revoke all tokens of a tenant, effective at once on every replica. Its API keys stay valid.
+    /// Revoke all tokens of a tenant at once, and the API keys that were created with them. Its other keys stay valid.
     #[command(after_help = "Examples:\n  quiltd tenant revoke-tokens acme")]
     RevokeTokens {
         /// Name or ID of the tenant.
