@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, instructions, packages]
+        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, instructions, packages, arm64]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -22,6 +22,10 @@ jobs:
           persist-credentials: false
       - if: matrix.part == 'packages'
         run: sudo apt-get update && sudo apt-get install --yes debootstrap
+      - if: matrix.part == 'arm64'
+        run: |
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends g++-aarch64-linux-gnu qemu-user
+          rustup toolchain install && rustup target add aarch64-unknown-linux-gnu
       - if: matrix.part == 'instructions'
         run: sudo apt-get update && sudo apt-get install --yes valgrind
       - uses: ./.github/actions/test

@@ -1,6 +1,7 @@
 //! What `cargo xtask dist` makes. These tests pack a script that calls the `quiltd` under test, which takes seconds.
-//! Those in `on_hosts` use the real packages.
+//! Those in `on_hosts` and `emulated` use the real packages.
 
+mod emulated;
 mod install_script;
 mod on_hosts;
 
@@ -62,6 +63,8 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     let block = |words: &str| releasing.blocks.iter().find(|block| block.text.contains(words)).context("no such block");
     expect(&block("genpkey")?.text, "")?;
     let pack = r#"env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --out "$PWD/target/dist""#;
+    expect(&format!("{pack} --arch armv7 || echo $?"), "error: … expected amd64 or arm64\n…\n2")?;
+    expect(&format!("{pack} --arch amd64,arm64 || echo $?"), "--test and --binary take only one --arch\n1")?;
     expect(&format!("{pack} --signing-key $PWD/release.pub || echo $?"), "--signing-key: cannot sign with …\n…\n1")?;
     expect(&format!("{pack} --signing-key $PWD/release.key"), "…\n…/SHA256SUMS.sig")?;
     let verify = block("-verify")?;

@@ -11,6 +11,8 @@ use crate::cache;
 /// The first release with packages that are new enough.
 pub(crate) const RELEASE: &str = "trixie";
 
+const DOWNLOAD: [&str; 3] = ["install", "--download-only", "--no-install-recommends"];
+
 /// The directory of an unpacked package, which may not exist yet.
 pub(crate) fn directory(package: &str) -> Result<PathBuf> {
     Ok(cache::dir()?.join(format!("{package}-{RELEASE}/root")))
@@ -21,17 +23,23 @@ pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
     let _lock = cache::lock(package)?;
     let root = directory(package)?;
     eprintln!("Downloading {package} from Debian {RELEASE}: about half a minute, only once");
-    unpack(RELEASE, &["download", package], root.parent().context("a directory in the cache")?)?;
+    unpack(RELEASE, &[], &["download", package], root.parent().context("a directory in the cache")?)?;
     Ok(root)
 }
 
 /// Empties `dir`, and unpacks packages with all that they depend on into `dir/root`. Their scripts are not run.
 pub(crate) fn fetch_system(release: &str, packages: &[&str], dir: &Path) -> Result<()> {
-    unpack(release, &[&["install", "--download-only", "--no-install-recommends"], packages].concat(), dir)
+    unpack(release, &[], &[&DOWNLOAD, packages].concat(), dir)
+}
+
+/// The same with the packages for arm64.
+pub(crate) fn fetch_arm64_system(packages: &[&str], dir: &Path) -> Result<()> {
+    let settings = ["-oAPT::Architecture=arm64", "-oAPT::Architectures=arm64"];
+    unpack(RELEASE, &settings, &[&DOWNLOAD, packages].concat(), dir)
 }
 
 /// Unpacks what a command of apt downloads. Uses apt with its own package lists.
-fn unpack(release: &str, download: &[&str], dir: &Path) -> Result<()> {
+fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Result<()> {
     const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     if !Path::new(KEYRING).exists() {
         bail!("cannot verify Debian's packages without its keys, {KEYRING}: install debian-archive-keyring");
@@ -61,7 +69,7 @@ fn unpack(release: &str, download: &[&str], dir: &Path) -> Result<()> {
     ];
     let apt = |arguments: &[&str]| -> Result<()> {
         let mut command = Command::new("apt-get");
-        command.current_dir(dir.join("archives")).arg("-qq");
+        command.current_dir(dir.join("archives")).arg("-qq").args(settings);
         for option in &options {
             command.arg("-o").arg(option);
         }

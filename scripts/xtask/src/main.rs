@@ -34,6 +34,7 @@ mod nodes;
 mod rocksdb;
 mod runner;
 mod suites;
+mod target;
 mod tidy;
 mod timing;
 mod upgrade;

@@ -29,6 +29,8 @@ pub(crate) enum Part {
     Instructions,
     /// The packages, on hosts with systemd.
     Packages,
+    /// The packages for arm64, in an emulated machine.
+    Arm64,
 }
 
 /// The ignored tests, except those that other parts run, and tools.
@@ -82,6 +84,7 @@ impl Part {
             Self::Fuzz => run_task(&["fuzz"]),
             Self::Instructions => run_task(&["bench", "upstream", "--instructions=cluster-tests/instructions.json"]),
             Self::Packages => run_task(&["dist", "--test"]),
+            Self::Arm64 => run_task(&["dist", "--arch=arm64", "--test"]),
         }
     }
 }

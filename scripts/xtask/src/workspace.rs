@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 /// Dependencies of other targets are ignored.
-const TARGET: &str = "x86_64-unknown-linux-gnu";
+const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Workspace {
@@ -57,7 +57,8 @@ impl Workspace {
     pub(crate) fn load_from(dir: &Path) -> Result<Self> {
         let output = Command::new(cargo_program())
             .current_dir(dir)
-            .args(["metadata", "--locked", "--format-version", "1", "--filter-platform", TARGET])
+            .args(["metadata", "--locked", "--format-version", "1"])
+            .args(TARGETS.map(|target| format!("--filter-platform={target}")))
             .stderr(Stdio::inherit())
             .output()
             .context("cannot run cargo metadata")?;
@@ -71,7 +72,7 @@ impl Workspace {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
 
-    /// All packages that are part of a build for the target, by ID.
+    /// All packages that are part of a build for one of the targets, by ID.
     pub(crate) fn built_packages(&self) -> BTreeMap<&str, &Package> {
         let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|node| (node.id.as_str(), node)).collect();
         let packages: BTreeMap<&str, &Package> = self.packages.iter().map(|p| (p.id.as_str(), p)).collect();

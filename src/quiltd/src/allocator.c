@@ -1,6 +1,7 @@
 // The options of jemalloc (decision 33). It reads them at the first allocation, which comes before `main`.
 
 #include <string.h>
+#include <unistd.h>
 
 // With `narenas`, there is an arena for each CPU also when the process may use only some of them. Otherwise jemalloc gives
 // up these arenas, and says so on standard error. An arena is created when it is first used.
@@ -11,6 +12,9 @@ void choose_allocator_options(int argc, char **argv, char **environment) {
     (void)environment;
     if (argc > 1 && strcmp(argv[1], "container-keeper") == 0) {
         malloc_conf = "narenas:1,thp:never";
+    } else if (getpagesize() > 4096) {
+        // On such an arm64 kernel, a huge page has 32 or 512 megabytes.
+        malloc_conf = "percpu_arena:percpu,narenas:1024,thp:never";
     }
 }
 

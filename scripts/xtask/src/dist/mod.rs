@@ -8,14 +8,16 @@ mod notices;
 mod program;
 mod test_hosts;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 
 use self::files::{Tree, capture_output};
+use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{debian, runner};
+use crate::{debian, runner, vm};
 
 const SUMMARY: &str = "highly available control plane with the Kubernetes API";
 
@@ -31,6 +33,9 @@ const COPIED: [(&str, &str); 2] = [
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    /// Architectures, separated by commas: amd64, arm64. By default that of this machine.
+    #[arg(long, value_name = "ARCH", value_delimiter = ',', value_parser = Target::parse)]
+    arch: Vec<Target>,
     /// Package this program instead of building one.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
@@ -40,7 +45,8 @@ pub(crate) struct Args {
     /// Sign SHA256SUMS with this private key: ECDSA or RSA, in PEM.
     #[arg(long, value_name = "FILE")]
     signing_key: Option<PathBuf>,
-    /// Then install and use them on test hosts with systemd. Needs root and debootstrap.
+    /// Then install and use them on test hosts with systemd. Needs root and debootstrap. On x86-64, the packages for
+    /// arm64 run the example of the README in an emulated machine instead, which needs only root.
     #[arg(long)]
     test: bool,
 }
@@ -51,6 +57,7 @@ struct Release {
     program: PathBuf,
     version: String,
     commit: String,
+    target: Target,
     /// As Debian and OCI name it.
     architecture: &'static str,
     /// Of the last commit, in seconds since 1970. All files have it.
@@ -59,27 +66,38 @@ struct Release {
 }
 
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
+    let targets: BTreeSet<Target> =
+        if args.arch.is_empty() { [Target::NATIVE].into() } else { args.arch.iter().copied().collect() };
+    ensure!(targets.len() == 1 || !(args.test || args.binary.is_some()), "--test and --binary take only one --arch");
     // What the machine may lack comes before the long build.
     debian::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
+    targets.iter().try_for_each(|target| target.check_tools())?;
     if let Some(key) = &args.signing_key {
         sign(key, Path::new("/dev/null"), Path::new("/dev/null"))?;
     }
     let certificates = image::read_public_certificates()?;
-    let hosts = args.test.then(test_hosts::ensure).transpose()?;
-    let release = Release::prepare(workspace, args.binary.as_deref())?;
+    let tests = match args.test {
+        true if targets.contains(&Target::NATIVE) => {
+            Some(("packages::on_hosts", ("QUILTD_DEBIAN", test_hosts::ensure()?)))
+        }
+        true => Some(("packages::emulated", ("QUILTD_EMULATOR", vm::ensure_arm64()?))),
+        false => None,
+    };
+    let releases = targets.iter().map(|target| Release::prepare(workspace, *target, args.binary.as_deref()));
+    let releases = releases.collect::<Result<Vec<_>>>()?;
 
     let out = match &args.out {
         Some(out) => Tree(absolute(out)?),
         None => Tree::create(workspace.workspace_root.join("target/dist"))?,
     };
     let work = Tree::create(out.path(".quiltd-dist"))?;
-    out.copy_program("install.sh", &release.sources.join("scripts/install.sh"))?;
-    let names = [
-        "install.sh".to_owned(),
-        write_tarball(&release, &work, &out)?,
-        deb::write_package(&release, &work, &out)?,
-        image::write_image(&release, &certificates, &work, &out)?,
-    ];
+    out.copy_program("install.sh", &workspace.workspace_root.join("scripts/install.sh"))?;
+    let mut names = vec!["install.sh".to_owned()];
+    for release in &releases {
+        names.push(write_tarball(release, &work, &out)?);
+        names.push(deb::write_package(release, &work, &out)?);
+        names.push(image::write_image(release, &certificates, &work, &out)?);
+    }
     std::fs::remove_dir_all(&work.0).with_context(|| format!("cannot remove {}", work.0.display()))?;
     out.write("SHA256SUMS", &capture_output(Command::new("sha256sum").current_dir(&out.0).args(&names))?)?;
     // A signature of earlier packages would not fit these.
@@ -91,10 +109,8 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     for name in names.iter().map(String::as_str).chain(["SHA256SUMS"]).chain(signature) {
         println!("{}", out.path(name).display());
     }
-    match hosts {
-        Some(hosts) => {
-            runner::run_ignored_tests(workspace, "packages", &[("QUILTD_DIST", out.0), ("QUILTD_DEBIAN", hosts)])
-        }
+    match tests {
+        Some((module, hosts)) => runner::run_ignored_tests(workspace, module, &[("QUILTD_DIST", out.0), hosts]),
         None => Ok(()),
     }
 }
@@ -122,24 +138,22 @@ fn write_tarball(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
 }
 
 impl Release {
-    fn prepare(workspace: &Workspace, binary: Option<&Path>) -> Result<Self> {
-        let architecture = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => bail!("there are no packages for {other}"),
-        };
+    fn prepare(workspace: &Workspace, target: Target, binary: Option<&Path>) -> Result<Self> {
+        let architecture = target.debian_name()?;
         let sources = workspace.workspace_root.clone();
         let time = describe_commit(&sources, "%ct")?;
-        let notices = notices::collect_notices(workspace)?;
+        let notices = notices::collect_notices(workspace, target)?;
         let program = match binary {
             Some(given) => program::check_given(given)?,
-            None => program::build_static(workspace)?,
+            None => program::build_static(workspace, target)?,
         };
         let ask = |field: &str| {
-            capture_output(Command::new(&program).args(["version", "-o", &format!("jsonpath={{.{field}}}")]))
+            capture_output(target.prepare_command(&program).args(["version", "-o", &format!("jsonpath={{.{field}}}")]))
                 .map(|value| value.trim().to_owned())
         };
-        Ok(Self { version: ask("quiltd")?, commit: ask("commit")?, sources, program, architecture, time, notices })
+        let version = ask("quiltd").with_context(|| format!("expected quiltd for {architecture}; see --arch"))?;
+        let commit = ask("commit")?;
+        Ok(Self { sources, program, version, commit, target, architecture, time, notices })
     }
 
     fn stem(&self) -> String {
@@ -161,14 +175,15 @@ impl Release {
             prefix.write(place, &self.read_source(source)?)?;
         }
         prefix.write("share/doc/quiltd/THIRD-PARTY", &self.notices)?;
+        let quiltd = || self.target.prepare_command(&self.program);
         for (shell, place) in [
             ("bash", "share/bash-completion/completions/quiltd"),
             ("fish", "share/fish/vendor_completions.d/quiltd.fish"),
             ("zsh", &format!("share/zsh/{zsh_directory}/_quiltd")),
         ] {
-            prefix.write(place, &capture_output(Command::new(&self.program).args(["completions", shell]))?)?;
+            prefix.write(place, &capture_output(quiltd().args(["completions", shell]))?)?;
         }
-        debian::run(Command::new(&self.program).arg("man-pages").arg(prefix.path("share/man/man1")))?;
+        debian::run(quiltd().arg("man-pages").arg(prefix.path("share/man/man1")))?;
         prefix.compress("share/man")
     }
 }

@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::files::{capture_output, list_directory, read_text};
+use crate::target::Target;
 use crate::workspace::{Workspace, shown};
 
 /// How the names of files with licences begin.
@@ -18,8 +19,12 @@ const DEPTH: usize = 2;
 
 const GLIBC_LICENCES: [&str; 2] = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"];
 
-pub(super) fn collect_notices(workspace: &Workspace) -> Result<String> {
-    let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc-dev-bin"]))?;
+pub(super) fn collect_notices(workspace: &Workspace, target: Target) -> Result<String> {
+    let package =
+        if target.is_native() { "libc-dev-bin" } else { &format!("libc6-dev-{}-cross", target.debian_name()?) };
+    let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]))?;
+    // A package for cross builds has a suffix after the version of its source package.
+    let glibc = glibc.split("cross").next().unwrap_or_default();
     let mut notices = format!(
         "quiltd contains the following software. To link it with another GNU C Library, build it from its sources.\n\n\
          GNU C Library, from the source package glibc {glibc}: LGPL-2.1-or-later\n\
@@ -37,7 +42,7 @@ pub(super) fn collect_notices(workspace: &Workspace) -> Result<String> {
         texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));
     }
     let arguments = ["tree", "--locked", "--package=quiltd", "--edges=normal,no-proc-macro", "--prefix=none"];
-    let tree = capture_output(workspace.cargo().args(arguments))?;
+    let tree = capture_output(workspace.cargo().args(arguments).args(["--target", &target.triple()]))?;
     // The lines of our own crates end with a path, so that none is found.
     let linked: BTreeSet<&str> = tree.lines().collect();
     for package in &workspace.packages {

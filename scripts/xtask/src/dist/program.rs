@@ -7,26 +7,35 @@ use anyhow::{Context, Result, ensure};
 
 use super::files::{Tree, capture_output};
 use crate::rocksdb;
+use crate::target::Target;
 use crate::workspace::Workspace;
 
 /// Dependencies ask for these as shared libraries. The linker takes an archive if it finds that in an earlier directory.
 const ARCHIVES: [&str; 7] = ["libstdc++.a", "libc.a", "libm.a", "libdl.a", "librt.a", "libpthread.a", "libutil.a"];
 
-pub(super) fn build_static(workspace: &Workspace) -> Result<PathBuf> {
-    let archives = Tree::create(workspace.target_directory.join("static-libraries"))?;
+pub(super) fn build_static(workspace: &Workspace, target: Target) -> Result<PathBuf> {
+    let results = workspace.target_directory.join(if target.is_native() { String::new() } else { target.triple() });
+    let archives = Tree::create(results.join("static-libraries"))?;
     for name in ARCHIVES {
-        let found = capture_output(Command::new("g++").arg(format!("-print-file-name={name}")))?;
+        let found = capture_output(Command::new(target.name_tool("g++")).arg(format!("-print-file-name={name}")))?;
         ensure!(found.starts_with('/'), "{name} is missing: install g++ and libc6-dev");
         std::os::unix::fs::symlink(found.trim(), archives.path(name)).with_context(|| format!("cannot link {name}"))?;
     }
     let mut cargo = workspace.cargo();
-    rocksdb::link(&mut cargo, &rocksdb::ensure(workspace)?);
-    cargo.args(["rustc", "--locked", "--release", "--package", "quiltd", "--bin", "quiltd", "--"]);
+    rocksdb::link(&mut cargo, &rocksdb::ensure_for(workspace, target)?);
+    target.configure_cargo(cargo.arg("rustc"));
+    cargo.args(["--locked", "--release", "--package", "quiltd", "--bin", "quiltd", "--"]);
     cargo.args(["-Ctarget-feature=+crt-static", "-Clink-arg=scripts/xtask/src/dist/static_glibc.c"]);
     cargo.arg("-Clink-arg=-Wl,--wrap=__libc_init_first").arg(format!("-Lnative={}", archives.0.display()));
+    if target == Target::ARM64 {
+        // jemalloc refuses a kernel whose pages are larger than its own. Those of arm64 have 4, 16 or 64 KiB.
+        cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
+        // Here rustc links with GNU ld, which does not go back to earlier archives for what libstdc++ needs.
+        cargo.arg("-Clink-arg=-Wl,--start-group,-lm,-lc,-lgcc_eh,-lgcc,--end-group");
+    }
     let status = cargo.status().context("cannot run cargo")?;
     ensure!(status.success(), "the build failed; the compiler's message is above");
-    let program = workspace.target_directory.join("release/quiltd");
+    let program = results.join("release/quiltd");
     ensure!(is_static(&program), "{} needs a shared library, which readelf -d names", program.display());
     Ok(program)
 }

@@ -11,6 +11,8 @@ use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::target::Target;
+
 /// The `librocksdb-sys` whose build script [`flags`] follows. For another one: read its `build.rs`, then raise this.
 const VERSION: &str = "0.19.0+11.8.1";
 
@@ -48,7 +50,7 @@ pub(super) struct Sources {
 }
 
 /// Compiles everything in `scratch`, and gives the archive.
-pub(super) fn compile(sources: &Sources, scratch: &Path) -> Result<PathBuf> {
+pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Result<PathBuf> {
     ensure!(sources.version == VERSION, "its flags are known for {VERSION}, not for {}", sources.version);
     ensure!(cfg!(target_os = "linux"), "its flags are known for Linux only");
     let processors = thread::available_parallelism().map_or(1, usize::from);
@@ -59,7 +61,7 @@ pub(super) fn compile(sources: &Sources, scratch: &Path) -> Result<PathBuf> {
     let done = AtomicUsize::new(0);
     let work = || -> Result<()> {
         while let Some(unit) = units.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let compiled = compile_unit(sources, unit);
+            let compiled = compile_unit(sources, target, unit);
             if compiled.is_err() {
                 // Nobody begins another one.
                 next.store(units.len(), Ordering::Relaxed);
@@ -75,7 +77,7 @@ pub(super) fn compile(sources: &Sources, scratch: &Path) -> Result<PathBuf> {
             .into_iter()
             .try_for_each(|worker| worker.join().map_err(|_panic| anyhow::anyhow!("a worker panicked"))?)
     })?;
-    archive(scratch, &units)
+    archive(target, scratch, &units)
 }
 
 /// How many units to make, and how many to compile at once: a compiler for each processor, or as many as the free memory holds.
@@ -151,9 +153,9 @@ fn flags() -> impl Iterator<Item = &'static str> {
     FLAGS.split_whitespace()
 }
 
-fn compile_unit(sources: &Sources, unit: &Path) -> Result<()> {
+fn compile_unit(sources: &Sources, target: Target, unit: &Path) -> Result<()> {
     let rocksdb = sources.sys.join("rocksdb");
-    let mut compiler = Command::new("g++");
+    let mut compiler = Command::new(target.name_tool("g++"));
     compiler.args(flags());
     for directory in [&rocksdb.join("include"), &rocksdb, &sources.lz4, &sources.sys] {
         compiler.arg("-I").arg(directory);
@@ -161,9 +163,10 @@ fn compile_unit(sources: &Sources, unit: &Path) -> Result<()> {
     run(compiler.arg("-c").arg(unit).arg("-o").arg(unit.with_extension("o")))
 }
 
-fn archive(scratch: &Path, units: &[PathBuf]) -> Result<PathBuf> {
+fn archive(target: Target, scratch: &Path, units: &[PathBuf]) -> Result<PathBuf> {
     let archive = scratch.join(super::ARCHIVE);
-    run(Command::new("ar").arg("crs").arg(&archive).args(units.iter().map(|unit| unit.with_extension("o"))))?;
+    let objects = units.iter().map(|unit| unit.with_extension("o"));
+    run(Command::new(target.name_tool("ar")).arg("crs").arg(&archive).args(objects))?;
     Ok(archive)
 }
 

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 use crate::cache;
+use crate::target::Target;
 use crate::workspace::Workspace;
 
 const SYS: &str = "librocksdb-sys";
@@ -19,17 +20,22 @@ const ARCHIVE: &str = "librocksdb.a";
 
 /// Variables under which cargo links the kept library; builds it first when there is none for this version.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
-    if let Some(dir) = std::env::var_os("ROCKSDB_LIB_DIR") {
+    ensure_for(workspace, Target::NATIVE)
+}
+
+/// The same for any architecture.
+pub(crate) fn ensure_for(workspace: &Workspace, target: Target) -> Result<Vec<(&'static str, PathBuf)>> {
+    if let Some(dir) = std::env::var_os("ROCKSDB_LIB_DIR").filter(|_| target.is_native()) {
         return Ok(variables(dir.into()));
     }
     let sys = workspace.packages.iter().find(|package| package.name == SYS);
     let version = &sys.with_context(|| format!("nothing depends on {SYS}"))?.version;
-    let dir = cache::dir()?.join(format!("rocksdb-{version}-{}", key()?));
+    let dir = cache::dir()?.join(format!("rocksdb-{version}-{}", key(target)?));
     if !dir.join(ARCHIVE).exists() {
         let _lock = cache::lock("rocksdb")?;
         // Another process may have made it while we waited.
         if !dir.join(ARCHIVE).exists() {
-            build(workspace, &dir)?;
+            build(workspace, target, &dir)?;
         }
     }
     Ok(variables(dir))
@@ -40,12 +46,12 @@ fn variables(dir: PathBuf) -> Vec<(&'static str, PathBuf)> {
 }
 
 /// What the library depends on besides its version: compiler, machine, and how it is built.
-fn key() -> Result<String> {
-    let output = Command::new("g++").arg("-dumpfullversion").output();
+fn key(target: Target) -> Result<String> {
+    let output = Command::new(target.name_tool("g++")).arg("-dumpfullversion").output();
     let output = output.context("running g++: install it, or run ./scripts/test, which does")?;
     let compiler = String::from_utf8_lossy(&output.stdout);
     // Raise the number when the way of building changes.
-    Ok(format!("{}-gcc{}-lz4-3", std::env::consts::ARCH, compiler.trim()))
+    Ok(format!("{}-gcc{}-lz4-3", target.0, compiler.trim()))
 }
 
 /// The line of cargo's report that says where a build script wrote.
@@ -57,16 +63,17 @@ struct ScriptRan {
 }
 
 /// Builds the library with full optimisation, whatever profile it is linked into, and moves it into the cache whole.
-fn build(workspace: &Workspace, dir: &Path) -> Result<()> {
+fn build(workspace: &Workspace, target: Target, dir: &Path) -> Result<()> {
     eprintln!("RocksDB is built once, about 4 minutes on two idle cores. It is kept in {}", dir.display());
     let started = Instant::now();
     let scratch = cache::dir()?.join("rocksdb-build");
     let _ = std::fs::remove_dir_all(&scratch);
     std::fs::create_dir_all(&scratch).with_context(|| format!("making {}", scratch.display()))?;
-    let archive = sources(workspace).and_then(|sources| joined::compile(&sources, &scratch)).or_else(|error| {
-        eprintln!("WARNING: RocksDB is built file by file, about 10 minutes on two idle cores: {error:#}");
-        plain(workspace, &scratch)
-    })?;
+    let archive =
+        sources(workspace).and_then(|sources| joined::compile(&sources, target, &scratch)).or_else(|error| {
+            eprintln!("WARNING: RocksDB is built file by file, about 10 minutes on two idle cores: {error:#}");
+            plain(workspace, target, &scratch)
+        })?;
     let beside = dir.with_extension("new");
     let _ = std::fs::remove_dir_all(&beside);
     std::fs::create_dir_all(&beside).with_context(|| format!("making {}", beside.display()))?;
@@ -90,10 +97,10 @@ fn sources(workspace: &Workspace) -> Result<joined::Sources> {
 }
 
 /// Has the build script of `librocksdb-sys` compile file by file: needs no knowledge of the sources.
-fn plain(workspace: &Workspace, scratch: &Path) -> Result<PathBuf> {
-    let mut child = workspace
-        .cargo()
-        .args(["build", "--locked", "--release", "--package", SYS, "--message-format", "json-render-diagnostics"])
+fn plain(workspace: &Workspace, target: Target, scratch: &Path) -> Result<PathBuf> {
+    let mut child = target
+        .configure_cargo(workspace.cargo().arg("build"))
+        .args(["--locked", "--release", "--package", SYS, "--message-format", "json-render-diagnostics"])
         .arg("--target-dir")
         .arg(scratch)
         .stdout(Stdio::piped())

@@ -1,0 +1,39 @@
+//! The packages for arm64 in an emulated machine. `cargo xtask dist --arch arm64 --test` runs this test.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::{binary, pages, rules};
+
+use super::SOURCES;
+use crate::stored_data;
+
+#[test]
+#[ignore = "needs the packages: cargo xtask dist --arch arm64 --test"]
+fn the_readme_works_on_arm64() -> Result<()> {
+    let emulator = std::env::var_os("QUILTD_EMULATOR").context("run cargo xtask dist --arch arm64 --test")?;
+    // The machine can read the build results.
+    let inputs = tempfile::tempdir_in(binary::quiltd()?.parent().context("the program is in a directory")?)?;
+    stored_data::unpack("0ee09c2", &inputs.path().join("released"))?;
+    let blocks = rules::on_hosts(pages::load("README.md#..figures")?).blocks;
+    let commands: String = blocks.iter().map(|block| block.text.as_str()).collect();
+    // The machine has no registry, and the README names these images for that case.
+    let commands = commands.replace("nginx:1.21", "demo:1").replace("nginx:1.22", "demo:2");
+    std::fs::write(inputs.path().join("readme.sh"), commands)?;
+
+    // The machine's clock runs at a quarter of the real speed.
+    let output = Command::new(Path::new(SOURCES).join("scripts/vm"))
+        .args(["timeout", "--foreground", "7m", "bash", "tests/cluster/packages/emulated.sh"])
+        .arg(inputs.path())
+        .env("QUILTD_NODE_PROGRAMS", emulator)
+        .output()?;
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\r', "");
+    let shown: String = blocks.iter().filter_map(|block| block.output.as_deref()).collect();
+    ensure!(
+        output.status.success() && pages::matches_output(&format!("…\n{shown}…"), &printed),
+        "{}, and printed:\n{printed}── The README shows:\n{shown}",
+        output.status
+    );
+    Ok(())
+}
