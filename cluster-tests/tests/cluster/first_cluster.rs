@@ -231,7 +231,9 @@ pub(crate) const THE_MOVE: [Step; 11] = [
     Follow(ONE_HOST, "#uninstall.."),
     Check(
         "only the data is left, and a new installation goes on with it",
-        r#"left=$(ssh -n 10.0.0.1 'pgrep -l -r R,S,D "containerd|nginx|traefik"; nft list ruleset; ip link | grep -E "quilt|veth"
+        // The distribution's own containerd service has no arguments, and keeps running.
+        r#"left=$(ssh -n 10.0.0.1 'pgrep -a -r R,S,D "containerd|nginx|traefik" | grep -v " /usr/bin/containerd$"
+            nft list ruleset; ip link | grep -E "quilt|veth"
             grep /var/lib/quilt /proc/mounts; find /usr/local /etc/systemd -name "*quiltd*"'); echo "$left"; [ -z "$left" ]
         ssh -n 10.0.0.1 'ls /var/lib/disk/quilt-volumes/*/first && sh dist/install.sh host'
         eventually new exec deployment/blog -- ls /posts/first"#,

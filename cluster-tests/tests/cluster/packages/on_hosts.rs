@@ -12,7 +12,7 @@ use super::read_install_page;
 use crate::first_cluster::{THE_MOVE, TO_THREE_HOSTS, follow_steps};
 
 const JOURNALS: &str = r#"for host in /run/hosts/*; do
-    ssh -n "${host##*/}" "journalctl --quiet --lines 25 --unit quiltd --unit quiltd-agent" | cut -c -400; done"#;
+    ssh -n "${host##*/}" "journalctl --quiet --lines 25 --unit quiltd --unit quiltd-agent" | cut -c -400 || :; done"#;
 
 /// Runs a test on hosts whose administrator has the packages in `target/dist`.
 async fn run_on_hosts(count: u8, test: impl AsyncFnOnce(&Hosts) -> Result<()>) -> Result<()> {
