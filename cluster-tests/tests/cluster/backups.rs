@@ -1,6 +1,6 @@
 //! Scheduled backups, on the replicas' disks and in a bucket.
 
-mod mock;
+pub(crate) mod mock;
 mod pages;
 
 use std::fs;

@@ -2,7 +2,7 @@
 
 mod alerts;
 mod nodes;
-mod prometheus;
+pub(crate) mod prometheus;
 
 use std::collections::BTreeSet;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster_tests::binary;
+use cluster_tests::cli::Cli;
 use cluster_tests::client::{Client, Credential};
 use cluster_tests::cluster::{Cluster, Plan, Shape, Standalone, elements, free_address};
 use cluster_tests::wait::until;
@@ -20,6 +22,9 @@ use quilt_storage::Home;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::backups::mock::Mock;
+use crate::monitoring::prometheus;
+
 fn fixture(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(release).join(file)
 }
@@ -29,10 +34,15 @@ pub(crate) fn unpack(release: &str, dir: &Path) -> Result<()> {
     unpack_archive(&fixture(release, "data.tgz"), dir)
 }
 
+fn extract(archive: &Path, into: &Path) -> Result<()> {
+    let status = Command::new("tar").arg("xzf").arg(archive).arg("-C").arg(into).status()?;
+    ensure!(status.success(), "tar failed: {status}");
+    Ok(())
+}
+
 fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
     let parent = dir.parent().context("it is in a directory")?;
-    let unpacked = Command::new("tar").arg("xzf").arg(archive).arg("-C").arg(parent).status()?;
-    ensure!(unpacked.success(), "tar failed: {unpacked}");
+    extract(archive, parent)?;
     std::fs::rename(parent.join("d"), dir)?;
     let path = dir.join("ports.json");
     let mut ports: BTreeMap<String, Vec<u16>> = serde_json::from_slice(&std::fs::read(&path)?)?;
@@ -173,17 +183,31 @@ struct StoredCredential {
     ends: Option<u64>,
 }
 
-/// A request and its answer.
+impl StoredCredential {
+    fn to_credential(&self) -> Result<Credential> {
+        Ok(match self.token.clone() {
+            Some(token) if self.header.is_some() => Credential::Node(token),
+            Some(token) => Credential::Bearer(token),
+            None => Credential::Certificate(self.pem.clone().context("it is a token or a certificate")?),
+        })
+    }
+}
+
+/// A request and its answer, or a command.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Check {
     #[serde(rename = "as")]
     credential: String,
+    /// Arguments with which `quiltd` must succeed. Such a check has no path and no status.
+    command: Option<Vec<String>>,
     method: Option<String>,
+    #[serde(default)]
     path: String,
     #[serde(rename = "type")]
     content_type: Option<String>,
     body: Option<Value>,
+    #[serde(default)]
     status: u16,
     #[serde(default)]
     headers: BTreeMap<String, String>,
@@ -194,6 +218,8 @@ struct Check {
     text: Option<String>,
     /// Set if the answer needs time to become right.
     wait: Option<u64>,
+    /// When the data that it asks for is no longer kept, in seconds since 1970.
+    ends: Option<u64>,
     #[serde(default)]
     why: String,
 }
@@ -229,24 +255,47 @@ fn has_part(whole: &Value, part: &Value) -> bool {
     }
 }
 
+async fn run_command(arguments: &[String], credential: &StoredCredential, replicas: &[&str], ca: &str) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let ca_file = directory.path().join("ca.crt");
+    let key_file = directory.path().join("key");
+    std::fs::write(&ca_file, ca)?;
+    std::fs::write(&key_file, credential.token.as_deref().context("a command needs a token")?)?;
+    std::fs::set_permissions(&key_file, PermissionsExt::from_mode(0o600))?;
+
+    let cli = Cli::at(&replicas.join(","), &ca_file).with_key(&key_file);
+    cli.run(&arguments.join(" ")).await.map(drop)
+}
+
 /// Sends the requests of a file, of which there must be `count`. Each read goes to all replicas, and writes to one after
 /// the other.
 async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -> Result<()> {
     let Expected { credentials, checks } = serde_json::from_slice(&std::fs::read(file)?)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+    ensure!(checks.len() == count, "{} has {} checks", file.display(), checks.len());
+    let expiring = credentials.values().filter(|stored| stored.ends.is_some()).count();
+    ensure!(expiring <= 2, "the checks of {expiring} credentials would be skipped one day");
+
     let mut clients = BTreeMap::new();
-    for (name, stored) in credentials.into_iter().filter(|(_, stored)| stored.ends.is_none_or(|ends| now < ends)) {
-        let credential = match stored {
-            StoredCredential { token: Some(token), header: Some(_), .. } => Credential::Node(token),
-            StoredCredential { token: Some(token), .. } => Credential::Bearer(token),
-            StoredCredential { pem, .. } => Credential::Certificate(pem.context("it is a token or a certificate")?),
-        };
-        let each = replicas.iter().map(|replica| Client::new(replica, ca, credential.clone()));
-        clients.insert(name, each.collect::<Result<Vec<_>>>()?);
+    for (name, stored) in &credentials {
+        let each = replicas.iter().map(|replica| Client::new(replica, ca, stored.to_credential()?));
+        clients.insert(name.as_str(), each.collect::<Result<Vec<_>>>()?);
     }
+
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let mut wrong = Vec::new();
     for (number, check) in checks.iter().enumerate() {
-        let each = clients.get(&check.credential).into_iter().flatten().cycle().skip(number % replicas.len());
+        let name = check.credential.as_str();
+        let stored = credentials.get(name).with_context(|| format!("there is no credential {name}"))?;
+        if [stored.ends, check.ends].into_iter().flatten().any(|ends| ends <= now) {
+            continue;
+        }
+        if let Some(arguments) = &check.command {
+            let result = run_command(arguments, stored, replicas, ca).await;
+            wrong.extend(result.err().map(|error| format!("{error:#}")));
+            continue;
+        }
+
+        let each = clients[name].iter().cycle().skip(number % replicas.len());
         for client in each.take(if check.method.is_some() { 1 } else { replicas.len() }) {
             let result = match check.wait {
                 Some(_) => until("the answer is right", || check.run(client)).await,
@@ -255,7 +304,8 @@ async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -
             wrong.extend(result.err().map(|error| format!("{error:#}")));
         }
     }
-    ensure!(checks.len() == count && clients.len() >= 15 && wrong.is_empty(), "{}", wrong.join("\n\n"));
+
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n\n"));
     Ok(())
 }
 
@@ -277,6 +327,25 @@ async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize
     Ok(())
 }
 
+/// Restores the backup of a release into an empty directory, and sends its `count` requests to that replica.
+async fn check_backup(release: &str, count: usize) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let data = directory.path().join("replica");
+    let listen = free_address(1)?;
+    let peer = free_address(1)?;
+
+    let mut restore = Command::new(binary::quiltd()?);
+    restore.current_dir(fixture(release, "")).args(["operator", "snapshot", "restore", "backup.quilt"]);
+    restore.args(["--root-key", "backup-root.key", "--listen", &listen, "--peer-listen", &peer, "--data-dir"]);
+    let restored = restore.arg(&data).output()?;
+    ensure!(restored.status.success(), "{restored:?}");
+
+    let replica = Standalone::start_at(data, &listen, &peer, &[])?;
+    replica.wait_ready().await?;
+    let ca = std::fs::read_to_string(replica.data_dir.join("tls/ca.crt"))?;
+    check_answers(&fixture(release, "expected-backup.json"), count, &[&format!("https://{listen}")], &ca).await
+}
+
 #[tokio::test]
 async fn data_of_release_0_2_is_served() -> Result<()> {
     check_data(|dir| unpack("5807e09", dir), &fixture("5807e09", "expected.json"), 156, false).await
@@ -295,15 +364,62 @@ async fn data_of_a_killed_release_0_3_is_served() -> Result<()> {
 
 #[tokio::test]
 async fn a_backup_of_release_0_3_is_restored() -> Result<()> {
+    check_backup("0ee09c2", 169).await
+}
+
+#[tokio::test]
+async fn data_of_release_0_4_is_served() -> Result<()> {
+    check_data(|dir| unpack("a88c1f7", dir), &fixture("a88c1f7", "expected.json"), 172, false).await
+}
+
+#[tokio::test]
+async fn data_of_a_killed_release_0_4_is_served() -> Result<()> {
+    let fill = |dir: &Path| unpack_archive(&fixture("a88c1f7", "data-cut.tgz"), dir);
+    check_data(fill, &fixture("a88c1f7", "expected-cut.json"), 231, false).await
+}
+
+#[tokio::test]
+async fn a_backup_of_release_0_4_is_restored() -> Result<()> {
+    check_backup("a88c1f7", 149).await
+}
+
+/// An add-on that was applied is not applied again, and the backup of a claim is restored and followed by another.
+#[tokio::test]
+#[ignore = "needs nodes"]
+async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (data, listen, peer) = (directory.path().join("replica"), free_address(1)?, free_address(1)?);
-    let mut restore = Command::new(binary::quiltd()?);
-    restore.current_dir(fixture("0ee09c2", "")).args(["operator", "snapshot", "restore", "backup.quilt"]);
-    restore.args(["--root-key", "backup-root.key", "--listen", &listen, "--peer-listen", &peer, "--data-dir"]);
-    let restored = restore.arg(&data).output()?;
-    ensure!(restored.status.success(), "{restored:?}");
-    let replica = Standalone::start_at(data, &listen, &peer, &[])?;
-    replica.wait_ready().await?;
-    let ca = std::fs::read_to_string(replica.data_dir.join("tls/ca.crt"))?;
-    check_answers(&fixture("0ee09c2", "expected-backup.json"), 169, &[&format!("https://{listen}")], &ca).await
+    let outside = directory.path();
+    extract(&fixture("a88c1f7", "outside.tgz"), outside)?;
+    // Files are applied in the order of their names, so this namespace shows that the released file has had its turn.
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "added-later"}});
+    std::fs::write(outside.join("addons/zz.json"), namespace.to_string())?;
+
+    // The replicas and the agent inherit the environment of `quiltd dev`.
+    let program = outside.join("quiltd");
+    let variables = format!("QUILTD_ADDON_DIR='{0}/addons' PATH='{0}':\"$PATH\"", outside.display());
+    write_wrapper(&program, &format!("env {variables} '{}'", binary::quiltd()?.display()))?;
+    write_wrapper(&outside.join("restic"), &format!("'{}'", prometheus::command("restic")?.join("' '")))?;
+
+    let shape = Shape { replicas: 3, agents: 1 };
+    let plan = Plan { shape, program: Some(program), fill: Some(|dir| unpack("a88c1f7", dir)), ..Plan::default() };
+    let cluster = Cluster::launch(plan).await?;
+    wait_for_level(&cluster).await?;
+
+    let store = Mock::start_with_files(&outside.join("bucket/backups")).await?;
+    let schedule = json!({
+        "target": {"url": "s3://b/fixture", "endpoint": store.endpoint},
+        "credentials": {"access_key_id": "EXAMPLEID", "secret_access_key": "example-secret"},
+    });
+    cluster.admin(1)?.patch("/api/admin/backups/schedule", &schedule).await?.expect(200)?;
+
+    let replicas: Vec<&str> = cluster.manifest().replicas.iter().map(|replica| replica.api.as_str()).collect();
+    check_answers(&fixture("a88c1f7", "expected-outside.json"), 9, &replicas, cluster.ca_pem()).await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// Writes a script that passes its arguments to `command`.
+fn write_wrapper(path: &Path, command: &str) -> Result<()> {
+    std::fs::write(path, format!("#!/bin/sh\nexec {command} \"$@\"\n"))?;
+    Ok(std::fs::set_permissions(path, PermissionsExt::from_mode(0o755))?)
 }

@@ -159,7 +159,7 @@ async fn run_pod(admin: &Client, name: &str) -> Result<Value> {
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
 /// refuses it. If both have the same level, it serves it.
 #[tokio::test]
-#[ignore = "needs a build of an earlier release: cargo xtask upgrade makes one and runs this"]
+#[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let previous = std::env::var_os("QUILTD_PREVIOUS").context("QUILTD_PREVIOUS names the earlier release's quiltd")?;
     let proxies = Some(ProxyPlan { previous: Some(previous.into()), ..ProxyPlan::default() });
@@ -316,6 +316,13 @@ async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &
             error.contains(&format!("supports feature level {level}, and the data is at level {LEVEL}")),
             "{error}"
         );
+    } else {
+        // The level has not risen, so the way back is still open.
+        for program in [previous, current.as_path()] {
+            installed.replace(program)?;
+            type_block(cluster, "restart --yes").await.context("after the upgrade was finalized")?;
+            check_release(cluster, program, level).await?;
+        }
     }
     for file in &backups {
         let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
@@ -326,7 +333,7 @@ async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &
 
 /// An upgrade with a hold, the way back, a second upgrade and its end, under four writers without a pause.
 #[tokio::test]
-#[ignore = "needs a build of an earlier release: cargo xtask upgrade makes one and runs this"]
+#[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
     let previous = std::env::var_os("QUILTD_PREVIOUS").context("QUILTD_PREVIOUS names the earlier release's quiltd")?;
     let installed = Installed::new(previous.as_ref())?;

@@ -1,12 +1,16 @@
 //! [`Mock`]: an S3 store in memory with the bucket `b`, which fails on request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use cluster_tests::files;
 use md5::{Digest, Md5};
+use reqwest::Url;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -20,7 +24,7 @@ pub(super) struct State {
 
 #[derive(Clone)]
 pub(crate) struct Mock {
-    pub(super) endpoint: String,
+    pub(crate) endpoint: String,
     state: Arc<Mutex<State>>,
 }
 
@@ -34,6 +38,16 @@ impl Mock {
                 tokio::spawn(server.clone().serve(BufReader::new(stream)));
             }
         });
+        Ok(mock)
+    }
+
+    /// Starts a store whose bucket has a copy of the files below `root`.
+    pub(crate) async fn start_with_files(root: &Path) -> Result<Self> {
+        let mock = Self::start().await?;
+        for file in files::walk(root)?.iter().filter(|path| path.is_file()) {
+            let key = file.strip_prefix(root)?.display().to_string();
+            mock.state().objects.insert(key, std::fs::read(file)?);
+        }
         Ok(mock)
     }
 
@@ -51,14 +65,54 @@ impl Mock {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
         let mut body = vec![0; length.parse()?];
         stream.read_exact(&mut body).await?;
-        let (status, body) = self.state().answer(&head, body).context("a request")?;
-        let fields = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nconnection: close";
-        let head = format!("HTTP/1.1 {status} X\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len());
-        Ok(stream.write_all(&[head.into_bytes(), body].concat()).await?)
+
+        let (mut status, mut body) = self.state().answer(&head, body).context("a request")?;
+        let mut fields = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nconnection: close".to_owned();
+        if let Some(range) = find_range(&head, body.len()).filter(|_| status == 200) {
+            status = 206;
+            fields = format!("{fields}\r\ncontent-range: bytes {}-{}/{}", range.start(), range.end(), body.len());
+            body = body.get(range).context("the range is outside the object")?.to_vec();
+        }
+
+        let mut response =
+            format!("HTTP/1.1 {status} X\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len()).into_bytes();
+        if !head.starts_with("HEAD ") {
+            response.extend(body);
+        }
+        Ok(stream.write_all(&response).await?)
     }
 }
 
+/// Returns the part that a request asks for, of an object with `length` bytes.
+fn find_range(head: &str, length: usize) -> Option<RangeInclusive<usize>> {
+    let (first, last) = head.lines().find_map(|line| line.strip_prefix("range: bytes="))?.split_once('-')?;
+    let first: usize = first.parse().ok()?;
+    let last: usize = last.parse().ok()?;
+    Some(first..=last.min(length.checked_sub(1)?))
+}
+
 impl State {
+    /// Lists the objects below the prefix in `query`. With a delimiter, each directory is one entry.
+    fn list(&self, query: &str) -> Option<String> {
+        let url = Url::parse(&format!("s3://b/{query}")).ok()?;
+        let parameters: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
+        let prefix = parameters.get("prefix").map_or("", String::as_str);
+
+        let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+        let mut entries = BTreeSet::new();
+        for (key, bytes) in &self.objects {
+            let Some(rest) = key.strip_prefix(prefix) else { continue };
+            entries.insert(match rest.split_once('/') {
+                Some((directory, _)) if parameters.contains_key("delimiter") => {
+                    format!("<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>")
+                }
+                _ => format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", bytes.len()),
+            });
+        }
+
+        Some(format!("<ListBucketResult>{}</ListBucketResult>", entries.into_iter().collect::<String>()))
+    }
+
     fn answer(&mut self, head: &str, body: Vec<u8>) -> Option<(u16, Vec<u8>)> {
         if let Some((_, status)) = self.fault.filter(|(start, _)| head.starts_with(start)) {
             // Amazon's errors repeat the request too.
@@ -68,14 +122,8 @@ impl State {
         let (method, rest) = head.split_once(" /b")?;
         let key = rest.split(' ').next()?.trim_start_matches('/');
         let answer = match method {
-            "GET" if key.starts_with('?') => {
-                let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
-                let objects = self.objects.iter().map(|(key, bytes)| (key, bytes.len()));
-                let all = objects
-                    .map(|(key, size)| format!("<Contents><Key>{key}</Key><Size>{size}</Size>{time}</Contents>"));
-                format!("<ListBucketResult>{}</ListBucketResult>", all.collect::<String>()).into()
-            }
-            "GET" => {
+            "GET" if key.starts_with('?') => self.list(key)?.into_bytes(),
+            "GET" | "HEAD" => {
                 return Some(self.objects.get(key).map_or_else(|| (404, Vec::new()), |bytes| (200, bytes.clone())));
             }
             "POST" => "<Result><UploadId>1</UploadId></Result>".into(),

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 /// The words that run a program with the libraries that it was installed with.
-pub(super) fn command(name: &str) -> Result<Vec<String>> {
+pub(crate) fn command(name: &str) -> Result<Vec<String>> {
     let root = std::env::var_os("QUILTD_NODE_PROGRAMS").map(PathBuf::from);
     let root = root.filter(|root| root.join("usr/bin").join(name).exists());
     let root = root.with_context(|| {

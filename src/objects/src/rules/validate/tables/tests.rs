@@ -170,8 +170,13 @@ fn count_rules(items: &[Item], rules: Rules) -> usize {
 /// A rule that is added to a released level would act on only half of the replicas during an upgrade.
 #[test]
 fn released_levels_get_no_new_rules() {
-    let count: usize = TABLES.sets.iter().map(|items| count_rules(items, Rules::LEVEL_2)).sum();
-    assert_eq!(count, 1_502, "give a new rule since=3, or put it below `if @since=3`: see docs/extend/a-rule.md");
+    for (level, released) in [(Rules::LEVEL_2, 1_502), (Rules::LEVEL_3, 1_517)] {
+        let count: usize = TABLES.sets.iter().map(|items| count_rules(items, level)).sum();
+        assert_eq!(
+            count, released,
+            "give a new rule since=4, or put it below `if @since=4`: see docs/extend/a-rule.md"
+        );
+    }
 }
 
 #[test]
