@@ -148,7 +148,7 @@ fn run_mutants(args: &Args) -> ExitCode {
 fn simulate(args: &Args) -> ExitCode {
     let program = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.join("simulate")));
     let Some(program) = program.filter(|path| path.is_file()) else {
-        show("the simulation is not built: run cargo build --profile ci --bin simulate\n");
+        show("the simulation is not built: run cargo build --package simulation\n");
         return ExitCode::from(Outcome::Void.code());
     };
     let mut command = Command::new(program);
@@ -271,14 +271,15 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
             let done = run(scenario, &setting, seed, place, Arc::clone(&board)).await;
             clear_line();
             show(&run_summary(&done, &repeat(args, done.scenario, done.seed)));
-            report.add(done, &out)?;
+            let chart = report.add(done, &out)?;
+            show(&format!("    chart: {}\n", chart.display()));
             report.save(&out)?;
         }
         if total.is_none() || args.soak {
             break;
         }
     }
-    print(&report.table());
+    print(&report.verdict());
     for left in &report.not_run {
         print(&format!("NOT RUN  {left}\n"));
     }
@@ -288,8 +289,9 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
 
 fn summary(report: &Report, took: Duration) -> String {
     let count = |outcome| report.runs.iter().filter(|run| run.outcome == outcome).count();
+    let runs = if report.runs.len() == 1 { "run" } else { "runs" };
     format!(
-        "{} runs in {} s: {} passed, {} failed, {} void; the harness used at most {} MiB\n",
+        "{} {runs} in {} s: {} passed, {} failed, {} void; the harness used at most {} MiB\n",
         report.runs.len(),
         took.as_secs(),
         count(Outcome::Pass),

@@ -1,8 +1,8 @@
-//! The results of all runs: a table for people, JSON for programs, and a picture of each run.
+//! The results of all runs: a verdict for people, JSON for programs, and a chart of each run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -35,16 +35,19 @@ impl Report {
         Self { version: VERSION, binary, replicas, outcome: Outcome::Pass, not_run: Vec::new(), runs: Vec::new() }
     }
 
-    /// Adds a run and writes its picture into `directory`. The samples of passed runs are dropped, so that hours fit.
-    pub fn add(&mut self, mut run: RunReport, directory: &Path) -> Result<()> {
-        let picture = directory.join(format!("{}-{}.svg", run.scenario, run.seed));
-        std::fs::write(&picture, timeline::draw(&run)).with_context(|| format!("writing {}", picture.display()))?;
+    /// Adds a run, draws its chart into `directory`, and returns the path of the chart. The samples of passed runs are
+    /// dropped, so that hours fit.
+    pub fn add(&mut self, mut run: RunReport, directory: &Path) -> Result<PathBuf> {
+        let chart = directory.join(format!("{}-{}.svg", run.scenario, run.seed));
+        std::fs::write(&chart, timeline::draw(&run)).with_context(|| format!("writing {}", chart.display()))?;
+
         if run.outcome == Outcome::Pass {
             run.samples.clear();
         }
         self.outcome = self.outcome.max(run.outcome);
         self.runs.push(run);
-        Ok(())
+
+        Ok(chart)
     }
 
     pub fn save(&self, directory: &Path) -> Result<()> {
@@ -52,48 +55,75 @@ impl Report {
         std::fs::write(&path, serde_json::to_vec_pretty(self)?).with_context(|| format!("writing {}", path.display()))
     }
 
-    /// By promise and fault, how many runs passed, failed or were void.
+    /// Returns each promise in words, with how many runs passed, failed or were void. If there were several kinds of
+    /// faults, a table of these counts by kind comes first.
     #[must_use]
-    pub fn table(&self) -> String {
-        let mut cells: BTreeMap<(Promise, &str), [u64; 3]> = BTreeMap::new();
+    pub fn verdict(&self) -> String {
+        let mut promises: BTreeMap<Promise, Vec<&RunReport>> = BTreeMap::new();
         for run in &self.runs {
-            let broken: BTreeSet<Promise> = run.violations.iter().map(|violation| violation.promise).collect();
-            let promises: BTreeSet<Promise> = run.judged.iter().copied().chain(broken.iter().copied()).collect();
-            for promise in promises {
-                let place = match (broken.contains(&promise), run.outcome) {
-                    (true, _) => 1,
-                    (false, Outcome::Void) => 2,
-                    (false, _) => 0,
-                };
-                for kind in &run.kinds {
-                    cells.entry((promise, *kind)).or_default()[place] += 1;
-                }
+            let mut judged: BTreeSet<Promise> = run.judged.iter().copied().collect();
+            judged.extend(run.violations.iter().map(|violation| violation.promise));
+            for promise in judged {
+                promises.entry(promise).or_default().push(run);
             }
         }
-        let kinds: BTreeSet<&str> = cells.keys().map(|(_, kind)| *kind).collect();
-        let promises: BTreeSet<Promise> = cells.keys().map(|(promise, _)| *promise).collect();
-        let mut table = format!("{:<8}", "promise");
-        for kind in &kinds {
-            let _infallible = write!(table, "{kind:>14}");
+
+        let kinds: BTreeSet<&'static str> = self.runs.iter().flat_map(|run| run.kinds.iter().copied()).collect();
+        let mut text = if kinds.len() > 1 { table_by_kind(&promises, &kinds) } else { String::new() };
+
+        let width = promises.keys().map(|promise| promise.meaning().len()).max().unwrap_or(0);
+        for (promise, runs) in &promises {
+            let number = promise.to_string();
+            let counts = count_outcomes(*promise, runs);
+            let _infallible = writeln!(text, "{number:<3}  {:<width$}  {counts}", promise.meaning());
         }
-        table.push('\n');
-        for promise in promises {
-            let _infallible = write!(table, "{:<8}", promise.to_string());
-            for kind in &kinds {
-                let cell = cells.get(&(promise, *kind)).map_or_else(|| "-".to_owned(), words);
-                let _infallible = write!(table, "{cell:>14}");
-            }
-            table.push('\n');
-        }
-        table
+
+        text
     }
 }
 
-fn words([passed, failed, void]: &[u64; 3]) -> String {
-    let parts = [("ok", passed), ("FAIL", failed), ("void", void)];
-    let counts: Vec<String> =
-        parts.iter().filter(|(_, count)| **count > 0).map(|(word, count)| format!("{count} {word}")).collect();
-    counts.join(" ")
+fn table_by_kind(promises: &BTreeMap<Promise, Vec<&RunReport>>, kinds: &BTreeSet<&'static str>) -> String {
+    let mut table = format!("{:<8}", "promise");
+    for kind in kinds {
+        let _infallible = write!(table, "{kind:>14}");
+    }
+    table.push('\n');
+
+    for (promise, runs) in promises {
+        let _infallible = write!(table, "{:<8}", promise.to_string());
+        for kind in kinds {
+            let of_kind: Vec<&RunReport> = runs.iter().copied().filter(|run| run.kinds.contains(kind)).collect();
+            let _infallible = write!(table, "{:>14}", count_outcomes(*promise, &of_kind));
+        }
+        table.push('\n');
+    }
+
+    table.push('\n');
+    table
+}
+
+/// Returns what the runs have shown about a promise, such as `2 ok 1 FAIL`, or a dash if there are none.
+fn count_outcomes(promise: Promise, runs: &[&RunReport]) -> String {
+    let mut counts = Vec::new();
+    for (outcome, word) in [(Outcome::Pass, "ok"), (Outcome::Fail, "FAIL"), (Outcome::Void, "void")] {
+        let count = runs.iter().filter(|run| judge_promise(promise, run) == outcome).count();
+        if count > 0 {
+            counts.push(format!("{count} {word}"));
+        }
+    }
+
+    if counts.is_empty() { "-".to_owned() } else { counts.join(" ") }
+}
+
+/// A run that fails for one promise has still kept the others.
+fn judge_promise(promise: Promise, run: &RunReport) -> Outcome {
+    if run.violations.iter().any(|violation| violation.promise == promise) {
+        Outcome::Fail
+    } else if run.outcome == Outcome::Void {
+        Outcome::Void
+    } else {
+        Outcome::Pass
+    }
 }
 
 /// The summary of a run.
@@ -146,4 +176,60 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
         let _infallible = writeln!(text, "    again: {repeat}");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::memory::Memory;
+    use crate::chaos::run::Settled;
+    use crate::oracle::{Counts, Violation};
+    use crate::pages::matches_output;
+
+    fn make_run(outcome: Outcome, kinds: &[&'static str]) -> RunReport {
+        RunReport {
+            scenario: "made-up",
+            seed: 1,
+            outcome,
+            judged: vec![Promise::G3],
+            kinds: kinds.to_vec(),
+            faults: Vec::new(),
+            violations: Vec::new(),
+            void: Vec::new(),
+            counts: Counts::default(),
+            settled: Settled::default(),
+            samples: Vec::new(),
+            took_ms: 0,
+            parts: 1,
+            memory_mib: 0,
+            memory: Memory::default(),
+            kept: None,
+        }
+    }
+
+    #[test]
+    fn one_kind_of_fault_needs_no_table() {
+        let mut report = Report::new(String::new(), 3);
+        report.runs.push(make_run(Outcome::Pass, &["kill"]));
+
+        assert_eq!(report.verdict(), "G3   no acknowledged write is lost  1 ok\n");
+    }
+
+    #[test]
+    fn a_run_counts_under_each_of_its_kinds_and_once_in_all() {
+        let mut failed = make_run(Outcome::Fail, &["kill"]);
+        failed.violations.push(Violation::new(Promise::G8, "a check", "a reason"));
+        let mut report = Report::new(String::new(), 3);
+        report.runs = vec![make_run(Outcome::Pass, &["cut", "kill"]), make_run(Outcome::Void, &["cut"]), failed];
+
+        let expected = "
+            promise          cut     kill
+            G3       1 ok 1 void     2 ok
+            G8                 -   1 FAIL
+
+            G3   no acknowledged write is lost         2 ok 1 void
+            G8   controllers never act on stale reads  1 FAIL";
+        let verdict = report.verdict();
+        assert!(matches_output(expected, &verdict), "{verdict}");
+    }
 }

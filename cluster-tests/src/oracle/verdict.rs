@@ -49,7 +49,6 @@ pub enum Promise {
     G16,
     /// One-way network partitions do no harm.
     G17,
-    G18,
     /// Hostile clients cannot exhaust the control plane.
     G19,
     /// After faults end, everything works again and all replicas become equal.
@@ -60,6 +59,37 @@ pub enum Promise {
     G22,
     /// No Pod is evicted because of a fault of the control plane.
     G23,
+}
+
+impl Promise {
+    /// Returns what is promised, short enough for a line of a verdict.
+    #[must_use]
+    pub fn meaning(self) -> &'static str {
+        match self {
+            Self::G1 => "acknowledged writes are linearizable",
+            Self::G2 => "no read is stale, on any replica",
+            Self::G3 => "no acknowledged write is lost",
+            Self::G4 => "a watch loses, repeats and reorders nothing",
+            Self::G5 => "a watch resumes on any replica",
+            Self::G6 => "a token admits no more nodes than it has uses",
+            Self::G7 => "a Pod is bound once, and no node is overfull",
+            Self::G8 => "controllers never act on stale reads",
+            Self::G9 => "a restore keeps all data, and revisions never go back",
+            Self::G10 => "no retried request fails during an upgrade",
+            Self::G11 => "a change of the members can always be completed",
+            Self::G12 => "an operator can recover from a lost majority",
+            Self::G13 => "changed bytes are detected and never served",
+            Self::G14 => "a full disk refuses writes, and recovers",
+            Self::G15 => "wrong clocks break nothing",
+            Self::G16 => "slow disks break nothing",
+            Self::G17 => "one-way network cuts break nothing",
+            Self::G19 => "a greedy tenant cannot exhaust the control plane",
+            Self::G20 => "a majority serves, and all replicas recover",
+            Self::G21 => "a request takes effect exactly once",
+            Self::G22 => "a replica that cannot serve does not claim to be ready",
+            Self::G23 => "no fault of the control plane evicts a Pod",
+        }
+    }
 }
 
 impl Display for Promise {

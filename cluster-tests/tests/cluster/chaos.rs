@@ -8,13 +8,13 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster_tests::binary;
 use cluster_tests::chaos::progress::Board;
 use cluster_tests::chaos::report::summary;
 use cluster_tests::chaos::run::{Limits, Outcome, Planted, RunReport, Setting, run};
 use cluster_tests::chaos::scenario::{LYING_DISK, Phase, Scenario, Work, named};
 use cluster_tests::fault::{DiskFault, Fault, Greed, Partition, Target};
 use cluster_tests::oracle::Promise;
+use cluster_tests::{binary, pages};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -180,7 +180,7 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
     let mut program = Command::new(env!("CARGO_BIN_EXE_chaos"));
     program.args(["--scenario", "calm", "--seed", "4", "--rate", "80", "--out"]).arg(directory.path());
     program.env("QUILTD_BIN", binary::quiltd()?).env("QUILTD_FAULT_SHIM", binary::shim()?);
-    let mut program = program.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let mut program = program.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let (mut output, mut killed) = (String::new(), false);
     for line in BufReader::new(program.stderr.take().context("standard error is piped")?).lines() {
         let line = line?;
@@ -193,7 +193,9 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
         output.push_str(&line);
         output.push('\n');
     }
-    let status = program.wait()?;
+
+    let done = program.wait_with_output()?;
+    let status = done.status;
     ensure!(killed, "no replica was found: {output}");
     ensure!(status.code() == Some(1), "{status}: {output}");
     for expected in [
@@ -201,9 +203,15 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
         "G20 no replica stops by itself: replica 1 ended by itself",
         "again: ./scripts/chaos --scenario calm --seed 4 --replicas 3 --rate 80\n",
         &format!("kept: {}\n", place.canonicalize()?.display()),
+        &format!("chart: {}\n", place.with_extension("svg").canonicalize()?.display()),
     ] {
         ensure!(output.contains(expected), "\"{expected}\" is missing: {output}");
     }
+
+    let verdict = String::from_utf8_lossy(&done.stdout);
+    let broken = "…\nG20 a majority serves, and all replicas recover 1 FAIL\n…";
+    ensure!(pages::matches_output(broken, &verdict), "{verdict}");
+
     for kept in ["replica-1.log", "cp/replica-1/state", "cp/replica-3/log", "history.jsonl"] {
         let about = fs::metadata(place.join(kept)).with_context(|| kept.to_owned())?;
         ensure!(about.is_dir() || about.len() > 0, "{kept} is empty");
