@@ -1,6 +1,6 @@
 //! Every command of the README and of the pages below `docs/` runs on a real control plane, as a reader would run it.
 
-mod containers;
+pub(crate) mod containers;
 
 use std::path::Path;
 
@@ -14,11 +14,32 @@ fn pages() -> Result<Vec<Page>> {
     Ok(pages)
 }
 
+/// The part of the README that needs neither root nor a registry.
+const README_WALK: &str = "README.md#..containers-and-undo";
+
+/// With `UPDATE=1`, the chart of this test's chaos run replaces the one that the README shows.
+#[tokio::test]
+#[ignore = "needs kubectl, curl"]
+async fn the_readme_walk_works() -> Result<()> {
+    let read = reader::follow(&pages::load(README_WALK)?).await?;
+
+    let printed = read.answers()?.concat();
+    let path = printed.lines().find_map(|line| line.trim().strip_prefix("chart: ")).context("no chart is named")?;
+    let chart = std::fs::read_to_string(path).with_context(|| format!("{path} cannot be read"))?;
+    ensure!(chart.contains("kill the leader"), "the chart shows no fault:\n{chart}");
+
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/chaos.svg"), chart)?;
+    }
+    Ok(())
+}
+
 /// The page to which the README leads.
 const WALK: &str = "docs/start/one-machine.md";
 
 /// The first tutorial works from its first command to its last, and uses the commands that `quiltd dev` prints.
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn the_first_walk_is_what_dev_prints() -> Result<()> {
     let page = pages::load(WALK)?;
     let read = reader::follow(&page).await?;
@@ -58,13 +79,14 @@ async fn follow(name: &str) -> Result<()> {
 
 /// Makes a test for each page or part of a page, which works on its own.
 macro_rules! page_tests {
-    ($($test:ident: $page:expr,)*) => {
-        const TESTED: &[&str] = &[WALK, KUBELETS, containers::README, containers::NODES, $($page),*];
+    ($(#[$needs:meta] $test:ident: $page:expr,)*) => {
+        const TESTED: &[&str] = &[README_WALK, WALK, KUBELETS, containers::README, containers::NODES, $($page),*];
 
         mod page {
             use cluster_tests::pages;
 
             $(#[tokio::test]
+            #[$needs]
             async fn $test() -> anyhow::Result<()> {
                 super::follow($page).await
             })*
@@ -73,41 +95,73 @@ macro_rules! page_tests {
 }
 
 page_tests! {
+    #[ignore = "needs kubectl"]
     extend_a_feature: "docs/extend/a-feature.md",
+    #[ignore = "needs kubectl"]
     extend_a_rule: "docs/extend/a-rule.md",
+    #[ignore = "needs kubectl"]
     extend_code: "docs/extend/code.md",
+    #[ignore = "needs kubectl"]
     extend_tests: "docs/extend/tests.md#..the-simulation",
+    #[ignore = "needs kubectl"]
     extend_tests_simulation: "docs/extend/tests.md#the-simulation..",
+    #[ignore = "needs kubectl, curl, openssl"]
     operate_access: "docs/operate/access.md",
+    #[ignore = "needs kubectl"]
     operate_audit: "docs/operate/audit.md",
+    #[ignore = "needs kubectl"]
     operate_chaos: "docs/operate/chaos.md",
+    #[ignore = "needs kubectl"]
     operate_configuration: "docs/operate/configuration.md",
+    #[ignore = "needs kubectl, curl"]
     operate_console: "docs/operate/console.md",
+    #[ignore = "needs kubectl, curl"]
     operate_failover: "docs/operate/failover.md",
+    #[ignore = "needs kubectl, curl"]
     operate_one_address: "docs/operate/one-address.md#..a-floating-address",
+    #[ignore = "needs kubectl"]
     operate_recovery: "docs/operate/recovery.md",
+    #[ignore = "needs kubectl"]
     operate_replicas: "docs/operate/replicas.md",
+    #[ignore = "needs kubectl"]
     operate_security: "docs/operate/security.md",
+    #[ignore = "needs kubectl"]
     operate_tenants: "docs/operate/tenants.md#..budgets",
+    #[ignore = "needs kubectl"]
     operate_tenants_budgets: "docs/operate/tenants.md#budgets..",
+    #[ignore = "needs kubectl"]
     operate_troubleshooting: "docs/operate/troubleshooting.md#..collect-details-for-a-bug-report",
+    #[ignore = "needs kubectl"]
     operate_undo: "docs/operate/undo.md#history..",
+    #[ignore = "needs kubectl"]
     operate_upgrading: "docs/operate/upgrading.md",
+    #[ignore = "needs kubectl"]
     reference_extensions: "docs/reference/extensions.md",
+    #[ignore = "needs kubectl"]
     reference_kubernetes: "docs/reference/kubernetes.md",
+    #[ignore = "needs kubectl"]
     reference_limits: "docs/reference/limits.md",
+    #[ignore = "needs kubectl, curl"]
     reference_metrics: "docs/reference/metrics.md",
+    #[ignore = "needs kubectl, curl"]
     reference_quilt_api: "docs/reference/quilt-api.md",
+    #[ignore = "needs kubectl"]
     start_agents: "docs/start/agents.md",
+    #[ignore = "needs kubectl"]
     start_daily_work: "docs/start/daily-work.md",
+    #[ignore = "needs kubectl"]
     start_provisioning: "docs/start/provisioning.md",
+    #[ignore = "needs kubectl"]
     start_three_hosts: pages::THREE_HOSTS,
+    #[ignore = "needs kubectl"]
     start_three_hosts_more: pages::MORE_HOSTS,
+    #[ignore = "needs kubectl"]
     start_three_hosts_removal: pages::REMOVAL,
 }
 
 /// After a replacement, the ID of a replica is not the number of its host.
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn upgrading_works_after_a_replacement() -> Result<()> {
     let (mut replacing, upgrading) =
         (pages::load("docs/operate/replicas.md")?, pages::load("docs/operate/upgrading.md")?);
@@ -134,13 +188,14 @@ fn every_page_with_commands_has_a_test() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "follows the page that the variable PAGE names"]
+#[ignore = "follows the page that the variable PAGE names; needs kubectl"]
 async fn one_page() -> Result<()> {
     follow(&std::env::var_os("PAGE").context("PAGE is not set")?.to_string_lossy()).await
 }
 
 /// A page fails if a block prints something else than the page shows.
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn output_is_compared() -> Result<()> {
     let page = |command: &str| {
         let text = format!("```sh\n{command} || echo \"exit code $?\"\n```\n\n```output\nexit code 4\n```\n");
@@ -217,6 +272,7 @@ fn quoted_messages_exist() -> Result<()> {
 /// A failing command is reported with its place, its output and its exit code. Only the state of the shell is passed on
 /// from one command to the next.
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn a_failing_command_is_reported() -> Result<()> {
     let text = "# Page\n\n```sh\nexport WORD=kept\ncd ..\n```\n\nthen\n\n```sh\necho \"$WORD\"\npwd | grep -v clone\n(exit 7)\necho not reached\n```\n";
     let (page, complaints) = pages::read("docs/page.md", text);
@@ -231,6 +287,7 @@ async fn a_failing_command_is_reported() -> Result<()> {
 
 /// A page fails for an unset variable, a failure on the left of a pipe, and a missing program.
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn the_shell_is_strict() -> Result<()> {
     for command in ["echo \"$NOT_SET\"", "false | cat", "no-such-program --now", "exit 0", "for i in 1; do\n"] {
         let (page, _) = pages::read("docs/page.md", &format!("```sh\n{command}\n```\n"));

@@ -3,9 +3,10 @@
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
-use cluster_tests::{pages, rules};
+use cluster_tests::pages::{self, Block, Page};
+use cluster_tests::rules;
 
-pub(super) const README: &str = "README.md";
+pub(super) const README: &str = "README.md#containers-and-undo..";
 pub(super) const NODES: &str = "docs/start/containers.md";
 
 /// Prints all of a host that containers change.
@@ -43,16 +44,39 @@ const KILLED_RUN: &str = r#"start --runtime auto --agents 1 --dir /tmp/quilt --r
     kill -9 $dev
     wait $dev || quiltd dev --clean-up"#;
 
-const DEV_LOGS: &str = "tail -n 25 dev.log /tmp/quilt/logs/node-*.log || true";
+const DEV_LOGS: &str = "tail -n 25 dev.log /tmp/quilt*/logs/node-*.log || true";
 
-/// Afterwards, Ctrl-C leaves nothing.
+/// Continues the README: kills the leader, updates nginx through another replica, and asks its load balancer.
+const FAILOVER: &str = r#"leader=$(quiltd status -o jsonpath={.leader})
+    kill -9 "$(cat /tmp/quilt-cri/run/replica-$leader.pid)"
+    kubectl config use-context "replica-$((leader % 3 + 1))"
+    kubectl set image deployment nginx '*=nginx:1.22'
+    kubectl rollout status deployment nginx > /dev/null
+    address=$(kubectl get service nginx -o jsonpath='{.status.loadBalancer.ingress[0].ip}')
+    curl -sI --retry 9 --retry-connrefused "http://$address" | grep HTTP
+"#;
+
+const FAILOVER_OUTPUT: &str = r#"Switched to context "replica-…".
+    deployment.apps/nginx image updated
+    HTTP/1.1 200 OK
+"#;
+
+/// Returns the README's example with containers, adapted to hosts, and with a failover at its end.
+pub(crate) fn load_readme_with_failover() -> Result<Page> {
+    let mut page = rules::on_hosts(pages::load(README)?);
+    page.blocks.push(Block { text: FAILOVER.into(), output: Some(FAILOVER_OUTPUT.into()), ..Block::default() });
+    Ok(page)
+}
+
+/// nginx also survives a failover. Afterwards, Ctrl-C leaves nothing.
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_readme_serves_nginx() -> Result<()> {
     let hosts = Hosts::start(0).await?;
     // The registry's worker is among the processes of the state, and starts in the background.
     hosts.run("curl -fsS 10.0.0.254:5000/v2/library/nginx/manifests/1.21").await?;
     let before = hosts.run(STATE).await?;
-    if let Err(error) = hosts.follow(&rules::on_hosts(pages::load(README)?)).await {
+    if let Err(error) = hosts.follow(&load_readme_with_failover()?).await {
         return Err(error.context(hosts.run(DEV_LOGS).await?));
     }
     hosts.run("kill -INT $dev; while kill -0 $dev 2> /dev/null; do sleep 0.1; done").await?;
@@ -62,6 +86,7 @@ async fn the_readme_serves_nginx() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
     let hosts = Hosts::start(1).await?;
     hosts.run_on(1, LAPTOP).await?;
@@ -83,6 +108,7 @@ async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
 
 /// Afterwards, a reset leaves nothing, with or without a drain.
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn hosts_become_nodes_with_containers() -> Result<()> {
     let hosts = Hosts::start(5).await?;
     let before = [(4, hosts.run_on(4, STATE).await?), (5, hosts.run_on(5, STATE).await?)];

@@ -4,21 +4,22 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::{binary, pages, rules};
+use cluster_tests::{binary, pages};
 
 use super::SOURCES;
+use crate::documentation::containers::load_readme_with_failover;
 use crate::stored_data;
 
 #[test]
-#[ignore = "needs the packages: cargo xtask dist --arch arm64 --test"]
+#[ignore = "tests the packages of cargo xtask dist --arch arm64 --test; needs root"]
 fn the_readme_works_on_arm64() -> Result<()> {
     let emulator = std::env::var_os("QUILTD_EMULATOR").context("run cargo xtask dist --arch arm64 --test")?;
     // The machine can read the build results.
     let inputs = tempfile::tempdir_in(binary::quiltd()?.parent().context("the program is in a directory")?)?;
     stored_data::unpack("0ee09c2", &inputs.path().join("released"))?;
-    let blocks = rules::on_hosts(pages::load("README.md#..figures")?).blocks;
+    let blocks = load_readme_with_failover()?.blocks;
     let commands: String = blocks.iter().map(|block| block.text.as_str()).collect();
-    // The machine has no registry, and the README names these images for that case.
+    // The machine has no registry, and `quiltd dev` has these images for that case.
     let commands = commands.replace("nginx:1.21", "demo:1").replace("nginx:1.22", "demo:2");
     std::fs::write(inputs.path().join("readme.sh"), commands)?;
 
