@@ -252,7 +252,12 @@ impl FromStr for EpochName {
 
     fn from_str(text: &str) -> Result<Self, NoEpochName> {
         let (number, backup) = text.split_once('-').ok_or(NoEpochName)?;
-        let number = number.parse().map_err(|_| NoEpochName)?;
+        let number: u64 = number.parse().map_err(|_| NoEpochName)?;
+        // The number becomes the revision, which must be exact in JSON and must never overflow.
+        if number >= 1 << 53 {
+            return Err(NoEpochName);
+        }
+
         let name = Self { number, backup: u32::from_str_radix(backup, 16).map_err(|_| NoEpochName)? };
         // Accept the canonical form only.
         if name.to_string() == text { Ok(name) } else { Err(NoEpochName) }

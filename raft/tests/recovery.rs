@@ -176,5 +176,6 @@ fn only_the_printed_form_of_an_epoch_is_accepted() {
     {
         assert_eq!(text.parse::<EpochName>(), Err(NoEpochName), "{text}");
     }
+    assert_eq!("17953400001234567-1c9fe3a0".parse::<EpochName>(), Err(NoEpochName), "one digit too many");
     assert_eq!("7-1c9fe3a0".parse::<EpochName>().expect("a name").number, 7);
 }
