@@ -1,38 +1,60 @@
-//! Descriptions of Kubernetes' types, for OpenAPI and `kubectl explain`.
-//!
-//! They come from the JSON schemas of crate `k8s-openapi`, whose definitions have the same names as in the kinds table.
-//! The structure of the types comes from that table. Nothing is loaded until a client asks for OpenAPI.
+//! Every served type has its description, and the texts are those of Kubernetes.
 
-use std::collections::HashMap;
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
 
 use k8s_openapi::schemars::SchemaGenerator;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::views::discovery::Catalogue;
+use quilt_objects::views::openapi::{Format, PartWriters, write_built_in};
+use quilt_test_support::page;
 use serde_json::Value;
 
-#[derive(Default)]
-struct Definition {
-    own: String,
-    fields: HashMap<String, String>,
+use super::{Texts, describe};
+
+/// Types and their fields are described, whether they are served as such or only part of another type.
+#[test]
+fn types_are_described() {
+    let replicas = describe("io.k8s.api.apps.v1.DeploymentSpec", Some("replicas")).expect("described");
+    assert!(replicas.starts_with("Number of desired pods."), "{replicas}");
+    for definition in ["io.k8s.api.core.v1.PodSpec", "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"] {
+        assert!(describe(definition, None).is_some(), "{definition}");
+    }
+    assert_eq!(describe("no.such.Type", None), None);
 }
 
-static DEFINITIONS: LazyLock<HashMap<String, Definition>> = LazyLock::new(collect);
-
-/// The description of a definition, or of one of its fields, if it has one.
-pub(crate) fn describe(definition: &str, field: Option<&str>) -> Option<String> {
-    let known = DEFINITIONS.get(definition)?;
-    let text = field.map_or(Some(&known.own), |field| known.fields.get(field));
-    text.filter(|text| !text.is_empty()).cloned()
+#[test]
+fn every_served_definition_has_a_description() {
+    let all = Catalogue::from(registry());
+    let (mut paths, mut definitions) = (Vec::new(), Vec::new());
+    let mut part = PartWriters { paths: &mut paths, definitions: &mut definitions };
+    write_built_in(&all, all.kinds(), Format::V2, &describe, &mut part).expect("written");
+    let definitions = format!("{{{}}}", String::from_utf8(definitions).expect("text"));
+    let definitions: BTreeMap<String, Value> = serde_json::from_str(&definitions).expect("JSON");
+    let undescribed = definitions.iter().filter(|(_, definition)| definition.get("description").is_none());
+    assert_eq!(undescribed.map(|(name, _)| name).collect::<Vec<_>>(), Vec::<&String>::new());
+    assert!(definitions.len() > 500);
 }
 
-fn collect() -> HashMap<String, Definition> {
+#[test]
+fn the_texts_are_those_of_kubernetes() {
+    let json = serde_json::to_string_pretty(&collect_texts()).expect("maps of strings");
+    page::check("src/kube-api/src/kubernetes/descriptions/texts.json", &(json + "\n"));
+}
+
+fn collect_texts() -> Texts {
     let mut generator = SchemaGenerator::default();
     add_roots(&mut generator);
-    let text = |schema: &Value| schema.get("description").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let definition = |schema: &Value| {
-        let fields = schema.get("properties").and_then(Value::as_object).into_iter().flatten();
-        Definition { own: text(schema), fields: fields.map(|(name, field)| (name.clone(), text(field))).collect() }
-    };
-    generator.definitions().iter().map(|(name, schema)| (name.clone(), definition(schema))).collect()
+
+    let mut texts = Texts::new();
+    for (definition, schema) in generator.definitions() {
+        let fields = schema["properties"].as_object().into_iter().flatten();
+        for (name, part) in fields.chain([(&String::new(), schema)]) {
+            if let Some(text) = part["description"].as_str().filter(|text| !text.is_empty()) {
+                texts.entry(definition.clone()).or_default().insert(name.clone(), text.to_owned());
+            }
+        }
+    }
+    texts
 }
 
 /// Adds every type that is served, and with it the types of its fields.
@@ -115,40 +137,4 @@ fn add_roots(generator: &mut SchemaGenerator) {
         k8s_openapi::apimachinery::pkg::apis::meta::v1::Status,
         k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService,
     );
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use quilt_objects::kinds::registry::registry;
-    use quilt_objects::views::discovery::Catalogue;
-    use quilt_objects::views::openapi::{Format, PartWriters, write_built_in};
-    use serde_json::Value;
-
-    use super::describe;
-
-    /// Types and their fields are described, whether they are served as such or only part of another type.
-    #[test]
-    fn types_are_described() {
-        let replicas = describe("io.k8s.api.apps.v1.DeploymentSpec", Some("replicas")).expect("described");
-        assert!(replicas.starts_with("Number of desired pods."), "{replicas}");
-        for definition in ["io.k8s.api.core.v1.PodSpec", "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"] {
-            assert!(describe(definition, None).is_some(), "{definition}");
-        }
-        assert_eq!(describe("no.such.Type", None), None);
-    }
-
-    #[test]
-    fn every_served_definition_has_a_description() {
-        let all = Catalogue::from(registry());
-        let (mut paths, mut definitions) = (Vec::new(), Vec::new());
-        let mut part = PartWriters { paths: &mut paths, definitions: &mut definitions };
-        write_built_in(&all, all.kinds(), Format::V2, &describe, &mut part).expect("written");
-        let definitions = format!("{{{}}}", String::from_utf8(definitions).expect("text"));
-        let definitions: BTreeMap<String, Value> = serde_json::from_str(&definitions).expect("JSON");
-        let undescribed = definitions.iter().filter(|(_, definition)| definition.get("description").is_none());
-        assert_eq!(undescribed.map(|(name, _)| name).collect::<Vec<_>>(), Vec::<&String>::new());
-        assert!(definitions.len() > 500);
-    }
 }
