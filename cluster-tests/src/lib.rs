@@ -22,6 +22,7 @@ pub mod loopback;
 pub mod mutants;
 pub mod oracle;
 pub mod pages;
+pub mod panics;
 pub mod process;
 pub mod programs;
 pub mod proxy;

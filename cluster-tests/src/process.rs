@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::panics;
 use crate::wait::until;
 
 /// With this variable `quiltd` stops when its standard input ends, so that nothing survives a killed test.
@@ -200,10 +201,15 @@ impl Process {
 }
 
 impl Drop for Process {
+    #[expect(clippy::print_stderr, reason = "./scripts/test fails a test that prints a panic")]
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
             let _gone = child.kill();
             let _collected = child.wait();
+        }
+
+        if let Some(found) = panics::find(&self.log) {
+            eprint!("{found}");
         }
     }
 }

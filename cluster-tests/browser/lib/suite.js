@@ -1,7 +1,7 @@
 // The frame of a file of cases: its own control plane, and a Chromium that trusts the CA of that control plane.
 
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
+import { execFileSync, spawnSync } from 'node:child_process';
 import { mkdirSync, mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -34,6 +34,8 @@ export function setUp(flags, fill) {
   });
   after(async () => {
     await Promise.all([browser?.close(), plane.stop()]);
+    const panics = spawnSync('grep', ['-ra', '-A1', '--include=*.log', ' panicked at ', directory]);
+    assert.equal(panics.stdout.toString(), '', 'a process has panicked');
     if (keepsDirectory) console.error(`logs and screenshots are kept in ${directory}`);
     else rmSync(directory, { recursive: true, force: true, maxRetries: 10 });
   });

@@ -23,6 +23,7 @@ use super::verdict::Judging;
 use crate::cluster::{Cluster, Plan, ProxyPlan, RemovedData, Shape};
 use crate::fault::{Active, Blame, Fault, Proof, Service};
 use crate::oracle::{Counts, Promise, Violation};
+use crate::panics;
 use crate::process::Process;
 use crate::workload::{self, Endpoint, Kind, Load, Mix, Targets};
 
@@ -194,6 +195,9 @@ pub async fn run(
     };
     if let Err(error) = run.execute(&mut report, seed, directory.clone()).await {
         run.void.push(format!("{error:#}"));
+    }
+    if let Some(found) = panics::find(&directory) {
+        run.violations.push(Violation::new(Promise::G20, "no process panics", found));
     }
     report.took_ms = run.now_ms();
     if setting.soak.is_some() {

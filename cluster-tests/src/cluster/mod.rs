@@ -17,10 +17,10 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::binary;
 use crate::client::{Client, Credential};
 use crate::fault::shim::Shim;
 use crate::process::{Process, ProcessState};
+use crate::{binary, panics};
 use proxied::Proxies;
 pub use proxied::{Build, ProxyPlan, RemovedData};
 pub use standalone::{Standalone, free_address};
@@ -149,7 +149,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the test. Nothing of the cluster is kept.
+    /// Ends the test, which fails if a process has panicked. Otherwise nothing of the cluster is kept.
     pub fn passed(mut self) {
         self.has_passed = true;
     }
@@ -319,6 +319,7 @@ impl Drop for Cluster {
         self.supervisors.clear();
         self.replicas.clear();
         if self.has_passed {
+            panics::assert_none(&self.directory);
             let _left_behind = std::fs::remove_dir_all(&self.directory);
         } else if self.plan.directory.is_none() {
             eprintln!("the cluster's directory is kept: {}", self.directory.display());

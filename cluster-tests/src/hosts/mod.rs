@@ -20,8 +20,8 @@ use anyhow::{Context, Result, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
-use crate::binary;
 use crate::pages::{self, Page};
+use crate::{binary, panics};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/hosts/bin");
 
@@ -159,12 +159,25 @@ impl Hosts {
     pub async fn logs(&self, lines: u32) -> String {
         self.run(&format!("lines={lines}; {LOGS}")).await.unwrap_or_else(|error| format!("{error:#}"))
     }
+
+    /// Searches the logs of all hosts that still run.
+    fn find_panics(&self) -> String {
+        let mut roots = vec![PathBuf::from(format!("/proc/{}/root", self.pid))];
+        roots.extend((1..u8::MAX).filter_map(|n| self.root_of(n).ok()));
+
+        let directories = roots.iter().flat_map(|root| ["root", "tmp", "var/log"].map(|name| root.join(name)));
+        directories.filter_map(|directory| panics::find(&directory)).collect()
+    }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
+        let found = self.find_panics();
+
         // This closes its standard input first.
         let _ended = self.supervisor.wait();
+
+        assert!(found.is_empty() || std::thread::panicking(), "a process on a host has panicked:\n{found}");
     }
 }
 

@@ -1,7 +1,6 @@
 //! [`Task`]: the life of one cluster's runner on one replica. It loads the index, follows or leads with it, drops it when the
 //! cluster is idle, and waits for a reason to load it again.
 
-use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,14 +86,7 @@ pub(super) struct Task<R: ClusterRunner> {
 
 impl<R: ClusterRunner> Task<R> {
     /// Ends when the cluster is gone.
-    pub(super) async fn run(mut self, inbox: RunnerInbox<R::Message>, cause: Cause) {
-        if AssertUnwindSafe(self.cycle(inbox, cause)).catch_unwind().await.is_err() {
-            // A broken invariant: what the runner remembers cannot be trusted, and it must not end silently.
-            tracing::error!(runner = self.common.name, cluster = self.cluster, "runner panicked");
-        }
-    }
-
-    async fn cycle(&mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
+    pub(super) async fn run(mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
         let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
         let mut wake = Wake { cause, from: None, permit: None };
         if cause == Cause::Check {

@@ -25,7 +25,7 @@ pub(crate) fn random_u64() -> u64 {
 /// a thread each time, whose allocator has no cache yet.
 ///
 /// # Errors
-/// The work panicked, or the replica is stopping.
+/// The replica is stopping.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }

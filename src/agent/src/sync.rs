@@ -334,7 +334,7 @@ impl Sync {
         }
         let mut last = Vec::new();
         for (uid, ManagedPod { handle, .. }) in std::mem::take(&mut self.pods) {
-            let _panicked = handle.task.await;
+            let _ended = handle.task.await;
             let (assignment, seen) = (handle.assignment.borrow().clone(), handle.observed.borrow().clone());
             if self.session.is_removed() {
                 // Its cluster may be undeleted.

@@ -11,6 +11,41 @@ use quilt_host::options::Servers;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    abort_on_panic();
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
+}
+
+/// Makes every build end as a release does. With unwinding, a panic would end only its thread or task, and a replica would go
+/// on without it.
+fn abort_on_panic() {
+    let print_message = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print_message(panic);
+        std::process::abort();
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    const SIGABRT: i32 = 6;
+
+    #[test]
+    fn a_panic_of_any_thread_ends_the_process() {
+        if std::env::var_os("IS_CHILD_OF_TEST").is_some() {
+            super::abort_on_panic();
+            let _survived = std::thread::spawn(|| panic!("a planted bug")).join();
+            return;
+        }
+
+        let mut child = Command::new("sh");
+        child.args(["-c", r#"ulimit -c 0; exec "$0" --nocapture a_panic_of_any_thread"#]);
+        let output = child.arg(std::env::current_exe().unwrap()).env("IS_CHILD_OF_TEST", "1").output().unwrap();
+
+        assert_eq!(output.status.signal(), Some(SIGABRT), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("a planted bug"), "{output:?}");
+    }
 }

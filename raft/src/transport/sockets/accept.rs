@@ -175,7 +175,8 @@ mod tests {
         let threads = tokio::runtime::Runtime::new().expect("a runtime");
         let failing = threads.spawn(async { Err("no descriptor is left") });
         assert_eq!(outcome(ours.block_on(failing)), Err("no descriptor is left".into()));
-        let panicking = threads.spawn(async { panic!("a bug") as Result<(), String> });
+        // This unwinds without the message, which would fail the test.
+        let panicking = threads.spawn(async { std::panic::resume_unwind(Box::new("a bug")) as Result<(), String> });
         assert!(outcome(ours.block_on(panicking)).is_err());
         let serving = threads.spawn(std::future::pending::<Result<(), String>>());
         threads.shutdown_background();

@@ -64,7 +64,7 @@ impl Parsers {
 }
 
 impl Place {
-    /// Runs `work` there. Returns `None` when it panicked or the process is stopping. Dropping the future cancels it.
+    /// Runs `work` there. Returns `None` when the process is stopping. Dropping the future cancels it.
     pub async fn run<T: Send + 'static>(self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let Self::Apart { threads, turns } = self else { return Some(work.await) };
         // The threads take tasks in the order in which they become ready, so a turn begins before that.

@@ -71,7 +71,7 @@ impl Output {
         if let Some(finish) = self.finish.take() {
             let _task_ended = finish.send(());
         }
-        let _panicked = (&mut self.task).await;
+        let _ended = (&mut self.task).await;
     }
 }
 

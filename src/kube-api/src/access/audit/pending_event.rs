@@ -1,5 +1,5 @@
 //! [`PendingEvent`]: what becomes known about one request while it is served. When the last copy is dropped, the request is over
-//! and its event is recorded, also if the client has gone or the handler has panicked.
+//! and its event is recorded, also if the client has gone.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -27,7 +27,7 @@ pub(super) enum Stage {
     ResponseStarted,
     /// The response was sent, or will never be.
     ResponseComplete,
-    /// Accepted, as it is in every example of upstream; a panic is recorded as `ResponseComplete`.
+    /// Accepted, as it is in every example of upstream. No event has this stage, because a panic ends the process.
     Panic,
 }
 

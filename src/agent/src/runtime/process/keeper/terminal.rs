@@ -66,7 +66,7 @@ impl InTerminal {
         if let Some(group) = group {
             let _no_such_group = kill_process_group(group, Signal::KILL);
         }
-        let _panicked = self.output.join();
+        let _ended = self.output.join();
         Ok(status)
     }
 }
