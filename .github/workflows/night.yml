@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, instructions, packages, arm64]
+        part: [advisories, gate, cargo, newcomer, upgrade, long, simulation, chaos, fuzz, instructions, packages, arm64]
     steps:
       - uses: actions/checkout@v4
         with:

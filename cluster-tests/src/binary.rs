@@ -24,7 +24,7 @@ fn find_quiltd() -> Result<PathBuf> {
         ensure!(given.is_file(), "QUILTD_BIN names {}, which is no file", given.display());
         return Ok(given);
     }
-    built(&["--package", "quiltd"], "quiltd")
+    built("quiltd")
 }
 
 /// The library that injects faults of disks and clocks into a replica: `QUILTD_FAULT_SHIM`, or the one of this build,
@@ -35,7 +35,7 @@ pub fn shim() -> Result<PathBuf> {
         let found = match var_os("QUILTD_FAULT_SHIM").map(PathBuf::from) {
             Some(given) if given.is_file() => Ok(given),
             Some(given) => no_file(&given),
-            None => built(&["--package", "cluster-tests-shim"], "libquilt_fault_shim.so"),
+            None => built("libquilt_fault_shim.so"),
         };
         found.map_err(|error| format!("{error:#}"))
     });
@@ -54,24 +54,34 @@ pub fn example(name: &str) -> Result<PathBuf> {
             ensure!(given.is_file(), "QUILTD_EXAMPLES has no example {}", given.display());
             Ok(given)
         }
-        None => built(&["--package", "cluster-tests", "--example", name], &format!("examples/{name}")),
+        None => built(&format!("examples/{name}")),
     }
 }
 
-/// Builds `what` with cargo into the target directory of this test's own build.
-fn built(what: &[&str], file: &str) -> Result<PathBuf> {
+/// Returns a file in the target directory of this test's own build, after cargo has brought all programs up to date.
+fn built(file: &str) -> Result<PathBuf> {
     // target/<profile>/<program>, or target/<profile>/deps/<test>-<hash>
     let program = current_exe().context("the program does not know its own path")?;
     let place = program.parent().context("a program is in a directory")?;
     let below = place.ends_with("deps") || place.ends_with("examples");
     let profile = if below { place.parent() } else { Some(place) }.context("it is not in a target directory")?;
     let made = profile.join(file);
-    let name = profile.file_name().and_then(OsStr::to_str).unwrap_or("ci");
+    let name = profile.file_name().and_then(OsStr::to_str).unwrap_or("debug");
     // Cargo does nothing if it is up to date.
     let cargo = var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let status = Command::new(cargo)
-        .args(["build", "--quiet", "--locked"])
-        .args(what)
+    let mut cargo = Command::new(cargo);
+    // These describe the test. The build script of ring reads them, so everything above it would be built again.
+    for (variable, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
+            .iter()
+            .any(|start| variable.to_string_lossy().starts_with(start))
+        {
+            cargo.env_remove(variable);
+        }
+    }
+
+    let status = cargo
+        .args(["build", "--quiet", "--locked", "--workspace", "--lib", "--bins", "--examples"])
         .arg("--profile")
         .arg(if name == "debug" { "dev" } else { name })
         .arg("--target-dir")

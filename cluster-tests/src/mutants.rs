@@ -59,7 +59,7 @@ fn rejects_a_correct_history(name: &'static str, bug: OracleBug) -> Trial {
 pub fn crates(mut report: impl FnMut(&str)) -> Result<bool> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["test", "--quiet", "--locked", "--profile", "ci", "--lib"]);
+    command.args(["test", "--quiet", "--locked", "--lib"]);
     for name in CRATES {
         command.args(["--package", name]);
     }

@@ -24,7 +24,7 @@ use crate::pages::{self, Block, Page};
 use crate::process::{is_alive, signal};
 use crate::rules::{self, Awaits, Places, Step, Terminal};
 use crate::wait::LIMIT;
-use crate::{binary, loopback};
+use crate::{binary, loopback, panics};
 
 /// Far above what any block needs.
 const BLOCK_LIMIT: Duration = Duration::from_secs(240);
@@ -82,7 +82,12 @@ pub async fn follow(page: &Page) -> Result<Read> {
     let mut reader = Reader::start(page)?;
     let result = reader.blocks(page).await;
     let stopped = reader.stop().await;
-    match result.and(stopped) {
+    let without_panic = match panics::find(&reader.places.root) {
+        Some(found) => Err(anyhow!("a process has panicked:\n{found}")),
+        None => Ok(()),
+    };
+
+    match without_panic.and(result).and(stopped) {
         Ok(()) => Ok(Read {
             directory: reader.directory.take(),
             terminal_output: reader.terminal_output(),
@@ -366,7 +371,7 @@ fn program(path: &Path, text: &str) -> Result<()> {
 /// Lets the scripts of the clone find the programs that were built for these tests. Returns the clone, unless it was
 /// built elsewhere.
 fn prepare_build(root: &Path, quiltd: &Path, xtask: &Path, kubectl: &Path) -> Result<Option<PathBuf>> {
-    let target = quiltd.parent().filter(|profile| profile.ends_with("ci")).and_then(Path::parent);
+    let target = quiltd.parent().filter(|profile| profile.ends_with("debug")).and_then(Path::parent);
     let Some(target) = target.filter(|_| xtask.is_file()) else { return Ok(None) };
     std::fs::create_dir_all(root.join("build"))?;
     program(&root.join("build/cargo"), CARGO)?;

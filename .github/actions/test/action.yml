@@ -12,18 +12,20 @@ runs:
   steps:
     - uses: actions/cache@v4
       with:
-        path: ~/.cache/quiltd
+        path: |
+          ~/.cache/quiltd
+          target
         # Each kind of job builds other things.
-        key: quiltd-${{ runner.arch }}-${{ inputs.cache }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml') }}
+        key: build-${{ runner.arch }}-${{ inputs.cache }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml') }}
         restore-keys: |
-          quiltd-${{ runner.arch }}-${{ inputs.cache }}-
-          quiltd-${{ runner.arch }}-gate-
+          build-${{ runner.arch }}-${{ inputs.cache }}-
+          build-${{ runner.arch }}-gate-
     - shell: bash
       env:
         ARGUMENTS: ${{ inputs.arguments }}
       run: |
         # The cache is saved by the runner's own user, who cannot keep the owners and devices of an installed Debian.
-        trap 'sudo rm -rf ~/.cache/quiltd/debian; sudo chown -R "$USER" ~/.cache/quiltd' EXIT
+        trap 'sudo rm -rf ~/.cache/quiltd/debian; sudo chown -R "$USER" ~/.cache/quiltd target' EXIT
         sudo git config --system --add safe.directory "$PWD"
         read -ra arguments <<< "$ARGUMENTS"
-        sudo env "PATH=$PATH" "HOME=$HOME" CI=true ./scripts/test "${arguments[@]}"
+        sudo env "PATH=$PATH" "HOME=$HOME" CI=true ./scripts/test --strict "${arguments[@]}"

@@ -70,7 +70,13 @@ impl Shim {
         let root = root.canonicalize().with_context(|| format!("{} is not there", root.display()))?;
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(LENGTH as u64)?;
-        let shim = Self { shim: shim.to_owned(), file, path: path.to_owned(), root };
+
+        // LD_PRELOAD cannot name a path with a space, which that of the clone may have.
+        let link = path.with_extension("so");
+        let _absent = fs::remove_file(&link);
+        std::os::unix::fs::symlink(std::path::absolute(shim)?, &link)?;
+
+        let shim = Self { shim: link, file, path: path.to_owned(), root };
         shim.set(Word::SpaceLeft, UNLIMITED)?;
         for entry in files(&shim.root)? {
             shim.note_durable(entry.1.ino(), entry.1.len())?;

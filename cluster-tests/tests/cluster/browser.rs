@@ -35,6 +35,7 @@ macro_rules! cases {
         const FILES: &[&str] = &[$(concat!(stringify!($name), ".js")),*];
         $(
             #[test]
+            #[ignore = "needs browser, clients, kubectl"]
             fn $name() -> Result<()> {
                 run_node(&[concat!("cases/", stringify!($name), ".js")])
             }
@@ -74,6 +75,7 @@ fn every_file_of_cases_is_run() -> Result<()> {
 
 /// The modules of the console that need no browser.
 #[test]
+#[ignore = "needs browser, clients"]
 fn unit_tests() -> Result<()> {
     run_node(&["--test", "unit/*.test.js"])
 }

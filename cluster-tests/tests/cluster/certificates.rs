@@ -101,6 +101,7 @@ async fn expired_certificates_are_renewed() -> Result<()> {
 /// The CAs are replaced, and the first ones retired. The agent has taken the new ones by itself, so the log of its Pod can
 /// still be read.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn agents_follow_the_cas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     let (cli, kubectl) = (Cli::of(&cluster, 1)?, Kubectl::new(&cluster)?);

@@ -284,29 +284,36 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     Ok(())
 }
 
-/// Makes a test of each scenario.
+/// Makes a test of each scenario. The gate has each kind of fault, and the night has their further variants.
 macro_rules! scenario_tests {
-    ($($test:ident,)*) => {
+    (gate: [$($test:ident,)*], night: [$($variant:ident,)*],) => {
         mod scenario {
             $(#[tokio::test(flavor = "multi_thread")]
             async fn $test() -> anyhow::Result<()> {
                 super::pass(stringify!($test)).await
+            })*
+
+            $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "a further variant: ./scripts/test --long chaos::"]
+            async fn $variant() -> anyhow::Result<()> {
+                super::pass(stringify!($variant)).await
             })*
         }
     };
 }
 
 scenario_tests! {
-    calm, kill_leader, kill_majority, kill_all, kill_leader_quilt, kill_leader_rollout,
-    power_cut_all, power_cut_torn, power_cut_leader, power_cut_quilt,
-    pause_leader, pause_majority, pause_leader_rollout, restart_rolling, restart_all,
-    cut_leader, cut_to_leader, cut_from_leader, cut_bridge, cut_masks, cut_leader_rollout, outage_of_one,
-    outage_of_majority, address_changed, firewall_outbound,
-    links_slow, links_reset, links_half_closed, links_corrupt, clients_reset, clients_reset_quilt, clients_stalled,
-    clients_corrupt,
-    sync_fails_on_leader, sync_fails_on_follower, disk_full, disk_slow_leader, disk_stalls_leader, disk_sick_leader,
-    clock_jumps, clock_drifts, clock_frozen,
-    rot_in_state, rot_in_log, rot_in_logs, rot_in_logs_of_two, rot_in_states, rot_everywhere,
-    members_transfer, members_replaced, members_grow, members_join_full, members_demoted, members_abandoned,
-    absence, backups, pause_and_kill, cut_and_jump, slow_and_power_cut, rolling_under_loss,
+    gate: [
+        kill_leader, kill_all, kill_leader_quilt, kill_leader_rollout, power_cut_torn, pause_leader, restart_rolling,
+        cut_leader, cut_to_leader, cut_bridge, outage_of_one, outage_of_majority, address_changed, links_slow,
+        links_reset, links_corrupt, clients_reset, clients_stalled, sync_fails_on_leader, disk_full, disk_stalls_leader,
+        disk_sick_leader, clock_jumps, rot_in_state, rot_in_log, rot_in_logs_of_two, rot_everywhere, members_transfer,
+        members_replaced, members_join_full, members_abandoned, absence, backups, slow_and_power_cut,
+    ],
+    night: [
+        calm, kill_majority, power_cut_all, power_cut_leader, power_cut_quilt, pause_majority, pause_leader_rollout,
+        restart_all, cut_from_leader, cut_masks, cut_leader_rollout, firewall_outbound, links_half_closed,
+        clients_reset_quilt, clients_corrupt, sync_fails_on_follower, disk_slow_leader, clock_drifts, clock_frozen,
+        rot_in_logs, rot_in_states, members_grow, members_demoted, pause_and_kill, cut_and_jump, rolling_under_loss,
+    ],
 }

@@ -36,6 +36,7 @@ async fn define(kubectl: &Kubectl) -> Result<()> {
 /// An operator creates a ConfigMap for a custom object, updates it after the leader has died, and cleans up before its
 /// finalizer lets the object be deleted.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn an_operator_in_python() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let replica = follower(&cluster).await?;
@@ -76,6 +77,7 @@ async fn an_operator_in_python() -> Result<()> {
 /// Helm installs a chart with a definition, an object of its kind and a Deployment, then upgrades it, rolls it back and
 /// uninstalls it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients"]
 async fn helm_manages_a_chart_with_a_custom_kind() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     Programs::new(&cluster, &follower(&cluster).await?)?.run("python", &["chart.py"]).await?;
@@ -84,6 +86,7 @@ async fn helm_manages_a_chart_with_a_custom_kind() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn the_python_and_javascript_clients() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let replica = follower(&cluster).await?;
@@ -97,6 +100,7 @@ async fn the_python_and_javascript_clients() -> Result<()> {
 
 /// A tenant and an agent use a client that is generated from the document of a replica.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients"]
 async fn a_generated_client_of_the_quilt_api() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let replica = follower(&cluster).await?;
@@ -114,6 +118,7 @@ const CALLS_TIMEOUT: Duration = Duration::from_secs(570);
 
 /// Calls made from the document get no 5xx, and no status, header or field that it lacks.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients"]
 async fn answers_match_the_openapi_document() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let replica = cluster.replica(1)?;

@@ -6,6 +6,7 @@ use cluster_tests::kubectl::Kubectl;
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_runs_commands_and_copies_files() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (_, follower) = cluster.leader_and_follower().await?;

@@ -218,21 +218,25 @@ async fn replay(transcript: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_rolls_out_and_back() -> Result<()> {
     replay(ROLLOUTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_autoscales() -> Result<()> {
     replay(AUTOSCALING).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_runs_jobs() -> Result<()> {
     replay(JOBS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn the_scheduler_tells_the_reason_of_each_node() -> Result<()> {
     replay(REJECTIONS).await
 }

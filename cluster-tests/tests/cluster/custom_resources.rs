@@ -346,11 +346,13 @@ async fn replay(transcript: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_shows_custom_objects() -> Result<()> {
     replay(SHOWING).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_changes_custom_objects() -> Result<()> {
     replay(CHANGING).await
 }

@@ -18,6 +18,7 @@ async fn answers_are_the_recorded_ones_of_upstream() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
     let report = Box::pin(Comparison { root: root(), peer: Peer::Test, names: Vec::new() }.run()).await?;
     ensure!(!report.has_unwanted_differences(), "{report}");

@@ -122,6 +122,7 @@ pub(crate) const TO_THREE_HOSTS: [Step; 12] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn one_host_grows_to_three_and_is_lost() -> Result<()> {
     run(3, &TO_THREE_HOSTS).await
 }
@@ -241,6 +242,7 @@ pub(crate) const THE_MOVE: [Step; 11] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn an_application_moves_with_its_data() -> Result<()> {
     run(2, &THE_MOVE).await
 }

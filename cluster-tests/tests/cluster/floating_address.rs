@@ -85,6 +85,7 @@ const FAULTS: [(&str, &str, &str); 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, nodes"]
 async fn the_address_leaves_a_holder_that_fails() -> Result<()> {
     with_replicas(async |hosts| {
         hosts.run(&format!("{SET} 10.0.0.100; quiltd kubeconfig > vip.kubeconfig")).await?;
@@ -149,6 +150,7 @@ async fn restart_with(hosts: &Hosts, n: u8, capabilities: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, nodes"]
 async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
     with_replicas(async |hosts| {
         for (ip, code, why) in [
@@ -188,6 +190,7 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, nodes"]
 async fn the_page_works() -> Result<()> {
     let hosts = Hosts::start(4).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
@@ -196,7 +199,7 @@ async fn the_page_works() -> Result<()> {
 
 /// Prints the time from each fault until a new connection reaches another replica.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
+#[ignore = "a measurement; needs root, nodes"]
 async fn measure_the_move() -> Result<()> {
     with_replicas(async |hosts| {
         hosts.run(&format!("{SET} 10.0.0.100")).await?;

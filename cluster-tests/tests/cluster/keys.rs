@@ -67,6 +67,7 @@ fn check_not_written(dir: &Path, key: &str) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn the_page_works() -> Result<()> {
     let (pages, _) = pages::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
     reader::follow(pages.iter().find(|page| page.name == "docs/operate/keys.md").context("the page")?).await.map(drop)
@@ -363,7 +364,7 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
 
 /// Each rotation is interrupted three times, after more writes than the one before.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: ./scripts/test -- --run-ignored only rotations_survive_many_crashes"]
+#[ignore = "takes minutes: ./scripts/test --long rotations_survive_many_crashes"]
 async fn rotations_survive_many_crashes() -> Result<()> {
     let mut cluster = start(3).await?;
     let (admin, mut secrets) = (cluster.admin(1)?, 0);

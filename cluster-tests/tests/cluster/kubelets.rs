@@ -61,6 +61,7 @@ struct Plan {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn nginx_is_served_while_replicas_fail() -> Result<()> {
     let (faults, full_stop) = (&[KILLED, HUNG, CUT_OFF], Duration::from_secs(10));
     run(&Plan { faults, fault: Duration::ZERO, full_stop, afterwards: Duration::ZERO }).await
@@ -68,13 +69,14 @@ async fn nginx_is_served_while_replicas_fail() -> Result<()> {
 
 /// Every state outlasts the time after which a silent kubelet's node is not ready.
 #[tokio::test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "takes a quarter of an hour; needs root, nodes"]
 async fn nginx_is_served_through_long_outages() -> Result<()> {
     let (faults, minute) = (&[KILLED, HUNG, CUT_OFF, UNPLUGGED], Duration::from_secs(60));
     run(&Plan { faults, fault: minute, full_stop: 2 * minute, afterwards: minute }).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn hosts_leave_nothing_behind() -> Result<()> {
     let hosts = Hosts::start(1).await?;
     hosts.run_on(1, "systemctl start containerd; test ! -w /proc/sys/vm/swappiness").await?;

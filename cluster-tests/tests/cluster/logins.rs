@@ -42,6 +42,7 @@ async fn login(programs: &Programs, certificate: &Path, arguments: &[&str]) -> R
 /// The issuer is configured while the replicas run. Its users have the rights of their groups on every replica, also while it
 /// is down.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn users_log_in_with_oidc() -> Result<()> {
     let files = tempfile::tempdir()?;
     let configured = files.path().join("authentication.yaml");

@@ -100,6 +100,7 @@ fn check_surge(before: &[Value], events: &[Event], most: usize, least: usize) ->
 
 /// kubectl applies, waits, reads logs, scales, updates, cordons, drains and deletes, each time through another replica.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_runs_a_deployment() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;
@@ -296,6 +297,7 @@ fn runs(pods: &[Value]) -> BTreeMap<String, (String, u64)> {
 /// or applied twice, and clients of running replicas see no error. Pods continue to run, the new leader's controllers
 /// work, a watch on a follower misses nothing, and the killed replica returns.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn work_continues_when_the_leader_dies() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;

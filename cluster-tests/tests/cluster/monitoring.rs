@@ -53,6 +53,7 @@ pub(crate) async fn wait_for_lines(client: &Client, path: &str, patterns: &[&str
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nodes"]
 async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.wait_for_features().await?;
@@ -157,6 +158,7 @@ fn each_alert_has_its_runbook_in_the_manual() -> Result<()> {
 
 /// With the configuration of the page, Prometheus scrapes all replicas and nodes.
 #[tokio::test]
+#[ignore = "needs nodes, kubectl, curl"]
 async fn the_page_sets_up_prometheus() -> Result<()> {
     let text = read_page(MANUAL)?.replace("/usr/share/quiltd", &format!("{ROOT}/src/quiltd/monitoring"));
     let mut page = pages::read(MANUAL, &text.replace(": 15s", ": 2s")).0;

@@ -185,6 +185,7 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn clients_survive_the_loss_of_their_replica() -> Result<()> {
     let proxies = Some(ProxyPlan { clients: 1, ..ProxyPlan::default() });
     let mut cluster = Cluster::launch(Plan { proxies, ..Plan::default() }).await?;
@@ -223,6 +224,7 @@ fn proxy_environment(server: SocketAddr) -> Result<Vec<u8>> {
 /// Every kind of user gets a kubeconfig. Clients that start at the same time share one proxy, which has no credential,
 /// stays for a watch, and stops afterwards. A port that is taken gives an error that says what to do.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let user = User::of(&cluster)?;
@@ -273,6 +275,7 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
 /// Two Jobs finish after the backup, and one of them is deleted. After the restore both are complete, and neither has
 /// run again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn agents_report_anew_after_a_restore() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     let user = User::of(&cluster)?;

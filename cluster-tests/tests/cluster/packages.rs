@@ -39,6 +39,7 @@ fn read_install_page() -> Result<Page> {
 }
 
 #[test]
+#[ignore = "needs clone, dpkg-deb, openssl"]
 fn the_packages_are_complete_and_reproducible() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let expect = |script: &str, expected: &str| expect_output(directory.path(), script, expected);
@@ -104,12 +105,14 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     )
 }
 
-/// `cargo install --git` does not read that file, and would build another program. The wrapper changes only tests.
+/// `cargo install --git` does not read that file, and would build another program. The wrapper changes only tests, and
+/// without the last variable `librocksdb-sys` compiles the same RocksDB itself.
 #[test]
 fn the_configuration_of_cargo_has_no_build_settings() -> Result<()> {
     expect_output(
         Path::new(SOURCES),
         "grep -v '^#' .cargo/config.toml",
-        "[alias]\nxtask = …\n[build]\nrustc-wrapper = \"scripts/rustc\"\n[env]\nPROPTEST_RNG_SEED = …",
+        "[alias]\nxtask = …\n[build]\nrustc-wrapper = \"scripts/rustc\"\n[env]\nPROPTEST_RNG_SEED = …\n\
+         ROCKSDB_LIB_DIR = \"provided-by-quilt-build\"",
     )
 }

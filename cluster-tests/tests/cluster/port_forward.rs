@@ -37,6 +37,7 @@ impl Forward {
 /// A server in a Pod is reached through a follower, over SPDY and over SPDY in a WebSocket, by many connections at a time.
 /// A server outside of the Pod is not. Then commands run over SPDY, and a container joins the Pod.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn kubectl_reaches_into_a_pod() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (_, follower) = cluster.leader_and_follower().await?;

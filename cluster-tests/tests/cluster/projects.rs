@@ -104,6 +104,7 @@ async fn objects(kubectl: &Kubectl, kinds: &str) -> Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn projects_are_installed_updated_and_deleted() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;

@@ -58,6 +58,7 @@ async fn wait_for_voters(client: &Client, expected: &[u64]) -> Result<()> {
 /// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones. The CA, the
 /// admin key, the Secrets, a service account's token, the shared name and the agent work as before.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     cluster.wait_for_features().await?;

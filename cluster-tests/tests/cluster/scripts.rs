@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 /// What every machine has, as far as the scripts use it.
-const USUAL: &[&str] = &["bash", "env", "dirname", "sed", "cat", "head", "cut", "mkdir", "find", "rm"];
+const USUAL: &[&str] = &["bash", "env", "dirname", "sed", "cat", "head", "cut", "mkdir"];
 
 /// A machine with these programs on its `PATH`.
 struct Machine {
@@ -58,6 +58,7 @@ impl Machine {
             .env("HOME", self.path("home"))
             // It is looked for outside the `PATH`.
             .env("LIBCLANG_PATH", "/usr/lib")
+            .env("CARGO_TARGET_DIR", self.path("target"))
             .env("LOG", self.path("log"))
             .stdin(Stdio::null())
             .output()
@@ -83,10 +84,9 @@ fn an_ordinary_user_gets_one_command() -> Result<()> {
     let asks_for_a_password = r#"[ "$1" = --non-interactive ] && exit 1; echo "sudo $*" >> "$LOG""#;
     for machine in [Machine::bare()?, Machine::bare()?.with("sudo", asks_for_a_password)?] {
         for (script, arguments) in [("dev", ["--yes"].as_slice()), ("dev", &[]), ("test", &["--yes"]), ("test", &[])] {
-            let packages = if script == "test" { format!("{PACKAGES} python3-venv") } else { PACKAGES.to_owned() };
             let expected = format!(
-                "This machine lacks: {packages}. As root, run: apt-get update && apt-get install --yes \
-                 --no-install-recommends {packages}\n"
+                "This machine lacks: {PACKAGES}. As root, run: apt-get update && apt-get install --yes \
+                 --no-install-recommends {PACKAGES}\n"
             );
             let output = machine.run(script, arguments)?;
             ensure!(output.status.code() == Some(2) && stderr(&output) == expected, "{script}: {output:?}");
@@ -106,18 +106,26 @@ fn flags(help: &str) -> BTreeSet<String> {
 #[test]
 fn help_needs_no_build() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
-    for (script, flag) in [("dev", "--help"), ("dev", "-h"), ("test", "--help")] {
+    for (script, flag) in [("dev", "--help"), ("dev", "-h"), ("test", "--help"), ("chaos", "--help"), ("fuzz", "-h")] {
         let output = machine.run(script, &["--yes", flag])?;
         ensure!(output.status.success() && output.stderr.is_empty(), "{script}: {output:?}");
         ensure!(String::from_utf8(output.stdout)?.contains(&format!("./scripts/{script} [--yes]")), "{script}");
     }
+    for script in ["bench", "first-hour", "vm"] {
+        let output = machine.run(script, &["--help"])?;
+        ensure!(output.status.success(), "{script}: {output:?}");
+        ensure!(String::from_utf8(output.stdout)?.contains(&format!("scripts/{script}")), "{script}");
+    }
     ensure!(machine.installed().is_empty(), "it did: {}", machine.installed());
 
-    let script = String::from_utf8(machine.run("dev", &["--help"])?.stdout)?;
-    let quiltd = Command::new(cluster_tests::binary::quiltd()?).args(["dev", "--help"]).output()?;
-    let mut expected = flags(&String::from_utf8(quiltd.stdout)?);
-    expected.insert("--yes".to_owned());
-    ensure!(flags(&script) == expected, "{:?} and {expected:?}", flags(&script));
+    let dev = Command::new(cluster_tests::binary::quiltd()?).args(["dev", "--help"]).output()?;
+    let chaos = Command::new(env!("CARGO_BIN_EXE_chaos")).arg("-h").output()?;
+    for (script, program) in [("dev", dev), ("chaos", chaos)] {
+        let help = String::from_utf8(machine.run(script, &["--help"])?.stdout)?;
+        let mut expected = flags(&String::from_utf8(program.stdout)?);
+        expected.insert("--yes".to_owned());
+        ensure!(flags(&help) == expected, "{:?} and {expected:?}", flags(&help));
+    }
     Ok(())
 }
 
@@ -177,23 +185,27 @@ fn other_systems_get_a_list_of_packages() -> Result<()> {
     Ok(())
 }
 
-/// Build results of another clone are discarded, those of this clone and of dependencies stay.
+/// The quick form asks for nothing but compilers, and the full form goes on without the rest.
 #[test]
-fn results_of_another_clone_are_discarded() -> Result<()> {
-    let clone = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
-    let machine = Machine::with_compilers()?;
-    let target = machine.path("home/.cache/quiltd/target");
-    let built = target.join("ci/.fingerprint");
-    let names = ["quiltd-0123", "quilt-state-4567", "xtask-89ab", "serde-cdef"];
-    let there = || names.map(|name| built.join(name).exists());
-    for (of, stays) in [("/elsewhere", [false, false, false, true]), (clone.to_str().context("text")?, [true; 4])] {
-        for name in names {
-            std::fs::create_dir_all(built.join(name))?;
-        }
-        std::fs::write(target.join("clone"), format!("{of}\n"))?;
-        let output = machine.run("test", &[])?;
-        ensure!(output.status.success() && there() == stays, "of {of}: {:?}: {output:?}", there());
-        ensure!(std::fs::read_to_string(target.join("clone"))? == format!("{}\n", clone.display()), "of {of}");
+fn programs_of_tests_are_optional() -> Result<()> {
+    let machine = Machine::with_compilers()?.with("python3", "exit 1")?;
+    for (arguments, is_offered) in [([].as_slice(), false), (&["--all"], true)] {
+        let output = machine.run("test", arguments)?;
+        ensure!(output.status.success(), "{output:?}");
+        ensure!(stderr(&output).contains("python3-venv") == is_offered, "{output:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_first_build_needs_free_space() -> Result<()> {
+    let machine = Machine::with_compilers()?.with("stat", "echo '500000 * 4096'")?;
+    let refused = machine.run("dev", &[])?;
+    ensure!(refused.status.code() == Some(2), "{refused:?}");
+    ensure!(stderr(&refused).contains("has only 2 GB free"), "{refused:?}");
+
+    std::fs::create_dir(machine.path("target/debug"))?;
+    let later = machine.run("dev", &[])?;
+    ensure!(later.status.success(), "{later:?}");
     Ok(())
 }

@@ -41,6 +41,7 @@ async fn counted(cluster: &Cluster, id: u16, more_than: u64) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients, kubectl"]
 async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (leader, follower) = cluster.leader_and_follower().await?;

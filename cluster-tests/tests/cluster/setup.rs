@@ -18,6 +18,7 @@ async fn run(scripts: &[&str]) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn setup_can_be_repeated_and_refuses_what_would_do_harm() -> Result<()> {
     let script = r#"server='quiltd setup server' agent='quiltd setup agent'
         pid=$(< ../hosts/1/run/quiltd.pid)
@@ -54,6 +55,7 @@ async fn setup_can_be_repeated_and_refuses_what_would_do_harm() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn a_login_loses_no_credential() -> Result<()> {
     let script = r#"mkdir ~/.kube; ln -s "$PWD/own" ~/.kube/config
         printf '%s\r\n' "$tokens" | iconv -t UTF-16 > tokens.txt
@@ -73,6 +75,7 @@ async fn a_login_loses_no_credential() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn a_login_outlives_the_replica_of_its_token() -> Result<()> {
     run(&["ssh -n root@10.0.0.1 systemctl stop quiltd; rm -r ~/.local/state
         kubectl get namespace shop; quiltd node list | grep host-4"])
@@ -80,6 +83,7 @@ async fn a_login_outlives_the_replica_of_its_token() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn later_sources_override_earlier_ones() -> Result<()> {
     run(&[r#"mkdir c.d
         printf '\xef\xbb\xbfid: 1\r\nname: [a, b]\r\nlog_keep: 1 MiB\r\nkvApi: Yes\r\n' > c.yaml
@@ -105,6 +109,7 @@ async fn later_sources_override_earlier_ones() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn a_reload_applies_the_log_level_and_survives_a_wrong_file() -> Result<()> {
     let script = r#"reload() {
             ssh root@10.0.0.1 'cat > /etc/quiltd/config.yaml; systemctl reload quiltd' <<< "$1"
@@ -119,6 +124,7 @@ async fn a_reload_applies_the_log_level_and_survives_a_wrong_file() -> Result<()
 
 /// A service could not open the files that root has written.
 #[tokio::test]
+#[ignore = "needs root, kubectl"]
 async fn commands_of_root_leave_the_data_to_its_owner() -> Result<()> {
     anyhow::ensure!(rustix::process::geteuid().is_root(), "this test changes the owner of files, which needs root");
     let script = r#"ssh -n root@10.0.0.1 'systemctl stop quiltd

@@ -34,6 +34,7 @@ pub(crate) async fn wait_for_name(ca: &Path, address: &str, name: &str, accepted
 
 /// A running replica gets a name and loses it again; one that joins has it from its first answer on.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn a_name_is_set_and_removed() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     cluster.wait_for_features().await?;
@@ -77,6 +78,7 @@ async fn a_name_is_set_and_removed() -> Result<()> {
 /// `init --name` reaches the state, and so a replica that is restored from a backup. `server --name` counts at every
 /// start, and only for that replica.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn the_names_of_init_are_shared() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (dir, listen, peer) = (directory.path(), free_address(1)?, free_address(1)?);

@@ -80,6 +80,7 @@ fn check_has_none(name: &str, text: &str, secrets: &[String]) -> Result<()> {
 /// At the most verbose level that can be set at run time, neither the archive nor the log has a secret. Libraries that
 /// the configuration names write their details only to the log.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn the_archive_has_no_secrets() -> Result<()> {
     let arguments = vec!["--log=info,h2::codec=debug".to_owned()];
     let cluster =
@@ -170,6 +171,7 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubectl"]
 async fn the_page_works() -> Result<()> {
     reader::follow(&pages::load(pages::BUG_REPORT)?).await.map(drop)
 }

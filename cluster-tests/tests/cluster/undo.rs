@@ -198,6 +198,7 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_page_brings_an_application_back() -> Result<()> {
     let hosts = Hosts::start(0).await?;
     if let Err(error) = hosts.follow(&rules::on_hosts(pages::load(pages::DELETED_NAMESPACE)?)).await {

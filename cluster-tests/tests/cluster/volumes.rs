@@ -40,6 +40,7 @@ async fn has_run(kubectl: &Kubectl, times: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn a_stateful_set_keeps_its_data() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;

@@ -3,9 +3,10 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use quilt_build::command;
 
+use crate::conda;
 use crate::workspace::Workspace;
-use crate::{conda, debian};
 
 const CARGO_DENY: &str = "cargo-deny==0.19.0";
 
@@ -20,7 +21,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// An old copy of the database would miss the advisories that matter most, so none is used.
 fn check(deny: impl Fn() -> Command) -> Result<()> {
-    debian::run(deny().args(["fetch", "db"]))
+    command::run(deny().args(["fetch", "db"]))
         .context("NOT CHECKED: the database of advisories cannot be reached; run this again with a network")?;
     let status = deny().args(["--locked", "check", "--disable-fetch", "advisories"]).status();
     ensure!(

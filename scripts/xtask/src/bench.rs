@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use quilt_build::target::Target;
 
+use crate::runner::check;
 use crate::workspace::Workspace;
 use crate::{compare, debian, nodes, rocksdb};
 
@@ -53,13 +55,13 @@ const PROFILE: &str = "release";
 
 pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     let (subcommand, Args { arguments }) = bench.subcommand();
-    let library = rocksdb::ensure(workspace)?;
+    let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
     let dir = workspace.target_directory.join(PROFILE);
     if !dir.join("quiltd").exists() {
         eprintln!("Building quiltd and the benchmark with profile {PROFILE}: about 20 minutes the first time");
     }
     let targets = ["--package=quiltd", "--package=cluster-tests", "--bin=quiltd", "--example=bench"];
-    rocksdb::build_with(workspace, &library, &[&["--profile", PROFILE], &targets[..]].concat())?;
+    check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).envs(library))?;
     let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
     benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);

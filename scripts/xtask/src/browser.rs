@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use quilt_build::cache;
+use quilt_build::command::run;
 
-use crate::debian::{self, run};
+use crate::debian;
+use crate::javascript;
 use crate::workspace::Workspace;
-use crate::{cache, javascript};
 
 /// The environment variable with the directory of `chromium`, `certutil` and `isolated`.
 pub(crate) const VARIABLE: &str = "QUILTD_BROWSER";
@@ -46,7 +48,7 @@ exec "$busybox" unshare -n /bin/sh -c '"$0" ip link set lo up && exec "$@"' "$bu
 /// Also installs the npm packages that drive it. Returns the directory of the programs.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     javascript::ensure(workspace)?;
-    let dir = std::path::absolute(cache::dir()?)?.join("browser");
+    let dir = cache::dir()?.join("browser");
     let installed = dir.join("installed");
     let wanted = format!("{} {PACKAGES:?} {} {FONTS} {ISOLATED}", debian::RELEASE, dir.display());
     let _lock = cache::lock("browser")?;

@@ -2,12 +2,11 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::runner::check;
 use crate::workspace::Workspace;
-use crate::{features, rocksdb};
 
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
@@ -18,22 +17,21 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()> {
-    let library = rocksdb::ensure(workspace)?;
-    let dir = workspace.target_directory.join("ci");
-    if !dir.join("quiltd").exists() {
-        eprintln!("Building quiltd and the chaos tests: about 5 minutes the first time");
+    let program = workspace.locate_built("chaos");
+    if !program.exists() {
+        eprintln!("Building the chaos tests: about 2 minutes the first time, if quiltd is built");
     }
-    let mut build = vec!["--profile=ci", "--bins", "--lib", features::PACKAGE];
-    build.extend(["--package=quiltd", "--package=cluster-tests", "--package=cluster-tests-shim"]);
+
+    let mut targets = vec!["--bin=quiltd", "--bin=chaos"];
     if arguments.iter().any(|argument| ["--simulate", "--mutants", "--museum"].iter().any(|flag| argument == flag)) {
-        build.push("--package=simulation");
+        targets.push("--bin=simulate");
     }
-    rocksdb::build_with(workspace, &library, &build)?;
-    let program = dir.join("chaos");
-    let mut chaos = Command::new(&program);
-    // `--mutants` runs tests of the crates with cargo.
-    rocksdb::link(&mut chaos, &library);
-    chaos.env("QUILTD_BIN", dir.join("quiltd"));
-    chaos.env("QUILTD_FAULT_SHIM", dir.join("libquilt_fault_shim.so"));
+    workspace.build(&targets)?;
+    check(workspace.cargo().args(["build", "--locked", "--package=cluster-tests-shim"]))?;
+
+    let mut chaos = workspace.command(&program);
+    chaos.current_dir(".");
+    chaos.env("QUILTD_BIN", workspace.locate_built("quiltd"));
+    chaos.env("QUILTD_FAULT_SHIM", workspace.locate_built("libquilt_fault_shim.so"));
     Err(chaos.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
 }

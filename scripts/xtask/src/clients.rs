@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use quilt_build::cache;
 
+use crate::conda;
 use crate::workspace::Workspace;
-use crate::{cache, conda};
 
 /// The environment variable with the directory of the clients.
 pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
@@ -26,7 +27,7 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         lists.extend(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
     }
     // The copy of the lists that were installed last shows whether they are those of this clone.
-    let dir = std::path::absolute(cache::dir()?)?.join("clients");
+    let dir = cache::dir()?.join("clients");
     let installed = dir.join("installed");
     let _lock = cache::lock("clients")?;
     if std::fs::read(&installed).is_ok_and(|installed| installed == lists) {

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::Workspace;
-use crate::{conda, features, nodes, rocksdb};
+use crate::{conda, nodes};
 
 const PACKAGES: [&str; 2] = ["kubernetes-server==1.34.3", "etcd==3.4.16"];
 
@@ -21,13 +21,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()> {
-    let library = rocksdb::ensure(workspace)?;
-    let build = ["--profile=ci", "--package=quiltd", "--package=cluster-tests", "--bin=quiltd", "--example=compare"];
-    rocksdb::build_with(workspace, &library, &[&build[..], &[features::PACKAGE]].concat())?;
-    let dir = workspace.target_directory.join("ci");
-    let program = dir.join("examples/compare");
+    workspace.build(&["--bin=quiltd", "--example=compare"])?;
+    let program = workspace.locate_built("examples/compare");
     let mut comparison = Command::new(&program);
-    comparison.env("QUILTD_BIN", dir.join("quiltd"));
+    comparison.env("QUILTD_BIN", workspace.locate_built("quiltd"));
     let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
     if has("--node") {
         comparison.env(nodes::VARIABLE, nodes::ensure()?);

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-
-use crate::cache;
-use crate::debian::run;
+use quilt_build::cache;
+use quilt_build::command::run;
 
 /// The conda project's library, for machines without micromamba.
 const RATTLER: &str = "py-rattler==0.28.0";
@@ -24,7 +23,7 @@ asyncio.run(install(pathlib.Path(sys.argv[1]), sys.argv[2:]))
 
 /// Keeps the packages in the entry `name` of the cache. Returns the directory of their programs.
 pub(crate) fn ensure(name: &str, packages: &[&str]) -> Result<PathBuf> {
-    let dir = std::path::absolute(cache::dir()?)?.join(name);
+    let dir = cache::dir()?.join(name);
     let (programs, installed, wanted) = (dir.join("prefix/bin"), dir.join("installed"), packages.join(" "));
     let _lock = cache::lock(name)?;
     if programs.is_dir() && std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::workspace::Workspace;
-use crate::{features, nodes, rocksdb, runner};
+use crate::{nodes, runner};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -89,12 +89,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 fn build_quiltd() -> Result<PathBuf> {
     let workspace = Workspace::load()?;
-    rocksdb::build_with(
-        &workspace,
-        &rocksdb::ensure(&workspace)?,
-        &["--profile=ci", "--package=quiltd", features::PACKAGE],
-    )?;
-    Ok(workspace.target_directory.join("ci/quiltd"))
+    workspace.build(&["--bin=quiltd"])?;
+    Ok(workspace.locate_built("quiltd"))
 }
 
 /// Returns whether each test has passed.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-
-use crate::cache;
+use quilt_build::cache;
+use quilt_build::command::run;
 
 /// The first release with packages that are new enough.
 pub(crate) const RELEASE: &str = "trixie";
@@ -61,6 +61,8 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
         set("Dir::State::status", "status"),
         set("Dir::Cache", "."),
         set("Dir::Cache::archives", "archives"),
+        // A firewall may drop packets instead of refusing them.
+        "Acquire::http::Timeout=20".to_owned(),
         // Do not download descriptions and icons.
         "Acquire::Languages=none".to_owned(),
         "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
@@ -95,15 +97,4 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
 fn user() -> String {
     let output = Command::new("id").arg("-un").output();
     output.map_or_else(|_| "root".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Runs a command, and shows its messages only if it fails.
-pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    // Captured, because standard output is only for the path that `cargo xtask kubectl` prints.
-    let output = command.output().with_context(|| format!("cannot run {name}"))?;
-    if !output.status.success() {
-        bail!("{name} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(())
 }

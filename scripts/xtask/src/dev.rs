@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::Workspace;
-use crate::{features, kubectl, rocksdb};
+use crate::{kubectl, rocksdb};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -20,7 +20,7 @@ pub(crate) struct Args {
 
 /// Replaces this process by `quiltd dev`, so that it receives signals.
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
-    let binary = workspace.target_directory.join("ci/quiltd");
+    let binary = workspace.locate_built("quiltd");
     // Step 1 was the build of this program.
     let first = !binary.exists();
     let step = |number: u32, name: &str| {
@@ -29,9 +29,9 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         }
     };
     step(2, "RocksDB");
-    let library = rocksdb::ensure(workspace)?;
+    rocksdb::prepare(workspace)?;
     step(3, "quiltd");
-    rocksdb::build_with(workspace, &library, &["--profile=ci", "--package=quiltd", features::PACKAGE])?;
+    workspace.build(&["--bin=quiltd"])?;
     link(workspace, &binary)?;
     step(4, "kubectl");
     let mut dev = Command::new(&binary);
@@ -44,11 +44,10 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     Err(error).with_context(|| format!("cannot start {}", binary.display()))
 }
 
-/// Links the binary to `target/ci/quiltd`, where the documentation expects it, even if cargo has another target
-/// directory.
+/// Links the binary to `target/ci/quiltd`, where scripts that were written for release 0.4.0 expect it.
 fn link(workspace: &Workspace, binary: &Path) -> Result<()> {
     let link = workspace.workspace_root.join("target/ci/quiltd");
-    if link == binary || std::fs::read_link(&link).is_ok_and(|target| target == binary) {
+    if std::fs::read_link(&link).is_ok_and(|target| target == binary) {
         return Ok(());
     }
     if let Some(dir) = link.parent() {

@@ -16,7 +16,8 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("quilt-state", &["quilt-proto"]),
     ("quilt-durable", &[]),
-    ("quilt-storage", &["quilt-proto", "quilt-durable", "quilt-state"]),
+    ("quilt-build", &[]),
+    ("quilt-storage", &["quilt-build", "quilt-proto", "quilt-durable", "quilt-state"]),
     ("quilt-raft", &["quilt-tls", "quilt-proto", "quilt-state", "quilt-storage"]),
     ("quilt-values", &["quilt-proto"]),
     ("quilt-objects", &["quilt-proto", "quilt-values"]),
@@ -108,7 +109,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("cluster-tests-shim", &[]),
     (TEST_SUPPORT, &[]),
     (features::CRATE, &[]),
-    ("xtask", &["quilt-proto", "quilt-objects"]),
+    ("xtask", &["quilt-build", "quilt-proto", "quilt-objects"]),
 ];
 
 /// Crates that the tests of a crate may depend on besides.

@@ -14,8 +14,9 @@ pub(crate) const PACKAGE: &str = "--package=quilt-features";
 /// Optional features that the gate checks and tests too.
 pub(crate) const OPTIONAL: &str = "--features=xtask/kinds";
 
-/// Crates that have no tests of their own, or no dependencies.
-const WITHOUT: [&str; 4] = [CRATE, "base2histogram", "cluster-tests-shim", "quilt-raft-simulated"];
+/// Crates that have no tests of their own, or no dependencies. Through `quilt-build` the features would reach all build
+/// scripts.
+const WITHOUT: [&str; 5] = [CRATE, "quilt-build", "base2histogram", "cluster-tests-shim", "quilt-raft-simulated"];
 
 pub(crate) fn check(workspace: &Workspace) -> Result<Vec<String>> {
     let (all, unified) = (list_features(workspace, &["--workspace", OPTIONAL])?, list_features(workspace, &[PACKAGE])?);

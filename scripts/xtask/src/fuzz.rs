@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use quilt_build::cache;
 
+use crate::rocksdb;
 use crate::workspace::Workspace;
-use crate::{cache, rocksdb};
 
 /// Stands for the property tests among the targets.
 const PROPERTIES: &str = "properties";
@@ -52,13 +53,14 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
 }
 
 fn build(workspace: &Workspace) -> Result<PathBuf> {
+    rocksdb::prepare(workspace)?;
     let mut cargo = workspace.cargo();
-    cargo.args(["build", "--locked", "--profile", "ci", "--workspace", "--example", "libfuzzer"]);
-    cargo.args(["--features", "xtask/kinds,quilt-fuzz/libfuzzer"]);
+    cargo.args(["build", "--locked", "--workspace", "--example", "libfuzzer"]);
+    cargo.args(["--features", "quilt-fuzz/libfuzzer"]);
     cargo.env("RUSTC_WORKSPACE_WRAPPER", workspace.workspace_root.join("cluster-tests/fuzz/instrument"));
-    let status = rocksdb::link(&mut cargo, &rocksdb::ensure(workspace)?).status().context("cannot run cargo build")?;
+    let status = cargo.status().context("cannot run cargo build")?;
     ensure!(status.success(), "the build failed; the compiler's message is above");
-    Ok(workspace.target_directory.join("ci/examples/libfuzzer"))
+    Ok(workspace.locate_built("examples/libfuzzer"))
 }
 
 /// Adds the seeds to the corpus of each target, and returns the names of the targets.

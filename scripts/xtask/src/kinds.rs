@@ -50,6 +50,6 @@ pub(crate) fn run(workspace: &Workspace, _args: &Args) -> Result<()> {
     let mut cargo = workspace.cargo();
     // Arguments may be relative paths.
     cargo.current_dir(std::env::current_dir().context("cannot determine the current directory")?);
-    cargo.args(["run", "--locked", "--quiet", "--profile", "ci", "--package", "xtask", "--features", "kinds", "--"]);
+    cargo.args(["run", "--locked", "--quiet", "--package", "xtask", "--features", "kinds", "--"]);
     Err(cargo.args(std::env::args_os().skip(1)).exec()).context("cannot run cargo")
 }

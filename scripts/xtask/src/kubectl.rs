@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use quilt_build::cache;
+use quilt_build::package::PinnedFile;
 use serde::Deserialize;
 
 use crate::debian;
@@ -15,6 +17,13 @@ const MINOR_MIN: u64 = 32;
 /// The variable with the path of the kubectl for the tests.
 pub(crate) const VARIABLE: &str = "QUILTD_KUBECTL";
 
+/// The kubectl for machines that lack apt or Debian's keys, as Ubuntu does.
+const PINNED: PinnedFile = PinnedFile {
+    package: "linux-64/kubernetes-client-1.34.3-h6950dcc_0.conda",
+    sha256: "1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e",
+    file: "bin/kubectl",
+};
+
 pub(crate) fn ensure() -> Result<PathBuf> {
     if let Some(given) = var_os(VARIABLE).map(PathBuf::from) {
         return match minor(&given) {
@@ -23,19 +32,35 @@ pub(crate) fn ensure() -> Result<PathBuf> {
             None => bail!("{VARIABLE} is {}, which is not a working kubectl", given.display()),
         };
     }
+
+    // A second download would remove the kubectl that the first has returned.
+    let _lock = cache::lock("kubectl-search")?;
     let on_path = var_os("PATH").map(|path| std::env::split_paths(&path).map(|dir| dir.join("kubectl")).collect());
     let mut candidates: Vec<PathBuf> = on_path.unwrap_or_default();
     candidates.push(debian::directory("kubectl")?.join("usr/bin/kubectl"));
+    let pinned = cache::dir()?.join("kubectl-conda");
+    candidates.push(pinned.join(PINNED.file));
     if let Some(found) = candidates.into_iter().find(|path| minor(path).is_some_and(|found| found >= MINOR_MIN)) {
         return Ok(found);
     }
-    let fetched = debian::fetch("kubectl").with_context(|| {
+
+    let downloaded = download(&pinned).with_context(|| {
         format!("no kubectl 1.{MINOR_MIN} or later found: install one, or set {VARIABLE} to its path")
     })?;
-    let fetched = fetched.join("usr/bin/kubectl");
-    match minor(&fetched) {
-        Some(found) if found >= MINOR_MIN => Ok(fetched),
-        found => bail!("the kubectl of Debian {} is not 1.{MINOR_MIN} or later: {found:?}", debian::RELEASE),
+    match minor(&downloaded) {
+        Some(found) if found >= MINOR_MIN => Ok(downloaded),
+        found => bail!("{} is not kubectl 1.{MINOR_MIN} or later: {found:?}", downloaded.display()),
+    }
+}
+
+/// Takes Debian's kubectl, or else downloads [`PINNED`] into `pinned`.
+fn download(pinned: &Path) -> Result<PathBuf> {
+    match debian::fetch("kubectl") {
+        Ok(root) => Ok(root.join("usr/bin/kubectl")),
+        Err(error) if cfg!(target_arch = "x86_64") => {
+            PINNED.download(pinned).with_context(|| format!("{error:#}; conda-forge failed too"))
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -8,7 +8,7 @@
 mod advisories;
 mod bench;
 mod browser;
-mod cache;
+mod catalogue;
 mod chaos;
 mod ci;
 mod citations;
@@ -29,12 +29,15 @@ mod kinds;
 mod kubectl;
 mod licences;
 mod manual;
+mod needs;
+mod newcomer;
 mod nightly;
 mod nodes;
+mod plain_runner;
 mod rocksdb;
 mod runner;
 mod suites;
-mod target;
+mod supervisor;
 mod tidy;
 mod timing;
 mod upgrade;
@@ -45,6 +48,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use quilt_build::target::Target;
 
 use crate::workspace::Workspace;
 
@@ -91,7 +95,9 @@ enum Command {
     Fuzz(fuzz::Args),
     /// Test a rolling upgrade from an earlier release.
     Upgrade(upgrade::Args),
-    /// Build RocksDB into the cache, and print the variables that make cargo use it.
+    /// Run the README's commands as new users, from a source archive and with an empty cache. Needs root.
+    Newcomer(newcomer::Args),
+    /// Compile RocksDB into the cache, and print the variables that make cargo use it outside this clone.
     Rocksdb,
     /// Find or download a kubectl for the tests, and print its path.
     Kubectl,
@@ -103,7 +109,7 @@ enum Command {
     Browser,
     /// Run a test program and record its time.
     #[command(hide = true)]
-    TimeTest(timing::Args),
+    RunTest(supervisor::Args),
     /// Generate files that are checked in.
     #[command(subcommand)]
     Gen(Gen),
@@ -129,7 +135,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     let done = match command {
-        Command::TimeTest(args) => return timing::run_test(&args),
+        Command::RunTest(args) => return supervisor::run_test(&args),
         Command::Ci(args) => ci::run(&Workspace::load()?, &args),
         Command::Fix => runner::fix(&Workspace::load()?),
         Command::Tidy => tidy::check(&Workspace::load()?),
@@ -146,8 +152,9 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Vm(args) => vm::run(&Workspace::load()?, &args),
         Command::Fuzz(args) => fuzz::run(&Workspace::load()?, &args),
         Command::Upgrade(args) => upgrade::run(&Workspace::load()?, &args),
+        Command::Newcomer(args) => newcomer::run(&Workspace::load()?, &args),
         Command::Rocksdb => {
-            for (name, value) in rocksdb::ensure(&Workspace::load()?)? {
+            for (name, value) in rocksdb::ensure_compiled(&Workspace::load()?, Target::NATIVE)? {
                 println!("export {name}={}", value.display());
             }
             Ok(())

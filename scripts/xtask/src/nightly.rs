@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
 use crate::workspace::Workspace;
-use crate::{advisories, ci, runner, upgrade};
+use crate::{advisories, runner, upgrade};
 
 /// `.github/workflows/night.yml` has a job for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -15,6 +15,10 @@ pub(crate) enum Part {
     Advisories,
     /// All that --all runs.
     Gate,
+    /// Plain cargo test, where the tests of a program share a process.
+    Cargo,
+    /// The README's commands as three kinds of new users.
+    Newcomer,
     /// The rolling upgrade from the last release.
     Upgrade,
     /// The long forms of tests, with further fixed seeds.
@@ -32,10 +36,6 @@ pub(crate) enum Part {
     /// The packages for arm64, in an emulated machine.
     Arm64,
 }
-
-/// The ignored tests, except those that other parts run, and tools.
-const LONG: &str =
-    "not test(/^(upgrade|packages|cri::systemd)::|one_page|measure_the_move|own_library_agrees|record_a_golden_log/)";
 
 const SIMULATED_WORLDS: u64 = 300;
 
@@ -66,9 +66,11 @@ impl Part {
         let seed = RandomState::new().hash_one(()) % 1_000_000_000;
         match self {
             Self::Advisories => advisories::run(workspace),
-            Self::Gate => ci::run_all(workspace),
+            Self::Gate => run_task(&["ci", "--strict", "--all"]),
+            Self::Cargo => runner::check(workspace.cargo().args(["test", "--locked", "--no-fail-fast"])),
+            Self::Newcomer => run_task(&["newcomer"]),
             Self::Upgrade => run_task(&["upgrade"]),
-            Self::Long => ci::run_tests(workspace, &["--run-ignored=only", "--filterset", LONG].map(str::to_owned)),
+            Self::Long => run_task(&["ci", "--strict", "--long"]),
             Self::Simulation => {
                 run_task(&["chaos", "--simulate", &format!("--seeds={seed}..{}", seed + SIMULATED_WORLDS)])
             }

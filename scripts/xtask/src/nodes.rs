@@ -4,8 +4,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use quilt_build::cache;
 
-use crate::{cache, conda, debian};
+use crate::{conda, debian};
 
 /// The environment variable with the root of that file system.
 pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
@@ -34,7 +35,7 @@ pub(crate) fn ensure() -> Result<PathBuf> {
 
 /// The same in another entry of the cache, of any release and with more packages.
 pub(crate) fn ensure_system(entry: &str, release: &str, more: &str) -> Result<PathBuf> {
-    let dir = std::path::absolute(cache::dir()?)?.join(entry);
+    let dir = cache::dir()?.join(entry);
     let (root, installed) = (dir.join("root"), dir.join("installed"));
     let wanted = format!("{release} {DEBIAN} {more}{CONDA:?} {CONDA_PROGRAMS:?}");
     let _lock = cache::lock(entry)?;

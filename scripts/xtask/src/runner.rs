@@ -1,15 +1,26 @@
 //! [`Runner`]: lints, builds and runs the tests, all with one profile and one set of features, so that nothing is built twice.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use quilt_build::memory;
 
+use crate::catalogue::{self, Test};
+use crate::plain_runner::PlainRunner;
 use crate::workspace::Workspace;
-use crate::{conda, features, javascript, rocksdb};
+use crate::{conda, features, javascript, rocksdb, supervisor, timing};
 
-const PROFILE: &str = "ci";
+/// The memory that two threads of a runner may need: a cluster and a browser.
+const BYTES_PER_TWO_THREADS: u64 = 1 << 30;
+
+/// The number of threads that the groups of `.config/nextest.toml` are made for.
+const THREADS_MAX: usize = 4;
+
+/// One argument of a program may have 128 KiB.
+const NAMES_PER_FILTER: usize = 200;
 
 /// The test runner, and the linter of workflows with the one that it uses for their scripts.
 const TOOLS: [&str; 3] = ["cargo-nextest==0.9.132", "actionlint==1.7.12", "shellcheck"];
@@ -19,6 +30,12 @@ const ERROR_LINES: usize = 12;
 
 /// A variable of the tests' environment.
 pub(crate) type Variable = (&'static str, PathBuf);
+
+pub(crate) struct Verdict {
+    pub(crate) has_passed: bool,
+    /// What should be the last output: the notes of passed tests, the errors of failed ones, and the runner's summary.
+    pub(crate) summary: String,
+}
 
 /// Returns the directory of [`TOOLS`].
 pub(crate) fn ensure_tools() -> Result<PathBuf> {
@@ -43,16 +60,22 @@ pub(crate) fn run_serially(workspace: &Workspace, ignored: &str, filter: &str, v
     runner.build_tests()?;
     let filter = format!("binary_id(cluster-tests::cluster) and ({filter})");
     let arguments = ["--run-ignored", ignored, "--test-threads=1", "--filterset", &filter].map(str::to_owned);
-    let (status, summary) = runner.run_tests(&arguments, variables)?;
-    eprint!("{summary}");
-    ensure!(status.success(), "tests failed; each failing test and its output is above");
+    let verdict = runner.run_nextest(&arguments, variables)?;
+    eprint!("{}", verdict.summary);
+    ensure!(verdict.has_passed, "tests failed; each failing test and its output is above");
     Ok(())
 }
 
 /// Formats the code, and applies the suggestions of clippy and Biome.
 pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
     let runner = Runner::new(workspace)?;
-    check(runner.cargo("clippy").args(["--fix", "--allow-dirty", "--allow-staged", "--all-targets"]))?;
+    check(runner.cargo("clippy").args([
+        "--fix",
+        "--allow-dirty",
+        "--allow-staged",
+        "--all-targets",
+        features::OPTIONAL,
+    ]))?;
     check(workspace.cargo().args(["fmt", "--all"]))?;
     javascript::fix(workspace)
 }
@@ -69,25 +92,23 @@ pub(crate) fn check(command: &mut Command) -> Result<()> {
 
 pub(crate) struct Runner<'a> {
     workspace: &'a Workspace,
-    /// See [`rocksdb::ensure`].
-    library: Vec<Variable>,
     /// See [`Runner::with_checks`].
     checks_while_building: bool,
 }
 
 impl<'a> Runner<'a> {
     pub(crate) fn new(workspace: &'a Workspace) -> Result<Self> {
-        Ok(Self { workspace, library: rocksdb::ensure(workspace)?, checks_while_building: false })
+        rocksdb::prepare(workspace)?;
+        Ok(Self { workspace, checks_while_building: false })
     }
 
-    /// Makes the build fail on a warning of clippy or rustdoc. This is the cheapest way to check everything once. It is not
-    /// incremental, and cargo keeps its results apart from those of other builds.
+    /// Makes the build fail on a warning of clippy or rustdoc. This is the cheapest way to check everything once. Cargo
+    /// keeps its results apart from those of other builds.
     pub(crate) fn with_checks(self) -> Self {
         Self { checks_while_building: true, ..self }
     }
 
     fn configure(&self, mut command: Command) -> Command {
-        rocksdb::link(&mut command, &self.library);
         if self.checks_while_building {
             command.env("RUSTC_WORKSPACE_WRAPPER", self.workspace.workspace_root.join("scripts/rustc-checked"));
             command.env("CARGO_INCREMENTAL", "0");
@@ -95,26 +116,36 @@ impl<'a> Runner<'a> {
         command
     }
 
+    /// The arguments of cargo and nextest that select what is built.
+    fn select_packages(&self) -> Vec<&'static str> {
+        let mut arguments = vec!["--workspace", "--locked"];
+        if self.checks_while_building {
+            arguments.push(features::OPTIONAL);
+        }
+        arguments
+    }
+
     /// A subcommand of cargo for the whole workspace.
     fn cargo(&self, subcommand: &str) -> Command {
         let mut cargo = self.configure(self.workspace.cargo());
-        cargo.args([subcommand, "--workspace", "--locked", "--profile", PROFILE, features::OPTIONAL]);
+        cargo.arg(subcommand).args(self.select_packages());
         cargo
     }
 
-    fn nextest(&self) -> Result<Command> {
-        let mut nextest = self.configure(self.workspace.command(ensure_tools()?.join("cargo-nextest")));
-        nextest.args(["nextest", "run", "--workspace", "--locked", "--cargo-profile", PROFILE, features::OPTIONAL]);
-        Ok(nextest)
-    }
+    pub(crate) fn lint(&self, crates: &BTreeSet<&str>) -> Result<()> {
+        let mut clippy = self.workspace.cargo();
+        clippy.args(["clippy", "--locked", "--all-targets", features::PACKAGE]);
+        clippy.args(crates.iter().map(|name| format!("--package={name}")));
+        if crates.contains("xtask") {
+            clippy.arg(features::OPTIONAL);
+        }
 
-    pub(crate) fn lint(&self) -> Result<()> {
-        check(self.cargo("clippy").args(["--all-targets", "--", "-Dwarnings"]))
+        check(clippy.args(["--", "-Dwarnings"]))
     }
 
     /// Builds the tests, and the programs and the shim that they start.
-    pub(crate) fn build_tests(&self) -> Result<()> {
-        check(self.cargo("build").arg("--all-targets"))
+    pub(crate) fn build_tests(&self) -> Result<Vec<Test>> {
+        catalogue::build(self.workspace, self.cargo("build").args(["--lib", "--bins", "--tests", "--examples"]))
     }
 
     pub(crate) fn run_documentation_tests(&self) -> Result<()> {
@@ -126,46 +157,140 @@ impl<'a> Runner<'a> {
         self.workspace.target_directory.join("test-times.jsonl")
     }
 
-    /// Runs the tests that these arguments of nextest select. Returns what should be the last output: the notes of passed
-    /// tests, the errors of failed ones, and the summary of the runner.
-    pub(crate) fn run_tests(&self, arguments: &[String], variables: &[Variable]) -> Result<(ExitStatus, String)> {
-        let (record, notes) = (self.record(), self.workspace.target_directory.join("test-notes.txt"));
-        for file in [&record, &notes] {
-            std::fs::write(file, "").with_context(|| format!("cannot write {}", file.display()))?;
-        }
-        let (mut nextest, built) = (self.nextest()?, self.workspace.target_directory.join(PROFILE));
-        nextest.envs(variables.iter().cloned());
-        nextest.env("QUILTD_BIN", built.join("quiltd"));
-        nextest.env("QUILTD_FAULT_SHIM", built.join("libquilt_fault_shim.so"));
-        nextest.env("QUILTD_EXAMPLES", built.join("examples"));
-        // What passing tests have to say: void chaos runs that were repeated.
-        nextest.env("QUILTD_TEST_NOTES", &notes);
-        // The backtrace of an error shows only the async runtime. Panics keep theirs.
-        nextest.env("RUST_LIB_BACKTRACE", "0");
-        // A short run of kubectl spends a quarter of its time collecting garbage.
-        nextest.env("GOGC", "400");
-        let wrapper = serde_json::to_string(&[&built.join("xtask"), Path::new("time-test"), &record])?;
-        nextest.args(["--config", &format!("target.'cfg(unix)'.runner={wrapper}")]);
-        nextest.args(if std::io::stderr().is_terminal() { ["--color", "always"] } else { ["--status-level", "slow"] });
-        let mut nextest = nextest.args(arguments).stderr(Stdio::piped()).spawn().context("cannot run nextest")?;
-        let (mut summary, mut errors, mut lines_left) = (String::new(), String::new(), 0);
-        for line in BufReader::new(nextest.stderr.take().context("standard error is piped")?).split(b'\n') {
-            let line = String::from_utf8_lossy(&line?).into_owned() + "\n";
-            if summary.is_empty() && !(line.contains("Summary") && line.contains(" run: ")) {
-                eprint!("{line}");
-                if line.trim_start().starts_with("Error: ") || line.contains(" panicked at ") {
-                    lines_left = ERROR_LINES;
-                }
-                if lines_left > 0 {
-                    lines_left -= 1;
-                    errors += &line;
-                }
-            } else {
-                summary += &line;
-            }
-        }
-        Ok((nextest.wait()?, std::fs::read_to_string(notes)? + &errors + &summary))
+    /// The file with what passing tests have to say: void chaos runs that were repeated.
+    fn notes(&self) -> PathBuf {
+        self.workspace.target_directory.join("test-notes.txt")
     }
+
+    pub(crate) fn run_with_nextest(&self, tests: &[Test], more: &[String], downloads: &[Variable]) -> Result<Verdict> {
+        let mut arguments = write_filters(tests);
+        if !selects_ignored(more) {
+            arguments.push("--run-ignored=all".to_owned());
+        }
+        arguments.extend_from_slice(more);
+
+        let verdict = self.run_nextest(&arguments, &self.declare(tests, downloads)?)?;
+
+        // A mistake in the filters would leave tests out in silence.
+        let count = timing::read_record(&self.record()).len();
+        let is_complete = !verdict.has_passed || !more.is_empty() || count >= tests.len();
+        ensure!(is_complete, "nextest has run only {count} of the {} selected tests", tests.len());
+        Ok(verdict)
+    }
+
+    pub(crate) fn run_without_nextest(&self, tests: &[Test], downloads: &[Variable]) -> Result<Verdict> {
+        let variables = self.begin_run(&self.declare(tests, downloads)?)?;
+        let [program, arguments @ ..] = self.supervisor();
+        let supervisor = || {
+            let mut command = self.configure(self.workspace.command(&program));
+            command.args(&arguments).envs(variables.iter().cloned());
+            command
+        };
+
+        let scratch = &self.workspace.target_directory;
+        let mut verdict = PlainRunner { supervisor: &supervisor, scratch, threads: count_threads() }.run(tests)?;
+
+        verdict.summary.insert_str(0, &std::fs::read_to_string(self.notes())?);
+        Ok(verdict)
+    }
+
+    /// Adds the variable by which each test gets only those downloads that it has declared.
+    fn declare(&self, tests: &[Test], downloads: &[Variable]) -> Result<Vec<Variable>> {
+        let file = self.workspace.target_directory.join("test-declarations.json");
+        supervisor::write_declarations(&file, tests)?;
+        Ok([downloads, &[(supervisor::DECLARATIONS, file)]].concat())
+    }
+
+    /// The command line that precedes that of each test.
+    fn supervisor(&self) -> [PathBuf; 3] {
+        [self.workspace.locate_built("xtask"), "run-test".into(), self.record()]
+    }
+
+    /// Empties the files that tests write to, and returns the whole environment of the tests.
+    fn begin_run(&self, variables: &[Variable]) -> Result<Vec<Variable>> {
+        for file in [self.record(), self.notes()] {
+            std::fs::write(&file, "").with_context(|| format!("cannot write {}", file.display()))?;
+        }
+
+        let common = [
+            ("QUILTD_BIN", self.workspace.locate_built("quiltd")),
+            ("QUILTD_FAULT_SHIM", self.workspace.locate_built("libquilt_fault_shim.so")),
+            ("QUILTD_EXAMPLES", self.workspace.locate_built("examples")),
+            ("QUILTD_TEST_NOTES", self.notes()),
+            // The backtrace of an error shows only the async runtime. Panics keep theirs.
+            ("RUST_LIB_BACKTRACE", "0".into()),
+            // A short run of kubectl spends a quarter of its time collecting garbage.
+            ("GOGC", "400".into()),
+        ];
+        Ok([variables, &common].concat())
+    }
+
+    /// Runs the tests that these arguments of nextest select.
+    fn run_nextest(&self, arguments: &[String], variables: &[Variable]) -> Result<Verdict> {
+        let mut nextest = self.configure(self.workspace.command(ensure_tools()?.join("cargo-nextest")));
+        nextest.args(["nextest", "run"]).args(self.select_packages()).envs(self.begin_run(variables)?);
+        if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+            nextest.env("NEXTEST_TEST_THREADS", count_threads().to_string());
+        }
+
+        let supervisor = serde_json::to_string(&self.supervisor())?;
+        nextest.args(["--config", &format!("target.'cfg(unix)'.runner={supervisor}")]);
+        nextest.args(if std::io::stderr().is_terminal() { ["--color", "always"] } else { ["--status-level", "slow"] });
+
+        let mut nextest = nextest.args(arguments).stderr(Stdio::piped()).spawn().context("cannot run nextest")?;
+        let end = print_until_summary(BufReader::new(nextest.stderr.take().context("standard error is piped")?))?;
+
+        let has_passed = nextest.wait()?.success();
+        Ok(Verdict { has_passed, summary: std::fs::read_to_string(self.notes())? + &end })
+    }
+}
+
+/// Whether arguments for nextest say themselves what happens to ignored tests.
+pub(crate) fn selects_ignored(arguments: &[String]) -> bool {
+    arguments.iter().any(|argument| argument.starts_with("--run-ignored"))
+}
+
+/// Most tests with processes wait more than they compute, so there are two threads for each CPU.
+fn count_threads() -> usize {
+    THREADS_MAX.min(2 * memory::count_jobs(BYTES_PER_TWO_THREADS))
+}
+
+/// Returns the arguments with which nextest selects exactly these tests.
+fn write_filters(tests: &[Test]) -> Vec<String> {
+    let programs = tests.chunk_by(|one, next| one.program == next.program);
+
+    let mut filters = Vec::new();
+    for tests in programs.flat_map(|tests| tests.chunks(NAMES_PER_FILTER)) {
+        let names: Vec<&str> = tests.iter().map(|test| test.name.as_str()).collect();
+        filters.push(format!("--filterset=binary_id(={}) & test(/^({})$/)", tests[0].program, names.join("|")));
+    }
+    filters
+}
+
+/// Prints the output of nextest up to its summary. Returns the beginning of each error, and the summary.
+fn print_until_summary(output: impl BufRead) -> Result<String> {
+    let mut summary = String::new();
+    let mut errors = String::new();
+    let mut lines_left = 0;
+
+    for line in output.split(b'\n') {
+        let line = String::from_utf8_lossy(&line?).into_owned() + "\n";
+        if !summary.is_empty() || (line.contains("Summary") && line.contains(" run: ")) {
+            summary += &line;
+            continue;
+        }
+
+        eprint!("{line}");
+        if line.trim_start().starts_with("Error: ") || line.contains(" panicked at ") {
+            lines_left = ERROR_LINES;
+        }
+        if lines_left > 0 {
+            lines_left -= 1;
+            errors += &line;
+        }
+    }
+
+    Ok(errors + &summary)
 }
 
 #[cfg(test)]
@@ -175,7 +300,7 @@ mod tests {
     #[test]
     fn the_checked_build_fails_on_each_kind_of_warning() -> Result<()> {
         let directory = tempfile::tempdir()?;
-        let (source, results) = (directory.path().join("main.rs"), directory.path().join("ci/deps"));
+        let (source, results) = (directory.path().join("main.rs"), directory.path().join("debug/deps"));
         for (kind, text, warning) in [
             ("--crate-type lib", "/// See [`Vec`].\npub fn run() {}", None),
             ("--crate-type lib", "fn run() {}", Some("dead_code")),

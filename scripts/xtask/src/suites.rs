@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 use anyhow::Result;
 
+use crate::catalogue::Test;
+use crate::needs::Demand;
 use crate::timing::Timing;
 use crate::workspace::{fail_on, matches};
 
@@ -19,7 +21,8 @@ struct Suite {
     paths: &'static str,
 }
 
-const CLUSTER: &str = "cluster-tests::cluster";
+/// The program of the tests with real processes.
+pub(crate) const CLUSTER: &str = "cluster-tests::cluster";
 
 /// The paths of suites that `./scripts/test` always runs.
 const ALWAYS: &str = "";
@@ -34,7 +37,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "chaos",
-        budget: 560,
+        budget: 360,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -42,19 +45,19 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "kubelet",
-        budget: 160,
+        budget: 140,
         tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
         paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
     },
     Suite {
         name: "conformance",
-        budget: 220,
+        budget: 185,
         tests: &[(CLUSTER, "cri::conformance::*")],
         paths: "cluster-tests/conformance/*",
     },
     Suite {
         name: "storage",
-        budget: 200,
+        budget: 125,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
@@ -67,7 +70,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "first cluster",
-        budget: 90,
+        budget: 75,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
             docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
@@ -122,19 +125,21 @@ const SUITES: &[Suite] = &[
     Suite { name: "crates", budget: 210, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
-/// One real case of each kind, which `./scripts/test` always runs.
+/// One real case of each kind, which `./scripts/test` runs if its needs are at hand.
 const SAMPLES: &[Tests] = &[
     (
         CLUSTER,
-        "documentation::containers::the_readme_serves_nginx main_job::* chaos::scenario::kill_leader \
+        "documentation::containers::the_readme_serves_nginx documentation::the_readme_walk_works main_job::* \
+        chaos::scenario::kill_leader \
         documentation::page::start_daily_work documentation::every_page_* documentation::quoted_messages_exist \
-        browser::failover browser::unit_tests browser::every_file_* stored_data::data_of_release_0_3_is_served",
+        browser::failover browser::unit_tests browser::every_file_* stored_data::data_of_release_0_4_is_served",
     ),
     ("simulation::simulation", "busy_worlds_hold the_page_has_every_rule"),
 ];
 
 /// The tests of pages, if they do not have the name of the page.
 const PAGES: &[(&str, &str)] = &[
+    ("README.md", "documentation::*the_readme_*"),
     ("docs/extend/releasing.md", "packages::*"),
     ("docs/operate/backup*", "backups::pages::*"),
     ("docs/operate/one-address.md", "floating_address::the_page_works"),
@@ -153,40 +158,79 @@ const PAGES: &[(&str, &str)] = &[
 /// A suite fails the gate when it takes this many times its budget.
 const EXCESS_MAX: f64 = 1.5;
 
-fn matches_any(patterns: &str, text: &str) -> bool {
+/// Ignored tests that are no long forms: tools, and those that other tasks run.
+const ONLY_BY_NAME: &str =
+    "upgrade::* packages::* cri::systemd::* *::one_page *measure_the_move* *own_library_agrees* *record_a_golden_log*";
+
+pub(crate) fn matches_any(patterns: &str, text: &str) -> bool {
     patterns.split_whitespace().any(|pattern| matches(pattern, text))
 }
 
+fn contains(tests: &[Tests], program: &str, name: &str) -> bool {
+    tests.iter().any(|(programs, names)| matches(programs, program) && matches_any(names, name))
+}
+
 /// The index of a test's suite.
-fn find_suite(test: &Timing) -> Option<usize> {
-    let (program, name) = test.name.split_once(' ')?;
-    let is_named = |(programs, names): &Tests| matches(programs, program) && matches_any(names, name);
-    SUITES.iter().position(|suite| suite.tests.iter().any(is_named))
+fn find_suite(full_name: &str) -> Option<usize> {
+    let (program, name) = full_name.split_once(' ')?;
+    SUITES.iter().position(|suite| contains(suite.tests, program, name))
 }
 
-/// The tests in the filter language of nextest.
-fn write_filter<'a>(tests: impl IntoIterator<Item = &'a (&'a str, &'a str)>) -> String {
-    let filters = tests.into_iter().map(|(program, names)| {
-        let names: Vec<String> = names.split_whitespace().map(|name| format!("test(#{name})")).collect();
-        format!("(binary_id(#{program}) & ({}))", names.join(" | "))
-    });
-    format!("({})", filters.collect::<Vec<_>>().join(" | "))
-}
-
-/// The tests of `./scripts/test` after these files have changed: a filter for nextest, and a line for each added suite.
-pub(crate) fn select(changed: &[String]) -> (String, String) {
-    let (mut filter, mut added) = ("none()".to_owned(), String::new());
+/// Returns the names of the suites that a change adds, each with a file that is the reason.
+pub(crate) fn list_added(changed: &[String]) -> Vec<(&'static str, &str)> {
+    let mut added = Vec::new();
     for suite in SUITES.iter().rev() {
-        let reason = changed.iter().find(|file| matches_any(suite.paths, file));
-        if let Some(file) = reason {
-            let _infallible = writeln!(added, "Adding the suite {}, because {file} has changed", suite.name);
+        if let Some(file) = changed.iter().find(|file| matches_any(suite.paths, file)) {
+            added.push((suite.name, file.as_str()));
         }
-        let operator = if reason.is_some() || suite.paths == ALWAYS { '|' } else { '-' };
-        filter = format!("({filter} {operator} {})", write_filter(suite.tests));
     }
-    let own: Vec<String> = changed.iter().flat_map(|file| find_own_tests(file)).collect();
-    let own: Vec<(&str, &str)> = own.iter().map(|names| (CLUSTER, names.as_str())).collect();
-    (format!("{filter} | {}", write_filter(SAMPLES.iter().chain(&own))), added)
+    added
+}
+
+/// Which tests a run wants.
+pub(crate) enum Selection<'a> {
+    All,
+    /// The quick form, with these further suites, and with the tests with processes that these patterns match.
+    Change {
+        suites: Vec<&'static str>,
+        patterns: Vec<String>,
+    },
+    /// The tests whose name contains one of these, or all if there is none.
+    Named(&'a [String]),
+    /// The long forms whose name contains one of these, or all if there is none.
+    Long(&'a [String]),
+}
+
+impl Selection<'_> {
+    pub(crate) fn for_change(changed: &[String]) -> Self {
+        let suites = list_added(changed).into_iter().map(|(suite, _)| suite).collect();
+        let patterns = changed.iter().flat_map(|file| find_own_tests(file)).collect();
+        Self::Change { suites, patterns }
+    }
+
+    /// Returns `None` for a test that is not selected.
+    pub(crate) fn demand(&self, test: &Test) -> Option<Demand> {
+        if test.is_long != matches!(self, Self::Long(_)) {
+            return None;
+        }
+
+        let suite = &SUITES[find_suite(&test.full_name())?];
+        let is_requested = match self {
+            Self::All | Self::Named([]) => true,
+            Self::Long([]) => !matches_any(ONLY_BY_NAME, &test.name),
+            Self::Named(parts) | Self::Long(parts) => parts.iter().any(|part| test.name.contains(part)),
+            Self::Change { suites, patterns } => {
+                let is_own = test.program == CLUSTER && patterns.iter().any(|pattern| matches(pattern, &test.name));
+                is_own || suites.contains(&suite.name)
+            }
+        };
+        if is_requested {
+            return Some(Demand::Requested);
+        }
+
+        let is_quick = suite.paths == ALWAYS || contains(SAMPLES, &test.program, &test.name);
+        (is_quick && matches!(self, Self::Change { .. })).then_some(Demand::IfAtHand)
+    }
 }
 
 /// The tests with processes that follow a page, or that a file defines.
@@ -195,15 +239,13 @@ fn find_own_tests(file: &str) -> Vec<String> {
     let page = page.map(|page| format!("documentation::page::{}*", page.replace(['/', '-'], "_")));
     let module = file.strip_prefix("cluster-tests/tests/cluster/").and_then(|path| path.split(['/', '.']).next());
     let named = PAGES.iter().filter(|(pages, _)| matches(pages, file)).map(|(_, names)| (*names).to_owned());
-    // Any other character would be part of the filter's syntax.
-    let is_name = |name: &String| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_:*".contains(letter));
-    named.chain(page).chain(module.map(|module| format!("{module}::*"))).filter(is_name).collect()
+    named.chain(page).chain(module.map(|module| format!("{module}::*"))).collect()
 }
 
 /// For each suite, the number of its tests that have run and their CPU-seconds.
 fn add_up(tests: &[Timing]) -> Vec<(usize, f64)> {
     let mut sums = vec![(0, 0.0); SUITES.len()];
-    for (test, index) in tests.iter().filter_map(|test| Some((test, find_suite(test)?))) {
+    for (test, index) in tests.iter().filter_map(|test| Some((test, find_suite(&test.name)?))) {
         sums[index] = (sums[index].0 + 1, sums[index].1 + test.cpu_seconds);
     }
     sums
@@ -218,17 +260,24 @@ pub(crate) fn report(tests: &[Timing]) -> String {
     text
 }
 
-/// After a run of all tests: checks the budgets, and that every name in the tables is that of a test. A slower machine is no
-/// failure, so the budgets grow by the factor of the median suite.
-pub(crate) fn check(tests: &[Timing]) -> Result<()> {
-    let mut errors = check_budgets(&add_up(tests));
+/// Checks that every name in the tables is that of a test of the gate.
+pub(crate) fn check_names(tests: &[Test]) -> Result<()> {
+    let tests: Vec<String> = tests.iter().filter(|test| !test.is_long).map(Test::full_name).collect();
+
+    let mut errors = Vec::new();
     let pages = PAGES.iter().map(|(_, names)| (CLUSTER, *names));
     for (program, names) in SUITES.iter().flat_map(|suite| suite.tests).chain(SAMPLES).copied().chain(pages) {
-        let is_found = |name: &&str| tests.iter().any(|test| matches(&format!("{program} {name}"), &test.name));
+        let is_found = |name: &&str| tests.iter().any(|test| matches(&format!("{program} {name}"), test));
         let unknown = names.split_whitespace().filter(|name| !is_found(name));
         errors.extend(unknown.map(|name| format!("scripts/xtask/src/suites.rs names {name}, which is no test")));
     }
     fail_on(errors)
+}
+
+/// Checks the budgets after a run of all tests. A slower machine is no failure, so the budgets grow by the factor of the
+/// median suite.
+pub(crate) fn check_times(tests: &[Timing]) -> Result<()> {
+    fail_on(check_budgets(&add_up(tests)))
 }
 
 fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
@@ -237,7 +286,7 @@ fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
     sorted.sort_by(f64::total_cmp);
     let most = EXCESS_MAX * sorted[sorted.len() / 2].max(1.0);
     let exceeded = SUITES.iter().zip(shares).filter(|(_, share)| *share > most);
-    let remedy = "make it cheaper, or raise the budget in scripts/xtask/src/suites.rs";
+    let remedy = "make it cheaper, or move further seeds and long forms to the night";
     exceeded
         .map(|(suite, share)| format!("the suite {} took {share:.1} times its budget: {remedy}", suite.name))
         .collect()
@@ -258,14 +307,40 @@ mod tests {
             ("src/server/console/lib/yaml.js", &["browser"]),
             ("docs/operate/access.md", &[]),
         ] {
-            let (_, added) = select(&[file.to_owned()]);
-            let names: Vec<_> = added.lines().filter_map(|line| line.split([' ', ',']).nth(3)).collect();
+            let names: Vec<_> = list_added(&[file.to_owned()]).into_iter().map(|(suite, _)| suite).collect();
             assert_eq!(names, suites, "{file}");
         }
         assert_eq!(find_own_tests("docs/operate/security.md"), ["documentation::page::operate_security*"]);
         assert_eq!(find_own_tests("docs/operate/undo.md")[0], "undo::the_page_*");
         assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
-        assert_eq!(find_own_tests("docs/a (copy).md"), [""; 0]);
+    }
+
+    #[test]
+    fn the_budgets_are_capped() {
+        let sum: u32 = SUITES.iter().map(|suite| suite.budget).sum();
+        assert!(sum <= 2_400, "the budgets add up to {sum} CPU-seconds: a suite can only grow if another shrinks");
+    }
+
+    #[test]
+    fn only_a_change_or_a_name_causes_downloads() {
+        let test = |name: &str| Test { program: CLUSTER.into(), name: name.into(), ..Test::default() };
+        let untouched = Selection::for_change(&[]);
+        let changed = Selection::for_change(&["src/server/console/lib/yaml.js".to_owned()]);
+
+        assert_eq!(untouched.demand(&test("browser::failover")), Some(Demand::IfAtHand));
+        assert_eq!(untouched.demand(&test("browser::roles")), None);
+        assert_eq!(changed.demand(&test("browser::failover")), Some(Demand::Requested));
+        assert_eq!(Selection::Named(&["roles".into()]).demand(&test("browser::roles")), Some(Demand::Requested));
+        assert_eq!(Selection::Named(&["roles".into()]).demand(&test("browser::failover")), None);
+    }
+
+    #[test]
+    fn long_forms_are_not_in_the_gate() {
+        let test = |name: &str| Test { program: CLUSTER.into(), name: name.into(), is_long: true, ..Test::default() };
+
+        assert_eq!(Selection::All.demand(&test("cri::long_form")), None);
+        assert_eq!(Selection::Long(&[]).demand(&test("cri::long_form")), Some(Demand::Requested));
+        assert_eq!(Selection::Long(&[]).demand(&test("documentation::one_page")), None);
     }
 
     /// After a move, a pattern would silently add nothing.

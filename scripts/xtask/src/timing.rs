@@ -1,12 +1,10 @@
 //! Where the time of the gate goes: wall and CPU time of each step and of each test.
 
-use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, ExitStatus};
+use std::path::Path;
+use std::process::{Command, ExitStatus};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -15,9 +13,6 @@ use serde::{Deserialize, Serialize};
 
 /// The unit of times in `/proc`, on every architecture that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
-
-/// The environment variable with a program that runs each test.
-pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -95,37 +90,20 @@ fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     Ok((status, sampler.join().unwrap_or_default()))
 }
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Gets one line of JSON for each test.
-    record: PathBuf,
-    program: PathBuf,
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    arguments: Vec<OsString>,
+/// Runs a program, and measures it with all its descendants.
+pub(crate) fn measure_program(name: &str, command: &mut Command) -> Result<(ExitStatus, Timing)> {
+    let (ran, mut timing) = measure(name, || run_sampled(command));
+    let (status, sampled) = ran.with_context(|| format!("cannot run {}", command.get_program().display()))?;
+
+    timing.cpu_seconds = timing.cpu_seconds.max(sampled);
+    Ok((status, timing))
 }
 
-/// Runs a test program for nextest, which knows only the wall time of a test.
-pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<ExitCode> {
-    let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
-    let test = variable("NEXTEST_TEST_NAME");
-    let name = format!("{} {test}", variable("NEXTEST_BINARY_ID"));
-    let wrapper = std::env::var_os(WRAPPER).filter(|_| !test.is_empty());
-    let mut command = Command::new(wrapper.as_deref().unwrap_or(program.as_os_str()));
-    command.args(wrapper.is_some().then_some(program)).args(arguments);
-    let (ran, mut timing) = measure(&name, || run_sampled(&mut command));
-    let (status, sampled) = ran.with_context(|| format!("cannot run {}", program.display()))?;
-    timing.cpu_seconds = timing.cpu_seconds.max(sampled);
-    // Without a name, the program has listed its tests.
-    if !test.is_empty() {
-        let line = serde_json::to_string(&timing)? + "\n";
-        let file = OpenOptions::new().create(true).append(true).open(record);
-        let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
-        written.with_context(|| format!("cannot write {}", record.display()))?;
-    }
-    if status.signal().is_some() {
-        eprintln!("the test ended with {status}");
-    }
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+pub(crate) fn append_to_record(record: &Path, timing: &Timing) -> Result<()> {
+    let line = serde_json::to_string(timing)? + "\n";
+    let file = OpenOptions::new().create(true).append(true).open(record);
+    let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
+    written.with_context(|| format!("cannot write {}", record.display()))
 }
 
 /// The times of the tests, those with the most CPU time first.

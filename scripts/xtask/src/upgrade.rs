@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use quilt_build::cache;
+use quilt_build::target::Target;
 
+use crate::runner::check;
 use crate::workspace::Workspace;
-use crate::{cache, rocksdb, runner};
+use crate::{rocksdb, runner};
 
-/// The last release, 0.3.0.
-pub(crate) const RELEASED: &str = "0ee09c2";
+/// The last release, 0.4.0.
+pub(crate) const RELEASED: &str = "a88c1f7";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -61,9 +64,10 @@ fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     unpack(workspace, commit, &source)?;
     let previous = Workspace::load_from(&source)?;
-    let library = rocksdb::ensure(&previous)?;
+    let library = rocksdb::ensure_compiled(&previous, Target::NATIVE)?;
     let arguments = ["--profile=ci", "--package=quiltd", &format!("--target-dir={}", target.display())];
-    rocksdb::build_with(&previous, &library, &arguments).with_context(|| format!("quiltd {commit}"))?;
+    check(previous.cargo().args(["build", "--locked"]).args(arguments).envs(library))
+        .with_context(|| format!("quiltd {commit}"))?;
     let (built, binary) = (target.join("ci/quiltd"), dir.join("quiltd"));
     std::fs::rename(&built, &binary).with_context(|| format!("cannot move {}", built.display()))?;
     for dir in [source, target] {
@@ -72,7 +76,7 @@ fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn unpack(workspace: &Workspace, commit: &str, into: &Path) -> Result<()> {
+pub(crate) fn unpack(workspace: &Workspace, commit: &str, into: &Path) -> Result<()> {
     let archive = workspace.command("git").args(["archive", commit]).stdout(Stdio::piped()).spawn();
     let mut archive = archive.context("cannot run git archive")?;
     let files = archive.stdout.take().context("git archive has no output")?;

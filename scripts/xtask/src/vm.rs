@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use quilt_build::cache;
+use quilt_build::command;
 
 use crate::workspace::Workspace;
-use crate::{cache, debian, nodes, runner, timing};
+use crate::{debian, nodes, runner, supervisor};
 
 /// The first release of Debian with containerd 2.
 const RELEASE: &str = "forky";
@@ -31,7 +33,7 @@ pub(crate) fn run(workspace: &Workspace, Args { name }: &Args) -> Result<()> {
     let variables = [
         (nodes::VARIABLE, nodes::ensure_system("vm", RELEASE, PACKAGES)?),
         ("NEXTEST_PROFILE", "vm".into()),
-        (timing::WRAPPER, workspace.workspace_root.join("scripts/vm")),
+        (supervisor::WRAPPER, workspace.workspace_root.join("scripts/vm")),
     ];
     runner::run_serially(
         workspace,
@@ -44,8 +46,8 @@ pub(crate) fn run(workspace: &Workspace, Args { name }: &Args) -> Result<()> {
 /// Returns a file system for `scripts/vm` that has QEMU, and a Debian for arm64 in `arm64/root`.
 pub(crate) fn ensure_arm64() -> Result<PathBuf> {
     ensure!(cfg!(target_arch = "x86_64"), "the virtual machine needs an x86-64 processor");
-    debian::run(Command::new("unshare").args(["--mount", "true"])).context("the virtual machine needs root")?;
-    let dir = std::path::absolute(cache::dir()?)?.join("vm-arm64");
+    command::run(Command::new("unshare").args(["--mount", "true"])).context("the virtual machine needs root")?;
+    let dir = cache::dir()?.join("vm-arm64");
     let (root, installed) = (dir.join("root"), dir.join("installed"));
     let wanted = format!("{} {ARM64_EMULATOR} {ARM64_GUEST}", debian::RELEASE);
     let _lock = cache::lock("vm-arm64")?;

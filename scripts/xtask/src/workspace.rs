@@ -5,13 +5,23 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use quilt_build::memory;
 use serde::Deserialize;
+
+use crate::rocksdb;
+use crate::runner::check;
 
 /// Dependencies of other targets are ignored.
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 
-#[derive(Debug, Deserialize)]
+/// The memory that the compiler takes for one of our large crates.
+const BYTES_PER_COMPILER: u64 = 1_500 << 20;
+
+/// Directories that have no sources. Only a tree without git needs this list.
+const IGNORED: [&str; 3] = [".git", "node_modules", "target"];
+
+#[derive(Debug, Default, Deserialize)]
 pub(crate) struct Workspace {
     pub(crate) packages: Vec<Package>,
     workspace_members: Vec<String>,
@@ -30,6 +40,12 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
 }
 
+impl Package {
+    pub(crate) fn directory(&self) -> &Path {
+        self.manifest_path.parent().unwrap_or(&self.manifest_path)
+    }
+}
+
 #[derive(Debug, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
@@ -37,7 +53,7 @@ pub(crate) struct Dependency {
     pub(crate) kind: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct Resolve {
     nodes: Vec<Node>,
 }
@@ -89,15 +105,43 @@ impl Workspace {
         built
     }
 
+    /// Whether git knows the history of this tree. It does not for a source archive, even inside another repository.
+    pub(crate) fn is_clone(&self) -> bool {
+        self.workspace_root.join(".git").exists() && self.ask_git(&["rev-parse", "--verify", "HEAD"]).is_ok()
+    }
+
     /// Tracked and untracked files without ignored ones, relative to the root.
     pub(crate) fn files(&self) -> Result<Vec<String>> {
+        if !self.is_clone() {
+            return self.list_directory(&self.workspace_root);
+        }
+
         let mut files = self.ask_git(&["ls-files", "-z", "--cached", "--others", "--exclude-standard"])?;
         files.retain(|name| self.workspace_root.join(name).exists());
         Ok(files)
     }
 
+    fn list_directory(&self, directory: &Path) -> Result<Vec<String>> {
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                files.push(shown(&self.workspace_root, &entry.path()).to_string());
+            } else if !IGNORED.iter().any(|name| entry.file_name() == *name) {
+                files.extend(self.list_directory(&entry.path())?);
+            }
+        }
+        Ok(files)
+    }
+
     /// Files that were changed, added or removed since this branch left `since`, also those that are not committed.
     pub(crate) fn changed_files(&self, since: Option<&str>) -> Result<Vec<String>> {
+        if !self.is_clone() {
+            ensure!(since.is_none(), "--since needs git, and a clone that this user may read with it");
+            eprintln!("git cannot tell which files have changed here, so no suite is added for them.");
+            return Ok(Vec::new());
+        }
+
         let diff = |commit| self.ask_git(&["diff", "-z", "--name-only", "--no-renames", "--merge-base", commit, "--"]);
         let mut files = match since {
             Some(commit) => diff(commit).with_context(|| format!("--since: cannot compare with {commit}"))?,
@@ -117,8 +161,26 @@ impl Workspace {
         Ok(text.split_terminator('\0').map(str::to_owned).collect())
     }
 
+    /// Returns the path of a result of the default profile.
+    pub(crate) fn locate_built(&self, name: &str) -> PathBuf {
+        self.target_directory.join("debug").join(name)
+    }
+
+    /// Builds some targets with the default profile. The whole workspace decides on the features, as it does for the tests.
+    pub(crate) fn build(&self, targets: &[&str]) -> Result<()> {
+        rocksdb::prepare(self)?;
+        check(self.cargo().args(["build", "--locked", "--workspace"]).args(targets))
+    }
+
     pub(crate) fn cargo(&self) -> Command {
-        self.command(cargo_program())
+        let mut cargo = self.command(cargo_program());
+
+        // Cargo itself knows only the limit of the CPUs.
+        let jobs = memory::count_jobs(BYTES_PER_COMPILER);
+        if jobs < memory::count_cpus() && std::env::var_os("CARGO_BUILD_JOBS").is_none() {
+            cargo.env("CARGO_BUILD_JOBS", jobs.to_string());
+        }
+        cargo
     }
 
     /// A program in the directory of the workspace.
@@ -159,4 +221,23 @@ pub(crate) fn fail_on(mut errors: Vec<String>) -> Result<()> {
     }
     errors.sort();
     bail!("{}\n{} errors", errors.join("\n"), errors.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_archive_has_files_and_no_changes() {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["src", "target"] {
+            std::fs::create_dir(root.path().join(directory)).unwrap();
+            std::fs::write(root.path().join(directory).join("lib.rs"), "").unwrap();
+        }
+        let workspace = Workspace { workspace_root: root.path().to_owned(), ..Workspace::default() };
+
+        assert_eq!(workspace.files().unwrap(), ["src/lib.rs"]);
+        assert_eq!(workspace.changed_files(None).unwrap(), [""; 0]);
+        assert!(workspace.changed_files(Some("main")).is_err());
+    }
 }

@@ -85,6 +85,7 @@ async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_page_about_backups_works() -> Result<()> {
     let hosts = Hosts::start(3).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
@@ -92,6 +93,7 @@ async fn the_page_about_backups_works() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_bucket_and_the_root_key_replace_all_hosts() -> Result<()> {
     let hosts = Hosts::start(8).await?;
     add_logs(&hosts, replace_all_hosts(&hosts).await).await

@@ -7,18 +7,19 @@ use anyhow::{Result, ensure};
 use super::{boot, with_agents};
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn later_behaviours_hold() -> Result<()> {
     check("").await
 }
 
 #[tokio::test]
-#[ignore = "takes six minutes"]
+#[ignore = "takes six minutes; needs root, nodes"]
 async fn later_behaviours_hold_in_their_long_form() -> Result<()> {
     check("--long").await
 }
 
 #[tokio::test]
-#[ignore = "the part of later_behaviours_hold that cargo xtask vm runs"]
+#[ignore = "the part of later_behaviours_hold that cargo xtask vm runs; needs root, nodes"]
 async fn the_behaviours_of_nodes_hold() -> Result<()> {
     check("^node/").await
 }

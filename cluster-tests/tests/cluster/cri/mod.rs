@@ -51,19 +51,21 @@ async fn run_checks(hosts: &Hosts, prelude: &str, start: &str, checks: &[(&str, 
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_requests_of_the_specification_serve_nginx() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", specification::check(&hosts)).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn killed_agents_and_runtimes_leak_nothing() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", crashes::check(&hosts, 4)).await
 }
 
 #[tokio::test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "takes a quarter of an hour; needs root, nodes"]
 async fn nothing_leaks_through_long_outages() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", crashes::check(&hosts, 100)).await
@@ -71,6 +73,7 @@ async fn nothing_leaks_through_long_outages() -> Result<()> {
 
 /// These checks share their hosts. Each has a namespace, and only the last one has a fault.
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn containers_work_as_on_a_kubelet() -> Result<()> {
     let hosts = boot().await?;
     volumes::prepare(&hosts).await?;
@@ -86,6 +89,7 @@ async fn containers_work_as_on_a_kubelet() -> Result<()> {
 
 /// The first two share host-1, and the third has host-2.
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn a_node_has_what_tools_and_plugins_expect() -> Result<()> {
     let hosts = boot().await?;
     let first = async {
@@ -105,29 +109,33 @@ async fn check_storage(rounds: usize) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn volumes_of_drivers_and_servers_are_mounted() -> Result<()> {
     check_storage(2).await
 }
 
 #[tokio::test]
-#[ignore = "takes ten minutes"]
+#[ignore = "takes ten minutes; needs root, nodes"]
 async fn no_mount_leaks_through_long_outages() -> Result<()> {
     check_storage(100).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn the_network_carries_traffic() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", network::check(&hosts)).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn faults_of_a_node_harm_no_pod_and_are_reported() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", faults::check(&hosts)).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn images_are_pulled_and_imported() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, &images::prepare(&hosts).await?, images::check(&hosts)).await

@@ -57,7 +57,7 @@ const CHECKS: [(&str, &str); 6] = [
 ];
 
 #[tokio::test]
-#[ignore = "needs the virtual machine of cargo xtask vm"]
+#[ignore = "uses the virtual machine of cargo xtask vm"]
 async fn a_node_uses_systemd_and_containerd_2() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", run_checks(&hosts, PRELUDE, START, &CHECKS)).await

@@ -22,13 +22,14 @@ use super::{DASHBOARD, RULES};
 const SLOW_SYNC: Duration = Duration::from_millis(1_100);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, nodes"]
 async fn each_alert_fires_for_its_fault() -> Result<()> {
     let rules = Regex::new(r"for: \w+")?.replace_all(RULES, "for: 0s").replace("[5m]", "[10s]");
     Box::pin(rehearse(&rules, "1s", 3, LIMIT)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes about 20 minutes"]
+#[ignore = "takes about 20 minutes; needs root, nodes"]
 async fn the_unchanged_rules_fire_too() -> Result<()> {
     Box::pin(rehearse(RULES, "15s", 10, Duration::from_secs(600))).await
 }

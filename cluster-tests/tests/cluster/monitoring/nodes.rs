@@ -14,6 +14,7 @@ use super::{REFERENCE, find_all, prometheus, read_page, wait_for_lines};
 const NODE: &str = "/api/v1/nodes/a";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nodes, kubectl"]
 async fn an_agent_serves_the_metrics_of_a_kubelet() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     cluster.wait_for_features().await?;

@@ -49,6 +49,7 @@ fn send_file(mut stream: &TcpStream, root: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn it_installs_from_every_kind_of_source() -> Result<()> {
     let (directory, url) = serve_releases()?;
     for command in [
@@ -72,6 +73,7 @@ fn it_installs_from_every_kind_of_source() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn it_verifies_a_signature() -> Result<()> {
     let (directory, url) = serve_releases()?;
     for arguments in ["--key releaser.pub", "--key <(cat releaser.pub)", &format!("--key=releaser.pub --from {url}/2")]
@@ -83,6 +85,7 @@ fn it_verifies_a_signature() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn a_second_run_keeps_the_program_and_an_upgrade_leaves_the_open_file() -> Result<()> {
     expect_output(
         serve_releases()?.0.path(),
@@ -99,6 +102,7 @@ fn a_second_run_keeps_the_program_and_an_upgrade_leaves_the_open_file() -> Resul
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn setup_gets_the_arguments_and_streams_and_decides_the_exit_code() -> Result<()> {
     expect_output(
         serve_releases()?.0.path(),
@@ -108,6 +112,7 @@ fn setup_gets_the_arguments_and_streams_and_decides_the_exit_code() -> Result<()
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn a_failure_changes_nothing() -> Result<()> {
     let (directory, url) = serve_releases()?;
     let prepare = "sh 1/install.sh; cp -r root before; mkdir tmp empty both

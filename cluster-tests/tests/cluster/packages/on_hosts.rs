@@ -34,7 +34,7 @@ async fn expect_on(hosts: &Hosts, n: u8, script: &str, expected: &str) -> Result
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn lintian_and_skopeo_accept_the_packages() -> Result<()> {
     let script = "lintian --allow-root --fail-on error,warning target/dist/*.deb
         for format in oci docker; do skopeo copy $format-archive:$(echo target/dist/*.oci.tar) dir:$format; done";
@@ -42,7 +42,7 @@ async fn lintian_and_skopeo_accept_the_packages() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_program_needs_no_library_and_resolves_names() -> Result<()> {
     let script = r#"mkdir empty; tar -xf target/dist/*.tar.gz -C empty --strip-components 2 --wildcards '*/bin/quiltd'
         chroot empty /quiltd version
@@ -62,7 +62,7 @@ async fn the_program_needs_no_library_and_resolves_names() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_static_program_has_the_options_of_the_allocator() -> Result<()> {
     let script = "sh target/dist/install.sh; export MALLOC_CONF=confirm_conf:true
         quiltd version |& grep thp:always
@@ -71,7 +71,7 @@ async fn the_static_program_has_the_options_of_the_allocator() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_first_cluster_works_under_the_real_units() -> Result<()> {
     for (count, steps) in [(3, TO_THREE_HOSTS.as_slice()), (2, THE_MOVE.as_slice())] {
         run_on_hosts(count, async |hosts| {
@@ -88,7 +88,7 @@ const NEXT_PACKAGE: &str = "dpkg-deb --raw-extract quiltd.deb next
     sed -i '/^Version:/s/$/+1/' next/DEBIAN/control; dpkg-deb -Znone --build next next.deb";
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_deb_is_installed_upgraded_and_purged() -> Result<()> {
     let steps = [
         ("dpkg --install quiltd.deb; id -un quiltd", "…\nnothing was started…\n…\nquiltd"),
@@ -119,7 +119,7 @@ async fn the_deb_is_installed_upgraded_and_purged() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_manual_works_under_the_real_units() -> Result<()> {
     run_on_hosts(5, async |hosts| {
         hosts.follow(&read_install_page()?).await?;
@@ -148,7 +148,7 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs the packages: cargo xtask dist --test"]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_unit_allows_other_settings_and_data_that_root_wrote() -> Result<()> {
     let settings = "echo '{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}' > /etc/audit.yaml
         sh dist/install.sh server --data-dir /srv/state --listen 0.0.0.0:443 \

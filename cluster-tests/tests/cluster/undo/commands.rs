@@ -31,6 +31,7 @@ webhooks:
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn commands_of_kubectl_are_taken_back() -> Result<()> {
     let cluster = start(1).await?;
     let (cli, kubectl) = (Cli::of(&cluster, 1)?, Kubectl::new(&cluster)?);
@@ -81,6 +82,7 @@ async fn commands_of_kubectl_are_taken_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs clients"]
 async fn helm_goes_on_after_an_undo_of_its_commands() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     cluster.wait_for_features().await?;

@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use anyhow::Result;
+use quilt_build::command::{capture_output, run};
 
-use super::files::{MODES, Tree, capture_output};
+use super::files::{MODES, Tree};
 use super::{Release, SUMMARY, UNITS, describe_commit};
-use crate::debian::run;
 
 const FILES: [(&str, &str); 3] = [
     ("usr/lib/sysusers.d/quiltd.conf", "u quiltd - \"quiltd replica\" /var/lib/quiltd\n"),

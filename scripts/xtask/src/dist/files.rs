@@ -5,9 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-
-use crate::debian::run;
+use anyhow::{Context, Result};
+use quilt_build::command::run;
 
 /// 755 for programs and directories and 644 for the rest, whatever the umask.
 pub(super) const MODES: &str = "u=rwX,go=rX,a-s";
@@ -72,11 +71,4 @@ pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)
-}
-
-pub(super) fn capture_output(command: &mut Command) -> Result<String> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().with_context(|| format!("cannot run {name}"))?;
-    ensure!(output.status.success(), "{name}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-    String::from_utf8(output.stdout).with_context(|| format!("{name} printed invalid UTF-8"))
 }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use quilt_build::command::{capture_output, run};
 use serde_json::{Value, json};
 
-use super::files::{Tree, capture_output, list_directory, read_text};
+use super::files::{Tree, list_directory, read_text};
 use super::{Release, SUMMARY, describe_commit};
-use crate::debian::run;
 
 /// The user and group `nonroot` of distroless images.
 const USER: &str = "65532";

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use quilt_build::command::{self, capture_output};
+use quilt_build::target::Target;
 
-use self::files::{Tree, capture_output};
-use crate::target::Target;
+use self::files::Tree;
 use crate::workspace::Workspace;
-use crate::{debian, runner, vm};
+use crate::{runner, vm};
 
 const SUMMARY: &str = "highly available control plane with the Kubernetes API";
 
@@ -70,7 +71,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         if args.arch.is_empty() { [Target::NATIVE].into() } else { args.arch.iter().copied().collect() };
     ensure!(targets.len() == 1 || !(args.test || args.binary.is_some()), "--test and --binary take only one --arch");
     // What the machine may lack comes before the long build.
-    debian::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
+    command::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
     targets.iter().try_for_each(|target| target.check_tools())?;
     if let Some(key) = &args.signing_key {
         sign(key, Path::new("/dev/null"), Path::new("/dev/null"))?;
@@ -118,7 +119,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
 /// openssl asks for the passphrase of an encrypted key on the terminal.
 fn sign(key: &Path, file: &Path, signature: &Path) -> Result<()> {
     let mut openssl = Command::new("openssl");
-    debian::run(openssl.args(["dgst", "-sha256", "-sign"]).arg(key).arg("-out").arg(signature).arg(file)).with_context(
+    command::run(openssl.args(["dgst", "-sha256", "-sign"]).arg(key).arg("-out").arg(signature).arg(file)).with_context(
         || format!("--signing-key: cannot sign with {}: expected a private ECDSA or RSA key in PEM", key.display()),
     )
 }
@@ -133,7 +134,7 @@ fn write_tarball(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
         prefix.write(&format!("share/quiltd/{unit}"), &release.read_unit(unit)?)?;
     }
     let name = format!("{}.tar.gz", release.stem());
-    debian::run(tree.prepare_tar(&out.path(&name), &release.time).args(["--create", "--gzip", &release.stem()]))?;
+    command::run(tree.prepare_tar(&out.path(&name), &release.time).args(["--create", "--gzip", &release.stem()]))?;
     Ok(name)
 }
 
@@ -183,7 +184,7 @@ impl Release {
         ] {
             prefix.write(place, &capture_output(quiltd().args(["completions", shell]))?)?;
         }
-        debian::run(quiltd().arg("man-pages").arg(prefix.path("share/man/man1")))?;
+        command::run(quiltd().arg("man-pages").arg(prefix.path("share/man/man1")))?;
         prefix.compress("share/man")
     }
 }

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use quilt_build::command::capture_output;
+use quilt_build::target::Target;
 
-use super::files::{capture_output, list_directory, read_text};
-use crate::target::Target;
+use super::files::{list_directory, read_text};
 use crate::workspace::{Workspace, shown};
 
 /// How the names of files with licences begin.
@@ -30,6 +31,7 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target) -> Result<S
          GNU C Library, from the source package glibc {glibc}: LGPL-2.1-or-later\n\
          libstdc++ and libgcc: GPL-3.0-or-later WITH GCC-exception-3.1\n\
          Rust's standard library: MIT OR Apache-2.0\n\
+         The descriptions of the Kubernetes API, by the Kubernetes Authors: Apache-2.0\n\
          RocksDB, of its two licences: Apache-2.0\n"
     );
     let mut texts = BTreeMap::<String, Vec<String>>::new();

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use quilt_build::command::capture_output;
+use quilt_build::target::Target;
 
-use super::files::{Tree, capture_output};
+use super::files::Tree;
 use crate::rocksdb;
-use crate::target::Target;
 use crate::workspace::Workspace;
 
 /// Dependencies ask for these as shared libraries. The linker takes an archive if it finds that in an earlier directory.
@@ -22,7 +23,7 @@ pub(super) fn build_static(workspace: &Workspace, target: Target) -> Result<Path
         std::os::unix::fs::symlink(found.trim(), archives.path(name)).with_context(|| format!("cannot link {name}"))?;
     }
     let mut cargo = workspace.cargo();
-    rocksdb::link(&mut cargo, &rocksdb::ensure_for(workspace, target)?);
+    cargo.envs(rocksdb::ensure_compiled(workspace, target)?);
     target.configure_cargo(cargo.arg("rustc"));
     cargo.args(["--locked", "--release", "--package", "quiltd", "--bin", "quiltd", "--"]);
     cargo.args(["-Ctarget-feature=+crt-static", "-Clink-arg=scripts/xtask/src/dist/static_glibc.c"]);

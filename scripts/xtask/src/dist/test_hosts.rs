@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use quilt_build::cache;
+use quilt_build::command::run;
 
 use super::files::Tree;
-use crate::debian::{RELEASE, run};
-use crate::{cache, nodes};
+use crate::debian::RELEASE;
+use crate::nodes;
 
 /// lintian needs `perl-openssl-defaults` by a virtual name, which debootstrap does not resolve.
 const PACKAGES: &str = "systemd,dbus,containerd,runc,containernetworking-plugins,iproute2,nftables,curl,procps,nginx,\
@@ -21,7 +23,7 @@ const MASKED: &str = "apt-daily.timer apt-daily-upgrade.timer fstrim.timer getty
 
 /// Returns the root of the file system.
 pub(super) fn ensure() -> Result<PathBuf> {
-    let dir = std::path::absolute(cache::dir()?)?.join("debian");
+    let dir = cache::dir()?.join("debian");
     let (root, wanted) = (dir.join("root"), format!("{RELEASE} {PACKAGES} {MASKED}"));
     let _lock = cache::lock("debian")?;
     if std::fs::read_to_string(dir.join("installed")).is_ok_and(|installed| installed == wanted) {

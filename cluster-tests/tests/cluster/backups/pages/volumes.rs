@@ -97,12 +97,14 @@ ssh -n 10.0.0.3 'grep desk /var/lib/quilt-agent/volumes/*/dump.sql'
 "#;
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn a_claim_outlives_its_node_and_crashes_of_its_agent() -> Result<()> {
     let hosts = Hosts::start(5).await?;
     add_logs(&hosts, follow(&hosts).await).await
 }
 
 #[tokio::test]
+#[ignore = "needs root, nodes"]
 async fn a_database_survives_three_accidents() -> Result<()> {
     let hosts = Hosts::start(5).await?;
     let (before, after) = split_page(pages::DATABASE, "delete node")?;

@@ -51,7 +51,7 @@ pub(super) fn run(module: &str) {
         "ip link add eth0 up type veth peer name switch; ip link set switch up
         ip address add {ADDRESS}/24 dev eth0; ip route add default via 192.168.0.254
         echo nameserver 192.168.0.254 > /etc/resolv.conf
-        {INSIDE}=1 quiltd --exact {module}::cri --nocapture 2>&1 || find /var/lib/agent -name containerd.log -exec tail -n 30 {{}} +"
+        {INSIDE}=1 quiltd --exact {module}::cri --ignored --nocapture 2>&1 || find /var/lib/agent -name containerd.log -exec tail -n 30 {{}} +"
     );
     let ran = script("enter-host").args([pid.trim(), "bash", "-ec", &commands]).output();
     // This closes its standard input first.
@@ -60,6 +60,7 @@ pub(super) fn run(module: &str) {
     let ran = ran.expect("bash");
     let (output, errors) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     assert!(output.contains("test result: ok. 1 passed"), "{output}{errors}");
+    assert!(!output.contains(" panicked at "), "{output}");
     assert!(removed.success(), "the host was not removed");
 }
 

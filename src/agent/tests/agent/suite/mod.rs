@@ -22,6 +22,7 @@ macro_rules! on_runtimes {
             })*
 
             #[tokio::test]
+            #[ignore = "needs root, nodes"]
             async fn cri() {
                 if crate::suite::host::is_inside() {
                     super::$test(&crate::suite::Plane::start(quilt_agent::RuntimeKind::Cri).await).await;

@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! apt-get install golang-go golang-k8s-sigs-structured-merge-diff-dev
-//! cargo test --profile ci --package quilt-objects apply::tests::oracle -- --ignored
+//! cargo test --package quilt-objects apply::tests::oracle -- --ignored
 //! ```
 
 use std::io::{BufRead, BufReader, Write};
@@ -26,7 +26,7 @@ const CASES: u64 = 3_000;
 const STEPS: usize = 8;
 
 #[test]
-#[ignore = "needs go and the library: see above"]
+#[ignore = "uses Kubernetes' library: see above; needs go"]
 fn kubernetes_own_library_agrees() {
     let directory = std::env::temp_dir().join(format!("quilt-apply-oracle-{}", std::process::id()));
     let mut oracle = start(&directory);

@@ -5,44 +5,44 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::debian::run;
+use crate::command::run;
 
 /// The architectures that have packages, as Debian and OCI name them.
 const PACKAGED: [(&str, Target); 2] = [("amd64", Target("x86_64")), ("arm64", Target::ARM64)];
 
 /// An architecture, as `uname -m` names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Target(pub(crate) &'static str);
+pub struct Target(pub &'static str);
 
 impl Target {
-    pub(crate) const NATIVE: Self = Self(std::env::consts::ARCH);
-    pub(crate) const ARM64: Self = Self("aarch64");
+    pub const NATIVE: Self = Self(std::env::consts::ARCH);
+    pub const ARM64: Self = Self("aarch64");
 
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+    pub fn parse(text: &str) -> Result<Self> {
         let found = PACKAGED.into_iter().find(|(name, target)| [*name, target.0].contains(&text));
         Ok(found.context("expected amd64 or arm64")?.1)
     }
 
-    pub(crate) fn debian_name(self) -> Result<&'static str> {
+    pub fn debian_name(self) -> Result<&'static str> {
         let found = PACKAGED.into_iter().find(|(_, target)| *target == self);
         Ok(found.with_context(|| format!("there are no packages for {}", self.0))?.0)
     }
 
-    pub(crate) fn is_native(self) -> bool {
+    pub fn is_native(self) -> bool {
         self == Self::NATIVE
     }
 
-    pub(crate) fn triple(self) -> String {
+    pub fn triple(self) -> String {
         format!("{}-unknown-linux-gnu", self.0)
     }
 
     /// The command for a tool of GCC or binutils.
-    pub(crate) fn name_tool(self, tool: &str) -> String {
+    pub fn name_tool(self, tool: &str) -> String {
         if self.is_native() { tool.to_owned() } else { format!("{}-linux-gnu-{tool}", self.0) }
     }
 
     /// Adds the target and its linker to `cargo build` or `cargo rustc`.
-    pub(crate) fn configure_cargo(self, cargo: &mut Command) -> &mut Command {
+    pub fn configure_cargo(self, cargo: &mut Command) -> &mut Command {
         if !self.is_native() {
             let linker = format!("--config=target.{}.linker='{}'", self.triple(), self.name_tool("gcc"));
             cargo.args(["--target", &self.triple(), &linker]);
@@ -51,7 +51,7 @@ impl Target {
     }
 
     /// The command that runs a static program of this architecture, in an emulator if necessary.
-    pub(crate) fn prepare_command(self, program: &Path) -> Command {
+    pub fn prepare_command(self, program: &Path) -> Command {
         if self.is_native() {
             return Command::new(program);
         }
@@ -61,7 +61,7 @@ impl Target {
     }
 
     /// Fails with the command that installs what a cross build lacks.
-    pub(crate) fn check_tools(self) -> Result<()> {
+    pub fn check_tools(self) -> Result<()> {
         if self.is_native() {
             return Ok(());
         }

@@ -1,20 +1,18 @@
 //! Compiles RocksDB as a few large translation units. Its files include the same headers, which are then parsed once a
 //! unit, not once a file; upstream keeps the sources fit for that (`make unity_test`).
 //!
-//! Flags are those of the build script of `librocksdb-sys` for Linux with the feature `lz4`. What is compiled here for
-//! another version of it would be a guess, so there is none: [`compile`] fails, and the caller builds the plain way.
+//! Flags are those of the build script of `librocksdb-sys` for Linux with the feature `lz4`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 
+use super::Sources;
+use crate::memory;
 use crate::target::Target;
-
-/// The `librocksdb-sys` whose build script [`flags`] follows. For another one: read its `build.rs`, then raise this.
-const VERSION: &str = "0.19.0+11.8.1";
 
 /// Numbers of translation units, and how much memory the compiler takes for the largest one. Fewer units take less time in
 /// all, but more memory each: two compilers at once fit into 5 GB with the first, and into 3 GB with the second.
@@ -40,22 +38,9 @@ const UNREACHABLE: [&str; 11] = [
 const CHECKSUM: &str = include_str!("checksum.cc");
 const CHECKSUM_FILES: [&str; 2] = ["util/crc32c.cc", "util/crc32c_arm64.cc"];
 
-/// Where the sources are.
-pub(super) struct Sources {
-    /// Version of `librocksdb-sys`.
-    pub(super) version: String,
-    pub(super) sys: PathBuf,
-    /// The headers of LZ4.
-    pub(super) lz4: PathBuf,
-}
-
-/// Compiles everything in `scratch`, and gives the archive.
-pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Result<PathBuf> {
-    ensure!(sources.version == VERSION, "its flags are known for {VERSION}, not for {}", sources.version);
-    ensure!(cfg!(target_os = "linux"), "its flags are known for Linux only");
-    let processors = thread::available_parallelism().map_or(1, usize::from);
-    let free = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available(&text));
-    let (count, jobs) = split(processors, free);
+/// Compiles everything in `scratch`, and leaves the archive there.
+pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Result<()> {
+    let (count, jobs) = split(memory::count_cpus(), memory::read_available());
     let units = units(sources, count, scratch)?;
     let next = AtomicUsize::new(0);
     let done = AtomicUsize::new(0);
@@ -82,18 +67,11 @@ pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Resu
 
 /// How many units to make, and how many to compile at once: a compiler for each processor, or as many as the free memory holds.
 fn split(processors: usize, free: Option<u64>) -> (usize, usize) {
-    let fitting = |unit_bytes| free.map_or(processors, |free| usize::try_from(free / unit_bytes).unwrap_or(usize::MAX));
     let [fewer, more] = SPLITS;
     // With less than two units for each, some processors would soon have nothing to do.
-    let suits = fewer.0 >= processors * 2 && fitting(fewer.1) >= processors;
+    let suits = fewer.0 >= processors * 2 && free.is_none_or(|free| free >= fewer.1 * processors as u64);
     let (units, unit_bytes) = if suits { fewer } else { more };
-    (units, processors.min(fitting(unit_bytes)).max(1))
-}
-
-/// Bytes that programs can still have, as `/proc/meminfo` says it.
-fn available(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
+    (units, memory::fit_jobs(processors, free, unit_bytes))
 }
 
 /// Writes the units, the longest to compile first.
@@ -163,11 +141,10 @@ fn compile_unit(sources: &Sources, target: Target, unit: &Path) -> Result<()> {
     run(compiler.arg("-c").arg(unit).arg("-o").arg(unit.with_extension("o")))
 }
 
-fn archive(target: Target, scratch: &Path, units: &[PathBuf]) -> Result<PathBuf> {
+fn archive(target: Target, scratch: &Path, units: &[PathBuf]) -> Result<()> {
     let archive = scratch.join(super::ARCHIVE);
     let objects = units.iter().map(|unit| unit.with_extension("o"));
-    run(Command::new(target.name_tool("ar")).arg("crs").arg(&archive).args(objects))?;
-    Ok(archive)
+    run(Command::new(target.name_tool("ar")).arg("crs").arg(&archive).args(objects))
 }
 
 /// Runs a compiler. What it says comes with the error: of several at once it could not be read.
@@ -184,15 +161,7 @@ fn run(command: &mut Command) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{VERSION, available, groups, split};
-
-    /// The version in use is the one whose flags were read.
-    #[test]
-    fn flags_are_of_the_version_in_use() {
-        let lock = include_str!("../../../../Cargo.lock");
-        let entry = format!("name = \"librocksdb-sys\"\nversion = \"{VERSION}\"\n");
-        assert!(lock.contains(&entry), "compare flags() with build.rs of the new librocksdb-sys, then raise VERSION");
-    }
+    use super::{groups, split};
 
     /// Every file is in one group, in order, and no group is much larger than another.
     #[test]
@@ -216,11 +185,5 @@ mod tests {
         );
         assert_eq!(split(8, gib(64)), (12, 8), "work for all processors");
         assert_eq!(split(2, None), (6, 2));
-    }
-
-    #[test]
-    fn free_memory_is_read() {
-        assert_eq!(available("MemTotal:  8000 kB\nMemAvailable:    4096 kB\n"), Some(4 << 20));
-        assert_eq!(available("MemTotal:  8000 kB\n"), None);
     }
 }

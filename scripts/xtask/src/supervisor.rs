@@ -1,0 +1,167 @@
+//! `xtask run-test`, through which both runners start each test. It hides the downloads that the test has not declared,
+//! records its time, and fails it if any of its threads or tasks has panicked.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{BufRead, BufReader, PipeReader, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, anyhow};
+
+use crate::catalogue::Test;
+use crate::needs::{Download, Need};
+use crate::timing::{self, Timing};
+use crate::workspace::matches;
+
+/// The environment variable with a program that runs each test.
+pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
+
+/// The environment variable with the file of [`write_declarations`].
+pub(crate) const DECLARATIONS: &str = "QUILTD_TEST_DECLARATIONS";
+
+/// The path at which a test looks for a download that it has not declared. Its error then shows the remedy.
+const UNDECLARED: &str = "/name-this-need-in-the-ignore-attribute-of-the-test";
+
+/// The tests that provoke a panic.
+const EXPECT_PANICS: [&str; 2] = [
+    // The simulation reports a panic as a broken rule, which is how it catches some of its planted bugs.
+    "simulation::simulation *",
+    // An assertion of openraft is what stops the replica there.
+    "quilt-raft *::a_snapshot_of_another_history_is_not_installed",
+];
+
+/// Follows the output of a test. The end of the pipe would not do, since a process of the test may outlive it.
+const END_OF_OUTPUT: &[u8] = b"\0end of the test\n";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Gets one line of JSON for each test.
+    record: PathBuf,
+    program: PathBuf,
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+/// Writes which variables each of the tests may use.
+pub(crate) fn write_declarations(file: &Path, tests: &[Test]) -> Result<()> {
+    let mut declared: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for test in tests {
+        for need in &test.needs {
+            if let Need::Download(download) = need {
+                declared.entry(test.full_name()).or_default().extend(download.variable());
+            }
+        }
+    }
+
+    std::fs::write(file, serde_json::to_vec(&declared)?).with_context(|| format!("cannot write {}", file.display()))
+}
+
+pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<ExitCode> {
+    let Some(test) = std::env::var_os("NEXTEST_TEST_NAME") else {
+        // nextest asks the program for its tests.
+        let status = Command::new(program).args(arguments).status()?;
+        return Ok(ExitCode::from(u8::from(!status.success())));
+    };
+    let program_id = std::env::var_os("NEXTEST_BINARY_ID").unwrap_or_default();
+    let name = format!("{} {}", program_id.display(), test.display());
+
+    let mut command = Command::new(program);
+    if let Some(wrapper) = std::env::var_os(WRAPPER) {
+        command = Command::new(wrapper);
+        command.arg(program);
+    }
+    command.args(arguments);
+    hide_undeclared_downloads(&mut command, &name)?;
+
+    let (outcome, timing) = watch(&mut command, &name, std::io::stderr())?;
+    timing::append_to_record(record, &timing)?;
+
+    match outcome {
+        Outcome::Passed => Ok(ExitCode::SUCCESS),
+        Outcome::SurvivedPanic if EXPECT_PANICS.iter().any(|pattern| matches(pattern, &name)) => Ok(ExitCode::SUCCESS),
+        Outcome::SurvivedPanic => Err(anyhow!("Error: the test went on after a panic, which would end quiltd")),
+        Outcome::Failed => Ok(ExitCode::FAILURE),
+    }
+}
+
+fn hide_undeclared_downloads(command: &mut Command, name: &str) -> Result<()> {
+    let Some(file) = std::env::var_os(DECLARATIONS) else { return Ok(()) };
+    let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    let declarations: BTreeMap<&str, Vec<&str>> = serde_json::from_str(&text)?;
+    let declared = declarations.get(name).map(Vec::as_slice).unwrap_or_default();
+
+    for variable in Download::ALL.into_iter().filter_map(Download::variable) {
+        if !declared.contains(&variable) {
+            command.env(variable, format!("{UNDECLARED}/{variable}"));
+        }
+    }
+    Ok(())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    SurvivedPanic,
+    Failed,
+}
+
+/// Runs a test, and copies its standard error to `errors`.
+fn watch(command: &mut Command, name: &str, errors: impl Write + Send + 'static) -> Result<(Outcome, Timing)> {
+    let (reader, mut writer) = std::io::pipe()?;
+    command.stderr(writer.try_clone()?);
+    let copier = std::thread::spawn(move || copy_output(reader, errors));
+
+    let (status, timing) = timing::measure_program(name, command)?;
+    if status.signal().is_some() {
+        writeln!(writer, "the test ended with {status}")?;
+    }
+
+    writer.write_all(END_OF_OUTPUT)?;
+    let has_panicked = copier.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+
+    let outcome = match (status.success(), has_panicked) {
+        (true, false) => Outcome::Passed,
+        (true, true) => Outcome::SurvivedPanic,
+        (false, _) => Outcome::Failed,
+    };
+    Ok((outcome, timing))
+}
+
+/// Returns whether the output reports a panic.
+fn copy_output(from: PipeReader, mut to: impl Write) -> std::io::Result<bool> {
+    let mut from = BufReader::new(from);
+    let mut has_panicked = false;
+
+    let mut line = Vec::new();
+    while from.read_until(b'\n', &mut line)? > 0 {
+        has_panicked |= String::from_utf8_lossy(&line).contains(" panicked at ");
+        if let Some(last) = line.strip_suffix(END_OF_OUTPUT) {
+            to.write_all(last)?;
+            break;
+        }
+        to.write_all(&line)?;
+        line.clear();
+    }
+
+    Ok(has_panicked)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_is_noticed_despite_the_exit_code() {
+        for (script, expected) in [
+            ("printf 'no line break' >&2", Outcome::Passed),
+            ("echo \"thread 'worker' (7) panicked at src/lib.rs:1:1:\" >&2", Outcome::SurvivedPanic),
+            ("exit 101", Outcome::Failed),
+            ("kill -KILL $$", Outcome::Failed),
+        ] {
+            let (outcome, _) = watch(Command::new("sh").args(["-c", script]), "a test", std::io::sink()).unwrap();
+            assert_eq!(outcome, expected, "{script}");
+        }
+    }
+}
