@@ -316,18 +316,21 @@ async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &
             error.contains(&format!("supports feature level {level}, and the data is at level {LEVEL}")),
             "{error}"
         );
-    } else {
-        // The level has not risen, so the way back is still open.
+    }
+    for file in &backups {
+        let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
+        ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
+    }
+
+    // Without a new level the way back is still open. This comes last, because the backups of restarts replace older ones.
+    if level == LEVEL {
         for program in [previous, current.as_path()] {
             installed.replace(program)?;
             type_block(cluster, "restart --yes").await.context("after the upgrade was finalized")?;
             check_release(cluster, program, level).await?;
         }
     }
-    for file in &backups {
-        let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
-        ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
-    }
+
     check_release(cluster, &current, LEVEL).await
 }
 
