@@ -6,18 +6,21 @@ import { openConsole, openTab, plane, setUp, test } from '../lib/suite.js';
 import { OUTAGE } from '../lib/tab.js';
 import { until } from '../lib/wait.js';
 
+/** A replica without a leader sends GOAWAY. Chromium fails a request that has just chosen that connection. */
+const PROBE_AFTER_GOAWAY = /net::ERR_FAILED \S+\/api\/console\/info$/;
+
 setUp(['--agents=0'], () => plane.apply(configMap('default/before')));
 
 test('two replicas are lost, then the third, and all come back', async () => {
   const open = await openConsole('objects?resource=configmaps');
-  open.expectFailures(...OUTAGE);
+  open.expectFailures(...OUTAGE, PROBE_AFTER_GOAWAY);
   await plane.kill(2);
   await plane.kill(3);
   await open.see('no leader, replica 1', open.connection);
 
   // No token can be issued. The key opens the Overview, and is not stored.
   const late = await openTab('about:blank');
-  late.expectFailures(...OUTAGE);
+  late.expectFailures(...OUTAGE, PROBE_AFTER_GOAWAY);
   await late.page.goto(`${plane.replicas[0].api}/ui/`);
   await late.submitKey(plane.adminKey);
   await late.see('No leader', late.page.locator('#health'));
