@@ -153,13 +153,19 @@ mod tests {
         }
     }
 
-    /// The test is the container: its own port is reached, and as part of no container it is refused.
+    /// The port of a container is reached, and as part of no container it is refused.
     #[tokio::test]
     async fn only_ports_of_the_containers_are_reached() {
         let server = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = server.local_addr().expect("bound").port();
-        let leader = rustix::process::getpgrp().as_raw_nonzero().get();
+
+        // The container holds the socket as its standard output, and ends with its standard input.
+        let mut container = tokio::process::Command::new("cat");
+        container.process_group(0).stdin(std::process::Stdio::piped()).stdout(std::os::fd::OwnedFd::from(server));
+        let container = container.spawn().expect("cat starts");
+        let leader = container.id().expect("it runs").cast_signed();
         let started = start_ticks(leader).expect("the first process of the group");
+
         connect(vec![(leader, started)], port).await.expect("its own port");
         let refused = connect(vec![(leader, started + 1)], port).await.expect_err("of no container");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
