@@ -16,6 +16,10 @@ use crate::{files, home};
 /// File in the directory of the states that says why the current state is damaged. Removed once it has been replaced.
 const MARKER: &str = "DAMAGED";
 
+/// File in the directory of the states that says how the state contradicts the log of the others. Such a state is intact,
+/// and nothing replaces it.
+const CONFLICT: &str = "CONFLICT";
+
 /// Directory that keeps the last damaged state for investigation.
 const SET_ASIDE: &str = "damaged";
 
@@ -100,6 +104,15 @@ pub(crate) fn write_marker(home: &Path, what: &str) -> io::Result<()> {
 /// Why the current state is damaged, if it was marked.
 pub(crate) fn read_marker(home: &Path) -> io::Result<Option<String>> {
     let marker = files::read_optional(&home::states(home).join(MARKER))?;
+    Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
+}
+
+pub(crate) fn write_conflict(home: &Path, what: &str) -> io::Result<()> {
+    files::replace(&home::states(home).join(CONFLICT), what.as_bytes())
+}
+
+pub(crate) fn read_conflict(home: &Path) -> io::Result<Option<String>> {
+    let marker = files::read_optional(&home::states(home).join(CONFLICT))?;
     Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 

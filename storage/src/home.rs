@@ -7,6 +7,7 @@
 //! state/CURRENT   the name of the current state
 //! state/<n>/      the current state; others are left over from an interrupted install, and removed
 //! state/DAMAGED   why the current state is damaged
+//! state/CONFLICT  how the current state contradicts the log of the other replicas
 //! snapshots/<id>/ the newest snapshot
 //! incoming/       files of a snapshot that is being received
 //! members         the members of the control plane, as last known

@@ -169,4 +169,8 @@ pub trait LogEngine: Send + Sync + 'static {
     fn damage(&self) -> Option<String> {
         None
     }
+
+    /// Records durably that the log is older than what the replica has acknowledged. That counts as damage, and the next
+    /// start finds [`Loss::Unknown`].
+    fn mark_reverted(&self, _what: &str) {}
 }

@@ -368,6 +368,22 @@ impl Snapshots {
         self.shared.missing.lock().clone()
     }
 
+    /// Records that the state has committed entries which the other replicas have lost.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save_conflict(&self, what: &str) -> Result<(), SnapshotError> {
+        crate::damage::write_conflict(&self.shared.home, what).map_err(io_error(&self.shared.home))
+    }
+
+    /// Reads what [`Snapshots::save_conflict`] has recorded.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn read_conflict(&self) -> Result<Option<String>, SnapshotError> {
+        crate::damage::read_conflict(&self.shared.home).map_err(io_error(&self.shared.home))
+    }
+
     /// Free and total bytes of the disk of the data directory.
     #[must_use]
     pub fn space(&self) -> Option<(u64, u64)> {

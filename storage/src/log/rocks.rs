@@ -25,6 +25,9 @@ use crate::damage::is_damage;
 use crate::db::{Memory, marks};
 use crate::files;
 
+/// File in the directory of a damaged log whose entries are intact, but end too early.
+pub(super) const REVERTED: &str = "REVERTED";
+
 /// File in the directory of the log that says why the log is damaged. The next start repairs the log.
 const MARKER: &str = "DAMAGED";
 
@@ -216,7 +219,8 @@ pub(crate) fn loss_of(db: &DB) -> Result<Option<Loss>, LogError> {
 }
 
 fn read_marker(dir: &Path) -> std::io::Result<Option<String>> {
-    let marker = files::read_optional(&dir.join(MARKER))?;
+    let reverted = files::read_optional(&dir.join(REVERTED))?;
+    let marker = files::read_optional(&dir.join(MARKER))?.or(reverted);
     Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 
@@ -565,6 +569,13 @@ impl LogEngine for RocksLog {
 
     fn damage(&self) -> Option<String> {
         self.inner.damage.lock().clone()
+    }
+
+    fn mark_reverted(&self, what: &str) {
+        if let Err(error) = files::replace(&self.inner.dir.join(REVERTED), what.as_bytes()) {
+            tracing::error!(%error, "cannot record on disk that the log has lost entries");
+        }
+        self.inner.mark_damaged(what);
     }
 }
 

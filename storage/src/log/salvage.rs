@@ -16,7 +16,7 @@ use super::record::{
     ENTRIES_END, LOST, PURGED, VOTE, decode_entry, decode_loss, decode_purge, encode_loss, encode_purge, entry_index,
     entry_key,
 };
-use super::rocks::lacks_write_ahead_log;
+use super::rocks::{REVERTED, lacks_write_ahead_log};
 use super::torn::{Tail, damage_in_manifest, inspect};
 use super::vote::{Found, VoteFile, read};
 use super::{LogError, LogPosition, Loss};
@@ -121,6 +121,10 @@ fn examine(db: &DB, log: &Path) -> Option<Salvaged> {
         },
     };
     let unknown = Salvaged { vote: vote.clone(), purged: None, first: None, loss: Some(Loss::Unknown) };
+    if log.join(REVERTED).exists() {
+        return Some(unknown);
+    }
+
     let purged = db.get_cf(marks, PURGED).ok().and_then(|row| row.map(|row| decode_purge(&row)).transpose().ok());
     let known = db.get_cf(marks, LOST).ok().and_then(|row| row.map(|row| decode_loss(&row)).transpose().ok());
     // The log may have lost entries before. If that row cannot be read, it is unknown which.
