@@ -2,10 +2,12 @@
 //!
 //! Heartbeats do not show that: a follower also gets them from a leader that has lost its majority, and over a link that
 //! works in one direction only. So once a second each replica does what a linearizable read does. If that succeeds, it
-//! has reached a leader, and the leader has reached a majority.
+//! has reached a leader, and the leader has reached a majority. [`crate::progress`] watches writes, and
+//! [`crate::watchdog`] the thread on which all this runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -17,7 +19,7 @@ use crate::host::watch;
 use crate::read::ReadIndex;
 use crate::state_machine::Raft;
 use crate::status;
-use crate::transport::Peers;
+use crate::transport::{Peers, SLOW_ROUND_TRIP};
 use crate::types::TypeConfig;
 
 /// Contact is lost after this long without a confirmation. It is the longest lease, so an election changes nothing.
@@ -25,8 +27,11 @@ const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 
 /// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also
 /// the pause between two confirmations.
-const STEPS: u32 = 5;
-const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
+pub(crate) const STEPS: u32 = 5;
+pub(crate) const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
+
+/// A confirmation is slow after this many steps.
+const SLOW_STEPS: u32 = 2;
 
 /// A voter is logged as silent after this many checks in a row.
 const SILENT_CHECKS: u32 = 3;
@@ -41,13 +46,77 @@ pub enum Contact {
     Behind,
     /// No leader with a majority answers it.
     Lost,
+    /// It has contact, but writes through it are not committed.
+    Stalled,
+    /// Its Raft thread does not run, most likely because it waits for the disk.
+    Hung,
 }
 
 impl Contact {
     /// Whether a leader with a majority has answered within the longest lease.
     #[must_use]
     pub const fn has_leader(self) -> bool {
-        matches!(self, Self::Held | Self::Behind)
+        matches!(self, Self::Held | Self::Behind | Self::Stalled)
+    }
+
+    /// Whether requests that need a leader fail at once.
+    pub(crate) const fn is_cut_off(self) -> bool {
+        matches!(self, Self::Lost | Self::Hung)
+    }
+}
+
+/// What the tasks that watch a replica have found.
+pub(crate) struct Health {
+    pub(crate) contact: watch::Sender<Contact>,
+    /// The last call that carried writes to the leader has failed on its way.
+    pub(crate) forwarding_fails: AtomicBool,
+    /// Writes have not reached the leader for several seconds.
+    pub(crate) forwarding_stalls: AtomicBool,
+    /// This replica leads, and has committed nothing for several seconds although entries wait.
+    pub(crate) commits_stall: AtomicBool,
+    /// A confirmation takes long, although the links to the other voters are good.
+    pub(crate) leader_is_slow: AtomicBool,
+    /// The threads that serve clients do not run.
+    pub(crate) api_hangs: AtomicBool,
+}
+
+impl Health {
+    pub(crate) fn new(contact: Contact) -> Self {
+        Self {
+            contact: watch::Sender::new(contact),
+            forwarding_fails: AtomicBool::default(),
+            forwarding_stalls: AtomicBool::default(),
+            commits_stall: AtomicBool::default(),
+            leader_is_slow: AtomicBool::default(),
+            api_hangs: AtomicBool::default(),
+        }
+    }
+
+    pub(crate) fn is_out_of_service(&self) -> bool {
+        !matches!(*self.contact.borrow(), Contact::Starting | Contact::Held) || self.api_hangs.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn publish(&self, now: Contact) {
+        let before = *self.contact.borrow();
+        if before == now {
+            return;
+        }
+        self.contact.send_replace(now);
+        let timeout = CONTACT_TIMEOUT;
+        match (before, now) {
+            (_, Contact::Lost) => {
+                tracing::warn!(
+                    "no leader: no contact with a majority for {timeout:?}; sending clients to other replicas"
+                );
+            }
+            (_, Contact::Behind) => tracing::warn!("this replica is more than {timeout:?} behind the leader"),
+            (_, Contact::Stalled) => tracing::warn!("writes through this replica are not committed"),
+            (_, Contact::Hung) => tracing::warn!("the Raft thread has not run for {timeout:?}: check the disk"),
+            (Contact::Stalled | Contact::Hung, _) => tracing::info!("this replica serves again"),
+            (Contact::Lost, _) => tracing::info!("this replica has contact with a majority again"),
+            (Contact::Behind, _) => tracing::info!("this replica has caught up with the leader"),
+            (Contact::Starting | Contact::Held, _) => {}
+        }
     }
 }
 
@@ -76,7 +145,7 @@ pub(crate) struct Monitor {
     pub(crate) peers: Arc<Peers>,
     pub(crate) reads: Arc<ReadIndex>,
     pub(crate) applied: Arc<Applied>,
-    pub(crate) contact: watch::Sender<Contact>,
+    pub(crate) health: Arc<Health>,
 }
 
 impl Monitor {
@@ -85,8 +154,8 @@ impl Monitor {
         let (mut silent, mut backlog) = (BTreeMap::new(), Backlog::default());
         loop {
             if self.confirm(&mut backlog).await {
-                let is_behind = backlog.is_overdue(self.applied.mark().index);
-                self.publish(if is_behind { Contact::Behind } else { Contact::Held });
+                self.health.leader_is_slow.store(false, Ordering::Relaxed);
+                self.health.publish(self.judge_contact(&mut backlog));
                 self.log_silent_voters(&mut silent);
             }
             TypeConfig::sleep(STEP).await;
@@ -97,7 +166,7 @@ impl Monitor {
     /// Waits for a read index, for as long as that takes, and adds it to `backlog`. `false` if the queue of reads is full.
     async fn confirm(&self, backlog: &mut Backlog) -> bool {
         let mut confirmed = std::pin::pin!(self.reads.index());
-        for _ in 0..STEPS {
+        for step in 1..=STEPS {
             let begun = TypeConfig::now();
             if let Ok(index) = TypeConfig::timeout(STEP, confirmed.as_mut()).await {
                 backlog.0.extend(index.iter().map(|index| (*index, Duration::ZERO)));
@@ -105,35 +174,37 @@ impl Monitor {
                 return index.is_ok();
             }
             self.count_step(backlog);
+
+            if step >= SLOW_STEPS {
+                let round_trip = self.peers.majority_round_trip(&self.raft.metrics().borrow_watched());
+                self.health.leader_is_slow.store(round_trip < SLOW_ROUND_TRIP, Ordering::Relaxed);
+            }
         }
-        self.publish(Contact::Lost);
+        self.health.publish(Contact::Lost);
         confirmed.await.map(|index| backlog.0.push_back((index, Duration::ZERO))).is_ok()
     }
 
     fn count_step(&self, backlog: &mut Backlog) {
         backlog.add_time(STEP);
-        if backlog.is_overdue(self.applied.mark().index) && *self.contact.borrow() == Contact::Held {
-            self.publish(Contact::Behind);
+        if backlog.is_overdue(self.applied.mark().index) && *self.health.contact.borrow() == Contact::Held {
+            self.health.publish(Contact::Behind);
         }
     }
 
-    fn publish(&self, now: Contact) {
-        let before = *self.contact.borrow();
-        if before == now {
-            return;
+    fn judge_contact(&self, backlog: &mut Backlog) -> Contact {
+        if backlog.is_overdue(self.applied.mark().index) {
+            return Contact::Behind;
         }
-        self.contact.send_replace(now);
-        let timeout = CONTACT_TIMEOUT;
-        match (before, now) {
-            (_, Contact::Lost) => {
-                tracing::warn!(
-                    "no leader: no contact with a majority for {timeout:?}; sending clients to other replicas"
-                );
-            }
-            (_, Contact::Behind) => tracing::warn!("this replica is more than {timeout:?} behind the leader"),
-            (Contact::Lost, _) => tracing::info!("this replica has contact with a majority again"),
-            (Contact::Behind, _) => tracing::info!("this replica has caught up with the leader"),
-            (Contact::Starting | Contact::Held, _) => {}
+
+        let leader = self.raft.server_metrics().borrow_watched().current_leader;
+        let commits_stall = match leader.and_then(|leader| self.peers.fresh_report(leader)) {
+            Some(report) => report.health.commits_stall,
+            None => self.health.commits_stall.load(Ordering::Relaxed),
+        };
+        if commits_stall || self.health.forwarding_stalls.load(Ordering::Relaxed) {
+            Contact::Stalled
+        } else {
+            Contact::Held
         }
     }
 

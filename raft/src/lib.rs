@@ -24,11 +24,15 @@ mod state_machine;
 
 // Read and watch: the applied state, linearizable reads, and the events of every change.
 mod applied;
-mod contact;
 mod hub;
 mod read;
 mod recent;
 mod view;
+
+// Health: whether reads and writes make progress.
+mod contact;
+mod progress;
+mod watchdog;
 
 // Lead: elections, and everything that only the leader does.
 mod admin;
@@ -50,6 +54,7 @@ mod while_leading;
 
 // Repair: lost or damaged data, removed replicas, wrong clocks, and restoring a backup.
 mod hash_consensus;
+mod log_guard;
 mod rebuild;
 mod recovery;
 mod removal;
@@ -128,5 +133,5 @@ pub mod model {
     pub use crate::host::modelled::{Host, HostInstant, World, now_ns, sleep, watch, yield_now};
     pub use crate::inspect::{membership, proposed_membership, stamp_ms, vote};
     pub use crate::storage_suite::run_storage_suite;
-    pub use crate::transport::{Net, Weather};
+    pub use crate::transport::{LinkLimits, Net, Weather};
 }

@@ -24,6 +24,7 @@ use crate::feature_level::Levels;
 use crate::host::watch;
 use crate::leadership::Leadership;
 use crate::peer::Member;
+use crate::progress::Obstacle;
 use crate::reach::Reach;
 use crate::space::Room;
 use crate::state_machine::Raft;
@@ -233,7 +234,9 @@ impl Membership {
                 let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
                 let best = others.max_by_key(|id| {
                     let report = self.peers.fresh_report(*id);
-                    let flaws = report.map(|report| (report.linked_voters == Some(0), report.disk_is_slow));
+                    let flaws = report.map(|report| {
+                        (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow)
+                    });
                     (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
                 });
                 best.ok_or_else(|| AdminError::Refused("no other voter answers that could lead".into()))?
@@ -274,6 +277,16 @@ impl Membership {
         tracing::warn!(to, "this replica and other voters cannot connect to each other: handing leadership over");
         if self.transfer_to(to).await.is_err() {
             tracing::debug!("Raft has stopped");
+        }
+    }
+
+    /// Ends this leadership without naming a successor, which would first have to receive the whole log. The heartbeats end,
+    /// and the others elect a leader.
+    pub(crate) fn step_down(&self, obstacle: Obstacle) {
+        let metrics = self.metrics();
+        if metrics.state == openraft::ServerState::Leader && *self.transferred_term.borrow() < metrics.current_term {
+            tracing::warn!("this replica gives up its leadership: {obstacle}");
+            self.transferred_term.send_replace(metrics.current_term);
         }
     }
 

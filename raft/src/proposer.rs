@@ -271,6 +271,12 @@ impl Proposer {
         Ok(())
     }
 
+    /// Whether one of these requests is queued or in flight.
+    pub(crate) fn holds_any(&self, ids: &[quilt_proto::RequestId]) -> bool {
+        let queue = self.queue.lock();
+        ids.iter().any(|id| queue.known.contains(&(id.session, id.sequence)))
+    }
+
     /// Commands waiting to be proposed.
     pub(crate) fn waiting(&self) -> usize {
         self.queue.lock().items.len()

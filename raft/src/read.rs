@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::applied::Applied;
 use crate::destination::{Destination, unless_changed};
+use crate::election::LEASE_MAX;
 use crate::error::ReadError;
 use crate::host::watch;
 use crate::state_machine::Raft;
@@ -21,8 +22,8 @@ use crate::types::TypeConfig;
 
 /// Maximum number of reads waiting at once.
 const READS_MAX: usize = 65_536;
-/// Time limit of one request to the leader.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit of one round. Another one would end no sooner, and a lost connection or a new leader ends the wait.
+pub(crate) const ROUND_TIMEOUT: Duration = LEASE_MAX.saturating_mul(2);
 /// Pause after a failed round, unless a leader is elected sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(15);
 

@@ -22,18 +22,20 @@ use quilt_state::{Machine, Position, Store, persisted_position};
 use quilt_storage::{LogEngine, Loss};
 use tokio::sync::oneshot;
 
+use crate::codec;
 use crate::error::OpenError;
 use crate::peer::control_frame::Body;
 use crate::peer::{RejoinReply, RejoinRequest, rejoin_reply};
-use crate::snapshot::{SnapshotFailed, SnapshotHome, blocking};
-use crate::transport::{Peers, fetch};
-use crate::types::TypeConfig;
+use crate::read::ROUND_TIMEOUT;
+use crate::snapshot::{SnapshotFailed, SnapshotHome, blocking, failed};
+use crate::transport::{Peers, fetch, vote_in};
+use crate::types::{TypeConfig, Vote};
 
 /// Pause between two rounds through all peers.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Time for the leader's quorum to confirm it, and for the answer.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a peer without a connection is waited for before the next one is asked. The attempt to connect goes on.
+const CONNECTION_WAIT: Duration = Duration::from_secs(2);
 
 /// A replica that finds no state logs this as a warning once in this many rounds.
 const WARN_EVERY: u32 = 30;
@@ -148,9 +150,13 @@ async fn fetch_state(
         Some(needed) => needed,
         None => {
             let question = Body::Rejoin(RejoinRequest {});
-            let answer = connection.control(question, REJOIN_TIMEOUT).await;
+            let timeout = if connection.is_connected() { ROUND_TIMEOUT } else { CONNECTION_WAIT };
+            let answer = connection.control(question, timeout).await;
             let end = match answer.map_err(|error| SnapshotFailed(error.to_string()))? {
-                Body::RejoinReply(RejoinReply { result: Some(rejoin_reply::Result::LastLogIndex(end)) }) => end,
+                Body::RejoinReply(RejoinReply { result: Some(rejoin_reply::Result::LastLogIndex(end)), vote }) => {
+                    adopt_vote(log, vote_in(vote)).await?;
+                    end
+                }
                 Body::RejoinReply(_) => return Err(SnapshotFailed("it is not the leader".into())),
                 _ => return Err(SnapshotFailed("it sent an answer that this release does not know".into())),
             };
@@ -179,13 +185,27 @@ async fn fetch_state(
     Ok(position)
 }
 
+/// Follows the leader, as its heartbeat would make this replica do. In a reverted directory the vote is old too, and would
+/// let the replica vote twice in a term, or follow a leader that was replaced.
+async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), SnapshotFailed> {
+    let own = log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(failed)?;
+    let is_newer = vote.committed && own.is_none_or(|own| vote > own);
+    if !is_newer {
+        return Ok(());
+    }
+
+    let (done, durable) = oneshot::channel();
+    // The receiver is awaited below.
+    log.save_vote(codec::encode_vote(&vote), Box::new(move |result| drop(done.send(result))));
+    durable.await.map_err(|_| failed("the log has stopped"))?.map_err(failed)
+}
+
 /// A durable state covers what the log has lost: the log resumes after it.
 async fn resume_log_at(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
     truncate_conflict(log, position).await?;
     let (done, durable) = oneshot::channel();
     // The receiver is awaited below.
     log.resolve_loss(position, Box::new(move |result| drop(done.send(result))));
-    let failed = |error: quilt_storage::LogError| SnapshotFailed(error.to_string());
     durable.await.map_err(|_| SnapshotFailed("the log has stopped".into()))?.map_err(failed)
 }
 
@@ -199,7 +219,6 @@ async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Resu
     if checked < first || checked > last.index {
         return Ok(());
     }
-    let failed = |error: quilt_storage::LogError| SnapshotFailed(error.to_string());
     let records = log.read(checked..checked + 1).map_err(failed)?;
     let fits = |term| if checked == position.index { term == position.term } else { term >= position.term };
     if records.first().is_some_and(|record| fits(record.term)) {

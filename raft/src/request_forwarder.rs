@@ -4,6 +4,7 @@
 //! A request keeps its id however often it is sent; the state machine applies each id once.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -13,6 +14,7 @@ use quilt_proto::state::RegisterSession;
 use quilt_proto::{Txn, command};
 
 use crate::clock::Clock;
+use crate::contact::Health;
 use crate::destination::Destination;
 use crate::error::OverBudget;
 use crate::host::watch;
@@ -20,7 +22,7 @@ use crate::leadership::{LeaderId, Leadership};
 use crate::peer::{BudgetRefusal, ForwardRequest};
 use crate::proposer::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, Proposer, Shed, limit_named};
 use crate::requests::{Outgoing, Requests};
-use crate::transport::Peers;
+use crate::transport::{PeerError, Peers};
 use crate::types::TypeConfig;
 
 /// How often open requests are checked for resends, deadlines and expiry.
@@ -29,8 +31,6 @@ const TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// An unanswered session registration is resent after this time.
 const REGISTER_AGAIN: Duration = Duration::from_millis(200);
-/// Time limit of one forwarded batch. Its requests are resent well before.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Batches under way to the leader at once; further requests are batched meanwhile.
 const FORWARDS_MAX: usize = 4;
 
@@ -40,6 +40,7 @@ pub(crate) struct RequestForwarder {
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) clock: Arc<Clock>,
+    pub(crate) health: Arc<Health>,
     pub(crate) destination: watch::Receiver<Destination>,
     pub(crate) leadership: watch::Receiver<Leadership>,
 }
@@ -47,6 +48,8 @@ pub(crate) struct RequestForwarder {
 impl RequestForwarder {
     pub(crate) async fn run(mut self) {
         let mut under_way = FuturesUnordered::new();
+        // The one call that registers the session or advances cluster time.
+        let mut reminder = FuturesUnordered::new();
         let mut generation = 0;
         let mut registered_at = None;
         let mut settle_at = TypeConfig::now();
@@ -56,6 +59,8 @@ impl RequestForwarder {
                 generation = to.generation;
                 // Their requests are due again; outcomes from the old leader may still arrive through local apply.
                 under_way.clear();
+                reminder.clear();
+                self.health.forwarding_fails.store(false, Ordering::Relaxed);
                 registered_at = None;
             }
             let now = TypeConfig::now();
@@ -72,8 +77,8 @@ impl RequestForwarder {
                 register = Some(session);
             }
             if let Some(leader) = to.leader {
-                if register.is_some() || stuck {
-                    under_way.push(self.send(leader, register, stuck, None));
+                if (register.is_some() || stuck) && reminder.is_empty() {
+                    reminder.push(self.send(leader, register, stuck, None));
                 }
                 while under_way.len() < FORWARDS_MAX
                     && let Some(batch) = self.requests.take_due(generation, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX)
@@ -84,7 +89,7 @@ impl RequestForwarder {
             let waiting = self.requests.any() || self.requests.to_register().is_some();
             let tick = if waiting { TICK } else { IDLE_TICK };
             let finished = async {
-                if under_way.next().await.is_none() {
+                if futures::stream::select(&mut reminder, &mut under_way).next().await.is_none() {
                     std::future::pending::<()>().await;
                 }
             };
@@ -111,13 +116,20 @@ impl RequestForwarder {
         let (requests, proposer, peers) =
             (Arc::clone(&self.requests), Arc::clone(&self.proposer), Arc::clone(&self.peers));
         let (id, held) = (self.id, self.leadership.borrow().held());
+        let health = Arc::clone(&self.health);
+        let ids: Vec<_> = batch.iter().flat_map(|batch| &batch.txns).filter_map(|(txn, _)| txn.request_id).collect();
+
         async move {
             if local {
                 send_here(id, &requests, &proposer, register, advance_time, batch);
-                return;
+                return requests.end_attempt(&ids);
             }
             let (session, request) = to_request(id, held, &requests, register, advance_time, batch);
-            match peers.forward(leader, request, FORWARD_TIMEOUT).await {
+            let reply = peers.forward(leader, request).await;
+            requests.end_attempt(&ids);
+            health.forwarding_fails.store(matches!(reply, Err(PeerError::Failed { .. })), Ordering::Relaxed);
+
+            match reply {
                 Ok(reply) => {
                     for answer in reply.answers {
                         if let Some(outcome) = answer.outcome {

@@ -30,7 +30,7 @@ pub(crate) const REQUESTS_MAX: usize = 16_384;
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Maximum encoded size of one transaction: the limit of a raft entry, less room for framing.
 pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
-/// A request without an answer is resent after this time.
+/// A request whose attempt has ended without an answer is resent, but no sooner than this after it was sent.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 /// How often open requests are checked for that.
 const RESEND_CHECK: Duration = Duration::from_millis(50);
@@ -66,6 +66,8 @@ struct Open {
     sent: Option<Instant>,
     /// Whether it is in the queue of requests to send.
     due: bool,
+    /// Whether a call to the leader still carries it.
+    is_under_way: bool,
     /// How often it was sent, less the times that a meter refused it.
     sends: u32,
     /// Set once a meter has refused it. It is not sent again, but an earlier attempt may still be applied.
@@ -206,6 +208,7 @@ impl Requests {
             deadline,
             sent: None,
             due: true,
+            is_under_way: false,
             sends: 0,
             refusal: None,
             leader_outcome: None,
@@ -218,8 +221,8 @@ impl Requests {
         Ok(answer)
     }
 
-    /// Returns requests to send to the current leadership: those never sent, sent to an earlier one, or long
-    /// unanswered.
+    /// Returns requests to send to the current leadership: those never sent, sent to an earlier one, or left
+    /// unanswered by their last attempt.
     pub(crate) fn take_due(&self, leadership: u64, count_max: usize, bytes_max: usize) -> Option<Outgoing> {
         let mut table = self.table.lock();
         let session = table.session?;
@@ -254,11 +257,22 @@ impl Requests {
             }
             open.sent = Some(now);
             open.due = false;
+            open.is_under_way = true;
             open.sends = open.sends.saturating_add(1);
             txns.push((Arc::clone(&open.txn), open.fence));
             table.due.pop_front();
         }
         (!txns.is_empty()).then_some(Outgoing { session, answered_below, txns })
+    }
+
+    /// The call that carried these requests has ended. Those that it has not answered are resent.
+    pub(crate) fn end_attempt(&self, ids: &[RequestId]) {
+        let mut table = self.table.lock();
+        for id in ids {
+            if let Some(open) = table.open.get_mut(&id.sequence) {
+                open.is_under_way = false;
+            }
+        }
     }
 
     /// Records the outcome that the leader sent. Local apply will confirm it, or already has.
@@ -432,14 +446,14 @@ impl Requests {
 }
 
 impl Table {
-    /// Queues requests to be resent: all of them to a new leadership, otherwise those that are long unanswered.
+    /// Queues requests to be resent: all of them to a new leadership, otherwise those whose attempt has ended.
     fn queue_resends(&mut self, now: Instant, all: bool) {
         for (sequence, open) in &mut self.open {
             let again = match open.sent {
                 None => false,
                 // A fenced request is sent once: its leadership either has appended it or never will.
                 Some(_) if open.fence.is_some() => false,
-                Some(at) => all || now >= at + RESEND_AFTER,
+                Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER,
             };
             if again && !open.due && open.is_unanswered() {
                 open.due = true;

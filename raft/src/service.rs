@@ -87,6 +87,9 @@ impl Services {
         if body.len() > MESSAGE_BYTES_MAX {
             return Err(AskError::TooLarge { bytes: body.len(), limit: MESSAGE_BYTES_MAX });
         }
+
+        let leader = self.destination.borrow().leader;
+        let deadline = leader.map_or(deadline, |leader| self.peers.link(leader).extend_timeout(deadline));
         let asking = async {
             let mut destination = self.destination.clone();
             loop {

@@ -120,6 +120,20 @@ pub trait SnapshotHome: Send + Sync + 'static {
     fn mark_all_damaged(&self, what: &str) {
         self.mark_state_damaged(what);
     }
+    /// Records that the state has committed entries which the other replicas have lost.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    fn save_conflict(&self, _what: &str) -> Result<(), SnapshotFailed> {
+        Ok(())
+    }
+    /// Reads what [`SnapshotHome::save_conflict`] has recorded.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    fn read_conflict(&self) -> Result<Option<String>, SnapshotFailed> {
+        Ok(None)
+    }
     /// Why there is no state to start with, if there is none.
     fn missing(&self) -> Option<String> {
         None
@@ -231,6 +245,14 @@ impl SnapshotHome for Snapshots {
 
     fn mark_all_damaged(&self, what: &str) {
         Self::mark_all_damaged(self, what);
+    }
+
+    fn save_conflict(&self, what: &str) -> Result<(), SnapshotFailed> {
+        Self::save_conflict(self, what).map_err(failed)
+    }
+
+    fn read_conflict(&self) -> Result<Option<String>, SnapshotFailed> {
+        Self::read_conflict(self).map_err(failed)
     }
 
     fn missing(&self) -> Option<String> {

@@ -102,6 +102,8 @@ struct Disks {
     others: Measurement,
     /// The size of the own disk without its reserve.
     usable_bytes: Option<u64>,
+    /// The free and the total bytes of this replica's disk.
+    measured: Option<(u64, u64)>,
     /// Bytes accepted in each of the last intervals, the current one first.
     accepted: [u64; INTERVALS_UNSEEN],
 }
@@ -175,7 +177,14 @@ impl Space {
         let room = classify(disks.own.room, free, reserve);
         disks.own = Measurement { room, spare_bytes: free.saturating_sub(for_deletions(reserve)) };
         disks.usable_bytes = Some(total - reserve);
+        disks.measured = Some((free, total));
         room
+    }
+
+    /// The free and the total bytes of this replica's disk, without asking a disk that may hang.
+    #[cfg(not(simulated))]
+    pub(crate) fn last_measured(&self) -> Option<(u64, u64)> {
+        self.disks.lock().measured
     }
 
     fn begin_interval(&self) {

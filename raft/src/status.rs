@@ -51,6 +51,10 @@ pub struct Member {
     pub last_contact_ms: Option<u64>,
     /// Time since its last message to this replica.
     pub last_heard_ms: Option<u64>,
+    /// The round trip between it and this replica.
+    pub round_trip_us: Option<u64>,
+    /// The rate at which the last large message of this replica arrived there, if there was one recently.
+    pub bits_per_second: Option<u64>,
     /// The last index it has applied, by its last report.
     pub applied_index: Option<u64>,
     /// The term of that entry.
@@ -111,10 +115,15 @@ pub struct Status {
     pub members: Vec<Member>,
     /// Whether a membership change is under way.
     pub membership_changing: bool,
-    /// How many more voters may fail before writes stop. Only voters that answer this replica count.
+    /// How many more voters may fail before writes stop. Only voters that answer this replica and serve count.
     pub failures_tolerated: u64,
     /// The voters that do not answer this replica.
     pub silent_voters: Vec<ReplicaId>,
+    /// The voters that answer, but say that they do not serve.
+    pub unready_voters: Vec<ReplicaId>,
+    /// Whether a member has acknowledged writes that the others have lost.
+    #[serde(skip)]
+    pub has_conflict: bool,
     /// Whether a member that runs cannot connect to another one.
     #[serde(skip)]
     pub has_broken_link: bool,
@@ -271,6 +280,14 @@ pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
     metrics.membership_config.voter_ids().filter(|id| !answers(*id)).collect()
 }
 
+/// The voters that answer, but could not take over: they do not serve their own clients.
+pub(crate) fn unready_voters(metrics: &Metrics, peers: &Peers, report: impl Fn(u64) -> Option<PeerReport>) -> Vec<u64> {
+    let silent = silent_voters(metrics, peers);
+    let is_unready =
+        |id: &u64| report(*id).is_some_and(|it| it.health.is_out_of_service || it.health.conflict.is_some());
+    metrics.membership_config.voter_ids().filter(|id| !silent.contains(id)).filter(is_unready).collect()
+}
+
 /// Whether a member has answered a message that the leader sent after `since`; the leader itself always has.
 pub(crate) fn has_answered_since(metrics: &Metrics, id: u64, since: Instant) -> bool {
     let answered = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
@@ -284,7 +301,7 @@ pub(crate) fn members(
     report: impl Fn(u64) -> Option<PeerReport>,
 ) -> (Vec<Member>, u64) {
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    let silent = silent_voters(metrics, peers);
+    let unfit = [silent_voters(metrics, peers), unready_voters(metrics, peers, &report)].concat();
     let last = metrics.last_log_index;
     let members: Vec<Member> = metrics
         .membership_config
@@ -301,6 +318,8 @@ pub(crate) fn members(
                 lag_entries: matched_index.map(|matched| last.unwrap_or(0).saturating_sub(matched)),
                 last_contact_ms: last_contact_ms(metrics, *id),
                 last_heard_ms: peers.silent_for(*id).map(millis),
+                round_trip_us: peers.fresh_report(*id).and_then(|_| peers.link(*id).confirmed_round_trip()).map(micros),
+                bits_per_second: peers.fresh_report(*id).and_then(|report| report.health.received_bits_per_second),
                 applied_index: report.as_ref().map(|report| report.applied_index),
                 term: report.as_ref().map(|report| report.term),
                 log_sync_us: report.as_ref().and_then(|report| report.sync).map(micros),
@@ -314,7 +333,7 @@ pub(crate) fn members(
     // During a joint change each configuration needs its own majority: the weaker one counts.
     let spare = metrics.membership_config.get_joint_config().iter().map(|config| {
         let quorum = config.len() / 2 + 1;
-        config.iter().filter(|id| !silent.contains(id)).count().saturating_sub(quorum)
+        config.iter().filter(|id| !unfit.contains(id)).count().saturating_sub(quorum)
     });
     let spare = u64::try_from(spare.min().unwrap_or(0)).unwrap_or(0);
     (members, spare)

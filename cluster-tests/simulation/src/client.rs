@@ -144,6 +144,17 @@ impl Client {
     }
 
     pub(crate) async fn propose(&mut self, host: &Host, replica: &Replica, wanted: Vec<PlannedWrite>) -> Outcome {
+        let deadline = Duration::from_millis(self.rng.between(300, 10_000));
+        self.propose_within(deadline, host, replica, wanted).await
+    }
+
+    pub(crate) async fn propose_within(
+        &self,
+        deadline: Duration,
+        host: &Host,
+        replica: &Replica,
+        wanted: Vec<PlannedWrite>,
+    ) -> Outcome {
         let request = self.sim.next_number();
         let writes: Vec<_> = wanted
             .iter()
@@ -161,7 +172,6 @@ impl Client {
                 None => Op::delete(&key),
             });
         }
-        let deadline = Duration::from_millis(self.rng.between(300, 10_000));
         let checker = Arc::clone(&self.sim.checker);
         checker.observe(&Observation::Requested { request, writes: &writes });
         let asked = replica.clone();

@@ -15,7 +15,7 @@ use quilt_proto::state::{Change, MachineState, Record};
 use quilt_raft_simulated::model::{self, Host, sleep};
 use quilt_raft_simulated::{InMemorySnapshot, Parts, Rows, SnapshotSource};
 use quilt_state::{Batch, Family, MemoryStore, Step, Store, StoreError, row};
-use quilt_storage::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, MemoryLog};
+use quilt_storage::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, Loss, MemoryLog};
 use quilt_test_support::Rng;
 use tokio::sync::Notify;
 
@@ -122,7 +122,8 @@ fn unframe(bytes: &[u8]) -> Option<(Kind, &[u8])> {
     Some((Operation::decode(body).ok()?.kind?, &rest[body.len()..]))
 }
 
-struct DiskState {
+#[derive(Clone)]
+pub(crate) struct DiskState {
     /// Counts starts. Handles of earlier starts do nothing any more.
     boot: u64,
     sync_model: SyncModel,
@@ -137,6 +138,10 @@ struct DiskState {
     unflushed: Vec<Batch>,
     snapshot: Option<Arc<InMemorySnapshot>>,
     syncs: u64,
+    was_reverted: bool,
+    /// Why the replica has marked its log. The next start drops all entries.
+    damage: Option<String>,
+    loss: Option<Loss>,
 }
 
 #[derive(Clone)]
@@ -192,6 +197,9 @@ impl Disk {
             unflushed: Vec::new(),
             snapshot: None,
             syncs: 0,
+            was_reverted: false,
+            damage: None,
+            loss: None,
         };
         Self { replica, checker, state: Arc::new(Mutex::new(state)) }
     }
@@ -208,6 +216,22 @@ impl Disk {
     pub(crate) fn is_sound(&self, sync_us: (u64, u64)) -> bool {
         let state = self.state.lock();
         !state.is_full && !state.sync_model.fail_next && state.sync_model.sync_us == sync_us
+    }
+
+    /// Copies the disk as a VM snapshot does.
+    pub(crate) fn copy(&self) -> DiskState {
+        self.state.lock().clone()
+    }
+
+    /// Puts a copy back, while the replica is stopped.
+    pub(crate) fn revert(&self, copy: DiskState) {
+        let boot = self.state.lock().boot;
+        *self.state.lock() = DiskState { boot, was_reverted: true, ..copy };
+        self.crash(CrashKind::Power);
+    }
+
+    pub(crate) fn was_reverted(&self) -> bool {
+        self.state.lock().was_reverted
     }
 
     /// Flushes what was applied so far, as a full memtable does.
@@ -255,6 +279,11 @@ impl Disk {
         let (log, store, boot) = {
             let mut state = self.state.lock();
             state.boot += 1;
+            if state.damage.take().is_some() {
+                state.synced = Image { vote: state.synced.vote.take(), ..Image::default() };
+                state.loss = Some(Loss::Unknown);
+            }
+
             let log = MemoryLog::new();
             let unheard = || -> Completion { Box::new(|_| {}) };
             let image = &state.synced;
@@ -515,6 +544,27 @@ impl LogEngine for Log {
 
     fn syncs(&self) -> u64 {
         self.disk.state.lock().syncs
+    }
+
+    fn mark_reverted(&self, what: &str) {
+        self.disk.state.lock().damage = Some(what.to_owned());
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.disk.state.lock().damage.clone()
+    }
+
+    fn loss(&self) -> Option<Loss> {
+        self.disk.state.lock().loss
+    }
+
+    fn resolve_loss(&self, at: LogPosition, done: Completion) {
+        let disk = self.disk.clone();
+        let resolve = move |result| {
+            disk.state.lock().loss = None;
+            done(result);
+        };
+        self.purge(at, Box::new(resolve));
     }
 }
 

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_proto::{Key, Op, Txn};
-use quilt_raft_simulated::model::{Weather, World, now_ns, sleep};
-use quilt_raft_simulated::{Consistency, Timing};
+use quilt_raft_simulated::Consistency;
+use quilt_raft_simulated::model::{World, now_ns, sleep};
 
 use crate::checker::{Checker, Violation};
 use crate::disk::CrashKind;
 use crate::node::{Node, run_on};
 use crate::observation::{Observation, Write};
-use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation, status};
 
@@ -112,14 +111,7 @@ impl Drill {
 
 /// Starts three replicas on a calm network and runs `what` on them.
 fn drill(seed: u64, what: impl AsyncFnOnce(&mut Drill) -> Option<()>) -> Cost {
-    let plan = Plan {
-        replicas: 3,
-        weather: Weather::calm(),
-        sync_us: (50, 2_000),
-        drift_ppm_max: 0,
-        timing: Timing::default(),
-        ..Plan::of(seed, Some(Pace::Busy))
-    };
+    let plan = Plan::calm(seed, 3);
     let checker = Arc::new(Checker::new(None));
     let mut world = World::new(seed);
     let sim = Simulation::new(seed, plan, None, Arc::clone(&checker));

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use quilt_proto::ReplicaId;
-use quilt_raft_simulated::model::sleep;
+use quilt_raft_simulated::model::{LinkLimits, sleep};
 use quilt_test_support::Rng;
 
 use crate::disk::{CrashKind, SyncModel};
+use crate::lasting::{self, Lasting};
 use crate::majority;
 use crate::node::{Node, run_on};
 use crate::operator::{NODES_MAX, join};
@@ -50,6 +51,10 @@ pub enum Fault {
     ClockJump,
     /// A process restarts quickly.
     Restart,
+    /// The links of one replica get a delay within the supported round trip, and keep it.
+    SlowLinks,
+    /// It is never drawn: a world with such a fault has no other, and is not healed.
+    Lasting(Lasting),
 }
 
 impl Fault {
@@ -69,7 +74,8 @@ impl Fault {
             60..69 => Self::SlowDisk,
             69..72 => Self::StateAheadOfLog,
             72..77 => Self::FailSync,
-            77..85 => Self::BadNetwork,
+            77..83 => Self::BadNetwork,
+            83..85 => Self::SlowLinks,
             85..88 => Self::CrashVoter,
             88..93 => Self::ClockJump,
             _ => Self::Restart,
@@ -157,6 +163,11 @@ impl FaultInjector {
                 victim.disk.set_sync_model(sync_model);
             }
             Fault::BadNetwork => self.bad_network(),
+            Fault::SlowLinks => {
+                let limits = LinkLimits { delay: ms(self.rng.between(20, 100)), ..LinkLimits::default() };
+                lasting::limit_links(&self.sim, &victim, limits);
+            }
+            Fault::Lasting(_) => unreachable!("such a world has no injector"),
             Fault::CrashVoter => self.crash_voter(&victim),
             Fault::ClockJump => {
                 if let Some(host) = victim.host() {

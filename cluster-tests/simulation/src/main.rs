@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use simulation::{Options, Pace, Report, mutants, replay, run, seeds};
+use simulation::{Fault, Lasting, Options, Pace, Report, mutants, replay, run, seeds};
 
 /// Runs whole control planes in virtual time, from seeds.
 #[derive(Parser)]
@@ -23,6 +23,9 @@ struct Args {
     /// Run all worlds at this pace: busy, usual or quiet. By default each seed has its own.
     #[arg(long)]
     pace: Option<Pace>,
+    /// Inject only this fault, and never heal it. Odd seeds have three replicas, and even ones five.
+    #[arg(long)]
+    lasting: Option<Lasting>,
     /// Write every line of the trace of one seed to a file.
     #[arg(long)]
     trace: Option<PathBuf>,
@@ -110,16 +113,19 @@ fn main() -> Result<ExitCode> {
         }
     };
     let known = match &args.kept {
-        Some(dir) if args.trace.is_none() => seeds::kept(dir)?,
+        Some(dir) if args.trace.is_none() && args.lasting.is_none() => seeds::kept(dir)?,
         _ => Vec::new(),
     };
     let first = replay(&known, &mut each);
-    let options = Options { seconds, pace: args.pace, only: None, trace: args.trace };
+    let options = Options { seconds, pace: args.pace, only: args.lasting.map(Fault::Lasting), trace: args.trace };
     let report = run(args.seeds, &options, &mut each);
     if !known.is_empty() {
         writeln!(out, "kept seeds, run first:\n{first}\n")?;
     }
     writeln!(out, "{report}")?;
+    if args.lasting.is_some() {
+        return Ok(if report.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
     if let Some(dir) = &args.kept {
         for verdict in &report.failed {
             if let Some(path) = seeds::keep(dir, verdict, seconds)? {

@@ -1,21 +1,21 @@
-//! The rule that a majority serves: while a majority of the voters run and can dial each other, a write through one of
-//! them succeeds within a bound, whatever happens to the others.
+//! The rule that a majority serves: while a majority of the voters run and can dial each other, a write and a read through
+//! each of them succeed within a bound, whatever happens to the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quilt_raft_simulated::model::{Host, sleep};
 
-use crate::client::{Client, ClientKind, PlannedWrite, key};
 use crate::node::{Node, run_on};
-use crate::observation::Outcome;
 use crate::plan::Plan;
+use crate::probe::write_and_read;
 use crate::world::Simulation;
 
-const RULE: &str = "a majority serves";
-/// The longest lease, connections that are given up, and an election with relaxed timing fit into this.
+pub(crate) const RULE: &str = "a majority serves";
+/// The longest lease, connections that are given up, and an election fit into this.
 const BOUND: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(100);
 
@@ -36,35 +36,46 @@ pub(crate) async fn watch(sim: Arc<Simulation>) {
     }
 }
 
-/// Writes through a majority that is well now, until that succeeds or the majority is disturbed.
+/// Writes and reads through a majority that is well now, until that succeeds or the majority is disturbed.
 pub(crate) async fn check(sim: &Arc<Simulation>) {
     let Some(majority) = find(sim).await.filter(|_| sim.injects_faults()) else { return };
-    let (is_written, is_over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    for Voter { node, .. } in &majority {
-        drop(sim.spawn(write(Arc::clone(sim), Arc::clone(node), Arc::clone(&is_written), Arc::clone(&is_over))));
+    let ids: BTreeSet<u64> = majority.iter().map(|voter| voter.node.id).collect();
+    let voters = &majority[0].voters;
+
+    let probes = Arc::new(Probes::default());
+    for node in sim.nodes().into_iter().filter(|node| voters.contains(&node.id)) {
+        drop(sim.spawn(probe_until_served(Arc::clone(sim), node, Arc::clone(&probes))));
     }
+
     let mut waited = Duration::ZERO;
-    while !is_written.load(Ordering::Relaxed) && is_well(sim, &majority) && have_same_voters(&majority).await {
+    while is_well(sim, &majority) && have_same_voters(&majority).await {
+        let served = probes.served.lock().clone();
+        // Broken links can leave several majorities that overlap. Only the leader's can serve.
+        let has_broken_link = voters.iter().any(|from| voters.iter().any(|to| !sim.net.can_dial(*from, *to)));
+        if served.is_superset(&ids) || has_broken_link && served.len() >= ids.len() {
+            break;
+        }
         if waited >= BOUND {
-            let ids: Vec<u64> = majority.iter().map(|voter| voter.node.id).collect();
-            sim.checker.fail(RULE, format!("replicas {ids:?} took no write in {BOUND:?}"));
+            sim.checker.fail(RULE, format!("replicas {ids:?} are well, and only {served:?} served in {BOUND:?}"));
             break;
         }
         sleep(STEP).await;
         waited += STEP;
     }
-    is_over.store(true, Ordering::Relaxed);
+    probes.is_over.store(true, Ordering::Relaxed);
 }
 
-async fn write(sim: Arc<Simulation>, node: Arc<Node>, is_written: Arc<AtomicBool>, is_over: Arc<AtomicBool>) {
-    let number = 1_000_000 + sim.next_number();
-    let mut client = Client { rng: sim.rng.child(number), sim, number, made: 0, kind: ClientKind::Keys };
-    while !is_over.load(Ordering::Relaxed)
-        && let Some((host, replica)) = node.replica()
-    {
-        let write = PlannedWrite { key: key(0), value: Some(client.unique().into()), ttl_ms: 0, expected: None };
-        if matches!(client.propose(&host, &replica, vec![write]).await, Outcome::Applied(..)) {
-            return is_written.store(true, Ordering::Relaxed);
+#[derive(Default)]
+struct Probes {
+    served: Mutex<BTreeSet<u64>>,
+    is_over: AtomicBool,
+}
+
+async fn probe_until_served(sim: Arc<Simulation>, node: Arc<Node>, probes: Arc<Probes>) {
+    while !probes.is_over.load(Ordering::Relaxed) {
+        if write_and_read(&sim, &node, 0).await {
+            probes.served.lock().insert(node.id);
+            return;
         }
         sleep(STEP * 5).await;
     }
@@ -107,5 +118,5 @@ fn is_well(sim: &Simulation, set: &[Voter]) -> bool {
         let is_majority = ids.is_subset(voters) && ids.len() > voters.len() / 2;
         is_majority && node.is_sound(host, sim) && ids.iter().all(|to| sim.net.can_dial(node.id, *to))
     };
-    sim.net.weather() == sim.plan.weather && set.iter().all(is_well)
+    set.iter().all(is_well)
 }

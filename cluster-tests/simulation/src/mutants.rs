@@ -8,6 +8,7 @@ use quilt_raft_simulated::switch_on;
 use crate::bug::Bug;
 use crate::campaign::{Verdict, run_one};
 use crate::fault::Fault;
+use crate::lasting::Lasting;
 use crate::pace::Pace;
 use crate::world::Options;
 
@@ -75,6 +76,15 @@ pub const MUTANTS: &[Mutant] = &[
     raft("leader that nobody can dial stays", "availability", 1).under(Fault::ChangeAddress),
     raft("failed dial of the data connection ignored", "availability", 1).under(Fault::Firewall),
     raft("joiner with a full disk promoted", "availability", 1).under(Fault::UnfitJoiner),
+    raft("leader that cannot commit stays", "lasting faults", 1)
+        .under(Fault::Lasting(Lasting::LeaderDropsLargePackets)),
+    raft("ready whenever reads are confirmed", "lasting faults", 1).under(Fault::Lasting(Lasting::AllDropLargePackets)),
+    raft("ready while the Raft thread hangs", "lasting faults", 1).under(Fault::Lasting(Lasting::ReadsHang)),
+    raft("unready voter counted as a spare", "lasting faults", 1)
+        .under(Fault::Lasting(Lasting::FollowerDropsLargePackets)),
+    raft("late read index dropped", "lasting faults", 1).under(Fault::Lasting(Lasting::Delay)),
+    raft("write resent while it is under way", "lasting faults", 1).under(Fault::Lasting(Lasting::LittleBandwidth)),
+    raft("reverted replica votes", "lasting faults", 1).under(Fault::Lasting(Lasting::RevertedDirectory)),
     raft("commit on less than a quorum", "consensus seam", 1),
     simulated("membership missing in the snapshot", "consensus seam", Bug::MembershipNotInSnapshot, 9),
     raft("clock in apply", "apply", 1),

@@ -62,7 +62,7 @@ impl Node {
     /// Whether its replica still runs on this host, and neither host nor disk has a fault.
     pub(crate) fn is_sound(&self, host: &Host, sim: &Simulation) -> bool {
         let runs = self.replica().is_some_and(|(now, _)| now == *host);
-        runs && !host.is_paused() && !host.is_starved() && self.disk.is_sound(sim.plan.sync_us)
+        runs && !host.is_paused() && !host.is_starved() && !host.is_stalled() && self.disk.is_sound(sim.plan.sync_us)
     }
 
     /// Whether it takes itself for the leader.
@@ -91,7 +91,8 @@ impl Node {
         drop(host.spawn(async move {
             let plan = &sim.plan;
             let options = Options {
-                timing: plan.timing,
+                checks_contact: true,
+                peers: sim.nodes().iter().map(|peer| (ReplicaId(peer.id), peer.address.clone())).collect(),
                 log_keep_bytes: plan.log_keep_bytes,
                 event_ring_bytes: plan.event_ring_bytes,
                 history_window: Duration::from_secs(75),
@@ -113,7 +114,7 @@ impl Node {
                 }
             };
             sim.checker.note(&format!("stopped {}: {why}", node.id));
-            if !why.contains("modelled disk") {
+            if !why.contains("modelled disk") && !node.disk.was_reverted() {
                 sim.checker.fail("a replica stops only when its disk fails", format!("replica {}: {why}", node.id));
             }
             if let Some(up) = node.up.lock().as_mut().filter(|up| up.host == here) {

@@ -4,7 +4,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use quilt_raft_simulated::Timing;
 use quilt_test_support::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,15 +90,6 @@ impl Pace {
             Self::Busy => 1,
             Self::Usual => 4,
             Self::Quiet => 20,
-        }
-    }
-
-    /// Heartbeat and election timeouts as an operator would set them, unless a slow network requires slower ones.
-    pub(crate) fn timing(self, rng: &mut Rng) -> Timing {
-        match self {
-            Self::Busy => Timing::default(),
-            Self::Usual if rng.percent(50) => Timing::default(),
-            Self::Usual | Self::Quiet => Timing::relaxed(),
         }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use quilt_raft_simulated::Timing;
 use quilt_raft_simulated::model::Weather;
 use quilt_test_support::Rng;
 
@@ -34,7 +33,6 @@ pub struct Plan {
     pub membership_changes: bool,
     /// How wrong monotonic clocks may run.
     pub drift_ppm_max: u64,
-    pub timing: Timing,
     /// Log kept for replicas that lag.
     pub log_keep_bytes: u64,
     /// Events kept in memory for watches.
@@ -58,8 +56,6 @@ impl Plan {
             losses_ppm: if rough { 5_000 } else { 100 },
             resets_ppm: if rng.percent(50) { 200 } else { 0 },
         };
-        // A network that is slower than heartbeats needs slower timing.
-        let timing = if rough { Timing::relaxed() } else { pace.timing(&mut rng.child(1)) };
         let sync_us = if rng.percent(30) { (1_000, 20_000) } else { (50, 2_000) };
         Self {
             pace,
@@ -76,9 +72,19 @@ impl Plan {
             command_every_ms: within(pace.command_ms(), &mut rng),
             membership_changes: rng.percent(30),
             drift_ppm_max: if rng.percent(30) { 100_000 } else { 200 },
-            timing,
             log_keep_bytes: rng.between(4 << 10, 64 << 10),
             event_ring_bytes: usize::try_from(rng.between(4 << 10, 256 << 10)).unwrap_or(1 << 16),
+        }
+    }
+
+    /// The plan of a seed in which nothing is wrong but what a test does itself.
+    pub(crate) fn calm(seed: u64, replicas: u64) -> Self {
+        Self {
+            replicas,
+            weather: Weather::calm(),
+            sync_us: (50, 2_000),
+            drift_ppm_max: 0,
+            ..Self::of(seed, Some(Pace::Busy))
         }
     }
 

@@ -18,6 +18,7 @@ use crate::checker::Checker;
 use crate::client::{Client, ClientKind, ReadResult, key, read_keys};
 use crate::disk::SyncModel;
 use crate::fault::{Fault, FaultInjector, supervise};
+use crate::lasting::Lasting;
 use crate::node::{Node, run_on};
 use crate::observation::Observation;
 use crate::operator::Operator;
@@ -160,7 +161,7 @@ impl Simulation {
     }
 
     /// Waits until the time is over or there is a violation. Whether there is none.
-    async fn run_for(&self, span: Duration) -> bool {
+    pub(crate) async fn run_for(&self, span: Duration) -> bool {
         let end = now_ns() + u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         while now_ns() < end {
             sleep(CHECK_EVERY).await;
@@ -180,7 +181,7 @@ impl Simulation {
 
     /// Waits until `look` succeeds. It is a violation of `rule` if that takes too long. `None` then, and after any
     /// other violation.
-    async fn within<T>(
+    pub(crate) async fn within<T>(
         &self,
         rule: &'static str,
         span: Duration,
@@ -218,6 +219,14 @@ impl Simulation {
             drop(self.spawn(Watcher { sim, rng }.run()));
         }
         drop(self.spawn(supervise(Arc::clone(self))));
+        if let Some(Fault::Lasting(fault)) = self.only {
+            if fault.run(self).await.is_none() && self.is_fine() {
+                self.checker.fail("a lasting fault is judged", "a replica that it needs does not run");
+            }
+            return Some(());
+        }
+
+        drop(self.spawn(crate::health::watch(Arc::clone(self))));
         drop(self.spawn(FaultInjector { sim: Arc::clone(self), rng: self.rng.child(3_000) }.run()));
         drop(self.spawn(crate::majority::watch(Arc::clone(self))));
         drop(self.spawn(Operator { sim: Arc::clone(self), rng: self.rng.child(3_001) }.run()));
@@ -378,7 +387,11 @@ pub fn simulate(seed: u64, options: &Options) -> Verdict {
     let dump = options.trace.as_ref().and_then(|path| std::fs::File::create(path).ok());
     let checker = Arc::new(Checker::new(dump));
     let mut world = World::new(seed);
-    let sim = Simulation::new(seed, Plan::of(seed, options.pace), options.only, Arc::clone(&checker));
+    let plan = match options.only {
+        Some(Fault::Lasting(_)) => Lasting::plan(seed),
+        _ => Plan::of(seed, options.pace),
+    };
+    let sim = Simulation::new(seed, plan, options.only, Arc::clone(&checker));
     checker.note(&format!("{:?}", sim.plan));
     let simulated_ns = world.run(async {
         sim.run(options.seconds).await;

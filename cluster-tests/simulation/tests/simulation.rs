@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use simulation::seeds::kept;
-use simulation::{Options, Pace, drill, mutants, run, simulate};
+use simulation::{Fault, Lasting, Options, Pace, drill, mutants, run, simulate};
 
 /// openraft's suite passes on the modelled disk as it does on RocksDB. It includes the case of openraft #1892.
 #[test]
@@ -74,6 +75,26 @@ fn usual_worlds_hold() {
 #[test]
 fn quiet_worlds_hold() {
     worlds_hold(Pace::Quiet, 1, (2, 2));
+}
+
+fn assert_lasting_faults_hold(seeds: &std::ops::Range<u64>) {
+    for fault in Lasting::value_variants() {
+        let options = Options { only: Some(Fault::Lasting(*fault)), ..Options::default() };
+        let report = run(seeds.clone(), &options, |_| {});
+        assert!(report.failed.is_empty(), "{fault:?}: {:#?}", report.failed);
+    }
+}
+
+/// Each fault runs with three replicas and with five.
+#[test]
+fn lasting_faults_hold() {
+    assert_lasting_faults_hold(&(1..3));
+}
+
+#[test]
+#[ignore = "further seeds: ./scripts/test --nightly long"]
+fn lasting_faults_hold_with_more_seeds() {
+    assert_lasting_faults_hold(&(3..23));
 }
 
 macro_rules! worlds {

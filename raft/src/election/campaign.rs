@@ -12,6 +12,7 @@ use super::{Delays, LEASE_MAX, Lease};
 use crate::disk::Disk;
 use crate::role::Role;
 use crate::state_machine::Raft;
+use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig};
 
 /// No replica has this id.
@@ -24,6 +25,7 @@ pub(crate) struct Elections {
     pub(crate) delays: Arc<Delays>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) disk: Arc<Disk>,
+    pub(crate) peers: Arc<Peers>,
 }
 
 /// This replica's role in elections.
@@ -71,7 +73,10 @@ impl Elections {
             let at = match now {
                 ElectionRole::None => None,
                 ElectionRole::Alone => Some(TypeConfig::now()),
-                ElectionRole::Voter => self.lease.campaign_at(timeout),
+                ElectionRole::Voter => {
+                    let round_trip = self.peers.majority_round_trip(&self.raft.metrics().borrow_watched());
+                    self.lease.campaign_at(self.delays.stretch_timeout(timeout, round_trip, TypeConfig::now()))
+                }
             };
             if let Some(at) = at
                 && TypeConfig::now() >= at

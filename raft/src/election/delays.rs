@@ -110,8 +110,19 @@ impl Delays {
         lease.min(LEASE_MAX.max(shortest))
     }
 
-    /// How long a candidate waits for pre-votes at this time.
-    pub(crate) fn vote_timeout(&self, now: Instant) -> Duration {
+    /// Lengthens a lease for a distant leader. That leader sends one heartbeat per round trip, and counts the lease from when
+    /// it sent the last one that was answered.
+    pub(crate) fn cover_round_trip(lease: Duration, round_trip: Duration) -> Duration {
+        lease.max((round_trip * COVERS).min(LEASE_MAX))
+    }
+
+    /// Stretches an election timeout by the two round trips of an election, and its random part in proportion.
+    pub(crate) fn stretch_timeout(&self, timeout: Duration, round_trip: Duration, now: Instant) -> Duration {
+        timeout + (round_trip * 2).mul_f64(timeout.div_duration_f64(self.vote_timeout(now)).min(2.0))
+    }
+
+    /// How long an election takes at most at this time, on a fast network.
+    fn vote_timeout(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         seen.forget(now);
         Duration::from_millis(self.timing.election_min_ms) + seen.usual() * 2

@@ -150,7 +150,8 @@ impl Heartbeats {
             self.lease.lead(metrics.vote, now, now);
             return Next::Alone;
         }
-        let until = promised_until(&metrics, shortest, |id| self.peers.promise(id)).unwrap_or(since + shortest);
+        let first_answers = || since + Delays::cover_round_trip(shortest, self.peers.majority_round_trip(&metrics));
+        let until = promised_until(&metrics, shortest, |id| self.peers.promise(id)).unwrap_or_else(first_answers);
         self.lease.lead(metrics.vote, now, until);
         // Long enough for every follower's lease to expire and for one of them to be elected.
         let leases = metrics.membership_config.voter_ids().filter_map(|id| self.peers.promise(id));

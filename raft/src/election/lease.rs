@@ -45,6 +45,8 @@ struct LeaseState {
     stands_until: Instant,
     /// Whether the disk is good enough to lead.
     may_campaign: bool,
+    /// The log may lack entries that this replica has acknowledged.
+    abstains: bool,
 }
 
 impl Lease {
@@ -61,6 +63,7 @@ impl Lease {
             lacks_entries: false,
             stands_until: now,
             may_campaign: true,
+            abstains: false,
         };
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
     }
@@ -70,22 +73,17 @@ impl Lease {
         self.delays.shortest_lease()
     }
 
-    /// How long a candidate waits for pre-votes.
-    pub(crate) fn vote_timeout(&self) -> Duration {
-        self.delays.vote_timeout(TypeConfig::now())
-    }
-
     /// A heartbeat arrived at `now` from the leader that this replica follows. Returns for how long this replica votes
     /// for nobody else.
-    pub(crate) fn renew(&self, vote: Vote, now: Instant) -> Duration {
+    pub(crate) fn renew(&self, vote: Vote, now: Instant, round_trip: Duration) -> Duration {
         let mut state = self.state.lock();
         if state.vote == Some(vote) {
             let gap = now.saturating_duration_since(state.heartbeat);
-            self.delays.note(gap.saturating_sub(self.delays.heartbeat()), now);
+            self.delays.note(gap.saturating_sub(self.delays.heartbeat().max(round_trip)), now);
         } else {
             self.follow(&mut state, vote, now);
         }
-        let lease = self.delays.lease(now);
+        let lease = Delays::cover_round_trip(self.delays.lease(now), round_trip);
         state.heartbeat = now;
         state.received = state.received.max(now);
         state.until = state.until.max(now + lease);
@@ -197,12 +195,28 @@ impl Lease {
         self.sooner.notify_one();
     }
 
+    /// Keeps this replica from voting, for itself too, until [`Lease::resume_voting`].
+    pub(crate) fn abstain(&self) {
+        self.state.lock().abstains = true;
+    }
+
+    pub(crate) fn resume_voting(&self) {
+        self.state.lock().abstains = false;
+        // Replicas that have started together would otherwise stand at the same moment.
+        self.postpone_election();
+        self.sooner.notify_one();
+    }
+
+    pub(crate) fn abstains(&self) -> bool {
+        self.state.lock().abstains
+    }
+
     /// When this replica starts an election if it receives nothing until then; `None` while it may not.
     pub(super) fn campaign_at(&self, timeout: Duration) -> Option<Instant> {
         let state = self.state.lock();
         // A replica with a more complete log starts one within one lease and one timeout.
         let others_first = if state.lacks_entries { self.delays.shortest_lease() * 2 } else { Duration::ZERO };
-        state.may_campaign.then(|| state.until.max(state.postponed) + timeout + others_first)
+        (state.may_campaign && !state.abstains).then(|| state.until.max(state.postponed) + timeout + others_first)
     }
 }
 
@@ -228,20 +242,20 @@ mod tests {
     fn the_lease_shrinks_when_the_leaders_process_ends() {
         let (lease, began) = lease();
         let leader = Vote::new_committed(1, 2);
-        assert_eq!(lease.renew(leader, began), MS * 250);
+        assert_eq!(lease.renew(leader, began, MS), MS * 250);
         let mut now = began;
         for _ in 0..3 {
             now += MS * 1_060;
-            lease.renew(leader, now);
+            lease.renew(leader, now, MS);
         }
-        assert_eq!(lease.renew(leader, now + MS * 60), MS * 4_000);
+        assert_eq!(lease.renew(leader, now + MS * 60, MS), MS * 4_000);
         assert_eq!(until(&lease), now + MS * 4_060);
         lease.connection_ended(3);
         lease.process_ended(3);
         assert_eq!(until(&lease), now + MS * 4_060, "it did not lead");
         lease.connection_ended(2);
         assert_eq!(until(&lease), now + MS * 310);
-        lease.renew(leader, now + MS * 400);
+        lease.renew(leader, now + MS * 400, MS);
         assert_eq!(until(&lease), now + MS * 4_400, "only the connection was lost");
         lease.process_ended(2);
         assert!(!lease.holds());
@@ -255,21 +269,21 @@ mod tests {
         // On a calm host, a leadership that ends soon is no reason for a longer lease.
         (0..10).rev().for_each(|second| lease.delays.note(MS * 63, began - MS * 1_000 * second));
         let vote = |term| Vote::new_committed(term, 1 + term % 3);
-        lease.renew(vote(1), began);
+        lease.renew(vote(1), began, MS);
         lease.process_ended(2);
-        assert_eq!(lease.renew(vote(2), began + MS * 500), MS * 252);
+        assert_eq!(lease.renew(vote(2), began + MS * 500, MS), MS * 252);
         lease.transferred(vote(2));
         assert!(!lease.holds());
-        assert_eq!(lease.renew(vote(3), began + MS * 900), MS * 252);
-        assert_eq!(lease.renew(vote(4), began + MS * 1_500), MS * 504);
-        assert_eq!(lease.renew(vote(5), began + MS * 21_500), MS * 504, "the previous leadership had lasted");
+        assert_eq!(lease.renew(vote(3), began + MS * 900, MS), MS * 252);
+        assert_eq!(lease.renew(vote(4), began + MS * 1_500, MS), MS * 504);
+        assert_eq!(lease.renew(vote(5), began + MS * 21_500, MS), MS * 504, "the previous leadership had lasted");
     }
 
     /// A replica with an incomplete log starts an election later, and one that may not start any does not.
     #[test]
     fn better_candidates_go_first() {
         let (lease, began) = lease();
-        lease.renew(Vote::new_committed(1, 2), began);
+        lease.renew(Vote::new_committed(1, 2), began, MS);
         let usual = lease.campaign_at(MS * 200).expect("it may");
         assert_eq!(usual, began + MS * 450);
         lease.note_incomplete_log();

@@ -19,7 +19,7 @@ use crate::state_machine::Raft;
 use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig};
 
-/// Time between two candidates, so that the first has its votes before the second asks.
+/// Time between two candidates, so that the first has its votes before the second asks, on a fast network.
 const STAGGER: Duration = Duration::from_millis(20);
 /// How much later a replica starts its election when its disk is slow or nearly full.
 const WORSE_DISK_DELAY: Duration = Duration::from_secs(1);
@@ -39,6 +39,10 @@ pub(crate) async fn campaign_on_reset(
     while let Some(peer) = resets.recv().await {
         let at = TypeConfig::now();
         lease.connection_ended(peer);
+        if lease.abstains() {
+            continue;
+        }
+
         campaign_at_once(&raft, &peers, peer, at, &lease, &disk).await;
         if led_by(&raft, peer).is_some() {
             campaign_in_turn(&raft, &peers, peer, at, lease.shortest(), &disk).await;
@@ -58,6 +62,11 @@ fn rank(metrics: &Metrics, leader: u64) -> Option<u32> {
 
 fn led_by(raft: &Raft, leader: u64) -> Option<u32> {
     rank(&raft.metrics().borrow_watched(), leader)
+}
+
+/// The time between two candidates covers the two round trips of an election.
+fn measure_stagger(raft: &Raft, peers: &Peers) -> Duration {
+    STAGGER.max(peers.majority_round_trip(&raft.metrics().borrow_watched()) * 2)
 }
 
 /// Whether this replica has not voted since `leader` was elected. Metrics show a vote only once it is durable.
@@ -86,7 +95,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
                 tracing::info!(leader, "the leader's process has ended");
                 peers.open_data_connections();
                 // Of two remaining voters, only one grants the other's pre-vote, so neither has to wait.
-                if voters == 3 { now } else { now + STAGGER * rank }
+                if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank }
             });
             lease.process_ended(leader);
             if now >= due && !campaigns_last {
@@ -117,8 +126,9 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         // A replica with a worse disk lets all others go first.
         let campaigns_last = disk.campaigns_last(&raft.metrics().borrow_watched(), peers);
         let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
-        let turn = lease_end + STAGGER * rank + disk_delay;
-        let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + STAGGER * (rank + 2)) };
+        let stagger = measure_stagger(raft, peers);
+        let turn = lease_end + stagger * rank + disk_delay;
+        let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + stagger * (rank + 2)) };
         TypeConfig::sleep_until(turn).await;
         if led_by(raft, leader).is_none() || disk.is_voting() {
             return;

@@ -17,12 +17,20 @@ const END: Duration = Duration::from_secs(5);
 pub(crate) struct Threads {
     control: Option<Runtime>,
     apart: Option<Runtime>,
+    watchdog: Option<Runtime>,
+    /// The runtime that has opened the replica.
+    caller: Option<Handle>,
 }
 
 impl Threads {
     pub(crate) fn start() -> std::io::Result<Self> {
         let start = |name: &str| Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
-        Ok(Self { control: Some(start("raft")?), apart: Some(start("raft-snapshots")?) })
+        Ok(Self {
+            control: Some(start("raft")?),
+            apart: Some(start("raft-snapshots")?),
+            watchdog: Some(start("raft-watchdog")?),
+            caller: Handle::try_current().ok(),
+        })
     }
 
     /// The runtime of the Raft thread.
@@ -34,10 +42,19 @@ impl Threads {
         self.apart.as_ref().expect("taken only at the end").handle().clone()
     }
 
+    pub(crate) fn watchdog(&self) -> Handle {
+        self.watchdog.as_ref().expect("taken only at the end").handle().clone()
+    }
+
+    /// The runtime that serves clients.
+    pub(crate) fn api(&self) -> Handle {
+        self.caller.clone().unwrap_or_else(|| self.control())
+    }
+
     /// Waits until the threads have ended. Must not be called on one of them, or where blocking is forbidden.
     pub(crate) fn end(mut self) {
         // Snapshots first: no new one starts while Raft shuts down.
-        for runtime in [self.apart.take(), self.control.take()].into_iter().flatten() {
+        for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
             runtime.shutdown_timeout(END);
         }
     }
@@ -45,7 +62,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        for runtime in [self.apart.take(), self.control.take()].into_iter().flatten() {
+        for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
             runtime.shutdown_background();
         }
     }

@@ -11,7 +11,7 @@ use super::tasks::{self, Listening, Wiring};
 use super::{Inner, Options, Parts};
 use crate::applied::Applied;
 use crate::clock::Clock;
-use crate::contact::Contact;
+use crate::contact::{Contact, Health};
 use crate::destination::Destination;
 use crate::disk::Disk;
 use crate::election::{Delays, Lease};
@@ -48,6 +48,10 @@ pub(super) async fn assemble(
     let (id, control) = (options.id.0, threads.control());
     let config = settings::config(&options.cluster, options.timing)?;
     let (peers, listening) = connect(&options, transport, &threads)?;
+    if let Some(conflict) = snapshots.read_conflict().map_err(storage)? {
+        tracing::error!("{}", crate::log_guard::describe_conflict(id, &conflict));
+        peers.conflict.get_or_init(|| conflict);
+    }
 
     let configured = options.peers.iter().map(|(id, address)| (id.0, address.clone())).collect();
     let repaired = rebuild::repair(id, &configured, &peers, &log, &snapshots, &store).await?;
@@ -92,7 +96,7 @@ pub(super) async fn assemble(
 
     let leadership = watch::Sender::new(Leadership::Follower);
     let destination = watch::Sender::new(Destination::default());
-    let contact = watch::Sender::new(if options.checks_contact { Contact::Starting } else { Contact::Held });
+    let health = Arc::new(Health::new(if options.checks_contact { Contact::Starting } else { Contact::Held }));
     let proposer = Arc::new(Proposer::new(leadership.subscribe(), disk.space.clone(), Arc::clone(&applied)));
     let reads = Arc::new(ReadIndex::new(id, Arc::clone(&applied)));
     let services = Services::new(id, leadership.subscribe(), destination.subscribe(), Arc::clone(&peers));
@@ -144,13 +148,13 @@ pub(super) async fn assemble(
         retention,
         leadership: leadership.subscribe(),
         destination: destination.subscribe(),
-        contact: contact.subscribe(),
+        contact: health.contact.subscribe(),
+        health,
         threads: parking_lot::Mutex::new(Some(threads)),
         control,
         options,
     };
-    let wiring =
-        Wiring { leadership, destination, contact, transferred_term, delays, levels, written, audit, listening };
+    let wiring = Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening };
     tasks::start(&inner, wiring);
     Ok(inner)
 }

@@ -25,7 +25,7 @@ impl Replica {
         }
         let changes = ConstCounter::new(statistics.leader_changes.load(Ordering::Relaxed));
         registry.register("quiltd_raft_leader_changes", "New leaders that this replica has seen", changes);
-        if let Some((free, size)) = self.inner.snapshots.space() {
+        if let Some((free, size)) = self.inner.disk.space.last_measured() {
             registry.register("quiltd_disk_free_bytes", "Free space for the data directory", ConstGauge::new(free));
             registry.register(
                 "quiltd_disk_size_bytes",
@@ -40,17 +40,26 @@ impl Status {
     fn register_peers(&self, registry: &mut Registry) {
         let (lag, silence) =
             (Family::<_, Gauge<u64, AtomicU64>>::default(), Family::<_, Gauge<f64, AtomicU64>>::default());
+        let round_trip = Family::<_, Gauge<f64, AtomicU64>>::default();
+        let bandwidth = Family::<_, Gauge<u64, AtomicU64>>::default();
         for member in self.members.iter().filter(|member| member.id != self.id) {
             let labels = [("peer", member.id.0)];
             if let Some(entries) = member.lag_entries {
                 lag.get_or_create(&labels).set(entries);
             }
+            round_trip
+                .get_or_create(&labels)
+                .set(Duration::from_micros(member.round_trip_us.unwrap_or(0)).as_secs_f64());
+            bandwidth.get_or_create(&labels).set(member.bits_per_second.unwrap_or(0) / 8);
             if let Some(ms) = member.last_heard_ms {
                 silence.get_or_create(&labels).set(Duration::from_millis(ms).as_secs_f64());
             }
         }
         registry.register("quiltd_raft_peer_lag_entries", "Log entries of this leader that a peer lacks", lag);
         registry.register("quiltd_raft_peer_last_contact_seconds", "Time since the last message of a peer", silence);
+        registry.register("quiltd_raft_peer_round_trip_seconds", "Round trip to a peer; 0 if unknown", round_trip);
+        let help = "Rate at which the last large entry reached a peer; 0 if unknown";
+        registry.register("quiltd_raft_peer_bandwidth_bytes_per_second", help, bandwidth);
     }
 
     /// Registers the values of this status. `now_ms` is wall time.

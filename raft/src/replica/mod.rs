@@ -1,5 +1,6 @@
 //! [`Replica`]: the interface of this crate for the layers above.
 
+mod alarms;
 mod assemble;
 mod decision;
 #[cfg(all(test, not(simulated)))]
@@ -31,7 +32,7 @@ use quilt_storage::LogEngine;
 use crate::admin::Admin;
 use crate::applied::{Applied, Mark};
 use crate::clock::{self, Clock};
-use crate::contact::Contact;
+use crate::contact::{Contact, Health};
 use crate::destination::Destination;
 use crate::disk::Disk;
 use crate::election::Lease;
@@ -45,19 +46,18 @@ use crate::outcome_waiters::OutcomeWaiters;
 use crate::proposer::Proposer;
 use crate::read::ReadIndex;
 use crate::rebuild::Repaired;
-use crate::removal::{self, Removal};
+use crate::removal::Removal;
 use crate::requests::{RequestResult, Requests};
 use crate::retention::Retention;
 use crate::scan::Scanned;
 use crate::service::{Handler, Services};
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
-use crate::status::{self, FeatureLevels, History, Load, Member, Status};
+use crate::status::{self, FeatureLevels, History, Load, Status};
 use crate::stopwatch::Stage;
-use crate::transport::{PeerIdentity, PeerReport, Peers, Tls, TransportOptions};
+use crate::transport::{PeerHealth, PeerIdentity, PeerReport, Peers, Tls, TransportOptions};
 use crate::types::TypeConfig;
 use crate::view::{Consistency, View};
-use crate::wall::{self, WallClock};
 
 pub use decision::{Decision, DeletedRange};
 pub use options::{Options, Parts};
@@ -103,6 +103,7 @@ struct Inner {
     leadership: watch::Receiver<Leadership>,
     destination: watch::Receiver<Destination>,
     contact: watch::Receiver<Contact>,
+    health: Arc<Health>,
     stopper: Stopper,
     threads: parking_lot::Mutex<Option<Threads>>,
     control: Handle,
@@ -315,14 +316,14 @@ impl Replica {
     /// False once this replica has [lost contact](Contact::Lost): what needs a leader fails at once then.
     #[must_use]
     pub fn has_contact(&self) -> bool {
-        self.contact() != Contact::Lost
+        !self.contact().is_cut_off()
     }
 
     /// Completes when [`Replica::has_contact`] is false.
     pub fn contact_lost(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut contact = self.inner.contact.clone();
         async move {
-            if contact.wait_for(|contact| *contact == Contact::Lost).await.is_err() {
+            if contact.wait_for(|contact| contact.is_cut_off()).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
@@ -334,7 +335,7 @@ impl Replica {
             return false;
         }
         let mut contact = self.inner.contact.clone();
-        let returned = async move { contact.wait_for(|contact| *contact != Contact::Lost).await.map(drop) };
+        let returned = async move { contact.wait_for(|contact| !contact.is_cut_off()).await.map(drop) };
         // Boxed, so that the future of every request does not have room for it.
         Box::pin(TypeConfig::timeout(CONTACT_WAIT, returned)).await.is_err()
     }
@@ -349,40 +350,6 @@ impl Replica {
     #[must_use]
     pub fn watch_tag(&self, resource: KeyPrefix, tag: Bytes, from: Revision) -> EventStream {
         self.inner.hub.watch_tag(resource, tag, from)
-    }
-
-    /// By their kind.
-    fn alarms(&self, members: &[Member], leadership: Leadership) -> [(&'static str, Vec<String>); 8] {
-        let inner = &self.inner;
-        let is_unreached =
-            |member: &&Member| leadership.held().is_some() && !member.voter && member.last_heard_ms.is_none();
-        let unreached = members.iter().filter(is_unreached).map(|Member { id, address, .. }| {
-            format!(
-                "replica {id} has not answered at {address}: start it, and open that port in its firewall; if that \
-                 address is wrong, run quiltd operator raft remove {id}, and let it join again with an empty directory \
-                 and the right --peer-advertise"
-            )
-        });
-        let mut clocks = inner.peers.wall_clocks();
-        clocks.push(WallClock { id: inner.options.id, ahead_ms: 0 });
-        let slow = members.iter().filter(|member| member.disk_is_slow == Some(true)).map(|member| {
-            let (id, ms) = (member.id, member.log_sync_us.unwrap_or(0) / 1_000);
-            format!("the disk of replica {id} is slow: a sync of its log takes {ms} ms")
-        });
-        let of_state = inner.alarms.lock().clone();
-        [
-            ("state", of_state),
-            ("removed", Vec::from_iter(inner.removal.is_confirmed().then(|| removal::ALARM.to_owned()))),
-            ("epoch", inner.peers.other_epochs.alarms(inner.options.id.0, inner.options.epoch)),
-            ("unreached", unreached.collect()),
-            ("link", inner.peers.broken_links.alarms()),
-            ("clock", wall::alarms(&clocks, inner.clock.wall_is_behind())),
-            (
-                "disk_full",
-                members.iter().filter_map(|member| member.disk_room?.alarm(member.id, member.voter)).collect(),
-            ),
-            ("disk_slow", slow.collect()),
-        ]
     }
 
     /// Asks the peers for current reports, and waits up to `timeout`. Otherwise those in the status are a second old.
@@ -414,6 +381,7 @@ impl Replica {
             feature_level: inner.options.feature_level,
             undialable: Vec::new(),
             linked_voters: None,
+            health: PeerHealth { is_out_of_service: inner.health.is_out_of_service(), ..PeerHealth::default() },
             at: TypeConfig::now(),
         };
         let report = |id| if id == inner.options.id.0 { Some(own()) } else { inner.peers.report(id) };
@@ -424,7 +392,9 @@ impl Replica {
         // Copied out here: a borrow inside the struct would last to its end, and a second one would wait behind a writer.
         let (leadership, ready) = (*inner.leadership.borrow(), *inner.reads.ready().borrow());
         let contact = self.contact();
-        let leader = status::leader(&metrics).filter(|_| !removed && contact.has_leader()).map(ReplicaId);
+        let leader = status::leader(&metrics)
+            .filter(|_| !removed && contact.has_leader() && inner.peers.conflict.get().is_none())
+            .map(ReplicaId);
         let alarms = self.alarms(&members, leadership);
         Status {
             id: inner.options.id,
@@ -455,6 +425,8 @@ impl Replica {
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
             failures_tolerated: if leader.is_some() { failures_tolerated } else { 0 },
             silent_voters: status::silent_voters(&metrics, &inner.peers).into_iter().map(ReplicaId).collect(),
+            unready_voters: status::unready_voters(&metrics, &inner.peers, report).into_iter().map(ReplicaId).collect(),
+            has_conflict: !self.describe_conflicts().is_empty(),
             has_broken_link: !inner.peers.broken_links.alarms().is_empty(),
             refuses_writes: inner.disk.space.is_short(),
             load: Load {
@@ -512,8 +484,9 @@ impl Replica {
             return true;
         }
         let leader = self.inner.raft.server_metrics().borrow_watched().current_leader;
-        let silent_for = leader.and_then(|leader| self.inner.peers.silent_for(leader));
-        silent_for.is_some_and(|silent_for| silent_for < LED_WITHIN)
+        let Some(leader) = leader else { return false };
+        let limit = self.inner.peers.link(leader).extend_timeout(LED_WITHIN);
+        self.inner.peers.silent_for(leader).is_some_and(|silent_for| silent_for < limit)
     }
 
     /// Cluster time, the clock that every expiry counts by, as this replica estimates it.

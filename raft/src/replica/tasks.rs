@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::Inner;
 use super::stopper::Stopper;
 use crate::admin;
-use crate::contact::{Contact, Monitor};
+use crate::contact::Monitor;
 use crate::destination::{self, Destination};
 use crate::disk::DiskWatch;
 use crate::election::{Delays, Elections, Heartbeats, campaign_on_reset};
@@ -21,6 +21,8 @@ use crate::history::Written;
 use crate::host::{Handle, watch};
 use crate::housekeeping::Housekeeping;
 use crate::leadership::{self, Leadership};
+use crate::log_guard::LogGuard;
+use crate::progress::ProgressWatch;
 use crate::request_forwarder::RequestForwarder;
 use crate::role::{Role, watch_role};
 use crate::scan::Scan;
@@ -28,6 +30,7 @@ use crate::service::Handler;
 use crate::snapshot::SnapshotHome;
 use crate::transport::{self, Admission, Listener, Pinger, Service, Tls};
 use crate::types::TypeConfig;
+use crate::watchdog::watch_threads;
 
 /// Pause before the first read is retried when too many others are waiting.
 const OVERLOADED_PAUSE: Duration = Duration::from_millis(100);
@@ -39,7 +42,6 @@ const DAMAGE_CHECK: Duration = Duration::from_millis(250);
 pub(super) struct Wiring {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) destination: watch::Sender<Destination>,
-    pub(super) contact: watch::Sender<Contact>,
     pub(super) transferred_term: watch::Receiver<u64>,
     pub(super) delays: Arc<Delays>,
     pub(super) levels: Arc<Levels>,
@@ -60,8 +62,7 @@ pub(super) struct Listening {
 
 /// Starts all tasks. The simulation's seeds depend on their order.
 pub(super) fn start(inner: &Inner, wiring: Wiring) {
-    let Wiring { leadership, destination, contact, transferred_term, delays, levels, written, audit, listening } =
-        wiring;
+    let Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening } = wiring;
     let Inner { options, raft, peers, applied, .. } = inner;
     let space = inner.disk.space.clone();
     TypeConfig::spawn(space.watch(Arc::clone(&inner.snapshots), options.disk_reserve_bytes));
@@ -77,7 +78,9 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     };
     TypeConfig::spawn(heartbeats.run());
     let (lease, disk) = (Arc::clone(&inner.lease), Arc::clone(&inner.disk));
-    TypeConfig::spawn(Elections { raft: raft.clone(), role: role.clone(), delays, lease, disk }.run());
+    TypeConfig::spawn(
+        Elections { raft: raft.clone(), role: role.clone(), delays, lease, disk, peers: Arc::clone(peers) }.run(),
+    );
     let (applied, peers, lease) = (Arc::clone(applied), Arc::clone(peers), options.timing.lease());
     TypeConfig::spawn(leadership::publish(
         raft.clone(),
@@ -103,19 +106,36 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     }
     become_ready(inner);
     if options.checks_contact {
-        monitor_contact(inner, contact);
+        monitor_health(inner);
     }
 }
 
-fn monitor_contact(inner: &Inner, contact: watch::Sender<Contact>) {
+fn monitor_health(inner: &Inner) {
     let monitor = Monitor {
         raft: inner.raft.clone(),
         peers: Arc::clone(&inner.peers),
         reads: Arc::clone(&inner.reads),
         applied: Arc::clone(&inner.applied),
-        contact,
+        health: Arc::clone(&inner.health),
     };
     TypeConfig::spawn(monitor.run());
+
+    let progress = ProgressWatch {
+        raft: inner.raft.clone(),
+        peers: Arc::clone(&inner.peers),
+        applied: Arc::clone(&inner.applied),
+        requests: Arc::clone(&inner.requests),
+        membership: Arc::clone(&inner.membership),
+        health: Arc::clone(&inner.health),
+    };
+    TypeConfig::spawn(progress.run());
+
+    if let Some(threads) = &*inner.threads.lock() {
+        let watching =
+            watch_threads(threads.control(), threads.api(), Arc::clone(&inner.health), inner.options.disk_stalled);
+        let stopper = inner.stopper.clone();
+        drop(threads.watchdog().spawn(async move { stopper.stop(&watching.await) }));
+    }
 }
 
 /// Raises the feature level, finishes abandoned membership changes, and carries out new ones.
@@ -154,6 +174,7 @@ fn forward_requests(inner: &Inner) {
         proposer: Arc::clone(&inner.proposer),
         peers: Arc::clone(&inner.peers),
         clock: Arc::clone(&inner.clock),
+        health: Arc::clone(&inner.health),
         destination: inner.destination.clone(),
         leadership: inner.leadership.clone(),
     };
@@ -245,6 +266,18 @@ fn scan(inner: &Inner, audit: Arc<Audit>) {
 /// Accepts connections from peers, pings them, and reacts when one of them ends.
 fn serve_peers(inner: &Inner, listening: Listening) {
     let Listening { listener, tls, apart, reset } = listening;
+    let guard = Arc::new(LogGuard {
+        raft: inner.raft.clone(),
+        peers: Arc::clone(&inner.peers),
+        lease: Arc::clone(&inner.lease),
+        applied: Arc::clone(&inner.applied),
+        log: Arc::clone(&inner.log),
+        snapshots: Arc::clone(&inner.snapshots),
+        is_reverted: false.into(),
+    });
+    inner.lease.abstain();
+    TypeConfig::spawn(Arc::clone(&guard).check_at_start());
+
     TypeConfig::spawn(campaign_on_reset(
         inner.raft.clone(),
         Arc::clone(&inner.peers),
@@ -260,6 +293,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         alarms: Arc::clone(&inner.alarms),
         raft: inner.raft.clone(),
         removal: Arc::clone(&inner.removal),
+        guard: Arc::clone(&guard),
         membership: Arc::clone(&inner.membership),
     };
     TypeConfig::spawn(pinger.run());
@@ -271,7 +305,8 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         proposer: Arc::clone(&inner.proposer),
         waiters: Arc::clone(&inner.waiters),
         services: Arc::clone(&inner.services),
-        reads: Arc::clone(&inner.reads),
+        health: Arc::clone(&inner.health),
+        guard,
         applied: Arc::clone(&inner.applied),
         clock: Arc::clone(&inner.clock),
         lease: Arc::clone(&inner.lease),

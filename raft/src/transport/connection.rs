@@ -1,7 +1,7 @@
 //! The three connections to a peer, for control, data and snapshots. Each stays open and is reopened when lost.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,26 +13,23 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
-use super::PeerError;
 use super::control::{Client, Dial};
 use super::dials::Dials;
 use super::wire::{self, Channel, Tls};
+use super::{Link, PeerError, SILENCE_MAX, convert};
 use crate::election::Promise;
 use crate::host::{Handle, wall_ms};
 use crate::peer::control_frame::Body;
 use crate::peer::data_client::DataClient;
 use crate::peer::snapshot_transfer_client::SnapshotTransferClient;
-use crate::peer::{ForwardRequest, Hello, PingReply};
+use crate::peer::{ForwardRequest, Hello, PingReply, PingRequest};
 use crate::space::Room;
-use crate::types::TypeConfig;
+use crate::types::{LogId, TypeConfig};
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Maximum size of a peer message: a raft entry and its framing. tonic's own default is 4 MiB, on both sides.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 20 << 20;
-
-/// Time limit for opening a data connection before it is needed.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CLUSTER: &str = "quilt-cluster";
 const EPOCH: &str = "quilt-epoch";
@@ -86,6 +83,7 @@ pub(crate) type Introduced = InterceptedService<Channel, Introduce>;
 pub(crate) struct Connection {
     pub(crate) id: u64,
     pub(crate) address: String,
+    pub(crate) link: Arc<Link>,
     introduce: Introduce,
     control: Client,
     data: Channel,
@@ -100,8 +98,8 @@ pub(crate) struct Connection {
     promise: Mutex<Option<Promise>>,
     /// The term and last index that it has acknowledged to this replica as leader.
     acknowledged: Mutex<(u64, u64)>,
-    /// The last term in which it turned out to have lost acknowledged entries.
-    lost_log_in: AtomicU64,
+    /// Whether it has lost acknowledged entries, and is not repaired yet.
+    has_lost_log: AtomicBool,
 }
 
 /// A peer's report about itself.
@@ -129,8 +127,22 @@ pub(crate) struct PeerReport {
     pub(crate) undialable: Vec<u64>,
     /// See [`crate::reach::Reach::linked_voters`]; `None` from an earlier release.
     pub(crate) linked_voters: Option<u32>,
+    pub(crate) health: PeerHealth,
     /// When the report arrived.
     pub(crate) at: Instant,
+}
+
+/// The part of a report that `peer.proto` describes under the same names. Release 0.4.0 leaves all of it empty.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerHealth {
+    pub(crate) is_out_of_service: bool,
+    pub(crate) commits_stall: bool,
+    pub(crate) leader_is_slow: bool,
+    pub(crate) last_log_id: Option<LogId>,
+    /// The term and the last index that this replica has acknowledged to the peer.
+    pub(crate) acknowledged: (u64, u64),
+    pub(crate) received_bits_per_second: Option<u64>,
+    pub(crate) conflict: Option<String>,
 }
 
 impl Connection {
@@ -139,6 +151,7 @@ impl Connection {
     pub(crate) fn new(
         hello: Hello,
         address: String,
+        link: Arc<Link>,
         tls: &Arc<Tls>,
         resets: &mpsc::UnboundedSender<u64>,
         apart: &Handle,
@@ -146,13 +159,12 @@ impl Connection {
         let id = hello.to;
         let introduce = Introduce::new(&hello)?;
         let (control_dials, data_dials) = (Dials::default(), Dials::default());
-        let data = wire::data(id, &address, Arc::clone(tls), data_dials.clone())?;
+        let data = wire::data(id, &address, Arc::clone(tls), data_dials.clone(), Arc::clone(&link))?;
         let snapshots = wire::snapshots(id, &address, Arc::clone(tls), apart)?;
         let (tls, dials) = (Arc::clone(tls), control_dials.clone());
         let dial = Dial { address: address.clone(), hello, tls, dials, resets: resets.clone() };
         let (last_received, report, acknowledged) = (Mutex::default(), Mutex::default(), Mutex::default());
         let promise = Mutex::default();
-        let lost_log_in = AtomicU64::new(0);
         Ok(Self {
             id,
             introduce,
@@ -165,7 +177,8 @@ impl Connection {
             report,
             promise,
             acknowledged,
-            lost_log_in,
+            has_lost_log: AtomicBool::new(false),
+            link,
             address,
         })
     }
@@ -179,6 +192,28 @@ impl Connection {
             }
             Ok(Err(error)) => Err(PeerError::Control { id: self.id, error }),
             Err(_) => Err(PeerError::Timeout(self.id)),
+        }
+    }
+
+    /// Asks the peer for a current report, and measures the round trip. `timeout` limits only the wait for a connection.
+    pub(crate) async fn ping(&self, timeout: Duration) -> Option<PingReply> {
+        TypeConfig::timeout(timeout, self.control.wait_for_connection()).await.ok()?;
+
+        let sent = TypeConfig::now();
+        match self.control(Body::Ping(PingRequest {}), SILENCE_MAX).await {
+            Ok(Body::PingReply(reply)) => {
+                self.link.note_round_trip(TypeConfig::now() - sent);
+                self.note_report(&reply);
+                Some(reply)
+            }
+            Ok(_) => {
+                tracing::warn!(peer = self.id, "a peer answered a ping with another message");
+                None
+            }
+            Err(error) => {
+                tracing::debug!(%error, "ping failed");
+                None
+            }
         }
     }
 
@@ -199,6 +234,20 @@ impl Connection {
     }
 
     pub(crate) fn note_report(&self, reply: &PingReply) {
+        self.link.note_delivered(reply.received_bytes);
+        if (reply.term, reply.applied_index) >= self.acknowledged() {
+            self.has_lost_log.store(false, Ordering::Relaxed);
+        }
+
+        let health = PeerHealth {
+            is_out_of_service: reply.is_out_of_service,
+            commits_stall: reply.commits_stall,
+            leader_is_slow: reply.leader_is_slow,
+            last_log_id: reply.last_log_id.map(convert::id_in),
+            acknowledged: (reply.acknowledged_term, reply.acknowledged_index),
+            received_bits_per_second: reply.received_bits_per_second,
+            conflict: reply.conflict.clone(),
+        };
         *self.report.lock() = Some(PeerReport {
             term: reply.term,
             applied_index: reply.applied_index,
@@ -212,6 +261,7 @@ impl Connection {
             feature_level: reply.feature_level,
             undialable: reply.undialable.clone(),
             linked_voters: reply.linked_voters,
+            health,
             at: TypeConfig::now(),
         });
     }
@@ -246,13 +296,19 @@ impl Connection {
         *known = (*known).max((term, index));
     }
 
-    pub(crate) fn note_lost_log(&self, term: u64) {
-        self.lost_log_in.store(term, Ordering::Relaxed);
+    /// The last term in which the peer has acknowledged entries to this replica, and the last index then.
+    pub(crate) fn acknowledged(&self) -> (u64, u64) {
+        *self.acknowledged.lock()
     }
 
-    /// Whether the peer has lost entries that it had acknowledged to the leader of `term`.
-    pub(crate) fn has_lost_log(&self, term: u64) -> bool {
-        self.lost_log_in.load(Ordering::Relaxed) == term
+    pub(crate) fn note_lost_log(&self) {
+        if !self.has_lost_log.swap(true, Ordering::Relaxed) {
+            tracing::error!("{}", crate::log_guard::describe_lost_log(self.id));
+        }
+    }
+
+    pub(crate) fn has_lost_log(&self) -> bool {
+        self.has_lost_log.load(Ordering::Relaxed)
     }
 
     /// Whether the peer has already acknowledged `index` to the leader of `term`.
@@ -271,7 +327,12 @@ impl Connection {
 
     /// Whether the control connection or the data connection cannot be opened.
     pub(crate) fn is_undialable(&self) -> bool {
-        self.control_dials.has_failed() || self.data_dials.has_failed()
+        self.control_dials.has_failed(&self.link) || self.data_dials.has_failed(&self.link)
+    }
+
+    /// Whether the peer has never reported, although it may be running.
+    pub(crate) fn owes_first_report(&self) -> bool {
+        self.report.lock().is_none() && !self.control_dials.was_rejected()
     }
 
     /// Whether the last attempt to open the data connection has not succeeded.
@@ -285,7 +346,7 @@ impl Connection {
             let (id, mut client) = (self.id, self.data());
             TypeConfig::spawn(async move {
                 // If this fails, the first use opens the connection.
-                let _ = super::answer(id, OPEN_TIMEOUT, client.forward(ForwardRequest::default())).await;
+                let _ = super::answer(id, SILENCE_MAX, client.forward(ForwardRequest::default())).await;
             });
         }
     }

@@ -1,15 +1,17 @@
 //! [`Dials`]: whether a connection to a peer can be opened. One that is slow or busy is no failure here.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
+use super::Link;
 use crate::types::TypeConfig;
 
-/// Dialling has failed when no attempt succeeds for this long. It is the time limit of one attempt.
+/// Dialling has failed when no attempt succeeds for this long, on a fast network.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The attempts to open one of the connections to a peer, shared by all clones.
@@ -17,13 +19,21 @@ const FAILS_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct Dials {
     /// The start of the first attempt since the last success.
     since: Arc<Mutex<Option<openraft::alias::InstantOf<TypeConfig>>>>,
+    was_rejected: Arc<AtomicBool>,
 }
 
 impl Dials {
     /// Awaits an attempt. If it is dropped, it counts as failed.
     pub(super) async fn attempt<T, E>(&self, dial: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         self.since.lock().get_or_insert_with(TypeConfig::now);
-        dial.await.inspect(|_| *self.since.lock() = None)
+        let result = dial.await;
+        self.was_rejected.store(result.is_err(), Ordering::Relaxed);
+        result.inspect(|_| *self.since.lock() = None)
+    }
+
+    /// Whether the last attempt that got any answer ended with an error.
+    pub(super) fn was_rejected(&self) -> bool {
+        self.was_rejected.load(Ordering::Relaxed)
     }
 
     /// Whether an attempt has begun since the last success.
@@ -31,7 +41,7 @@ impl Dials {
         self.since.lock().is_some()
     }
 
-    pub(super) fn has_failed(&self) -> bool {
-        self.since.lock().is_some_and(|since| since.elapsed() >= FAILS_AFTER)
+    pub(super) fn has_failed(&self, link: &Link) -> bool {
+        self.since.lock().is_some_and(|since| since.elapsed() >= link.extend_timeout(FAILS_AFTER))
     }
 }

@@ -9,6 +9,7 @@ mod convert;
 mod credit;
 mod dials;
 mod epochs;
+mod link;
 #[cfg(simulated)]
 mod modelled;
 mod network;
@@ -23,7 +24,7 @@ pub(crate) mod snapshot;
 mod sockets;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ use tokio::sync::mpsc;
 use tonic::Request;
 
 pub(crate) use admission::Admission;
+pub(crate) use convert::vote_in;
+pub(crate) use link::{Link, SLOW_BITS_PER_SECOND, SLOW_ROUND_TRIP};
 pub(crate) use network::Network;
 pub(crate) use ping::Pinger;
 #[cfg(not(simulated))]
@@ -45,7 +48,7 @@ pub(crate) use snapshot::fetch;
 #[cfg(simulated)]
 use modelled as wire;
 #[cfg(simulated)]
-pub use modelled::{Listener, Net, PeerIdentity, Weather};
+pub use modelled::{LinkLimits, Listener, Net, PeerIdentity, Weather};
 #[cfg(not(simulated))]
 use sockets as wire;
 #[cfg(not(simulated))]
@@ -60,13 +63,19 @@ use crate::peer::{
 };
 use crate::reach::BrokenLinks;
 use crate::space::Room;
-use crate::types::TypeConfig;
+use crate::types::{Metrics, TypeConfig};
 use crate::wall::WallClock;
 use connection::Connection;
-pub(crate) use connection::PeerReport;
+pub(crate) use connection::{PeerHealth, PeerReport};
 
 /// How long a peer's report about its clock or its disk counts.
 const FRESH: Duration = Duration::from_secs(3);
+
+/// A connection on which nothing arrives for this long is closed, and so is an attempt to open one.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// How long a request for a report waits for a connection.
+const CONNECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// What a replica needs to talk to its peers.
 #[derive(Debug)]
@@ -94,6 +103,8 @@ pub(crate) enum PeerError {
     Timeout(u64),
     #[error("replica {0} is not the leader")]
     NotLeader(u64),
+    #[error("the committed entries of this replica contradict those of the others")]
+    Conflict,
 }
 
 /// Opens connections to peers.
@@ -108,9 +119,9 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    fn dial(&self, to: u64, address: &str) -> Option<Connection> {
+    fn dial(&self, to: u64, address: &str, link: Arc<Link>) -> Option<Connection> {
         let hello = Hello { cluster: self.cluster.clone(), epoch: self.epoch, from: self.id.0, to };
-        let connection = Connection::new(hello, address.to_owned(), &self.tls, &self.resets, &self.apart);
+        let connection = Connection::new(hello, address.to_owned(), link, &self.tls, &self.resets, &self.apart);
         connection.inspect_err(|error| tracing::error!(%error, "cannot connect to a peer")).ok()
     }
 }
@@ -119,10 +130,14 @@ impl Dialer {
 pub(crate) struct Peers {
     dialer: Option<Dialer>,
     connections: RwLock<BTreeMap<u64, Arc<Connection>>>,
+    /// A replica that catches up receives the log before it knows its sender as a member.
+    links: Mutex<BTreeMap<u64, Arc<Link>>>,
     /// The peer of each control connection that is being served here.
     served: Mutex<Vec<u64>>,
     pub(crate) other_epochs: epochs::OtherEpochs,
     pub(crate) broken_links: BrokenLinks,
+    /// How the committed entries of this replica contradict those of its peers. Once it is set, they exchange only pings.
+    pub(crate) conflict: OnceLock<String>,
 }
 
 impl Peers {
@@ -147,14 +162,14 @@ impl Peers {
         {
             return Some(Arc::clone(connection));
         }
-        let connection = Arc::new(dialer.dial(id, address)?);
+        let connection = Arc::new(dialer.dial(id, address, self.link(id))?);
         self.connections.write().insert(id, Arc::clone(&connection));
         Some(connection)
     }
 
     /// Asks a member for a current report.
     pub(crate) async fn ask_report(&self, id: u64) -> Option<PeerReport> {
-        ping::ping(&*self.get(id).ok()?).await?;
+        self.get(id).ok()?.ping(CONNECTION_WAIT).await?;
         self.report(id)
     }
 
@@ -165,8 +180,8 @@ impl Peers {
 
     /// The same for a replica that is not a member yet. Must be called on the replica's own runtime.
     pub(crate) async fn feature_level_at(&self, id: u64, address: &str) -> Option<u32> {
-        let connection = self.dialer.as_ref()?.dial(id, address)?;
-        Some(ping::ping(&connection).await?.feature_level)
+        let connection = self.dialer.as_ref()?.dial(id, address, self.link(id))?;
+        Some(connection.ping(CONNECTION_WAIT).await?.feature_level)
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Connection>> {
@@ -175,6 +190,30 @@ impl Peers {
 
     fn get(&self, id: u64) -> Result<Arc<Connection>, PeerError> {
         self.connections.read().get(&id).cloned().ok_or(PeerError::Unknown(id))
+    }
+
+    /// The connections on which a client's request goes to the leader.
+    fn get_leader(&self, id: u64) -> Result<Arc<Connection>, PeerError> {
+        if self.conflict.get().is_some() {
+            return Err(PeerError::Conflict);
+        }
+        self.get(id)
+    }
+
+    /// The measurements of the link to a peer.
+    pub(crate) fn link(&self, id: u64) -> Arc<Link> {
+        Arc::clone(self.links.lock().entry(id).or_default())
+    }
+
+    /// The time in which enough voters answer to elect this replica, without the leader that it follows.
+    pub(crate) fn majority_round_trip(&self, metrics: &Metrics) -> Duration {
+        let voters = || metrics.membership_config.voter_ids();
+        let others = voters().filter(|id| Some(*id) != metrics.current_leader && self.is_connected(*id));
+        let mut round_trips: Vec<Duration> = others.map(|id| self.link(id).round_trip()).collect();
+
+        round_trips.sort_unstable();
+        round_trips.truncate(voters().count() / 2);
+        round_trips.pop().unwrap_or_default()
     }
 
     /// A message from this peer has arrived.
@@ -261,19 +300,16 @@ impl Peers {
         Some(self.connections.read().get(&id)?.last_received()?.elapsed())
     }
 
-    pub(crate) async fn forward(
-        &self,
-        to: u64,
-        request: ForwardRequest,
-        timeout: Duration,
-    ) -> Result<ForwardReply, PeerError> {
-        let mut client = self.get(to)?.data();
-        let reply = answer(to, timeout, client.forward(within(request, timeout))).await?;
+    /// Sends requests to the leader. The call has no timeout: it fails with its connection when nothing moves there.
+    pub(crate) async fn forward(&self, to: u64, request: ForwardRequest) -> Result<ForwardReply, PeerError> {
+        let mut client = self.get_leader(to)?.data();
+        let reply = client.forward(request).await;
+        let reply = reply.map_err(|status| PeerError::Failed { id: to, status: Box::new(status) })?.into_inner();
         if reply.accepted { Ok(reply) } else { Err(PeerError::NotLeader(to)) }
     }
 
     pub(crate) async fn read_index(&self, to: u64, timeout: Duration) -> Result<u64, PeerError> {
-        match self.get(to)?.control(Body::ReadIndex(ReadIndexRequest {}), timeout).await? {
+        match self.get_leader(to)?.control(Body::ReadIndex(ReadIndexRequest {}), timeout).await? {
             Body::ReadIndexReply(ReadIndexReply { result: Some(read_index_reply::Result::ReadIndex(index)) }) => {
                 Ok(index)
             }
@@ -289,7 +325,7 @@ impl Peers {
         body: Bytes,
         timeout: Duration,
     ) -> Result<ask_reply::Result, PeerError> {
-        let mut client = self.get(to)?.data();
+        let mut client = self.get_leader(to)?.data();
         let request = AskRequest { service: service.to_owned(), body };
         let reply = answer(to, timeout, client.ask(within(request, timeout))).await?;
         reply.result.ok_or(PeerError::NotLeader(to))

@@ -21,7 +21,7 @@ use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
 use super::connection::Connection;
 use super::credit::Credit;
-use super::{PeerError, Peers, answer, convert, snapshot};
+use super::{PeerError, Peers, convert, snapshot};
 use crate::applied::Applied;
 use crate::clock::Clock;
 use crate::disk::Disk;
@@ -33,9 +33,6 @@ use crate::retention::OutgoingSnapshots;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::SnapshotData;
 use crate::types::{Node, TypeConfig, Vote};
-
-/// Time limit for opening an append stream.
-const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates openraft's clients.
 pub(crate) struct Network {
@@ -124,7 +121,6 @@ impl Client {
     fn failed(&self, action: RPCTypes, timeout: Duration, error: &PeerError) -> RPCError<TypeConfig> {
         match error {
             PeerError::Timeout(_) => Timeout { action, id: self.id, target: self.target, timeout }.into(),
-            PeerError::Failed { status, .. } => self.status(status),
             other => Unreachable::new(other).into(),
         }
     }
@@ -140,25 +136,10 @@ impl Client {
     }
 }
 
-/// A peer has lost entries that it had acknowledged.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "replica {id} has lost its log: it had acknowledged entry {index} and no longer has it; it receives nothing more \
-     under this id: remove it, and join it again with an empty data directory"
-)]
-struct LostLog {
-    id: u64,
-    index: u64,
-}
-
-/// Logs the loss once per term.
-fn lost_log(connection: &Connection, term: u64, index: u64) -> RPCError<TypeConfig> {
-    let lost = LostLog { id: connection.id, index };
-    if !connection.has_lost_log(term) {
-        tracing::error!(error = %lost, "a peer has lost its log");
-    }
-    connection.note_lost_log(term);
-    Unreachable::new(&lost).into()
+/// A peer has lost entries that it had acknowledged. To openraft it is unreachable until it has repaired itself.
+fn lost_log(connection: &Connection) -> RPCError<TypeConfig> {
+    connection.note_lost_log();
+    Unreachable::from_string(format!("replica {} has lost its log", connection.id)).into()
 }
 
 fn unexpected() -> RPCError<TypeConfig> {
@@ -175,9 +156,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
     ) -> Rpc<AppendResult<TypeConfig>> {
         let (connection, term) = (self.connection()?, rpc.vote.leader_id.term);
         let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        if connection.has_lost_log(term) {
-            return Err(Unreachable::from_string(format!("replica {} has lost its log", self.target)).into());
-        }
         if self.lease.is_silent() {
             return Err(Unreachable::from_string("no quorum follows this leader, so it sends no heartbeats").into());
         }
@@ -199,7 +177,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 Ok(Ok(end))
             }
             Some(Err(AppendError::Conflict { log_id, .. })) if connection.has_acknowledged(term, log_id.index) => {
-                Err(lost_log(&connection, term, log_id.index))
+                Err(lost_log(&connection))
             }
             Some(Err(refusal)) => Ok(Err(refusal)),
             None => Err(unexpected()),
@@ -247,10 +225,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     convert::append_out(&request)
                 }
             });
-            // The stream has no deadline: it lives as long as there are entries to replicate, and the connection's
-            // keep-alive detects a dead peer.
-            let opened = answer(self.target, OPEN_STREAM_TIMEOUT, client.append(requests)).await;
-            let replies = opened.map_err(|error| self.failed(RPCTypes::AppendEntries, OPEN_STREAM_TIMEOUT, &error))?;
+            // The stream has no deadline: it fails with its connection when nothing moves there.
+            let replies = client.append(requests).await.map_err(|status| self.status(&status))?.into_inner();
             let this = &*self;
             let results = replies.map(move |reply: Result<AppendReply, tonic::Status>| {
                 let reply = reply.map_err(|status| this.status(&status))?;
@@ -261,7 +237,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     Ok(Some(matched)) => connection.note_acknowledged(term, matched.index),
                     // openraft considers this impossible. In any case the peer must not be counted on.
                     Err(AppendError::Conflict { log_id: at, .. }) if connection.has_acknowledged(term, at.index) => {
-                        return Err(lost_log(&connection, term, at.index));
+                        return Err(lost_log(&connection));
                     }
                     _ => {}
                 }
@@ -280,9 +256,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
         let question = Body::PreVote(self.vote_request(&rpc));
-        match self.control(question, RPCTypes::Vote, self.lease.vote_timeout()).await? {
+        // A late answer also counts for the next attempt.
+        match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
             Body::VoteReply(reply) => Ok(self.voted(&rpc, reply)),
             _ => Err(unexpected()),
         }

@@ -10,13 +10,13 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
-use super::Peers;
 use super::connection::Connection;
+use super::{Peers, SILENCE_MAX};
 use crate::applied::Applied;
 use crate::hash_consensus::{Diverged, HashConsensus};
+use crate::log_guard::LogGuard;
 use crate::membership::Membership;
-use crate::peer::control_frame::Body;
-use crate::peer::{PingReply, PingRequest};
+use crate::peer::PingReply;
 use crate::reach::{ROUNDS_BROKEN, Reach};
 use crate::removal::Removal;
 use crate::snapshot::SnapshotHome;
@@ -24,7 +24,8 @@ use crate::state_machine::Raft;
 use crate::types::TypeConfig;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a round waits for the answers.
+const ROUND_WAIT: Duration = Duration::from_secs(1);
 
 /// Pings the peers and evaluates their replies.
 pub(crate) struct Pinger {
@@ -37,6 +38,7 @@ pub(crate) struct Pinger {
     pub(crate) raft: Raft,
     pub(crate) removal: Arc<Removal>,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) guard: Arc<LogGuard>,
 }
 
 impl Pinger {
@@ -48,7 +50,8 @@ impl Pinger {
             let peers = self.peers.all();
             // Only another attempt shows that a failure is over.
             peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
-            let replies = join_all(peers.iter().map(|connection| ping(connection))).await;
+            let replies = join_all(peers.iter().cloned().map(ping)).await;
+            self.guard.check_reports().await;
             for (peer, reply) in peers.iter().zip(&replies) {
                 match reply {
                     Some(reply) => self.record(&hashes, peer.id, reply),
@@ -65,22 +68,10 @@ impl Pinger {
     }
 }
 
-/// Asks a peer for a current report.
-pub(super) async fn ping(connection: &Connection) -> Option<PingReply> {
-    match connection.control(Body::Ping(PingRequest {}), TIMEOUT).await {
-        Ok(Body::PingReply(reply)) => {
-            connection.note_report(&reply);
-            Some(reply)
-        }
-        Ok(_) => {
-            tracing::warn!(peer = connection.id, "a peer answered a ping with another message");
-            None
-        }
-        Err(error) => {
-            tracing::debug!(%error, "ping failed");
-            None
-        }
-    }
+/// Asks a peer for a current report. One that comes too late for this round is still recorded.
+async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
+    let pinging = TypeConfig::spawn(async move { connection.ping(SILENCE_MAX).await });
+    TypeConfig::timeout(ROUND_WAIT, pinging).await.ok()?.ok()?
 }
 
 impl Pinger {
@@ -96,10 +87,15 @@ impl Pinger {
     }
 
     fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
+        let own = self.applied.mark();
+        // Only entries of one leader prove that both have applied the same log. Otherwise a difference is no damage.
+        if reply.term != own.term {
+            return hashes.forget(peer);
+        }
+
         let milestone = (reply.milestone_hash_high, reply.milestone_hash_low);
         hashes.report(peer, reply.milestone_index, milestone);
         // Idle replicas are at the same entry, which need not be a milestone.
-        let own = self.applied.mark();
         if reply.applied_index == own.index {
             hashes.report(self.id, own.index, own.hash);
             hashes.report(peer, reply.applied_index, (reply.hash_high, reply.hash_low));

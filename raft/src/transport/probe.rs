@@ -35,7 +35,8 @@ pub async fn reachable(probe: Probe<'_>, members: &BTreeMap<u64, String>) -> Res
     let (resets, _unused) = mpsc::unbounded_channel();
     let asked = members.iter().filter(|(id, _)| **id != probe.id.0).map(|(id, address)| {
         let hello = Hello { cluster: probe.cluster.to_owned(), epoch: probe.epoch, from: probe.id.0, to: *id };
-        let connection = Connection::new(hello, address.clone(), &tls, &resets, &tokio::runtime::Handle::current());
+        let connection =
+            Connection::new(hello, address.clone(), Arc::default(), &tls, &resets, &tokio::runtime::Handle::current());
         async move {
             let answered = connection.ok()?.control(Body::Ping(PingRequest {}), TIMEOUT).await;
             answered.is_ok().then_some(*id)

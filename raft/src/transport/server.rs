@@ -1,6 +1,6 @@
 //! The peer service: identifies the peer and passes its requests to the parts that answer them.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
+use prost::Message as _;
 use quilt_proto::command;
 use quilt_proto::state::RegisterSession;
 use tokio::sync::mpsc;
@@ -20,11 +21,13 @@ use super::wire::PeerId;
 use super::{Peers, convert, snapshot};
 use crate::applied::Applied;
 use crate::clock::Clock;
+use crate::contact::Health;
 use crate::disk::Disk;
 use crate::election::Lease;
 use crate::error::OverBudget;
 use crate::host::watch;
 use crate::leadership::Leadership;
+use crate::log_guard::LogGuard;
 use crate::outcome_waiters::OutcomeWaiters;
 use crate::peer::data_server::Data;
 use crate::peer::snapshot_transfer_server::SnapshotTransfer;
@@ -33,7 +36,6 @@ use crate::peer::{
     SnapshotAsk, SnapshotPart, SnapshotProgress, ask_reply,
 };
 use crate::proposer::{Proposer, Shed};
-use crate::read::ReadIndex;
 use crate::service::{Served, Services};
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
@@ -41,8 +43,8 @@ use crate::types::TypeConfig;
 
 /// How long a forwarded batch waits for a newly elected leader to become ready.
 const GAIN_WAIT: Duration = Duration::from_millis(500);
-/// How long a forwarded batch waits for its outcomes; its sender resends it well before.
-const OUTCOME_WAIT: Duration = Duration::from_millis(1_500);
+/// How often a forwarded batch that lacks outcomes checks whether they can still come.
+const OUTCOME_CHECK: Duration = Duration::from_millis(1_500);
 
 /// The parts of a replica that the peer service uses.
 pub(crate) struct Service {
@@ -52,7 +54,8 @@ pub(crate) struct Service {
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) waiters: Arc<OutcomeWaiters>,
     pub(crate) services: Arc<Services>,
-    pub(crate) reads: Arc<ReadIndex>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) guard: Arc<LogGuard>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) lease: Arc<Lease>,
@@ -89,6 +92,10 @@ impl Service {
     }
 
     fn admit_request<T>(&self, request: &Request<T>) -> Result<u64, Status> {
+        if let Some(conflict) = self.peers.conflict.get() {
+            return Err(Status::unavailable(conflict));
+        }
+
         let proven = request.extensions().get::<PeerId>().map(|peer| peer.0);
         self.admit(proven, &introduction(request.metadata())).map_err(Status::permission_denied)
     }
@@ -114,7 +121,8 @@ impl Service {
             return reply;
         }
         let mut expected = request.txns.len();
-        let mut waiting = self.waiters.expect(request.txns.iter().filter_map(|txn| txn.request_id));
+        let ids: Vec<_> = request.txns.iter().filter_map(|txn| txn.request_id).collect();
+        let mut waiting = self.waiters.expect(ids.iter().copied());
         let txns = request.txns.into_iter().map(|txn| (txn, None));
         match self.proposer.submit(request.session, request.answered_below, txns) {
             Ok(None) => {}
@@ -127,7 +135,10 @@ impl Service {
                 limit.clone_into(&mut reply.limit);
             }
             // The leadership has just ended: the sender retries with the next leader.
-            Err(refused) => tracing::debug!(?refused, "refused a forwarded batch"),
+            Err(refused) => {
+                tracing::debug!(?refused, "refused a forwarded batch");
+                return reply;
+            }
         }
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
@@ -139,9 +150,14 @@ impl Service {
                     reply.answers.push(Answer { sequence, outcome: Some(outcome) });
                 }
             };
-            let (collect, lost) = (std::pin::pin!(collect), std::pin::pin!(leadership.changed()));
-            // The sender resends whatever has no outcome yet.
-            let _ = TypeConfig::timeout(OUTCOME_WAIT, TypeConfig::select2(collect, lost)).await;
+            let dropped = async {
+                TypeConfig::sleep(OUTCOME_CHECK).await;
+                while self.proposer.holds_any(&ids) {
+                    TypeConfig::sleep(OUTCOME_CHECK).await;
+                }
+            };
+            // The sender resends whatever has no outcome in the reply.
+            TypeConfig::select3(pin!(collect), pin!(leadership.changed()), pin!(dropped)).await;
         }
         reply
     }
@@ -158,15 +174,19 @@ impl Data for Service {
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Reply<Self::AppendStream> {
         let from = self.admit_request(&request)?;
         let (peers, lease) = (Arc::clone(&self.peers), Arc::clone(&self.lease));
+        let link = peers.link(from);
+        let guard = Arc::clone(&self.guard);
         // A broken stream or an invalid message ends the requests; the leader opens a new stream.
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |message| {
             peers.note_received(from);
-            message.ok().and_then(|message| {
-                lease.appended(convert::vote_in(message.vote), TypeConfig::now());
-                convert::append_in(message)
-                    .inspect_err(|error| tracing::error!(%error, from, "invalid append request"))
-                    .ok()
-            })
+            let message = message.ok()?;
+            let now = TypeConfig::now();
+            link.note_message(message.encoded_len(), now);
+            lease.appended(convert::vote_in(message.vote), now);
+
+            let request = convert::append_in(message);
+            let request = request.inspect_err(|error| tracing::error!(%error, from, "invalid append request")).ok()?;
+            guard.admits(&request).then_some(request)
         });
         let replies = self.raft.stream_append(requests).map(|result| match result {
             Ok(result) => Ok(convert::append_reply_out(&result)),

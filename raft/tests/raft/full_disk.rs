@@ -33,6 +33,14 @@ impl SnapshotHome for Disk {
         self.inner.replace_damaged(position, what)
     }
 
+    fn save_conflict(&self, what: &str) -> Result<(), SnapshotFailed> {
+        self.inner.save_conflict(what)
+    }
+
+    fn read_conflict(&self) -> Result<Option<String>, SnapshotFailed> {
+        self.inner.read_conflict()
+    }
+
     fn damage(&self) -> Option<String> {
         self.inner.damage()
     }

@@ -14,6 +14,7 @@ mod interrupted_snapshot;
 mod membership;
 mod memory;
 mod pending_view;
+mod reverted;
 mod slow_disk;
 mod throttled_log;
 mod traffic;

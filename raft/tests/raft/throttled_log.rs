@@ -168,6 +168,10 @@ impl LogEngine for ThrottledLog {
         self.log.resolve_loss(at, done);
     }
 
+    fn mark_reverted(&self, what: &str) {
+        self.log.mark_reverted(what);
+    }
+
     fn damage(&self) -> Option<String> {
         self.log.damage()
     }

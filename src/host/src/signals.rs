@@ -27,10 +27,16 @@ pub fn handle_sighup() -> std::io::Result<()> {
 
 /// Tells systemd that this service has started (sd_notify(3)).
 pub fn notify_ready() {
+    notify_systemd("READY=1");
+}
+
+/// Sends a message of sd_notify(3), if systemd has started this process.
+pub fn notify_systemd(message: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let name = socket.as_encoded_bytes().strip_prefix(b"@");
     let address = name.map_or_else(|| SocketAddr::from_pathname(&socket), SocketAddr::from_abstract_name);
-    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)) {
+    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
+    {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }

@@ -90,10 +90,23 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "failed dial of the data connection ignored",
         "transport/connection.rs",
-        "self.data_dials.has_failed()",
+        "self.data_dials.has_failed(&self.link)",
         "false",
     ),
     mutant("joiner with a full disk promoted", "membership.rs", "report.room > Some(Room::Enough)", "false"),
+    // Lasting faults.
+    mutant("leader that cannot commit stays", "progress.rs", "self.membership.step_down(obstacle)", ""),
+    mutant("ready whenever reads are confirmed", "contact.rs", "self.judge_contact(&mut backlog)", "Contact::Held"),
+    mutant("ready while the Raft thread hangs", "watchdog.rs", "health.publish(Contact::Hung)", ""),
+    mutant("unready voter counted as a spare", "status.rs", "unready_voters(metrics, peers, &report)", "Vec::new()"),
+    mutant(
+        "late read index dropped",
+        "read.rs",
+        "peers.read_index(leader, ROUND_TIMEOUT).await",
+        "peers.read_index(leader, Duration::from_millis(500)).await",
+    ),
+    mutant("write resent while it is under way", "requests.rs", "!open.is_under_way", "true"),
+    mutant("reverted replica votes", "log_guard.rs", "self.is_reverted.swap(true, Ordering::Relaxed)", "true"),
     // Apply.
     mutant(
         "clock in apply",

@@ -33,6 +33,10 @@ struct HostState {
     id: u64,
     dead: AtomicBool,
     paused: AtomicBool,
+    /// Every thread that uses the disk waits for it for ever.
+    hangs: AtomicBool,
+    /// A large write to the state never ends.
+    stalls: AtomicBool,
     /// How many parts in a million its monotonic clock is fast.
     drift_ppm: AtomicI64,
     /// How far its wall clock is ahead.
@@ -41,6 +45,12 @@ struct HostState {
     starved_us: AtomicU64,
     turn: Mutex<Turn>,
     tasks: Mutex<Tasks>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Thread {
+    Any,
+    Watchdog,
 }
 
 /// The next time slice of the replica's thread, in virtual nanoseconds.
@@ -98,6 +108,8 @@ impl Host {
             id,
             dead: AtomicBool::new(false),
             paused: AtomicBool::new(false),
+            hangs: AtomicBool::new(false),
+            stalls: AtomicBool::new(false),
             drift_ppm: AtomicI64::new(0),
             wall_offset_ms: AtomicI64::new(0),
             starved_us: AtomicU64::new(0),
@@ -126,7 +138,26 @@ impl Host {
 
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.state.paused.load(Ordering::Relaxed)
+        self.is_blocked(Thread::Any)
+    }
+
+    fn is_blocked(&self, thread: Thread) -> bool {
+        self.state.paused.load(Ordering::Relaxed) || thread == Thread::Any && self.state.hangs.load(Ordering::Relaxed)
+    }
+
+    /// Stops all tasks for good, except the watchdog, as a disk does whose reads hang.
+    pub fn hang(&self) {
+        self.state.hangs.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets no apply on a blocking thread end any more, as in a write stall of RocksDB. The Raft thread goes on.
+    pub fn stall(&self) {
+        self.state.stalls.store(true, Ordering::Relaxed);
+    }
+
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.state.stalls.load(Ordering::Relaxed)
     }
 
     /// Sets the error of its monotonic clock. Must be called before anything runs on the host: a monotonic clock never
@@ -162,11 +193,23 @@ impl Host {
     /// A handle to start tasks on this host from elsewhere.
     #[must_use]
     pub fn handle(&self) -> Handle {
-        Handle { host: self.clone() }
+        Handle { host: self.clone(), thread: Thread::Any }
+    }
+
+    pub(super) fn watchdog_handle(&self) -> Handle {
+        Handle { host: self.clone(), thread: Thread::Watchdog }
     }
 
     /// Starts a task on this host. On a dead host the task is dropped.
     pub fn spawn<F>(&self, work: F) -> JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        self.spawn_on(Thread::Any, work)
+    }
+
+    fn spawn_on<F>(&self, thread: Thread, work: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
@@ -187,7 +230,7 @@ impl Host {
             // The result may not be awaited.
             let _ = done.send(work.await);
         }));
-        executor::spawn(Box::pin(Hosted { host: self.clone(), number, slot, waiting: None }));
+        executor::spawn(Box::pin(Hosted { host: self.clone(), thread, number, slot, waiting: None }));
         JoinHandle { output }
     }
 
@@ -258,6 +301,7 @@ impl Host {
 #[derive(Clone, Debug)]
 pub struct Handle {
     host: Host,
+    thread: Thread,
 }
 
 impl Handle {
@@ -271,13 +315,14 @@ impl Handle {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.host.spawn(work)
+        self.host.spawn_on(self.thread, work)
     }
 }
 
 /// A task on a host, as the executor sees it.
 struct Hosted {
     host: Host,
+    thread: Thread,
     number: u64,
     slot: Arc<Slot>,
     waiting: Option<Sleep>,
@@ -291,7 +336,7 @@ impl Future for Hosted {
             return Poll::Ready(());
         }
         self.slot.waker.lock().get_or_insert_with(|| cx.waker().clone());
-        if self.host.is_paused() {
+        if self.host.is_blocked(self.thread) {
             return Poll::Pending;
         }
         loop {

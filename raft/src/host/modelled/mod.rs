@@ -39,6 +39,14 @@ impl Threads {
         self.host.handle()
     }
 
+    pub(crate) fn watchdog(&self) -> Handle {
+        self.host.watchdog_handle()
+    }
+
+    pub(crate) fn api(&self) -> Handle {
+        self.host.handle()
+    }
+
     pub(crate) fn end(self) {
         drop(self);
     }

@@ -31,6 +31,9 @@ pub(crate) struct Runtime {
 /// # Errors
 /// The work panicked, or the replica is stopping.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    if Host::current().is_some_and(|host| host.is_stalled()) {
+        std::future::pending::<()>().await;
+    }
     Runtime::spawn_blocking(work).await
 }
 

@@ -15,17 +15,15 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::SILENCE_MAX;
 use super::frame::{self, Reader};
 use crate::host::watch;
 use crate::peer::control_frame::Body;
 use crate::peer::{ControlFrame, Hello};
+use crate::transport::SILENCE_MAX;
 use crate::transport::dials::Dials;
 use crate::transport::wire::{self, PeerStream, Tls};
 use crate::types::TypeConfig;
 
-/// Time limit for connecting, including TLS and the introduction.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses between attempts: short at first, since a peer that restarts is back within a second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -109,6 +107,11 @@ impl Client {
         self.is_refused.load(Ordering::Relaxed)
     }
 
+    pub(crate) async fn wait_for_connection(&self) {
+        // The sender lives as long as this client.
+        let _ = self.session.clone().wait_for(Option::is_some).await;
+    }
+
     /// Sends a request and awaits the answer; if there is no connection, awaits that first. Dropping the future cancels
     /// the request.
     pub(crate) async fn call(&self, body: Body) -> Result<Body, CallError> {
@@ -146,7 +149,7 @@ impl Drop for Client {
 async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_refused: Arc<AtomicBool>) {
     let mut pause = RETRY_MIN;
     loop {
-        let attempt = TypeConfig::timeout(CONNECT_TIMEOUT, dial.dials.attempt(connect(&dial))).await;
+        let attempt = TypeConfig::timeout(SILENCE_MAX, dial.dials.attempt(connect(&dial))).await;
         let refused = matches!(&attempt, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
         is_refused.store(refused, Ordering::Relaxed);
         if refused {
@@ -172,7 +175,10 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 pause = RETRY_MIN;
             }
             Ok(Err(error)) => tracing::debug!(peer = dial.hello.to, %error, "cannot open a control connection"),
-            Err(_) => tracing::debug!(peer = dial.hello.to, "opening a control connection timed out"),
+            Err(_) => {
+                tracing::debug!(peer = dial.hello.to, "opening a control connection timed out");
+                continue;
+            }
         }
         TypeConfig::sleep(pause).await;
         pause = (pause * 2).min(RETRY_MAX);

@@ -5,13 +5,7 @@ mod client;
 mod frame;
 mod server;
 
-use std::time::Duration;
-
 #[cfg(all(test, not(simulated)))]
 pub(super) use client::introduce;
 pub(super) use client::{CallError, Client, Dial};
 pub(super) use server::serve;
-
-/// A connection without any message for this long is closed, which detects silent network failures; pings are sent
-/// every second.
-const SILENCE_MAX: Duration = Duration::from_secs(4);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -10,11 +11,10 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::Select2;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::SILENCE_MAX;
 use super::frame::{self, Reader};
 use crate::clock::{micros, millis};
 use crate::host::wall_ms;
@@ -26,18 +26,16 @@ use crate::peer::{
 use crate::reach::Reach;
 use crate::read::{Round, confirm};
 use crate::removal;
-use crate::transport::Service;
+use crate::transport::SILENCE_MAX;
 use crate::transport::convert;
 use crate::transport::wire::PeerStream;
+use crate::transport::{PeerError, Service};
 use crate::types::TypeConfig;
 
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of requests of one peer answered at once; further ones wait in the socket.
 const ANSWERING_MAX: usize = 1_024;
 /// How long a heartbeat waits for the disk: the duration of a write to an idle one.
 const STORED_WITHIN: Duration = Duration::from_millis(1);
-/// How long a peer's read index request waits for a quorum.
-const READ_INDEX_WAIT: Duration = Duration::from_millis(500);
 
 /// Serves one peer until its connection closes.
 pub(crate) async fn serve(service: Arc<Service>, stream: PeerStream) {
@@ -59,7 +57,7 @@ async fn introduce(
     reader: &mut Reader<impl AsyncRead + Send + Unpin>,
     writing: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), io::Error> {
-    let hello = TypeConfig::timeout(HELLO_TIMEOUT, reader.next()).await.map_err(io::Error::other)??;
+    let hello = TypeConfig::timeout(SILENCE_MAX, reader.next()).await.map_err(io::Error::other)??;
     let Some(Body::Hello(hello)) = hello.body else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer did not introduce itself"));
     };
@@ -129,36 +127,40 @@ async fn reply(service: &Service, peer: u64, request: ControlFrame) -> ControlFr
     ControlFrame { id: request.id, body: Some(body) }
 }
 
-/// Whether this replica's log is empty, as on a new replica. The initial membership is entry 0 on every replica. A
-/// candidate that has applied more knows that a majority had stored it, and that a replica without any log may have
-/// been part of that majority.
-///
-/// Raft relies on what a voter has stored. The vote of a replica that has lost its log could elect a candidate that
-/// lacks acknowledged entries (Ongaro's dissertation, section 3.8: a server that lost its state cannot safely rejoin
-/// with its old identity).
-fn holds_nothing(service: &Service) -> bool {
-    service.raft.metrics().borrow_watched().last_log_index.is_none_or(|index| index == 0)
-}
-
 async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String> {
     let raft = &service.raft;
     let text = |error: &dyn std::fmt::Display| error.to_string();
+    if let Some(conflict) = service.peers.conflict.get()
+        && !matches!(body, Body::Ping(_))
+    {
+        return Err(conflict.clone());
+    }
+
     Ok(match body {
         Body::Heartbeat(request) => {
             let (arrived, cluster_time_ms) = (TypeConfig::now(), request.cluster_time_ms);
             let request = convert::append_in(request).map_err(|error| text(&error))?;
+            if !service.guard.admits(&request) {
+                return Err(text(&PeerError::Conflict));
+            }
+
             let vote = request.vote;
             let result = append_heartbeat(service, request).await.map_err(|error| text(&error))?;
+            // A heartbeat names the last entry that this replica has acknowledged.
+            if let Err(AppendError::Conflict { log_id, .. }) = &result {
+                service.guard.note_reverted(peer, log_id.index);
+            }
+
             let mut lease_ms = 0;
             if result.is_ok() {
                 service.disk.note_followed();
                 service.clock.follow(cluster_time_ms, arrived);
-                lease_ms = millis(service.lease.renew(vote, arrived));
+                lease_ms = millis(service.lease.renew(vote, arrived, service.peers.link(peer).round_trip()));
             }
             // The answer to a heartbeat does not say what is stored.
             Body::AppendReply(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
         }
-        Body::Vote(request) | Body::PreVote(request) if request.receiver_is_known && holds_nothing(service) => {
+        Body::Vote(request) | Body::PreVote(request) if request.receiver_is_known && service.guard.holds_nothing() => {
             tracing::error!(
                 "this replica has worked in this control plane before, but its log is empty: it will not vote \
                  until a leader has replicated the log to it; if none does, remove it and join it again with a new id"
@@ -170,8 +172,8 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             let (is_transfer, request) = (request.leadership_transfer, convert::vote_request_in(request));
             let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| text(&error))?;
             // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
-            if !is_transfer && service.lease.holds() {
-                return Ok(Body::VoteReply(would_vote(service, &request).await?));
+            if service.lease.abstains() || !is_transfer && service.lease.holds() {
+                return Ok(Body::VoteReply(VoteReply { granted: false, ..would_vote(service, &request).await? }));
             }
             // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader
             // that it follows has handed over.
@@ -196,37 +198,52 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             Body::TransferReply(TransferReply { refused })
         }
         Body::ReadIndex(_) => Body::ReadIndexReply(ReadIndexReply { result: Some(read_index(service).await?) }),
-        Body::Rejoin(_) => Body::RejoinReply(RejoinReply { result: Some(rejoin(service).await?) }),
-        Body::Ping(_) => {
-            let mark = service.applied.mark();
-            let (membership_index, asker_is_member) =
-                removal::known(&raft.metrics().borrow_watched(), mark.index, peer);
-            let reach = Reach::of(&raft.metrics().borrow_watched(), &service.peers);
-            let (milestone_index, milestone_hash) = service.applied.milestones().last().copied().unwrap_or_default();
-            Body::PingReply(PingReply {
-                term: mark.term,
-                applied_index: mark.index,
-                revision: mark.revision.get(),
-                hash_high: mark.hash.0,
-                hash_low: mark.hash.1,
-                about: service.about.read().clone(),
-                milestone_index,
-                milestone_hash_high: milestone_hash.0,
-                milestone_hash_low: milestone_hash.1,
-                log_sync_us: service.disk.sync().map_or(0, micros),
-                disk_is_slow: service.disk.is_slow(),
-                wall_ms: wall_ms(),
-                disk_room: service.disk.space.room().code(),
-                disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
-                membership_index,
-                asker_is_member,
-                feature_level: service.feature_level,
-                undialable: service.peers.undialable(),
-                linked_voters: Some(reach.linked_voters()),
-            })
-        }
+        Body::Rejoin(_) => Body::RejoinReply(rejoin(service, peer).await?),
+        Body::Ping(_) => Body::PingReply(build_report(service, peer)),
         _ => return Err("not a request".into()),
     })
+}
+
+fn build_report(service: &Service, peer: u64) -> PingReply {
+    let mark = service.applied.mark();
+    let (membership_index, asker_is_member) =
+        removal::known(&service.raft.metrics().borrow_watched(), mark.index, peer);
+    let reach = Reach::of(&service.raft.metrics().borrow_watched(), &service.peers);
+    let (milestone_index, milestone_hash) = service.applied.milestones().last().copied().unwrap_or_default();
+    let link = service.peers.link(peer);
+    let (acknowledged_term, acknowledged_index) =
+        service.peers.get(peer).map(|asker| asker.acknowledged()).unwrap_or_default();
+
+    PingReply {
+        term: mark.term,
+        applied_index: mark.index,
+        revision: mark.revision.get(),
+        hash_high: mark.hash.0,
+        hash_low: mark.hash.1,
+        about: service.about.read().clone(),
+        milestone_index,
+        milestone_hash_high: milestone_hash.0,
+        milestone_hash_low: milestone_hash.1,
+        log_sync_us: service.disk.sync().map_or(0, micros),
+        disk_is_slow: service.disk.is_slow(),
+        wall_ms: wall_ms(),
+        disk_room: service.disk.space.room().code(),
+        disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
+        membership_index,
+        asker_is_member,
+        feature_level: service.feature_level,
+        undialable: service.peers.undialable(),
+        linked_voters: Some(reach.linked_voters()),
+        is_out_of_service: service.health.is_out_of_service(),
+        commits_stall: service.health.commits_stall.load(Ordering::Relaxed),
+        leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed),
+        last_log_id: service.guard.last_log_id().as_ref().map(convert::id_out),
+        acknowledged_term,
+        acknowledged_index,
+        received_bytes: link.received_bytes(),
+        received_bits_per_second: link.received_bits_per_second(TypeConfig::now()),
+        conflict: service.peers.conflict.get().cloned(),
+    }
 }
 
 /// Adds cluster time to the reply: the candidate may have started after the last heartbeat.
@@ -240,7 +257,7 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
     let (vote, last) = known.map_err(|error| error.to_string())?;
     let goes_first =
         request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
-    let is_free = !service.lease.holds() && !service.disk.is_voting();
+    let is_free = !service.lease.holds() && !service.lease.abstains() && !service.disk.is_voting();
     let granted = is_free && !goes_first && request.last_log_id >= last && request.vote >= vote;
     Ok(voted(service, &VoteResponse::new(vote, last, granted)))
 }
@@ -274,30 +291,30 @@ async fn append_heartbeat(
 /// again. A quorum confirms this leader after the request, and the requesting replica is not part of it, since it does
 /// not run Raft. So every entry that it has acknowledged and forgotten, and that another leader could rely on, is in
 /// this leader's log.
-async fn rejoin(service: &Service) -> Result<rejoin_reply::Result, String> {
-    let leader = service.raft.server_metrics().borrow_watched().current_leader;
-    if leader != Some(service.id()) {
-        return Ok(rejoin_reply::Result::NotLeader(leader.unwrap_or(0)));
+async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
+    if let Ok(connection) = service.peers.get(peer) {
+        connection.note_lost_log();
     }
-    match confirm(&service.raft).await {
-        Ok(_) => {}
-        Err(Round::Failed) => return Err("no quorum of the others confirmed the leadership in time".into()),
-        Err(Round::Stopped) => return Err("the replica has stopped".into()),
+
+    if let read_index_reply::Result::NotLeader(leader) = read_index(service).await? {
+        return Ok(RejoinReply { result: Some(rejoin_reply::Result::NotLeader(leader)), vote: None });
     }
-    let last = service.raft.with_raft_state(|state| state.log_ids.last().map(|id| id.index)).await;
-    Ok(rejoin_reply::Result::LastLogIndex(last.map_err(|error| error.to_string())?.unwrap_or(0)))
+
+    let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
+    let (vote, last) = known.map_err(|error| error.to_string())?;
+    let result = rejoin_reply::Result::LastLogIndex(last.map_or(0, |last| last.index));
+    Ok(RejoinReply { result: Some(result), vote: vote.committed.then(|| convert::vote_out(&vote)) })
 }
 
 async fn read_index(service: &Service) -> Result<read_index_reply::Result, String> {
-    use openraft::async_runtime::watch::WatchReceiver as _;
-
     let leader = service.raft.server_metrics().borrow_watched().current_leader;
     if leader != Some(service.id()) {
         return Ok(read_index_reply::Result::NotLeader(leader.unwrap_or(0)));
     }
-    match TypeConfig::timeout(READ_INDEX_WAIT, service.reads.index()).await {
-        Ok(Ok(index)) => Ok(read_index_reply::Result::ReadIndex(index)),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("no quorum confirmed the leadership in time".into()),
+
+    match confirm(&service.raft).await {
+        Ok(index) => Ok(read_index_reply::Result::ReadIndex(index)),
+        Err(Round::Failed) => Err("no quorum confirmed the leadership in time".into()),
+        Err(Round::Stopped) => Err("the replica has stopped".into()),
     }
 }

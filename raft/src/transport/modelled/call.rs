@@ -4,7 +4,6 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{AbortHandle, BoxFuture, Either, abortable, poll_fn, select};
@@ -15,10 +14,9 @@ use tonic::Status;
 
 use super::conn::{self, End, Item, Reader, Writer};
 use super::{PeerId, Tls};
+use crate::transport::SILENCE_MAX;
 use crate::transport::dials::Dials;
 use crate::types::TypeConfig;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's response.
 pub(super) type Response = http::Response<tonic::body::Body>;
@@ -59,8 +57,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let Self { address, tls, dials } = self.clone();
         Box::pin(async move {
-            let connected =
-                TypeConfig::timeout(CONNECT_TIMEOUT, dials.attempt(tls.net.reach(&tls.host, &address))).await;
+            let connected = TypeConfig::timeout(SILENCE_MAX, dials.attempt(tls.net.reach(&tls.host, &address))).await;
             let there = connected.map_err(|_| Status::unavailable("connecting timed out"))?;
             let there = there.map_err(|error| Status::unavailable(error.to_string()))?;
             let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);
@@ -73,7 +70,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
                 tonic::body::Body::new(Incoming { reader: Some(incoming), _transfers: Transfers::default() });
             let mut remote = http::Request::from_parts(parts, incoming);
             remote.extensions_mut().insert(PeerId(tls.host.id()));
-            let delay = tls.net.next_delivery().0;
+            let delay = tls.net.next_delivery().0 + tls.net.limits(tls.host.id(), there.host.id()).delay;
             let accepts = Arc::clone(&there.accepts);
             let (serving, stop_serving) = abortable(async move {
                 crate::host::modelled::sleep(delay).await;

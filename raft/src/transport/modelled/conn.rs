@@ -17,6 +17,9 @@ use crate::host::modelled::{Host, Sleep, now_ns, sleep};
 /// The product's keep-alives close a silent connection after this time.
 const SILENCE_MAX_NS: u64 = 4_000_000_000;
 
+/// A larger write arrives in pieces.
+const PIECE_BYTES: usize = 16 << 10;
+
 pub(super) enum Item {
     /// The head of a response.
     Head(Box<http::response::Parts>),
@@ -182,8 +185,24 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn send(&self, item: Item) -> Result<(), Broken> {
+    pub(super) fn send(&self, mut item: Item) -> Result<(), Broken> {
+        while let Item::Data(bytes) = &mut item
+            && bytes.len() > PIECE_BYTES
+        {
+            self.send_piece(Item::Data(bytes.split_to(PIECE_BYTES)))?;
+        }
+        self.send_piece(item)
+    }
+
+    fn send_piece(&self, item: Item) -> Result<(), Broken> {
+        let (from, to) = self.conn.direction(self.lane);
+        let bytes = if let Item::Data(data) = &item { data.len() } else { 0 };
         let (delay, resets) = self.conn.net.next_delivery();
+        let (delay, resets) = match self.conn.net.transmit(from.id(), to.id(), bytes) {
+            Some(added) => (delay + added, resets),
+            None => (Duration::from_nanos(SILENCE_MAX_NS), true),
+        };
+
         let now = now_ns();
         let due = now + u64::try_from(delay.as_nanos()).unwrap_or(0);
         let reader = {

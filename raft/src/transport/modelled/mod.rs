@@ -12,21 +12,24 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use openraft::type_config::TypeConfigExt;
 use quilt_proto::ReplicaId;
 use tower::Service as _;
 
 pub(super) use call::Channel;
-pub use net::{Net, Weather};
+pub use net::{LinkLimits, Net, Weather};
 pub(super) use stream::PeerStream;
 
 use crate::error::OpenError;
 use crate::host::Handle;
-use crate::host::modelled::Host;
+use crate::host::modelled::{Host, sleep};
 use crate::peer::data_server::DataServer;
 use crate::peer::snapshot_transfer_server::SnapshotTransferServer;
 use crate::transport::connection::PEER_MESSAGE_BYTES_MAX;
 use crate::transport::dials::Dials;
-use crate::transport::{Service, control as served};
+use crate::transport::{Link, Service, control as served};
+use crate::types::TypeConfig;
 use net::Accepts;
 
 /// The replica at the other end of a connection.
@@ -70,6 +73,10 @@ pub(crate) fn make_ready(_: &Listener) -> io::Result<()> {
 
 /// Opens a control connection.
 pub(super) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<PeerStream> {
+    // The handshakes of TCP and TLS take a round trip each.
+    let round_trip = tls.net.limits(tls.host.id(), id).delay + tls.net.limits(id, tls.host.id()).delay;
+    sleep(round_trip * 2).await;
+
     let there = tls.net.reach(&tls.host, address).await?;
     if there.host.id() != id {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another replica answers at this address"));
@@ -81,12 +88,22 @@ pub(super) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<Pee
 }
 
 #[allow(clippy::unnecessary_wraps)]
-pub(super) fn data(_id: u64, address: &str, tls: Arc<Tls>, dials: Dials) -> Result<Channel, String> {
+pub(super) fn data(_id: u64, address: &str, tls: Arc<Tls>, dials: Dials, _link: Arc<Link>) -> Result<Channel, String> {
     Ok(Channel::new(address.to_owned(), tls, dials))
 }
 
 pub(super) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, _on: &Handle) -> Result<Channel, String> {
-    data(id, address, tls, Dials::default())
+    data(id, address, tls, Dials::default(), Arc::default())
+}
+
+fn count_received(service: &Service, request: http::Request<tonic::body::Body>) -> http::Request<tonic::body::Body> {
+    let link = service.peers.link(request.extensions().get::<PeerId>().map_or(0, |peer| peer.0));
+    request.map(|body| {
+        tonic::body::Body::new(body.map_frame(move |frame| {
+            link.note_received(frame.data_ref().map_or(0, bytes::Bytes::len), TypeConfig::now());
+            frame
+        }))
+    })
 }
 
 struct Serving(Arc<Service>);
@@ -100,6 +117,7 @@ impl Accepts for Serving {
         let service = Arc::clone(&self.0);
         Box::pin(async move {
             let answered = if request.uri().path().starts_with("/quilt.peer.v1.Data/") {
+                let request = count_received(&service, request);
                 let mut server = DataServer::from_arc(service)
                     .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);

@@ -44,6 +44,20 @@ impl Weather {
     }
 }
 
+/// A lasting weakness of one direction of a link. The default has none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkLimits {
+    pub delay: Duration,
+    /// All connections share this rate.
+    pub bits_per_second: Option<u64>,
+    /// A larger write never arrives, nor does anything after it on its connection, as with a wrong MTU.
+    pub packet_bytes_max: Option<usize>,
+}
+
+/// TCP keeps the queue of a full link about this long, so a small message of another connection waits no longer.
+const QUEUE_MAX_NS: u64 = 100_000_000;
+const SMALL_BYTES: usize = 1_500;
+
 /// Handles the connections and calls that a host accepts.
 pub(super) trait Accepts: Send + Sync {
     fn control(&self, stream: PeerStream) -> BoxFuture<'static, ()>;
@@ -72,6 +86,9 @@ struct NetState {
     blocks: BTreeSet<(u64, u64)>,
     addresses: BTreeMap<String, Address>,
     conns: Vec<Weak<Conn>>,
+    limits: BTreeMap<(u64, u64), LinkLimits>,
+    /// When a link with a limited rate has sent all that it was given.
+    busy_until: BTreeMap<(u64, u64), u64>,
 }
 
 /// The network between the hosts.
@@ -89,8 +106,9 @@ impl Net {
     /// A network on which every host can reach every other.
     #[must_use]
     pub fn new(rng: Rng, weather: Weather) -> Arc<Self> {
-        let (cuts, blocks) = Default::default();
-        let state = NetState { rng, weather, cuts, blocks, addresses: BTreeMap::new(), conns: Vec::new() };
+        let (cuts, blocks, limits, busy_until) = Default::default();
+        let state =
+            NetState { rng, weather, cuts, blocks, limits, busy_until, addresses: BTreeMap::new(), conns: Vec::new() };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
@@ -102,6 +120,32 @@ impl Net {
     #[must_use]
     pub fn weather(&self) -> Weather {
         self.state.lock().weather
+    }
+
+    pub fn limit(&self, from: u64, to: u64, limits: LinkLimits) {
+        self.state.lock().limits.insert((from, to), limits);
+    }
+
+    #[must_use]
+    pub fn limits(&self, from: u64, to: u64) -> LinkLimits {
+        self.state.lock().limits.get(&(from, to)).copied().unwrap_or_default()
+    }
+
+    /// Returns the time that a link's limits add to a message of this size; `None` if it never arrives.
+    pub(super) fn transmit(&self, from: u64, to: u64, bytes: usize) -> Option<Duration> {
+        let limits = self.limits(from, to);
+        if limits.packet_bytes_max.is_some_and(|most| bytes > most) {
+            return None;
+        }
+        let Some(rate) = limits.bits_per_second else { return Some(limits.delay) };
+
+        let now = now_ns();
+        let mut state = self.state.lock();
+        let busy_until = state.busy_until.entry((from, to)).or_default();
+        *busy_until = now.max(*busy_until) + bytes as u64 * 8 * 1_000_000_000 / rate;
+
+        let queued = *busy_until - now;
+        Some(limits.delay + Duration::from_nanos(if bytes <= SMALL_BYTES { queued.min(QUEUE_MAX_NS) } else { queued }))
     }
 
     pub fn cut(&self, from: u64, to: u64) {
@@ -136,6 +180,7 @@ impl Net {
     pub fn heal_all(&self) {
         self.state.lock().cuts.clear();
         self.state.lock().blocks.clear();
+        self.state.lock().limits.clear();
         self.update(Conn::resume);
     }
 

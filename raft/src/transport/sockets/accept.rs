@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
-use super::dial::{CONNECTION_WINDOW_BYTES, KEEP_ALIVE, STREAM_WINDOW_BYTES};
+use super::dial::{CONNECTION_WINDOW_BYTES, DATA_PING_TIMEOUT, KEEP_ALIVE, SNAPSHOT_PING_TIMEOUT, STREAM_WINDOW_BYTES};
 use super::purpose::Purpose;
 use super::stream::PeerStream;
 use super::tls::{self, Tls};
@@ -47,14 +47,14 @@ pub(crate) async fn listen(
     let listener = TcpListener::from_std(listener).map_err(|error| error.to_string())?;
     let (data, logs) = mpsc::channel(ACCEPTED_MAX);
     let (snapshots, states) = mpsc::channel(ACCEPTED_MAX);
-    let data_server = server()
+    let data_server = server(DATA_PING_TIMEOUT)
         .add_service(
             DataServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
         )
         .serve_with_incoming(ReceiverStream::new(logs));
-    let snapshot_server = server()
+    let snapshot_server = server(SNAPSHOT_PING_TIMEOUT)
         .add_service(
             SnapshotTransferServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
@@ -71,12 +71,12 @@ pub(crate) async fn listen(
     }
 }
 
-fn server() -> Server {
+fn server(ping_timeout: Duration) -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .http2_keepalive_timeout(Some(ping_timeout))
 }
 
 /// The result of a server task. A task is cancelled only when its runtime ends, which is the replica's own shutdown.
@@ -143,7 +143,8 @@ impl Acceptor {
                 Ok(())
             }
             Some(Purpose::Data) => {
-                let stream = handshake(self.tls.data_acceptor(), socket).await?;
+                let mut stream = handshake(self.tls.data_acceptor(), socket).await?;
+                stream.count_received(self.service.peers.link(stream.peer()));
                 // The server may have stopped with the replica.
                 let _ = self.data.send(Ok(stream)).await;
                 Ok(())

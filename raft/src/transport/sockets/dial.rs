@@ -16,15 +16,19 @@ use super::stream::PeerStream;
 use super::tls::{self, Tls};
 use crate::host::Handle;
 use crate::transport::dials::Dials;
+use crate::transport::{Link, SILENCE_MAX};
 
 type Request = http::Request<tonic::body::Body>;
 
 /// A connection for gRPC.
 pub(in crate::transport) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> Request>;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection that does not answer a ping for this long is closed, which detects silent network failures.
+/// HTTP/2 sends a ping on a connection on which nothing has arrived for this long.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// How long that ping may wait behind data. The dialling side of a data connection notices silence much sooner.
+pub(super) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
+/// A full window passes in this time at the supported bandwidth, and an interrupted snapshot continues where it stopped.
+pub(super) const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// HTTP/2 windows that are large enough for one big entry without window updates.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -37,14 +41,20 @@ pub(in crate::transport) async fn control(tls: &Tls, address: &str, id: u64) -> 
 }
 
 /// Prepares a connection for the log. The current runtime opens it on first use and reopens it when it is lost.
-pub(in crate::transport) fn data(id: u64, address: &str, tls: Arc<Tls>, dials: Dials) -> Result<Channel, String> {
-    channel(id, address, tls, Purpose::Data, dials)
+pub(in crate::transport) fn data(
+    id: u64,
+    address: &str,
+    tls: Arc<Tls>,
+    dials: Dials,
+    link: Arc<Link>,
+) -> Result<Channel, String> {
+    channel(id, address, tls, dials, Some(link))
 }
 
 /// Prepares a connection for snapshots, like [`data`] but on the runtime `on`.
 pub(in crate::transport) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, on: &Handle) -> Result<Channel, String> {
     let _on = on.enter();
-    channel(id, address, tls, Purpose::Snapshots, Dials::default())
+    channel(id, address, tls, Dials::default(), None)
 }
 
 async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
@@ -54,24 +64,35 @@ async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose, dials: Dials) -> Result<Channel, String> {
+/// Only a data connection has a `link`.
+fn channel(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Option<Arc<Link>>) -> Result<Channel, String> {
+    let (purpose, ping_timeout) = match link {
+        Some(_) => (Purpose::Data, DATA_PING_TIMEOUT),
+        None => (Purpose::Snapshots, SNAPSHOT_PING_TIMEOUT),
+    };
+
     let bad = |error: &dyn std::fmt::Display| format!("address {address:?} of replica {id}: {error}");
     // The scheme only keeps tonic from adding its own TLS: the connector below adds ours.
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| bad(&error))?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(SILENCE_MAX)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let address = address.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
         let (address, tls, dials) = (address.clone(), Arc::clone(&tls), dials.clone());
+        let link = link.clone();
         let dial = async move {
             let socket = connect(&address, purpose).await?;
             let stream = tls.data_connector().connect(tls::server_name(id), socket).await?;
-            Ok::<_, io::Error>(TokioIo::new(PeerStream::new(stream, id)))
+            let mut stream = PeerStream::new(stream, id);
+            if let Some(link) = link {
+                stream.fail_on_silence(link);
+            }
+            Ok::<_, io::Error>(TokioIo::new(stream))
         };
         async move { dials.attempt(dial).await }
     });

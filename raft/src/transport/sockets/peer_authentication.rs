@@ -93,7 +93,7 @@ async fn every_connection_checks_the_introduction() {
     let authority = Authority::new();
     let (replica, address, _silent) = one_of_three(&authority).await;
     let tls = Arc::new(Tls::new(ReplicaId(2), authority.identity(ReplicaId(2))).expect("its own"));
-    let data = data(1, &address, Arc::clone(&tls), Default::default()).expect("an address");
+    let data = data(1, &address, Arc::clone(&tls), Default::default(), Arc::default()).expect("an address");
     let snapshots = snapshots(1, &address, Arc::clone(&tls), &Handle::current()).expect("an address");
 
     let right = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
@@ -204,7 +204,7 @@ async fn a_client_checks_the_identity_of_the_server() {
 
     // The introduction is right, so that only the server's name can prevent the requests.
     let hello = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
-    let data = data(3, &address, Arc::clone(&tls), Default::default()).expect("an address");
+    let data = data(3, &address, Arc::clone(&tls), Default::default(), Arc::default()).expect("an address");
     let snapshots = snapshots(3, &address, Arc::clone(&tls), &Handle::current()).expect("an address");
     for (what, result) in in_time(request_all(&data, &snapshots, &hello)).await {
         assert!(result.is_err(), "{what}");

@@ -2,12 +2,19 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use openraft::Instant as _;
+use openraft::type_config::TypeConfigExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
+
+use crate::transport::{Link, SILENCE_MAX};
+use crate::types::TypeConfig;
 
 /// The replica at the other end of a connection, proven by its certificate.
 #[derive(Clone, Copy, Debug)]
@@ -17,11 +24,47 @@ pub(in crate::transport) struct PeerId(pub(in crate::transport) u64);
 pub(in crate::transport) struct PeerStream {
     stream: TlsStream<TcpStream>,
     peer: PeerId,
+    /// On the accepting side of a data connection: where the bytes that arrive are counted.
+    counted_on: Option<Arc<Link>>,
+    /// On its dialling side.
+    silence: Option<SilenceTimer>,
+}
+
+/// Expires when nothing arrives at either end of a connection. The timeout of HTTP/2's keep-alive cannot tell that: its
+/// ping waits behind a large message.
+struct SilenceTimer {
+    link: Arc<Link>,
+    read_at: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl SilenceTimer {
+    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.timer.as_mut().poll(cx));
+
+            let moving = self.link.moving_until().map(|until| until.saturating_duration_since(TypeConfig::now()));
+            let left = SILENCE_MAX.saturating_sub(self.read_at.elapsed()).max(moving.unwrap_or_default());
+            if left.is_zero() {
+                return Poll::Ready(());
+            }
+            self.timer.as_mut().reset(Instant::now() + left);
+        }
+    }
 }
 
 impl PeerStream {
     pub(in crate::transport) fn new(stream: impl Into<TlsStream<TcpStream>>, peer: u64) -> Self {
-        Self { stream: stream.into(), peer: PeerId(peer) }
+        Self { stream: stream.into(), peer: PeerId(peer), counted_on: None, silence: None }
+    }
+
+    pub(super) fn count_received(&mut self, link: Arc<Link>) {
+        self.counted_on = Some(link);
+    }
+
+    pub(super) fn fail_on_silence(&mut self, link: Arc<Link>) {
+        let timer = Box::pin(tokio::time::sleep(SILENCE_MAX));
+        self.silence = Some(SilenceTimer { link, read_at: Instant::now(), timer });
     }
 
     pub(in crate::transport) const fn peer(&self) -> u64 {
@@ -43,7 +86,20 @@ impl Connected for PeerStream {
 
 impl AsyncRead for PeerStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.inner().poll_read(cx, buf)
+        let this = self.get_mut();
+        let filled = buf.filled().len();
+        let Poll::Ready(read) = Pin::new(&mut this.stream).poll_read(cx, buf) else {
+            let expired = this.silence.as_mut().map_or(Poll::Pending, |silence| silence.poll_expired(cx));
+            return expired.map(|()| Err(io::Error::new(io::ErrorKind::TimedOut, "nothing moves on the connection")));
+        };
+
+        if let Some(silence) = &mut this.silence {
+            silence.read_at = Instant::now();
+        }
+        if let Some(link) = &this.counted_on {
+            link.note_received(buf.filled().len() - filled, TypeConfig::now());
+        }
+        Poll::Ready(read)
     }
 }
 

@@ -101,7 +101,7 @@ pub(crate) async fn serve(
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     }
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    if endpoint == Endpoint::Readyz {
+    if endpoint == Endpoint::Readyz && api.replica.contact() != Contact::Hung {
         crate::store::api_addresses::add_replicas_header(&api.replica, response.headers_mut());
     }
     Ok(response)
@@ -118,11 +118,18 @@ const fn leader_failure(contact: Contact) -> Option<&'static str> {
         Contact::Held => None,
         Contact::Starting | Contact::Lost => Some("this replica has no contact with a majority"),
         Contact::Behind => Some("this replica is far behind the leader"),
+        Contact::Stalled => Some("writes through this replica are not committed"),
+        Contact::Hung => Some("the Raft thread of this replica does not run"),
     }
 }
 
 /// Until the first objects exist, every credential is unknown.
 async fn bootstrap_failure(api: &Arc<Api>) -> Option<String> {
+    // A probe must not wait for a disk that hangs. The check of the leader fails then.
+    if api.replica.contact() == Contact::Hung {
+        return None;
+    }
+
     let view = api.replica.read(Consistency::Stale, LOCAL_READ_DEADLINE).await.ok()?;
     let missing = || Some("the control plane's first objects do not exist yet".to_owned());
     let Some(key) = crate::store::tenant_range("clusters", "", "default") else { return missing() };

@@ -29,13 +29,17 @@ pub(super) async fn run(
     let (started, mut read) = (Instant::now(), read_files());
     let mut restart = workers.restarts.watch_report();
     loop {
+        // A disk that hangs must not take a thread of the API with it.
+        let dir = data_dir.clone();
+        let free_percent = tokio::task::spawn_blocking(move || disk_free_percent(&dir)).await;
+
         if read.0.elapsed() >= CERTIFICATES_INTERVAL {
             read = read_files();
         }
         let about = About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: Some(quilt_host::version::commit().to_owned()),
-            disk_free_percent: disk_free_percent(&data_dir),
+            disk_free_percent: free_percent.ok().flatten(),
             certificates: read.1.clone(),
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),

@@ -26,7 +26,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use super::tasks::Tasks;
-use super::watchdog::ShutdownWatchdog;
+use super::watchdog::{ShutdownWatchdog, SystemdWatchdog};
 use super::{about, advertise, memory};
 use crate::backup::volumes::VolumeStore;
 use crate::connections::{ConnectionLimits, Connections};
@@ -79,6 +79,8 @@ pub(super) async fn serve(
     start_listeners(&mut tasks, listeners, &renewal, services, limits, Arc::clone(&workers.floating));
     tasks.spawn_until_stop(renewal.keep_current());
     quilt_host::signals::notify_ready();
+    let watchdog = SystemdWatchdog::start();
+    tasks.spawn_until_stop(watchdog.send_keep_alives(replica.clone()));
     tracing::info!(replica = options.id.0, listen = %options.listen, version = quilt_host::version::full(), "replica is starting");
 
     let result = wait_for_end(options, &identity, &replica, &workers).await;

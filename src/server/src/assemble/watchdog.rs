@@ -1,7 +1,13 @@
-//! [`ShutdownWatchdog`]: a time limit for the shutdown of a failed replica.
+//! What ends a process that hangs: systemd's watchdog, and a time limit for the shutdown of a failed replica.
 
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
+
+use quilt_host::signals::notify_systemd;
+use quilt_raft::{Contact, Replica};
+
+/// The timeout of systemd's watchdog, unless the unit sets `WatchdogSec`. A replica that can still stop itself does so sooner.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a failed replica may take to shut down before the process aborts.
 const FAILED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -23,5 +29,39 @@ impl ShutdownWatchdog {
             }
         });
         Self { _running: running }
+    }
+}
+
+/// Keeps systemd's watchdog switched on. It is off before and after, because a repair may wait for peers for any time, and
+/// because the process may continue as an earlier release, which sends no keep-alives.
+pub(super) struct SystemdWatchdog {
+    timeout: Duration,
+}
+
+impl SystemdWatchdog {
+    pub(super) fn start() -> Self {
+        let configured = std::env::var_os("WATCHDOG_USEC").and_then(|micros| micros.to_str()?.parse().ok());
+        let timeout = configured.filter(|micros| *micros > 0).map_or(SYSTEMD_TIMEOUT, Duration::from_micros);
+        notify_systemd(&format!("WATCHDOG_USEC={}", timeout.as_micros()));
+        Self { timeout }
+    }
+
+    /// Sends keep-alives while the threads of the API and of Raft run. A missing leader is no reason for a restart.
+    pub(super) fn send_keep_alives(&self, replica: Replica) -> impl Future<Output = ()> + use<> {
+        let interval = self.timeout / 6;
+        async move {
+            loop {
+                if replica.contact() != Contact::Hung {
+                    notify_systemd("WATCHDOG=1");
+                }
+                tokio::time::sleep(interval).await;
+            }
+        }
+    }
+}
+
+impl Drop for SystemdWatchdog {
+    fn drop(&mut self) {
+        notify_systemd("WATCHDOG_USEC=0");
     }
 }

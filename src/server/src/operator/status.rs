@@ -132,10 +132,22 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         [one] => format!("degraded: replica {one} does not answer replica {id}"),
         more => format!("degraded: replicas {} do not answer replica {id}", more.join(", ")),
     };
+    let unready = status.unready_voters.iter().filter(|voter| **voter != id && contact == Contact::Held);
+    let unready =
+        unready.map(|voter| format!("degraded: replica {voter} answers, but does not serve; its /readyz says why"));
+    let stalled = match contact {
+        Contact::Hung => format!("replica {id} hangs: check its disk"),
+        _ => format!("writes through replica {id} are not committed: check the disks, and the MTU of the links"),
+    };
+
     vec![
+        ("stalled", own(matches!(contact, Contact::Stalled | Contact::Hung), stalled)),
         ("no_leader", own(!contact.has_leader(), format!("no leader: replica {id} has no contact with a majority"))),
         ("behind", own(contact == Contact::Behind, format!("replica {id} is far behind the leader"))),
-        ("degraded", own(contact == Contact::Held && !silent.is_empty(), degraded)),
+        (
+            "degraded",
+            own(contact == Contact::Held && !silent.is_empty(), degraded).into_iter().chain(unready).collect(),
+        ),
         ("certificate", certificates::alarms(document, validity::now())),
         ("audit", of_members(|about| about.audit_alarm.as_slice())),
         ("login", of_members(|about| about.login_alarm.as_slice())),
@@ -153,7 +165,9 @@ fn summary(status: &Status) -> String {
         _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
         (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
         (Some(leader), Role::Leader) => {
-            let is_healthy = status.silent_voters.is_empty() && !status.has_broken_link && !status.refuses_writes;
+            let all_serve =
+                status.contact == Contact::Held && status.silent_voters.is_empty() && status.unready_voters.is_empty();
+            let is_healthy = all_serve && !status.has_broken_link && !status.refuses_writes && !status.has_conflict;
             format!(
                 "{}: replica {leader} leads {voters} (term {term}), {} tolerated{}",
                 if is_healthy { "healthy" } else { "degraded" },
@@ -222,7 +236,18 @@ mod tests {
             (Status { has_broken_link: true, ..healthy.clone() }, "degraded: ", None),
             (Status { refuses_writes: true, ..healthy.clone() }, "degraded: ", None),
             (lost, "no leader: ", Some("no leader: replica 1 has no contact with a majority")),
-            (behind, "healthy: ", Some("replica 1 is far behind the leader")),
+            (behind, "degraded: ", Some("replica 1 is far behind the leader")),
+            (Status { has_conflict: true, ..healthy.clone() }, "degraded: ", None),
+            (
+                Status { unready_voters: vec![ReplicaId(2)], ..healthy.clone() },
+                "degraded: ",
+                Some("degraded: replica 2 answers, but does not serve; its /readyz says why"),
+            ),
+            (
+                Status { contact: Contact::Stalled, ..healthy.clone() },
+                "degraded: ",
+                Some("writes through replica 1 are not committed: check the disks, and the MTU of the links"),
+            ),
         ] {
             let document = json!(document(&status));
             assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");

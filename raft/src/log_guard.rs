@@ -1,0 +1,166 @@
+//! [`LogGuard`]: notices that a data directory was put back to an earlier state, as by a VM snapshot.
+//!
+//! Raft assumes that no replica forgets what it has acknowledged. A reverted replica can elect a leader that lacks committed
+//! entries. So a leader remembers what each peer has acknowledged, and tells it. A replica that has less records that on its
+//! disk, and stops; its next start is that of a damaged log ([`crate::rebuild`]).
+//!
+//! If nobody could tell it in time, the replicas that still have the lost entries find a *conflict* between them and the new
+//! leader's log. They keep their data, and take no part until an operator has chosen one of the two histories.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+use openraft::type_config::TypeConfigExt;
+use quilt_storage::LogEngine;
+
+use crate::applied::Applied;
+use crate::election::Lease;
+use crate::snapshot::SnapshotHome;
+use crate::state_machine::Raft;
+use crate::transport::Peers;
+use crate::types::{LogId, TypeConfig, log_id};
+
+/// After its start, a replica waits this long for the report of a silent peer before it votes.
+const FIRST_REPORTS_WAIT: Duration = Duration::from_secs(2);
+const FIRST_REPORTS_POLL: Duration = Duration::from_millis(5);
+
+pub(crate) struct LogGuard {
+    pub(crate) raft: Raft,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) lease: Arc<Lease>,
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) log: Arc<dyn LogEngine>,
+    pub(crate) snapshots: Arc<dyn SnapshotHome>,
+    pub(crate) is_reverted: AtomicBool,
+}
+
+/// Whether two entries cannot be in one log: terms never fall along a log, and an index has one entry.
+fn contradict(one: LogId, other: LogId) -> bool {
+    let earlier = one.min(other);
+    let later = one.max(other);
+    earlier.leader_id.term < later.leader_id.term && earlier.index >= later.index
+}
+
+pub(crate) fn describe_lost_log(id: u64) -> String {
+    format!(
+        "replica {id} has lost its log, or its data directory was reverted: it does not vote, and repairs itself once a \
+         majority of the others runs; if its directory was emptied, remove it and let it join again"
+    )
+}
+
+pub(crate) fn describe_conflict(id: u64, conflict: &str) -> String {
+    format!(
+        "acknowledged writes are lost, and replica {id} still has them: {conflict}; it keeps its data and serves nothing; \
+         see 'A data directory was reverted' in the manual before you remove it"
+    )
+}
+
+impl LogGuard {
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        self.log.bounds().last.map(|last| log_id(last.term, last.index))
+    }
+
+    /// Whether this replica's log is empty, as on a new replica. The initial membership is entry 0 on every replica. A
+    /// candidate that has applied more knows that a majority had stored it, and that a replica without any log may have
+    /// been part of that majority (Ongaro's dissertation, section 3.8).
+    pub(crate) fn holds_nothing(&self) -> bool {
+        self.last_log_id().is_none_or(|last| last.index == 0)
+    }
+
+    /// Lets this replica vote once the peers that run have said what it has acknowledged to them.
+    pub(crate) async fn check_at_start(self: Arc<Self>) {
+        let deadline = TypeConfig::now() + FIRST_REPORTS_WAIT;
+        while !self.holds_nothing() && TypeConfig::now() < deadline {
+            TypeConfig::sleep(FIRST_REPORTS_POLL).await;
+            if !self.peers.all().iter().any(|peer| peer.owes_first_report()) {
+                break;
+            }
+        }
+
+        self.check_reports().await;
+        if !self.is_reverted.load(Ordering::Relaxed) && self.peers.conflict.get().is_none() {
+            self.lease.resume_voting();
+        }
+    }
+
+    /// Compares this replica's log with the last reports of its peers.
+    pub(crate) async fn check_reports(&self) {
+        for peer in self.peers.all() {
+            let Some(report) = peer.report() else { continue };
+            self.check_entry(report.term, log_id(report.term, report.applied_index));
+
+            // Only the leader of a later term can remove acknowledged entries.
+            let own = self.last_log_id().map_or((0, 0), |last| (last.leader_id.term, last.index));
+            let acknowledged = report.health.acknowledged;
+            if own < acknowledged && self.read_position().await.is_some_and(|own| own < acknowledged) {
+                self.note_reverted(peer.id, acknowledged.1);
+            }
+        }
+    }
+
+    /// Returns the latest term that this replica knows, and the end of its log. This may wait for the disk.
+    async fn read_position(&self) -> Option<(u64, u64)> {
+        let known = self.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+        let (vote, last) = known.await.ok()?;
+        last.map(|last| (vote.leader_id.term.max(last.leader_id.term), last.index))
+    }
+
+    /// This replica lacks an entry that it has acknowledged to `peer`.
+    pub(crate) fn note_reverted(&self, peer: u64, index: u64) {
+        // An emptied directory needs a new id, and the data of a conflict must stay.
+        if self.holds_nothing() || self.peers.conflict.get().is_some() || self.is_reverted.swap(true, Ordering::Relaxed)
+        {
+            return;
+        }
+
+        self.lease.abstain();
+        self.log.mark_reverted(&format!(
+            "this replica has acknowledged entry {index} to replica {peer} and has forgotten that: its data directory was \
+             reverted, or its disk has lost synced writes"
+        ));
+    }
+
+    /// Whether a leader's request fits what this replica has applied. openraft does not compare committed entries.
+    pub(crate) fn admits(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let term = request.vote.leader_id.term;
+        if term > self.applied.mark().term {
+            let entries = request.entries.iter().map(|entry| entry.log_id);
+            entries.chain(request.prev_log_id).chain(request.leader_commit).for_each(|id| self.check_entry(term, id));
+        }
+        self.peers.conflict.get().is_none()
+    }
+
+    /// Records a conflict if `entry`, from the log of the leader of `term`, shows that this leader lacks an applied entry.
+    fn check_entry(&self, term: u64, entry: LogId) {
+        let applied = self.applied.mark();
+        if term <= applied.term || !contradict(entry, log_id(applied.term, applied.index)) {
+            return;
+        }
+
+        let conflict = format!(
+            "it has applied entry {} of term {}, which the leader of term {term} lacks",
+            applied.index, applied.term
+        );
+        self.lease.abstain();
+        if self.peers.conflict.set(conflict.clone()).is_ok() {
+            tracing::error!("acknowledged writes are lost, and this replica still has them: {conflict}");
+            if let Err(error) = self.snapshots.save_conflict(&conflict) {
+                tracing::error!(%error, "cannot record the conflict on disk");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_contradict_if_no_log_can_have_both() {
+        let with = |term, index| contradict(log_id(2, 20), log_id(term, index));
+        assert_eq!([with(1, 19), with(2, 19), with(2, 20), with(2, 21), with(3, 21)], [false; 5]);
+        assert_eq!([with(1, 20), with(1, 21), with(3, 19), with(3, 20)], [true; 4]);
+    }
+}
