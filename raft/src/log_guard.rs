@@ -16,11 +16,12 @@ use openraft::type_config::TypeConfigExt;
 use quilt_storage::LogEngine;
 
 use crate::applied::Applied;
+use crate::codec;
 use crate::election::Lease;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
 use crate::transport::Peers;
-use crate::types::{LogId, TypeConfig, log_id};
+use crate::types::{LogId, TypeConfig, Vote, log_id};
 
 /// After its start, a replica waits this long for the report of a silent peer before it votes.
 const FIRST_REPORTS_WAIT: Duration = Duration::from_secs(2);
@@ -46,7 +47,7 @@ fn contradict(one: LogId, other: LogId) -> bool {
 pub(crate) fn describe_lost_log(id: u64) -> String {
     format!(
         "replica {id} has lost its log, or its data directory was reverted: it does not vote, and repairs itself once a \
-         majority of the others runs; if its directory was emptied, remove it and let it join again"
+         majority of the others runs; if it does not, remove it and let it join again"
     )
 }
 
@@ -67,6 +68,15 @@ impl LogGuard {
     /// been part of that majority (Ongaro's dissertation, section 3.8).
     pub(crate) fn holds_nothing(&self) -> bool {
         self.last_log_id().is_none_or(|last| last.index == 0)
+    }
+
+    /// Whether this replica may vote for a candidate whose log ends at `last`. A candidate that lacks what any peer has
+    /// applied could win only with the vote of a reverted replica.
+    pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
+        let reports = self.peers.all().into_iter().filter_map(|peer| peer.report());
+        let trusted = reports.filter(|report| report.applied_index > 0 && report.health.conflict.is_none());
+        let committed = trusted.map(|report| log_id(report.term, report.applied_index)).max();
+        last >= committed && !self.lease.abstains()
     }
 
     /// Lets this replica vote once the peers that run have said what it has acknowledged to them.
@@ -109,9 +119,8 @@ impl LogGuard {
 
     /// This replica lacks an entry that it has acknowledged to `peer`.
     pub(crate) fn note_reverted(&self, peer: u64, index: u64) {
-        // An emptied directory needs a new id, and the data of a conflict must stay.
-        if self.holds_nothing() || self.peers.conflict.get().is_some() || self.is_reverted.swap(true, Ordering::Relaxed)
-        {
+        // The data of a conflict must stay.
+        if self.peers.conflict.get().is_some() || self.is_reverted.swap(true, Ordering::Relaxed) {
             return;
         }
 
@@ -125,20 +134,34 @@ impl LogGuard {
     /// Whether a leader's request fits what this replica has applied. openraft does not compare committed entries.
     pub(crate) fn admits(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let term = request.vote.leader_id.term;
-        if term > self.applied.mark().term {
+        let applied_term = self.applied.mark().term;
+        if term == applied_term && self.has_followed_another_leader(&request.vote) {
+            self.record_conflict(term);
+        } else if term > applied_term {
             let entries = request.entries.iter().map(|entry| entry.log_id);
             entries.chain(request.prev_log_id).chain(request.leader_commit).for_each(|id| self.check_entry(term, id));
         }
         self.peers.conflict.get().is_none()
     }
 
+    /// A reverted replica can vote twice in a term, which then has two leaders.
+    fn has_followed_another_leader(&self, vote: &Vote) -> bool {
+        let own = self.log.vote().and_then(|bytes| codec::decode_vote(&bytes).ok());
+        own.is_some_and(|own| {
+            own.committed && own.leader_id.term == vote.leader_id.term && own.leader_id != vote.leader_id
+        })
+    }
+
     /// Records a conflict if `entry`, from the log of the leader of `term`, shows that this leader lacks an applied entry.
     fn check_entry(&self, term: u64, entry: LogId) {
         let applied = self.applied.mark();
-        if term <= applied.term || !contradict(entry, log_id(applied.term, applied.index)) {
-            return;
+        if term > applied.term && contradict(entry, log_id(applied.term, applied.index)) {
+            self.record_conflict(term);
         }
+    }
 
+    fn record_conflict(&self, term: u64) {
+        let applied = self.applied.mark();
         let conflict = format!(
             "it has applied entry {} of term {}, which the leader of term {term} lacks",
             applied.index, applied.term

@@ -281,13 +281,22 @@ impl Membership {
     }
 
     /// Ends this leadership without naming a successor, which would first have to receive the whole log. The heartbeats end,
-    /// and the others elect a leader.
-    pub(crate) fn step_down(&self, obstacle: Obstacle) {
+    /// and the others elect a leader. Returns whether there was a leadership to end.
+    pub(crate) fn step_down(&self, obstacle: Obstacle) -> bool {
         let metrics = self.metrics();
-        if metrics.state == openraft::ServerState::Leader && *self.transferred_term.borrow() < metrics.current_term {
+        let leads =
+            metrics.state == openraft::ServerState::Leader && *self.transferred_term.borrow() < metrics.current_term;
+        if leads {
             tracing::warn!("this replica gives up its leadership: {obstacle}");
             self.transferred_term.send_replace(metrics.current_term);
         }
+        leads
+    }
+
+    /// Takes back [`Membership::step_down`]. As after any silence, the leadership counts once a quorum answers.
+    pub(crate) fn resume_leading(&self, term: u64) {
+        tracing::warn!("no other replica was elected: this one leads again");
+        self.transferred_term.send_replace(term - 1);
     }
 
     /// Waits until a learner has stored everything that the log held at the time of the request, and has answered

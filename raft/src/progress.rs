@@ -26,6 +26,9 @@ const MOVING_ENDS_AFTER: u32 = 60;
 /// A step with slow reads outweighs this many without: each read that ends interrupts the complaint.
 const SLOW_READS_WEIGHT: u32 = 2;
 
+/// A leader that has given way leads again if nobody is elected within this many steps. It may have the only log that can win.
+const RESUME_AFTER: u32 = 2 * STEPS;
+
 /// Why a leader gives way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
@@ -33,7 +36,7 @@ pub(crate) enum Obstacle {
     Replication,
     #[error("it does not apply committed entries; check its disk")]
     Apply,
-    #[error("a majority waits long for its answers to reads; check its links")]
+    #[error("a majority waits long for its answers; check its links")]
     Reads,
 }
 
@@ -42,7 +45,7 @@ pub(crate) enum Obstacle {
 enum Pending {
     #[default]
     Nothing,
-    /// A majority has it, and waits for its disks. Another leader would wait as well.
+    /// A majority waits for its disks, or for a snapshot. Another leader would wait as well, and send its snapshot anew.
     Received,
     Moving,
     Stuck,
@@ -119,7 +122,8 @@ impl ProgressWatch {
     pub(crate) async fn run(self) {
         let mut standstill = Standstill::default();
         let mut term = 0;
-        let mut unforwarded = 0;
+        let mut unforwarded: u32 = 0;
+        let mut stepped_down = None;
         loop {
             TypeConfig::sleep(STEP).await;
             let metrics = self.raft.metrics().borrow_watched().clone();
@@ -127,17 +131,36 @@ impl ProgressWatch {
             if std::mem::replace(&mut term, metrics.current_term) != metrics.current_term {
                 standstill = Standstill::default();
                 unforwarded = 0;
+                stepped_down = None;
             }
 
-            unforwarded = count_while(unforwarded, self.cannot_forward(&metrics));
+            // The count falls slowly, because a client pauses before it repeats a write that blocks the connection.
+            unforwarded = if self.cannot_forward(&metrics) {
+                (unforwarded + 1).min(STEPS + 2)
+            } else {
+                unforwarded.saturating_sub(1)
+            };
             self.health.forwarding_stalls.store(unforwarded >= STEPS, Ordering::Relaxed);
 
             let leads = metrics.state == ServerState::Leader;
             standstill.add_sample(if leads { self.take_sample(&metrics) } else { Sample::default() });
             self.health.commits_stall.store(standstill.commits_stall(), Ordering::Relaxed);
-            if let Some(obstacle) = standstill.find_obstacle() {
-                self.membership.step_down(obstacle);
-            }
+
+            stepped_down = match stepped_down {
+                None => {
+                    standstill.find_obstacle().is_some_and(|obstacle| self.membership.step_down(obstacle)).then_some(0)
+                }
+                Some(RESUME_AFTER) => {
+                    self.membership.resume_leading(term);
+                    standstill = Standstill {
+                        last: standstill.last,
+                        uncommitted: standstill.uncommitted,
+                        ..Standstill::default()
+                    };
+                    None
+                }
+                Some(steps) => Some(steps + 1),
+            };
         }
     }
 
@@ -164,7 +187,9 @@ impl ProgressWatch {
         // Release 0.4.0 does not say what it has received.
         let has_received = |report: &PeerReport| {
             let last = report.health.last_log_id;
-            last.is_none_or(|last| last.leader_id.term == metrics.current_term && last.index > committed)
+            let needs_snapshot = last < metrics.purged;
+            needs_snapshot
+                || last.is_none_or(|last| last.leader_id.term == metrics.current_term && last.index > committed)
         };
         let pending = if metrics.last_log_index <= Some(committed) {
             Pending::Nothing

@@ -29,8 +29,8 @@ use crate::space::{DISK_RESERVE, Space};
 use crate::state_machine::Raft;
 use crate::types::{TypeConfig, committed_leader};
 
-/// Maximum size of one raft entry.
-pub(crate) const ENTRY_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of a raft entry with several commands. On a slow link, nothing commits until all of it has arrived.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of commands in one raft entry.
 pub(crate) const ENTRY_COMMANDS_MAX: usize = 4_096;
 /// Maximum number of commands queued on the leader.
@@ -304,7 +304,7 @@ impl Proposer {
         }
         let mut bytes = 0;
         while let Some(next) = queue.items.front() {
-            let full = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX || bytes + next.bytes > ENTRY_BYTES_MAX;
+            let full = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX || bytes + next.bytes > BATCH_BYTES_MAX;
             if full && bytes > 0 {
                 break;
             }

@@ -20,7 +20,7 @@ use crate::error::OverBudget;
 use crate::host::watch;
 use crate::leadership::{LeaderId, Leadership};
 use crate::peer::{BudgetRefusal, ForwardRequest};
-use crate::proposer::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, Proposer, Shed, limit_named};
+use crate::proposer::{BATCH_BYTES_MAX, ENTRY_COMMANDS_MAX, Proposer, Shed, limit_named};
 use crate::requests::{Outgoing, Requests};
 use crate::transport::{PeerError, Peers};
 use crate::types::TypeConfig;
@@ -81,7 +81,7 @@ impl RequestForwarder {
                     reminder.push(self.send(leader, register, stuck, None));
                 }
                 while under_way.len() < FORWARDS_MAX
-                    && let Some(batch) = self.requests.take_due(generation, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX)
+                    && let Some(batch) = self.requests.take_due(generation, ENTRY_COMMANDS_MAX, BATCH_BYTES_MAX)
                 {
                     under_way.push(self.send(leader, None, false, Some(batch)));
                 }
@@ -127,7 +127,9 @@ impl RequestForwarder {
             let (session, request) = to_request(id, held, &requests, register, advance_time, batch);
             let reply = peers.forward(leader, request).await;
             requests.end_attempt(&ids);
-            health.forwarding_fails.store(matches!(reply, Err(PeerError::Failed { .. })), Ordering::Relaxed);
+            if !ids.is_empty() {
+                health.forwarding_fails.store(matches!(reply, Err(PeerError::Failed { .. })), Ordering::Relaxed);
+            }
 
             match reply {
                 Ok(reply) => {

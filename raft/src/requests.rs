@@ -453,7 +453,8 @@ impl Table {
                 None => false,
                 // A fenced request is sent once: its leadership either has appended it or never will.
                 Some(_) if open.fence.is_some() => false,
-                Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER,
+                // A write that the link cannot carry must not block the connection beyond its deadline.
+                Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER && now < open.deadline,
             };
             if again && !open.due && open.is_unanswered() {
                 open.due = true;

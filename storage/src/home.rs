@@ -366,7 +366,7 @@ impl Opening<'_> {
         let states = states(self.dir);
         damage::write_marker(self.dir, reason).map_err(io_error(&states))?;
         if let Some(aside) = damage::set_aside(self.dir).map_err(io_error(&states))? {
-            tracing::warn!(dir = %aside.display(), "the damaged state was set aside; the directory can be deleted");
+            tracing::warn!(dir = %aside.display(), "the damaged state was set aside; keep it until you know the cause");
         }
         let (_, empty) = next_state(self.dir).map_err(io_error(&states))?;
         files::create_dir(&empty).map_err(io_error(&empty))?;

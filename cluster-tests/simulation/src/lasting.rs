@@ -10,7 +10,7 @@ use quilt_raft_simulated::Status;
 use quilt_raft_simulated::model::LinkLimits;
 
 use crate::disk::CrashKind;
-use crate::node::Node;
+use crate::node::{Node, run_on};
 use crate::plan::Plan;
 use crate::probe::write_and_read;
 use crate::world::{Simulation, status};
@@ -37,6 +37,10 @@ pub enum Lasting {
     LeaderDropsLargePackets,
     FollowerDropsLargePackets,
     AllDropLargePackets,
+    /// The leader drops large packets, and the replicas that could replace it die as it gives way.
+    NoSuccessor,
+    /// The majority needs a snapshot, which takes long on its links.
+    SlowSnapshot,
     /// The reads of the leader's disk hang.
     ReadsHang,
     /// The leader's RocksDB stalls.
@@ -95,6 +99,8 @@ impl Lasting {
             Self::LeaderDropsLargePackets => world.drop_large_packets(&[leader], follower).await,
             Self::FollowerDropsLargePackets => world.drop_large_packets(&followers[..1], &leader).await,
             Self::AllDropLargePackets => world.drop_all_large_packets().await,
+            Self::NoSuccessor => world.lose_successors(&leader, &followers).await,
+            Self::SlowSnapshot => world.send_slow_snapshot(&leader, &followers).await,
             Self::ReadsHang => world.hang_reads(leader).await,
             Self::StateStalls => {
                 leader.host()?.stall();
@@ -172,6 +178,42 @@ impl LastingWorld<'_> {
 
         write_and_read(self.sim, &leader, MEDIUM_BYTES).await;
         self.expect_service_without(&nodes).await
+    }
+
+    async fn lose_successors(&self, leader: &Node, followers: &[Arc<Node>]) -> Option<()> {
+        let sim = self.sim;
+        limit_links(sim, leader, WRONG_MTU);
+        write_and_read(sim, leader, MEDIUM_BYTES).now_or_never();
+
+        let gives_way = async || if leader.leads() { Err("the leader stays".to_owned()) } else { Ok(()) };
+        sim.within(majority::RULE, health::BOUND, gives_way).await?;
+        followers.iter().take(followers.len() / 2).for_each(|node| node.crash(CrashKind::Process, sim));
+
+        let next = self.find_leader().await?;
+        self.expect(majority::RULE, next.id == leader.id, "a minority has elected a leader")
+    }
+
+    async fn send_slow_snapshot(&self, leader: &Node, followers: &[Arc<Node>]) -> Option<()> {
+        let sim = self.sim;
+        let (absent, present) = followers.split_at(followers.len() / 2);
+        absent.iter().for_each(|node| node.crash(CrashKind::Process, sim));
+        for _ in 0..5 {
+            write_and_read(sim, leader, LARGE_BYTES).await;
+        }
+        let (host, replica) = leader.replica()?;
+        let purged = run_on(&host, async move { replica.admin().purge_log(0).await }).await;
+        self.expect(majority::RULE, matches!(purged, Some(Ok(Some(_)))), &format!("no purge: {purged:?}"))?;
+
+        for node in absent {
+            limit_links(sim, node, LinkLimits { bits_per_second: Some(3_000_000), ..GOOD });
+            node.start(sim);
+        }
+        self.wait(Duration::from_secs(2)).await?;
+        present[0].crash(CrashKind::Process, sim);
+
+        let elections = sim.checker.tally().elections;
+        self.expect_service_without(&present[..1]).await?;
+        self.expect(majority::RULE, sim.checker.tally().elections == elections, "an election interrupted the snapshot")
     }
 
     async fn hang_reads(&self, leader: Arc<Node>) -> Option<()> {

@@ -258,6 +258,10 @@ impl Replica {
         let _stage = if consistency == Consistency::Stale { None } else { Stage::Read.enter() };
         let reading = async {
             match consistency {
+                _ if inner.peers.conflict.get().is_some() => {
+                    TypeConfig::sleep(CONTACT_WAIT).await;
+                    return Err(ReadError::NoLeader);
+                }
                 Consistency::Linearizable if self.is_cut_off().await => return Err(ReadError::NoLeader),
                 Consistency::Linearizable => inner.reads.linearize(deadline).await?,
                 Consistency::Stale => self.caught_up_once(deadline).await?,

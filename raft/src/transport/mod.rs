@@ -263,9 +263,11 @@ impl Peers {
         self.connections.read().values().filter(|peer| peer.is_undialable()).map(|peer| peer.id).collect()
     }
 
-    /// Whether a control connection between this replica and the peer is open, whoever has opened it.
+    /// Whether a control connection between this replica and the peer is open, whoever has opened it. A peer that repairs
+    /// its log accepts none.
     pub(crate) fn is_running(&self, id: u64) -> bool {
-        self.is_connected(id) || self.served.lock().contains(&id)
+        let repairs = self.get(id).is_ok_and(|peer| peer.has_lost_log());
+        self.is_connected(id) || !repairs && self.served.lock().contains(&id)
     }
 
     /// The peer's last report.

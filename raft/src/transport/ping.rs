@@ -89,7 +89,7 @@ impl Pinger {
     fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
         let own = self.applied.mark();
         // Only entries of one leader prove that both have applied the same log. Otherwise a difference is no damage.
-        if reply.term != own.term {
+        if reply.term != own.term || reply.conflict.is_some() || self.peers.conflict.get().is_some() {
             return hashes.forget(peer);
         }
 

@@ -381,6 +381,8 @@ async fn a_replica_that_lost_its_log_does_not_count() {
     }
     cluster.until(leader, |status| status.role == Role::Leader && status.failures_tolerated == 0).await;
     assert_eq!(cluster.get(wiped).status().applied_index, 0, "it received the log under an id that has voted before");
+    let reason = cluster.stopped(wiped).await;
+    assert!(reason.contains("has forgotten"), "the next leader would admit it: {reason}");
     cluster.get(leader).admin().remove(ReplicaId(wiped)).await.expect("removed");
     let (joined, address) = cluster.add().await;
     let admin = cluster.get(leader).admin();

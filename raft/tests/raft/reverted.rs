@@ -66,6 +66,20 @@ async fn a_reverted_replica_remembers_it_until_it_is_repaired() {
     cluster.stop().await;
 }
 
+/// After its restart, the leader no longer knows what was acknowledged. It still reports what it has applied.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_is_elected_without_what_a_running_replica_has_applied() {
+    let Reverted { mut cluster, leader, absent, victim } = revert_a_follower().await;
+    cluster.shut_down(leader).await;
+    for id in [leader, victim, absent] {
+        cluster.restart(id).await;
+    }
+
+    assert_eq!(cluster.leader().await, leader);
+    cluster.same_state().await;
+    cluster.stop().await;
+}
+
 /// The new leader's log is shorter than the old one's in the first case, and longer in the second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_writes_are_a_lasting_alarm_and_are_kept() {

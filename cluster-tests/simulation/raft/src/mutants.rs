@@ -95,7 +95,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant("joiner with a full disk promoted", "membership.rs", "report.room > Some(Room::Enough)", "false"),
     // Lasting faults.
-    mutant("leader that cannot commit stays", "progress.rs", "self.membership.step_down(obstacle)", ""),
+    mutant("leader that cannot commit stays", "progress.rs", "self.membership.step_down(obstacle)", "false"),
     mutant("ready whenever reads are confirmed", "contact.rs", "self.judge_contact(&mut backlog)", "Contact::Held"),
     mutant("ready while the Raft thread hangs", "watchdog.rs", "health.publish(Contact::Hung)", ""),
     mutant("unready voter counted as a spare", "status.rs", "unready_voters(metrics, peers, &report)", "Vec::new()"),

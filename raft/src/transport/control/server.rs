@@ -172,7 +172,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             let (is_transfer, request) = (request.leadership_transfer, convert::vote_request_in(request));
             let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| text(&error))?;
             // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
-            if service.lease.abstains() || !is_transfer && service.lease.holds() {
+            if !service.guard.may_elect(request.last_log_id) || !is_transfer && service.lease.holds() {
                 return Ok(Body::VoteReply(VoteReply { granted: false, ..would_vote(service, &request).await? }));
             }
             // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader
@@ -236,7 +236,8 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         linked_voters: Some(reach.linked_voters()),
         is_out_of_service: service.health.is_out_of_service(),
         commits_stall: service.health.commits_stall.load(Ordering::Relaxed),
-        leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed),
+        leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed)
+            || service.health.forwarding_stalls.load(Ordering::Relaxed),
         last_log_id: service.guard.last_log_id().as_ref().map(convert::id_out),
         acknowledged_term,
         acknowledged_index,
@@ -257,7 +258,7 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
     let (vote, last) = known.map_err(|error| error.to_string())?;
     let goes_first =
         request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
-    let is_free = !service.lease.holds() && !service.lease.abstains() && !service.disk.is_voting();
+    let is_free = !service.lease.holds() && service.guard.may_elect(request.last_log_id) && !service.disk.is_voting();
     let granted = is_free && !goes_first && request.last_log_id >= last && request.vote >= vote;
     Ok(voted(service, &VoteResponse::new(vote, last, granted)))
 }

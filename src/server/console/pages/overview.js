@@ -28,6 +28,7 @@ const REMEDIES = [
     READ_LOG,
   ],
   [/^degraded|far behind/, 'Look why on the host of that replica, and start it if it has stopped:', READ_LOG],
+  [/not committed|hangs:/, 'See what the replicas wait for. On each host:', READ_LOG],
   [/root key/, 'Keep a copy of the root key away from the replicas:', 'quiltd operator keys export root.key'],
   [/backup/, 'Take a backup now, which shows what fails:', 'quiltd backup take'],
   [/certificate/, 'See which certificates need renewal:', 'quiltd operator certs list'],
