@@ -93,9 +93,12 @@ pub const MUTANTS: &[Mutant] = &[
         "self.data_dials.has_failed(&self.link)",
         "false",
     ),
+    // Such a leader would also give way, a few seconds later, because its followers make no progress.
+    mutant("leader that nobody can dial stays", "progress.rs", STEP_DOWN, "false"),
+    mutant("failed dial of the data connection ignored", "progress.rs", STEP_DOWN, "false"),
     mutant("joiner with a full disk promoted", "membership.rs", "report.room > Some(Room::Enough)", "false"),
     // Lasting faults.
-    mutant("leader that cannot commit stays", "progress.rs", "self.membership.step_down(obstacle)", "false"),
+    mutant("leader that cannot commit stays", "progress.rs", STEP_DOWN, "false"),
     mutant("ready whenever reads are confirmed", "contact.rs", "self.judge_contact(&mut backlog)", "Contact::Held"),
     mutant("ready while the Raft thread hangs", "watchdog.rs", "health.publish(Contact::Hung)", ""),
     mutant("unready voter counted as a spare", "status.rs", "unready_voters(metrics, peers, &report)", "Vec::new()"),
@@ -177,4 +180,5 @@ pub const MUTANTS: &[Mutant] = &[
 ];
 
 const APPLY_INPUT: &str = "recovery::input(&entry)?";
+const STEP_DOWN: &str = "self.membership.step_down(obstacle)";
 const SENT_TXN: &str = "Arc::clone(&open.txn)";
