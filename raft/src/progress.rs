@@ -15,7 +15,7 @@ use crate::contact::{Health, STEP, STEPS};
 use crate::membership::Membership;
 use crate::requests::Requests;
 use crate::state_machine::Raft;
-use crate::status::alive;
+use crate::status::{alive, matched_index};
 use crate::transport::{PeerReport, Peers};
 use crate::types::{Metrics, TypeConfig};
 
@@ -184,18 +184,16 @@ impl ProgressWatch {
         let others: Vec<_> = answering.filter_map(|id| Some((id, self.peers.fresh_report(id)?))).collect();
         let count = |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, it)| holds(*id, it)).count();
 
-        // Release 0.4.0 does not say what it has received.
-        let has_received = |report: &PeerReport| {
-            let last = report.health.last_log_id;
-            let needs_snapshot = last < metrics.purged;
-            needs_snapshot
-                || last.is_none_or(|last| last.leader_id.term == metrics.current_term && last.index > committed)
+        // The follower waits for its disk or for a snapshot. Release 0.4.0 does not say.
+        let is_busy = |report: &PeerReport| {
+            report.health.is_syncing || report.health.last_log_id.is_none_or(|last| Some(last) < metrics.purged)
         };
+        let has_received = |id, report: &PeerReport| matched_index(metrics, id) > Some(committed) || is_busy(report);
         let pending = if metrics.last_log_index <= Some(committed) {
             Pending::Nothing
-        } else if 1 + count(&|_, report| has_received(report)) >= quorum {
+        } else if 1 + count(&has_received) >= quorum {
             Pending::Received
-        } else if 1 + count(&|id, report| has_received(report) || self.peers.link(id).is_moving()) >= quorum {
+        } else if 1 + count(&|id, report| has_received(id, report) || self.peers.link(id).is_moving()) >= quorum {
             Pending::Moving
         } else {
             Pending::Stuck

@@ -31,6 +31,8 @@ const TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// An unanswered session registration is resent after this time.
 const REGISTER_AGAIN: Duration = Duration::from_millis(200);
+/// A call that fails after this long has met a stalled connection, not a closed one.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// Batches under way to the leader at once; further requests are batched meanwhile.
 const FORWARDS_MAX: usize = 4;
 
@@ -125,8 +127,12 @@ impl RequestForwarder {
                 return requests.end_attempt(&ids);
             }
             let (session, request) = to_request(id, held, &requests, register, advance_time, batch);
+            let sent = TypeConfig::now();
             let reply = peers.forward(leader, request).await;
             requests.end_attempt(&ids);
+            if reply.is_err() && TypeConfig::now() >= sent + STALLED_AFTER {
+                requests.note_stalled_connection();
+            }
             if !ids.is_empty() {
                 health.forwarding_fails.store(matches!(reply, Err(PeerError::Failed { .. })), Ordering::Relaxed);
             }

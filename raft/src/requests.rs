@@ -34,6 +34,9 @@ pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 /// How often open requests are checked for that.
 const RESEND_CHECK: Duration = Duration::from_millis(50);
+/// For this long after a connection has stalled, requests are sent one by one, the smallest first. On a path that drops large
+/// packets, those that have waited would otherwise stall each new connection together.
+const ONE_BY_ONE_FOR: Duration = Duration::from_secs(1);
 /// How long an outcome from the leader waits for the local apply.
 const LOCAL_APPLY_WAIT: Duration = Duration::from_millis(250);
 /// How long a request that is undecided at its deadline is followed further.
@@ -99,6 +102,7 @@ struct Table {
     led_since: Instant,
     /// When to check open requests for resends again.
     check_at: Instant,
+    one_by_one_until: Option<Instant>,
     /// How far the log has been searched for this replica's requests.
     seen: Mark,
     stopped: bool,
@@ -136,6 +140,7 @@ impl Requests {
             sent_to: 0,
             led_since: TypeConfig::now(),
             check_at: TypeConfig::now(),
+            one_by_one_until: None,
             seen,
             stopped: false,
         };
@@ -230,12 +235,23 @@ impl Requests {
         let table = &mut *table;
         if leadership != table.sent_to {
             table.led_since = now;
+            table.one_by_one_until = None;
         }
-        if leadership != table.sent_to || now >= table.check_at {
+        let is_one_by_one = table.one_by_one_until.is_some_and(|until| now < until);
+        if leadership != table.sent_to || is_one_by_one || now >= table.check_at {
             table.queue_resends(now, leadership != table.sent_to);
             table.sent_to = leadership;
             table.check_at = now + RESEND_CHECK;
         }
+
+        if is_one_by_one {
+            if table.open.values().any(|open| open.is_under_way) {
+                return None;
+            }
+            table.due.make_contiguous().sort_by_key(|sequence| table.open.get(sequence).map(|open| open.bytes));
+        }
+
+        let count_max = if is_one_by_one { 1 } else { count_max };
         let answered_below = table.open.keys().next().copied().unwrap_or(table.next);
         let mut txns = Vec::new();
         let mut bytes = 0;
@@ -273,6 +289,10 @@ impl Requests {
                 open.is_under_way = false;
             }
         }
+    }
+
+    pub(crate) fn note_stalled_connection(&self) {
+        self.table.lock().one_by_one_until = Some(TypeConfig::now() + ONE_BY_ONE_FOR);
     }
 
     /// Records the outcome that the leader sent. Local apply will confirm it, or already has.
@@ -456,6 +476,7 @@ impl Table {
                 // A write that the link cannot carry must not block the connection beyond its deadline.
                 Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER && now < open.deadline,
             };
+            open.is_under_way &= !all;
             if again && !open.due && open.is_unanswered() {
                 open.due = true;
                 self.due.push_back(*sequence);
@@ -475,6 +496,26 @@ impl Table {
 #[cfg(all(test, not(simulated)))]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn after_a_stalled_connection_the_smallest_request_goes_alone() {
+        let requests = Requests::new(Mark::default());
+        requests.table.lock().session = Some(7);
+        requests.table.lock().one_by_one_until = Some(TypeConfig::now() + Duration::from_secs(3_600));
+        let key = quilt_proto::Key::new("c", "", "things", "default", "a").expect("valid");
+        let _answers = [9_000, 20, 10].map(|bytes| {
+            let txn = Txn::new(Vec::new(), vec![quilt_proto::Op::put(&key, vec![b'x'; bytes])]);
+            requests.begin(7, txn, 1_000, Duration::from_secs(60), None, None).expect("accepted")
+        });
+
+        for sequence in [3, 2, 1] {
+            let batch = requests.take_due(0, 9, usize::MAX).expect("one is due");
+            let ids: Vec<_> = batch.txns.iter().filter_map(|(txn, _)| txn.request_id).collect();
+            assert_eq!(ids, [RequestId { session: 7, sequence }]);
+            assert!(requests.take_due(0, 9, usize::MAX).is_none(), "the next waits for the answer");
+            requests.refused(7, sequence);
+        }
+    }
 
     /// While one attempt may still be applied, the refusal of another one is no answer.
     #[tokio::test]

@@ -61,6 +61,10 @@ impl Pace {
         self.end_at(TypeConfig::now(), host::waited_for_cpu);
     }
 
+    pub(crate) fn is_syncing(&self) -> bool {
+        self.state.lock().waiting > 0
+    }
+
     fn begin_at(&self, now: Instant) {
         let mut state = self.state.lock();
         if state.waiting == 0 {

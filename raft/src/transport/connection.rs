@@ -138,6 +138,7 @@ pub(crate) struct PeerHealth {
     pub(crate) is_out_of_service: bool,
     pub(crate) commits_stall: bool,
     pub(crate) leader_is_slow: bool,
+    pub(crate) is_syncing: bool,
     pub(crate) last_log_id: Option<LogId>,
     /// The term and the last index that this replica has acknowledged to the peer.
     pub(crate) acknowledged: (u64, u64),
@@ -243,6 +244,7 @@ impl Connection {
             is_out_of_service: reply.is_out_of_service,
             commits_stall: reply.commits_stall,
             leader_is_slow: reply.leader_is_slow,
+            is_syncing: reply.is_syncing,
             last_log_id: reply.last_log_id.map(convert::id_in),
             acknowledged: (reply.acknowledged_term, reply.acknowledged_index),
             received_bits_per_second: reply.received_bits_per_second,

@@ -238,6 +238,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         commits_stall: service.health.commits_stall.load(Ordering::Relaxed),
         leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed)
             || service.health.forwarding_stalls.load(Ordering::Relaxed),
+        is_syncing: service.disk.pace.is_syncing(),
         last_log_id: service.guard.last_log_id().as_ref().map(convert::id_out),
         acknowledged_term,
         acknowledged_index,
