@@ -1,6 +1,7 @@
 //! Logging to stderr: text on a terminal, JSON otherwise. The levels can change while the process runs.
 
 pub mod recent;
+mod span_fields;
 
 use std::io::IsTerminal;
 use std::sync::{OnceLock, mpsc};
@@ -8,12 +9,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use tracing::level_filters::LevelFilter;
-use tracing::{Level, Metadata};
+use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
+use self::span_fields::SpanFields;
 use crate::exit::Failure;
 
 /// While a replica stops, these targets of openraft log an error for every message of a peer, because its core has
@@ -80,18 +84,31 @@ pub fn start(directives: &str) -> anyhow::Result<()> {
 pub fn start_without(directives: &str, silent: &'static [&'static str]) -> anyhow::Result<()> {
     check(directives)?;
     let (layer, filter) = reload::Layer::new(EnvFilter::default());
-    // tracing reports a failed write with eprintln!, which panics when stderr itself fails: on a full disk, or after
-    // the terminal has closed.
-    let recent = fmt::layer().log_internal_errors(false).json().flatten_event(true).with_writer(recent::Writer);
-    let subscriber = Registry::default().with(layer).with(filter_fn(is_allowed)).with(recent);
-    let stderr = fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    let subscriber = Registry::default().with(layer).with(filter_fn(is_allowed)).with(build_json_layer(recent::Writer));
     if std::io::stderr().is_terminal() {
-        subscriber.with(stderr).init();
+        subscriber.with(build_text_layer(std::io::stderr)).init();
     } else {
-        subscriber.with(stderr.json().flatten_event(true)).init();
+        subscriber.with(build_json_layer(std::io::stderr)).init();
     }
     LOG.get_or_init(|| Mutex::new(Log { filter, silent, levels: Levels::default(), timer: None }));
     set_configured(directives)
+}
+
+fn build_text_layer<S, W>(writer: W) -> fmt::Layer<S, fmt::format::DefaultFields, fmt::format::Format, W>
+where
+    W: for<'a> MakeWriter<'a> + 'static,
+{
+    // tracing reports a failed write with eprintln!, which panics when stderr itself fails: on a full disk, or after
+    // the terminal has closed.
+    fmt::layer().log_internal_errors(false).with_writer(writer)
+}
+
+fn build_json_layer<S, W>(writer: W) -> impl Layer<S>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    W: for<'a> MakeWriter<'a> + 'static,
+{
+    build_text_layer(writer).json().flatten_event(true).with_span_list(false).fmt_fields(SpanFields)
 }
 
 /// Below `info`, libraries log headers and bodies, and so keys. They do that only if the configuration names them.
@@ -210,7 +227,38 @@ fn targets(directives: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::PipeWriter;
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
     use super::*;
+
+    const FORGED_ID: &str = "a\"}\n{\"level\":\"ERROR\"\\\u{1b}[2J";
+
+    /// Returns what a layer writes for one event in a span.
+    fn log_in_span<L: Layer<Registry> + Send + Sync>(build_layer: impl FnOnce(Arc<PipeWriter>) -> L) -> String {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        tracing::subscriber::with_default(Registry::default().with(build_layer(Arc::new(writer))), || {
+            let span = tracing::error_span!("request", id = FORGED_ID, from = 2_u64, cluster = tracing::field::Empty);
+            span.record("cluster", "shop");
+            span.in_scope(|| tracing::error!("failed"));
+        });
+        std::io::read_to_string(reader).expect("text")
+    }
+
+    #[test]
+    fn a_json_line_has_the_fields_of_its_span() {
+        let line: Value = serde_json::from_str(&log_in_span(build_json_layer)).expect("one object");
+        assert_eq!(line["span"], json!({"name": "request", "id": FORGED_ID, "from": 2, "cluster": "shop"}));
+    }
+
+    #[test]
+    fn a_text_line_has_the_fields_of_its_span() {
+        let text = log_in_span(|writer| build_text_layer(writer).with_ansi(false));
+        assert_eq!(text.lines().count(), 1, "{text}");
+        assert!(text.contains(&format!("request{{id={FORGED_ID:?} from=2 cluster=\"shop\"}}")), "{text}");
+    }
 
     #[test]
     fn directives_are_respelled() {
