@@ -11,6 +11,7 @@ mod replica;
 mod settings;
 mod status;
 mod stopwatch;
+mod trace_id;
 
 // Write: a request on its way to the leader, into the log, and back with its outcome.
 mod clock;
@@ -122,6 +123,7 @@ pub use snapshot::{SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, W
 pub use space::{DISK_RESERVE, DISK_RESERVE_BYTES, Room, disk_reserve};
 pub use status::{FeatureLevels, Floor, History, Load, Member, Role, Status};
 pub use stopwatch::{Stage, StageGuard, Stopwatch};
+pub use trace_id::TraceId;
 pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, peer_name, reachable, replica_of};

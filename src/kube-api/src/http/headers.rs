@@ -2,19 +2,25 @@
 
 use http::header::WARNING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
-
-/// Longest request id that is accepted from a client.
-const REQUEST_ID_BYTES_MAX: usize = 256;
+use quilt_raft::TraceId;
 
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The id that the client has given its request, or a new one.
+/// The id that the client has given its request, or else the one that the server has given it.
 pub fn request_id(headers: &HeaderMap) -> String {
-    let sent = headers.get(&REQUEST_ID).and_then(|value| value.to_str().ok()).map(str::trim);
-    match sent {
-        Some(id) if !id.is_empty() && id.len() <= REQUEST_ID_BYTES_MAX => id.to_owned(),
-        _ => uuid::Uuid::new_v4().to_string(),
-    }
+    headers.get(&REQUEST_ID).and_then(parse_id).map_or_else(current_request_id, str::to_owned)
+}
+
+/// The id under which the request of this task is logged. Outside of a request it is a new one.
+#[must_use]
+pub fn current_request_id() -> String {
+    TraceId::current().map_or_else(|| uuid::Uuid::new_v4().to_string(), String::from)
+}
+
+/// Returns the text of a header if it can be the id of a request.
+pub(crate) fn parse_id(value: &HeaderValue) -> Option<&str> {
+    let id = value.to_str().ok()?.trim();
+    (1..=TraceId::BYTES_MAX).contains(&id.len()).then_some(id)
 }
 
 /// Keeps a value that no other response has out of the connection's HPACK table, which remembers the latest values. With

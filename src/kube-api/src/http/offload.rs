@@ -10,10 +10,11 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use parking_lot::Mutex;
-use quilt_raft::{Stage, Stopwatch};
+use quilt_raft::{Stage, Stopwatch, TraceId};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
 /// Parsing smaller bodies takes less time than moving them to another thread.
 const INLINE_BYTES_MAX: usize = 8 << 10;
@@ -72,6 +73,7 @@ impl Place {
         let turn = Arc::clone(&turns).acquire_owned().await.ok()?;
         drop(queued);
         let work = Stopwatch::scope(Stopwatch::current(), work);
+        let work = TraceId::scope(TraceId::current(), work).in_current_span();
         let mut tasks = JoinSet::new();
         tasks.spawn_on(in_turns(turns, turn, Box::pin(work)), &threads);
         tasks.join_next().await?.ok()

@@ -1,4 +1,4 @@
-//! [`RequestMetrics`]: counts and times the requests of both APIs, and logs the stages of slow ones.
+//! [`RequestMetrics`]: counts and times the requests of both APIs, and logs their ends and the stages of slow ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quilt_api_types::console::Traffic;
 use quilt_raft::{Stage, StageGuard, Stopwatch};
+use tracing::Span;
 
 use super::observed_body::{ObservedBody, Observer, Polled};
 use super::request_labels::RequestLabels;
@@ -166,6 +167,7 @@ pub(crate) struct MeasuredRequest {
     metrics: Arc<RequestMetrics>,
     uri: Uri,
     audit_id: Option<HeaderValue>,
+    span: Span,
     open: Option<Open>,
     sending: Option<StageGuard>,
 }
@@ -176,6 +178,7 @@ impl MeasuredRequest {
         request: &Request<Body>,
         is_quilt: bool,
         audit_id: Option<HeaderValue>,
+        span: Span,
     ) -> Self {
         let mut labels = RequestLabels::of(request.method());
         if is_quilt {
@@ -189,6 +192,7 @@ impl MeasuredRequest {
             metrics: Arc::clone(metrics),
             uri: request.uri().clone(),
             audit_id,
+            span,
             open: (!is_quilt).then(|| Open::count_in(in_flight.clone())),
             sending: None,
         }
@@ -210,7 +214,6 @@ impl MeasuredRequest {
     }
 
     fn log(&self, took: Duration) {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let spent = |stage| Some(millis(self.stopwatch.spent(stage))).filter(|ms| *ms > 0);
         tracing::info!(
             audit_id = clip(self.audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default()),
@@ -233,8 +236,13 @@ impl MeasuredRequest {
     }
 }
 
-fn clip(text: &str) -> &str {
+/// Shortens a text that a client has chosen, for the log.
+pub(crate) fn clip(text: &str) -> &str {
     &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Observer for MeasuredRequest {
@@ -256,6 +264,9 @@ impl Drop for MeasuredRequest {
         if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);
         }
+
+        let _entered = self.span.enter();
+        tracing::debug!(code = self.code, total_ms = millis(took), "request finished");
         if took > SLOW && !labels.is_long_running() {
             metrics.slow.inc();
             if metrics.may_log(Instant::now()) {
@@ -274,7 +285,7 @@ mod tests {
         let metrics = Arc::<RequestMetrics>::default();
         for (route, requests) in [("heartbeat", 0), ("events", 1)] {
             let request = Request::post(format!("/api/agent/clusters/c/nodes/n/{route}")).body(Body::empty());
-            drop(MeasuredRequest::begin(&metrics, &request.expect("a request"), true, None));
+            drop(MeasuredRequest::begin(&metrics, &request.expect("a request"), true, None, Span::none()));
             assert_eq!(metrics.traffic.lock().requests, requests);
         }
     }

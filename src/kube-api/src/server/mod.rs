@@ -3,6 +3,7 @@
 
 mod console;
 mod refused_headers;
+mod request_span;
 mod routing;
 
 use std::convert::Infallible;
@@ -18,17 +19,17 @@ use http::header::{CONNECTION, EXPECT};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use quilt_raft::Stopwatch;
+use quilt_raft::{Stopwatch, TraceId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OwnedSemaphorePermit;
 use tower::{Service, ServiceExt};
+use tracing::Instrument;
 
 use self::refused_headers::refusal_of;
 use crate::access::audit::PendingEvent;
 use crate::access::authn::logins::Method as Login;
-use crate::access::authn::secret::fresh_id;
 use crate::access::identity::PeerCertificate;
-use crate::http::headers::mark_unique;
+use crate::http::headers::{REQUEST_ID, mark_unique};
 use crate::http::problem::{Abandon, Problem};
 use crate::http::request_body::{UnreadBody, discard};
 use crate::http::request_labels::RequestLabels;
@@ -87,14 +88,20 @@ impl Server {
         let mut request = request.map(|body| unread.capture(body, expects_continue));
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
         let audit_event = PendingEvent::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
+
+        let trace_id = request_span::choose_id(request.headers(), audit_id.as_ref());
+        let span = request_span::create_span(&trace_id, &request);
         let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
-        let mut measured = MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone());
+        let mut measured =
+            MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone(), span.clone());
         let stopwatch = Some(measured.stopwatch.clone());
-        let response = Stopwatch::scope(stopwatch, self.respond(request, mount, &mut measured.labels)).await;
+        let responding = Stopwatch::scope(stopwatch, self.respond(request, mount, &mut measured.labels));
+        let response = TraceId::scope(Some(trace_id.clone()), responding).instrument(span).await;
         if response.extensions().get::<Abandon>().is_some() {
             measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
             return Err(Abandoned);
         }
+
         let mut response = measured.finish(response);
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             Box::pin(self.api.limits.delay_refusal()).await;
@@ -103,6 +110,14 @@ impl Server {
             && discard(rest).await
         {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+
+        if mount.is_some()
+            && !response.headers().contains_key(REQUEST_ID)
+            && let Ok(mut request_id) = HeaderValue::from_str(trace_id.as_str())
+        {
+            mark_unique(&mut request_id);
+            response.headers_mut().insert(REQUEST_ID, request_id);
         }
         if let Some(mut audit_id) = audit_id {
             mark_unique(&mut audit_id);
@@ -129,7 +144,7 @@ impl Server {
         let _memory = match self.api.reserve_header(header_bytes(&request)) {
             Ok(memory) => memory,
             Err(problem) if is_kubernetes => return problem.response(),
-            Err(problem) => return problem.envelope().into_response(&fresh_id()),
+            Err(problem) => return refusal_of(&problem, request.headers()),
         };
         let Some(mount) = mount else { return routing::serve(&self.api, request, labels).await };
         let login = Login::of_quilt(request.headers());

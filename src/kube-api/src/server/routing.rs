@@ -8,6 +8,7 @@ use http::request::Parts;
 use http::{Method, Request, Response};
 use quilt_raft::Stage;
 
+use super::request_span::record_cluster;
 use crate::access::audit::PendingEvent;
 use crate::access::authn::logins::Method as Login;
 use crate::access::authz::{Attributes, Impersonation};
@@ -113,10 +114,15 @@ fn begin(
     named: Option<&str>,
     credentials: Credentials,
 ) -> Result<ClusterRequest, Problem> {
+    let cluster = ClusterPath::of(named, credentials.home());
+    if named.is_none() {
+        record_cluster(&cluster.id.0);
+    }
+
     let verb = parts.method.as_str().to_lowercase();
     Ok(ClusterRequest {
         api: Arc::clone(api),
-        cluster: ClusterPath::of(named, credentials.home()),
+        cluster,
         definition: None,
         namespace: String::new(),
         name: String::new(),

@@ -8,6 +8,7 @@ use quilt_api_types::service::ErrorBody;
 use quilt_kube_api::BodyError;
 use quilt_kube_api::authn::AdminKey;
 use quilt_kube_api::control_plane::RosterError;
+use quilt_kube_api::http::headers::current_request_id;
 use quilt_raft::{AdminError, ProposeError, ReadError};
 
 #[derive(Debug)]
@@ -71,11 +72,15 @@ impl Refusal {
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
+        if self.status == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::error!(cause = self.error, "internal error");
+        }
+
         let retry_after = (self.status == StatusCode::TOO_MANY_REQUESTS).then_some(1);
         let body = ErrorBody {
             error: self.error,
             error_code: self.code.to_owned(),
-            request_id: uuid::Uuid::new_v4().to_string(),
+            request_id: current_request_id(),
             details: None,
             retry_after,
             hint: Some(self.hint),

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 pub use self::event::Event;
 pub use self::policy::Policy;
 use self::policy::{Action, Decision};
+pub(crate) use self::redact::hide_credential;
 pub use crate::access::audit::pending_event::PendingEvent;
 use crate::http::problem::Problem;
 

@@ -187,6 +187,12 @@ fn texts(value: &mut Value, manifests: &[&str]) {
     }
 }
 
+/// Hides a path or an id that contains a key or a token. It is cheap enough for every request.
+pub(crate) fn hide_credential(text: &str) -> &str {
+    let may_have_one = text.contains('_') || text.contains("eyJ");
+    if may_have_one && looks_secret(text) { HIDDEN } else { text }
+}
+
 /// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a key of this product.
 pub(super) fn looks_secret(text: &str) -> bool {
     const MARKS: [&str; 3] = ["PRIVATE KEY-----", "client-key-data", "current-context"];

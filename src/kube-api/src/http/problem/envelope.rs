@@ -156,6 +156,7 @@ impl Envelope {
 
     pub fn of(status: &Status) -> Self {
         if status.reason == Some(Reason::WebhookFailed) {
+            super::log_cause(status);
             // Unlike other internal errors, this one is for the user, whose webhook it is.
             return Self::new(Code::Internal, status.message.clone());
         }
@@ -177,7 +178,7 @@ impl Envelope {
         };
         if code == Code::Internal {
             // The cause is only for the log.
-            tracing::error!(cause = %status, "internal error in a Quilt route");
+            super::log_cause(status);
             return Self::new(code, "internal error; the server's log has the cause under this request id");
         }
         let message = match &status.details {

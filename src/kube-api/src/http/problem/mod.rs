@@ -16,6 +16,7 @@ use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Reason, Resource, Status};
 
 use crate::http::request_body::BodyError;
+use crate::http::request_metrics::clip;
 
 pub use envelope::{Code, Envelope, REPLAYED};
 
@@ -258,7 +259,12 @@ impl Problem {
         response
     }
 
+    /// The response of the Kubernetes API. The cause of a 500 is also logged.
     pub fn response(&self) -> Response<Body> {
+        if self.code() == StatusCode::INTERNAL_SERVER_ERROR {
+            log_cause(&self.status);
+        }
+
         let mut response = Response::new(Body::from(self.to_json()));
         *response.status_mut() = StatusCode::from_u16(self.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -269,6 +275,18 @@ impl Problem {
             response.extensions_mut().insert(Abandon);
         }
         response
+    }
+}
+
+/// Logs why a request gets a 500. The span of the request adds its id.
+fn log_cause(status: &Status) {
+    if status.reason == Some(Reason::WebhookFailed) {
+        tracing::warn!(cause = clip(&status.message), "a webhook failed");
+    } else if status.decided.is_some() {
+        // The webhook has chosen the message, which may quote the values of a Secret.
+        tracing::info!("a webhook denied the request with the code 500");
+    } else {
+        tracing::error!(cause = clip(&status.message), "internal error");
     }
 }
 
