@@ -201,6 +201,7 @@ fn to_request(
     if let Some(batch) = batch {
         request.session = batch.session;
         request.answered_below = batch.answered_below;
+        request.trace_ids = batch.trace_ids.into_iter().map(String::from).collect();
         for (txn, fence) in batch.txns {
             match (fence, txn.request_id) {
                 // A fenced request never leaves this replica: once leadership has ended, it fails.

@@ -20,6 +20,7 @@ use crate::error::{OverBudget, ProposeError};
 use crate::host::{self, watch};
 use crate::leadership::LeaderId;
 use crate::stopwatch::{Stage, Stopwatch};
+use crate::trace_id::TraceId;
 use crate::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
@@ -78,6 +79,7 @@ struct Open {
     /// The outcome that the leader sent, and when it arrived.
     leader_outcome: Option<(Outcome, Instant)>,
     stopwatch: Option<Stopwatch>,
+    trace_id: Option<TraceId>,
 }
 
 impl Open {
@@ -114,6 +116,7 @@ pub(crate) struct Outgoing {
     /// The client has received all outcomes below this sequence number.
     pub(crate) answered_below: u64,
     pub(crate) txns: Vec<(Arc<Txn>, Option<LeaderId>)>,
+    pub(crate) trace_ids: Vec<TraceId>,
 }
 
 pub(crate) struct Requests {
@@ -218,6 +221,7 @@ impl Requests {
             refusal: None,
             leader_outcome: None,
             stopwatch,
+            trace_id: TraceId::current(),
         };
         table.open.insert(sequence, open);
         table.due.push_back(sequence);
@@ -254,6 +258,7 @@ impl Requests {
         let count_max = if is_one_by_one { 1 } else { count_max };
         let answered_below = table.open.keys().next().copied().unwrap_or(table.next);
         let mut txns = Vec::new();
+        let mut trace_ids = Vec::new();
         let mut bytes = 0;
         while let Some(sequence) = table.due.front() {
             // Answered while it was queued.
@@ -276,9 +281,10 @@ impl Requests {
             open.is_under_way = true;
             open.sends = open.sends.saturating_add(1);
             txns.push((Arc::clone(&open.txn), open.fence));
+            trace_ids.extend(open.trace_id.clone());
             table.due.pop_front();
         }
-        (!txns.is_empty()).then_some(Outgoing { session, answered_below, txns })
+        (!txns.is_empty()).then_some(Outgoing { session, answered_below, txns, trace_ids })
     }
 
     /// The call that carried these requests has ended. Those that it has not answered are resent.

@@ -64,6 +64,7 @@ use crate::peer::{
 use crate::reach::BrokenLinks;
 use crate::space::Room;
 use crate::types::{Metrics, TypeConfig};
+use crate::trace_id::TraceId;
 use crate::wall::WallClock;
 use connection::Connection;
 pub(crate) use connection::{PeerHealth, PeerReport};
@@ -328,7 +329,7 @@ impl Peers {
         timeout: Duration,
     ) -> Result<ask_reply::Result, PeerError> {
         let mut client = self.get_leader(to)?.data();
-        let request = AskRequest { service: service.to_owned(), body };
+        let request = AskRequest { service: service.to_owned(), body, trace_id: TraceId::current().map(String::from) };
         let reply = answer(to, timeout, client.ask(within(request, timeout))).await?;
         reply.result.ok_or(PeerError::NotLeader(to))
     }

@@ -39,6 +39,7 @@ use crate::proposer::{Proposer, Shed};
 use crate::service::{Served, Services};
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
+use crate::trace_id::{log_forwarded_writes, trace_service};
 use crate::types::TypeConfig;
 
 /// How long a forwarded batch waits for a newly elected leader to become ready.
@@ -216,15 +217,16 @@ impl Data for Service {
             // Repeated too if it fails.
             let _ = self.proposer.advance_time();
         }
+        log_forwarded_writes(&request.trace_ids, from);
         let answers = self.outcomes(request).await;
         Ok(Response::new(answers))
     }
 
     async fn ask(&self, request: Request<AskRequest>) -> Reply<AskReply> {
-        self.admit_request(&request)?;
-        let AskRequest { service, body } = request.into_inner();
+        let from = self.admit_request(&request)?;
+        let AskRequest { service, body, trace_id } = request.into_inner();
         let result = if self.leads().await {
-            match self.services.serve(&service, body).await {
+            match trace_service(trace_id.as_deref(), from, &service, self.services.serve(&service, body)).await {
                 Served::Body(body) => ask_reply::Result::Body(body),
                 Served::Failed(text) => ask_reply::Result::Failed(text),
                 Served::NotLeader => ask_reply::Result::NotLeader(true),
