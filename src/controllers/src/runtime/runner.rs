@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
@@ -20,6 +21,7 @@ use quilt_values::event::Recorder;
 use quilt_values::timestamp::Timestamp;
 use serde::Deserialize;
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::adapters::MetricReader;
 use crate::brake::Brake;
@@ -84,6 +86,8 @@ struct Proposed {
     more: bool,
     /// The number of its admitted objects; `None` if it was made in a pause after a refusal.
     admitted: Option<usize>,
+    /// The span of the reconcile that has made the plan.
+    span: Span,
 }
 
 enum Done {
@@ -272,7 +276,7 @@ impl<'a> Runner<'a> {
                 continue;
             }
             let (begun, done) = (Instant::now(), work.clone());
-            let can_wait = self.step(work, &source);
+            let can_wait = create_span(&work).in_scope(|| self.step(work, &source));
             self.shared.metrics.queues.observe_work(done.0, begun);
             if can_wait && !self.inbox.run_requests.is_waiting() {
                 self.queue.rest(done, begun.elapsed(), Instant::now());
@@ -301,7 +305,7 @@ impl<'a> Runner<'a> {
             match attempt.map_or_else(|| reviewers(self.cache.cluster.id(), work.0.account(&work.1)).map(fresh), Ok) {
                 Ok(attempt) => attempt,
                 Err(error) => {
-                    tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
+                    tracing::warn!(%error, "webhooks and policies could not be read");
                     self.queue.failed(&work, Instant::now());
                     return false;
                 }
@@ -321,7 +325,7 @@ impl<'a> Runner<'a> {
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
             Ok(plan) => plan,
             Err(error) => {
-                tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "reconcile failed");
+                tracing::warn!(%error, "reconcile failed");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());
                 return false;
@@ -332,7 +336,7 @@ impl<'a> Runner<'a> {
             return false;
         }
         let may_rest = !plan.more && !plan.creates_objects();
-        tracing::debug!(controller = work.0.name(), key = ?work.1, %plan, "reconciled");
+        tracing::debug!(%plan, "reconciled");
         if let Some(again) = plan.requeue_at {
             let pause = Duration::from_millis(again.0.saturating_sub(context.now.0));
             self.queue.push_at(work.clone(), Instant::now() + pause);
@@ -384,7 +388,7 @@ impl<'a> Runner<'a> {
         let Some(admitted) = admitted else { return };
         if let Some(pause) = self.refusals.refuse(&work, admitted, why, Instant::now()) {
             if pause.count == 1 {
-                tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
+                tracing::warn!(reason = pause.why, "plan refused");
             }
             let parts = work.1.parts();
             if let Some((kind, object)) =
@@ -409,7 +413,7 @@ impl<'a> Runner<'a> {
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
         self.written_until = self.written_until.max(Instant::now()) + write_time(plan.writes.len(), plan.bytes);
-        let proposed = Proposed { work, events: plan.events, more: plan.more, admitted };
+        let proposed = Proposed { work, events: plan.events, more: plan.more, admitted, span: Span::current() };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
@@ -450,7 +454,7 @@ impl<'a> Runner<'a> {
     }
 
     fn settle(&mut self, done: Done) -> Result<(), RunnerError> {
-        let (Proposed { work, events, more, admitted }, result) = match done {
+        let (Proposed { work, events, more, admitted, span }, result) = match done {
             Done::Events(result) => {
                 self.writing_events = false;
                 // A lost Event is not worth a retry, but the end of the leadership must be noticed.
@@ -461,10 +465,13 @@ impl<'a> Runner<'a> {
             }
             Done::Plan(proposed, result) => (proposed, result),
         };
+
+        let _entered = span.enter();
         let metrics = Arc::clone(&self.shared.metrics);
         self.charges.end(&work, &result);
         match result {
             Ok(Decision::Applied { last, .. }) => {
+                tracing::debug!(revision = last.get(), "plan applied");
                 metrics.count(work.0, Counter::Applied);
                 self.queue.wrote(&work, last);
                 if let Some(admitted) = admitted {
@@ -477,6 +484,7 @@ impl<'a> Runner<'a> {
                 }
             }
             Ok(Decision::Rejected { .. }) => {
+                tracing::debug!("plan rejected, because an object has changed");
                 metrics.count(work.0, Counter::Rejected);
                 self.queue.failed(&work, Instant::now());
             }
@@ -490,13 +498,29 @@ impl<'a> Runner<'a> {
                 self.refuse(work, admitted, "FailedWrite", "the disk of the control plane is nearly full".to_owned());
             }
             Err(error) => {
-                tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "plan not applied");
+                tracing::warn!(%error, "plan not applied");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());
             }
         }
         Ok(())
     }
+}
+
+/// Creates the span of one reconcile. Its id tells it from the other reconciles of this process.
+fn create_span((controller, key): &Work) -> Span {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+    let parts = key.parts();
+    tracing::error_span!(
+        "reconcile",
+        id = NEXT_ID.fetch_add(1, Ordering::Relaxed),
+        controller = controller.name(),
+        cluster = parts.cluster,
+        resource = parts.resource,
+        namespace = parts.namespace,
+        object = parts.name,
+    )
 }
 
 /// The share of a cluster's time that the writing of these objects uses up.

@@ -8,6 +8,7 @@ use quilt_values::partial::PartialObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::bind::{Basis, Batch, Binding, Read, read_at, unschedulable};
 use crate::pod::Pod;
@@ -51,6 +52,17 @@ struct Refused {
     message: String,
     /// Nothing leaves the node any more that it was nominated for.
     is_stranded: bool,
+}
+
+/// Creates the span of one decision. Decisions are logged only at `debug`, so it costs nothing at other levels.
+fn create_span(key: &Key, pod: &Pod) -> Span {
+    tracing::debug_span!(
+        "schedule",
+        id = %pod.uid,
+        cluster = key.parts().cluster,
+        namespace = key.parts().namespace,
+        object = key.parts().name,
+    )
 }
 
 impl Runner {
@@ -146,6 +158,8 @@ impl Runner {
             }
             let held = self.release(&key);
             let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
+
+            let _entered = create_span(&key, &pod).entered();
             self.shared.metrics.decisions.inc();
             // A Pod that was held stays on its node if it can.
             let staying = held.clone().map(|node| Pod { nominated: Some(node), ..pod.clone() });
@@ -155,6 +169,7 @@ impl Runner {
             }
             match decided {
                 Ok((node, gpus)) => {
+                    tracing::debug!(node, "chose a node");
                     let needs_index = pod.replica_index.is_none();
                     let index = needs_index.then(|| self.snapshot.free_index(&pod));
                     let binding = Binding { pod: pod.clone(), node, gpus, index };
@@ -199,6 +214,7 @@ impl Runner {
     /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
     fn make_room(&mut self, pod: Pod, mut message: String, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
         let Some(key) = &pod.key else { return };
+        tracing::debug!(reason = message, "no node fits");
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
         self.waits_for_others |= pod.rules.wait_for_others();
         let preemption = self.preemptor.preempt(&self.snapshot, &pod);
