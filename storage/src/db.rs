@@ -56,6 +56,10 @@ const OPEN_FILES_MAX: i32 = 256;
 /// Size of a file of RocksDB's diagnostic log, of which two are kept.
 const DIAGNOSTIC_BYTES_MAX: usize = 1 << 20;
 
+/// RocksDB appends to its manifest at every flush and compaction, and by default begins a new one only at 1 GiB. A start
+/// reads all of it into memory, and each snapshot copies it. RocksDB raises this limit if the live tables alone need more.
+const MANIFEST_BYTES_MAX: usize = 1 << 20;
+
 /// Size of a table. Snapshots are sent table by table, and a table that the receiver already has is not sent again.
 const FILE_BYTES: u64 = 64 << 20;
 
@@ -66,7 +70,7 @@ const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
 
 /// Family of all rows of the log that are not entries: vote, committed entry and purged position. In the family of
 /// entries, keys only increase, so its tables never overlap, and compaction moves them instead of rewriting the log.
-const MARKS: &str = "marks";
+pub(crate) const MARKS: &str = "marks";
 
 pub(crate) fn marks(log: &DB) -> Result<&ColumnFamily, String> {
     log.cf_handle(MARKS).ok_or_else(|| format!("the log has no family {MARKS:?}"))
@@ -208,6 +212,7 @@ fn base() -> Options {
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(DIAGNOSTIC_BYTES_MAX);
     options.set_keep_log_file_num(2);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     // Nobody reads the statistics, and writing them would wake an idle process.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
@@ -239,6 +244,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::statistics::{DatabaseStatistics, WriteStall};
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -316,6 +322,67 @@ mod tests {
         });
         let log = finished.recv_timeout(TIMEOUT).expect("the log does not wait");
         assert_eq!(log.property_int_value("rocksdb.num-files-at-level0"), Ok(Some(TABLES)));
+    }
+
+    #[test]
+    fn statistics_show_when_waiting_tables_hold_back_writes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // This comes first, because the state lowers the priority of that thread, and a busy host may then not run it.
+        let _occupied = occupy_compaction_thread(&dir.path().join("other"));
+        let memory = Memory::default();
+        let db =
+            open_state(&dir.path().join("state"), &memory, &block_cache(&memory), Presence::Create).expect("opens");
+        let family = db.cf_handle(Family::Sessions.name()).expect("a family");
+        let read_statistics = || DatabaseStatistics::read(&db, &Family::ALL.map(Family::name));
+
+        for _ in 0..5 {
+            db.put_cf(family, "key", "value").expect("written");
+            db.flush_cf(family).expect("flushed");
+        }
+        let waiting = read_statistics();
+        assert_eq!(waiting.stall, WriteStall::None);
+        assert_eq!(waiting.waiting_tables, 5);
+        assert!(waiting.pending_compaction_bytes > 0);
+        assert!(waiting.table_bytes > 0);
+
+        // A manual flush never adds the table that reaches a limit, so the limits are lowered instead.
+        db.set_options_cf(family, &[("level0_slowdown_writes_trigger", "5")]).expect("set");
+        assert_eq!(read_statistics().stall, WriteStall::Slowed);
+        db.set_options_cf(family, &[("level0_stop_writes_trigger", "5")]).expect("set");
+        assert_eq!(read_statistics().stall, WriteStall::Stopped);
+    }
+
+    #[test]
+    fn statistics_count_the_memory_of_a_row_once() {
+        const MIB: u64 = 1 << 20;
+        let dir = tempfile::tempdir().expect("a directory");
+        let memory = Memory::default();
+        let db = open_state(dir.path(), &memory, &block_cache(&memory), Presence::Create).expect("opens");
+        let family = db.cf_handle(Family::Sessions.name()).expect("a family");
+        let read_statistics = || DatabaseStatistics::read(&db, &Family::ALL.map(Family::name));
+
+        db.put_cf(family, "key", vec![0; 1 << 20]).expect("written");
+        assert_eq!(read_statistics().memtable_bytes / MIB, 1);
+
+        db.flush_cf(family).expect("flushed");
+        db.get_cf(family, "key").expect("readable");
+        assert_eq!(read_statistics().block_cache_bytes / MIB, 1);
+    }
+
+    #[test]
+    fn the_manifest_does_not_grow_with_the_number_of_flushes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = open_log(dir.path(), &Memory::default()).expect("opens");
+
+        // The manifest has the first and the last key of each table that was ever written: here more than 3 MiB.
+        for _ in 0..24 {
+            log.put(vec![b'k'; 32 << 10], "value").expect("written");
+            log.compact_range(None::<&[u8]>, None::<&[u8]>);
+        }
+
+        let name = std::fs::read_to_string(dir.path().join("CURRENT")).expect("readable");
+        let bytes = dir.path().join(name.trim()).metadata().expect("it exists").len();
+        assert!(bytes < 3 << 19, "{bytes} bytes");
     }
 
     /// Both databases use direct IO if the file system supports it, and open in any case.

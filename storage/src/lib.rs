@@ -20,6 +20,7 @@ mod restore;
 mod revision_cache;
 pub mod snapshot;
 mod state;
+mod statistics;
 
 pub use archive::{chunks as backup, inspect as inspect_backup};
 pub use check::{Remedy, Report, check};
@@ -33,3 +34,4 @@ pub use restore::{
 };
 pub use snapshot::{Manifest, Snapshot, SnapshotError, SnapshotReceiver, Snapshots};
 pub use state::RocksStore;
+pub use statistics::{DatabaseStatistics, WriteStall};

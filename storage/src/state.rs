@@ -16,6 +16,7 @@ use rocksdb::{ColumnFamily, DB, DBRawIterator, FlushOptions, ReadOptions, ReadTi
 
 use crate::damage::DamageMarker;
 use crate::revision_cache::RevisionCache;
+use crate::statistics::DatabaseStatistics;
 
 /// The durable store of one replica. Clones share it.
 #[derive(Clone)]
@@ -110,7 +111,13 @@ impl RocksStore {
         cursor.status().map_err(self.failed(family, &last))
     }
 
-    /// The value of an integer property of RocksDB, summed over the families. For metrics.
+    /// May block for as long as the disk hangs.
+    #[must_use]
+    pub fn read_statistics(&self) -> DatabaseStatistics {
+        DatabaseStatistics::read(&self.db(), &Family::ALL.map(Family::name))
+    }
+
+    /// The value of an integer property of RocksDB, summed over the families.
     #[must_use]
     pub fn property(&self, name: &str) -> u64 {
         let db = self.db();

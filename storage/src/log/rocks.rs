@@ -22,8 +22,9 @@ use super::vote::{self, VoteFile};
 use super::writer::{Change, Sync, Write, WriteError, Writer, take_group};
 use super::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, Loss};
 use crate::damage::is_damage;
-use crate::db::{Memory, marks};
+use crate::db::{MARKS, Memory, marks};
 use crate::files;
+use crate::statistics::DatabaseStatistics;
 
 /// File in the directory of a damaged log whose entries are intact, but end too early.
 pub(super) const REVERTED: &str = "REVERTED";
@@ -91,6 +92,18 @@ impl RocksLog {
     /// Otherwise another process could open the directory and miss entries that this log still acknowledges.
     pub(crate) fn hold(&self, lock: Arc<File>) {
         self.inner.lock.get_or_init(|| lock);
+    }
+
+    /// May block for as long as the disk hangs.
+    #[must_use]
+    pub fn read_statistics(&self) -> DatabaseStatistics {
+        DatabaseStatistics::read(&self.inner.db, &[rocksdb::DEFAULT_COLUMN_FAMILY_NAME, MARKS])
+    }
+
+    /// The size of the entries that are kept in memory. May block for as long as the disk hangs.
+    #[must_use]
+    pub fn cached_bytes(&self) -> u64 {
+        self.inner.shared.lock().view.tail_bytes
     }
 
     fn start(dir: &Path, db: Arc<DB>, memory: &Memory) -> Result<Self, LogError> {

@@ -32,7 +32,7 @@ pub(super) struct LogView {
     /// Number of truncations, so that readers can detect one.
     pub(super) truncations: u64,
     tail: VecDeque<TailEntry>,
-    tail_bytes: u64,
+    pub(super) tail_bytes: u64,
 }
 
 /// A truncation.
