@@ -60,6 +60,7 @@ pub(crate) struct Statistics {
     /// Of a batch of entries.
     pub(crate) apply: Latency,
     pub(crate) leader_changes: AtomicU64,
+    pub(crate) head_cache_bytes: AtomicU64,
 }
 
 impl Applied {

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
@@ -43,6 +44,8 @@ pub struct ClusterMemory {
     limit_bytes: u64,
     used_bytes: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     caches: Mutex<Caches>,
+    /// The sum of all estimates, including the changes that are too small to be reported to `caches`.
+    estimated_bytes: AtomicU64,
     set_aside: watch::Sender<()>,
     /// The runners that exist, by their name.
     pub(crate) runners: Family<[(&'static str, &'static str); 1], Gauge>,
@@ -65,8 +68,14 @@ impl ClusterMemory {
     /// `used_bytes` measures the process.
     #[must_use]
     pub fn new(limit_bytes: u64, used_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Arc<Self> {
-        let (caches, set_aside) = (Mutex::default(), watch::Sender::new(()));
-        Arc::new(Self { limit_bytes, used_bytes: Box::new(used_bytes), caches, set_aside, runners: Family::default() })
+        Arc::new(Self {
+            limit_bytes,
+            used_bytes: Box::new(used_bytes),
+            caches: Mutex::default(),
+            estimated_bytes: AtomicU64::new(0),
+            set_aside: watch::Sender::new(()),
+            runners: Family::default(),
+        })
     }
 
     /// Sets no cluster aside.
@@ -134,6 +143,12 @@ impl ClusterMemory {
             format!("cluster {cluster} nearly fills {limit} MiB of memory: its controllers create no objects")
         });
         aside.chain(crowded).collect()
+    }
+
+    /// The estimated size of the caches of all runners.
+    #[must_use]
+    pub fn estimated_bytes(&self) -> u64 {
+        self.estimated_bytes.load(Ordering::Relaxed)
     }
 
     pub fn register_metrics(&self, registry: &mut Registry) {
@@ -211,7 +226,7 @@ impl CacheSize {
 
     /// The cache has `after` in place of `before`.
     pub fn replace(&mut self, before: Option<&Record>, after: Option<&Record>) {
-        self.bytes = (self.bytes + after.map_or(0, estimate)).saturating_sub(before.map_or(0, estimate));
+        self.set_bytes((self.bytes + after.map_or(0, estimate)).saturating_sub(before.map_or(0, estimate)));
         if self.bytes.abs_diff(self.reported) >= CHECK_BYTES {
             self.report();
             self.memory.check(TypeConfig::now());
@@ -220,7 +235,7 @@ impl CacheSize {
 
     /// The cache is empty.
     pub fn clear(&mut self) {
-        self.bytes = 0;
+        self.set_bytes(0);
         self.report();
     }
 
@@ -241,6 +256,12 @@ impl CacheSize {
         let why =
             "the cluster nearly fills the memory of the control plane: delete objects, or ask the operator for more";
         is_crowded.then(|| why.to_owned())
+    }
+
+    fn set_bytes(&mut self, bytes: u64) {
+        // The addition wraps around as well, so a smaller size lowers the sum.
+        self.memory.estimated_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        self.bytes = bytes;
     }
 
     fn report(&mut self) {
@@ -269,8 +290,6 @@ fn estimate(record: &Record) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -282,6 +301,18 @@ mod tests {
         let memory = ClusterMemory::new(100 * MIB, move || Some(measured.load(Ordering::Relaxed) * MIB));
         memory.set_leading(true);
         (memory, used)
+    }
+
+    #[test]
+    fn the_estimate_has_small_caches_until_they_are_dropped() {
+        let memory = ClusterMemory::unlimited();
+        let mut size = CacheSize::new(&memory, "small");
+
+        size.replace(None, Some(&Record::default()));
+        assert_eq!(memory.estimated_bytes(), 512);
+
+        drop(size);
+        assert_eq!(memory.estimated_bytes(), 0);
     }
 
     fn cache(memory: &Arc<ClusterMemory>, cluster: &str, mib: usize) -> CacheSize {

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -189,6 +190,7 @@ impl Applier {
         listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
         listeners.waiters.applied(&done.outcomes);
         listeners.applied.statistics.apply.observe_since(began);
+        listeners.applied.statistics.head_cache_bytes.store(self.machine.head_cache_bytes() as u64, Ordering::Relaxed);
         let mut outcomes = done.outcomes.into_iter().peekable();
         for (index, responder) in responders {
             let mut own: Vec<Outcome> = Vec::new();

@@ -13,6 +13,15 @@ use crate::rebuild::Repaired;
 use crate::status::Status;
 
 impl Replica {
+    /// Returns the bytes in each of its caches, by the name that the metrics give it.
+    #[must_use]
+    pub fn measure_caches(&self) -> [(&'static str, u64); 2] {
+        [
+            ("event_ring", self.inner.hub.bytes() as u64),
+            ("head_cache", self.inner.applied.statistics.head_cache_bytes.load(Ordering::Relaxed)),
+        ]
+    }
+
     /// Registers what its [`Status`] does not have.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let statistics = &self.inner.applied.statistics;

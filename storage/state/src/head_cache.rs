@@ -67,6 +67,10 @@ impl HeadCache {
         self.evict();
     }
 
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The latest version of `key`, if it is cached.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Head> {
         self.versions.get(self.index(key)?)?.as_ref().map(|cached| &cached.head)

@@ -191,6 +191,12 @@ impl<S: Store + ?Sized> Machine<S> {
         self
     }
 
+    /// The memory that cached latest versions take now.
+    #[must_use]
+    pub const fn head_cache_bytes(&self) -> usize {
+        self.head_cache.bytes()
+    }
+
     /// Applies committed entries, in order, as one atomic batch.
     ///
     /// # Errors
