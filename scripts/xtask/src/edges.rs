@@ -150,7 +150,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/host/src/",
-        "options add_ons ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version",
+        "options add_ons ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version \
+         allocator",
     ),
     (
         "src/cli/src/",
@@ -166,7 +167,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/server/src/",
-        "reference assemble add_ons operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
+        "reference assemble memory_metrics databases add_ons operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
     ),
 ];
 

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod add_ons;
+pub mod allocator;
 pub mod audit;
 pub mod backup_files;
 pub mod config;

@@ -76,6 +76,8 @@ pub struct About {
     pub login_alarm: Option<String>,
     /// About the clusters that do not fit into its memory.
     pub memory_alarms: Vec<String>,
+    /// About the databases whose writes RocksDB holds back.
+    pub stall_alarms: Vec<String>,
     pub backups: Option<BackupStatus>,
     pub root_key_alarm: Option<String>,
     /// About the floating address.

@@ -69,6 +69,14 @@ groups:
           summary: The disk of a replica is much slower than those of the others. quiltd status names it.
           runbook: docs/operate/recovery.md#a-disk-is-slow
 
+      - alert: QuiltdWriteStall
+        expr: rate(quiltd_rocksdb_stall_seconds_total{job="quiltd"}[5m]) > 0.01
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: RocksDB holds back the writes to the {{ $labels.database }} of the replica {{ $labels.instance }}.
+          runbook: docs/operate/recovery.md#rocksdb-holds-back-writes
+
       - alert: QuiltdDiskLow
         expr: quiltd_disk_free_bytes{job="quiltd"} < 2 * 1024^3
         for: 1m
@@ -122,7 +130,7 @@ groups:
           runbook: docs/operate/recovery.md#a-tenant-is-near-its-budget
 
       - alert: QuiltdAlarm
-        expr: max without (instance) (quiltd_alarm{job="quiltd", kind!~"degraded|no_leader|disk_slow|disk_full|clock|certificate|backup"}) == 1
+        expr: max without (instance) (quiltd_alarm{job="quiltd", kind!~"degraded|no_leader|disk_slow|write_stall|disk_full|clock|certificate|backup"}) == 1
         for: 1m
         labels: {severity: warning}
         annotations:

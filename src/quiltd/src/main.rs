@@ -4,7 +4,9 @@
 
 use std::process::ExitCode;
 
+use quilt_host::allocator::AllocatorUsage;
 use quilt_host::options::Servers;
+use tikv_jemalloc_ctl::{epoch, stats};
 
 /// All memory, also that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
 #[global_allocator]
@@ -13,7 +15,17 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     abort_on_panic();
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
+    quilt_host::allocator::set_reader(read_allocator_usage);
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
+}
+
+fn read_allocator_usage() -> Option<AllocatorUsage> {
+    // jemalloc adds up its statistics only when it is asked to.
+    epoch::advance().ok()?;
+    Some(AllocatorUsage {
+        allocated_bytes: stats::allocated::read().ok()?,
+        resident_bytes: stats::resident::read().ok()?,
+    })
 }
 
 /// Makes every build end as a release does. With unwinding, a panic would end only its thread or task, and a replica would go

@@ -7,10 +7,12 @@ mod assemble;
 mod backup;
 mod connections;
 mod console;
+mod databases;
 mod floating;
 mod header_limit;
 mod kv;
 mod listener;
+mod memory_metrics;
 mod multiplexed;
 mod operator;
 #[cfg(test)]

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::prometheus::Prometheus;
-use super::{DASHBOARD, RULES};
+use super::{DASHBOARD, RULES, wait_for_lines};
 
 const SLOW_SYNC: Duration = Duration::from_millis(1_100);
 
@@ -113,6 +113,14 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     check_slow_request(&cluster).await?;
     slow_down(&[1, 2, 3], Duration::ZERO).await?;
 
+    let pipes = alerts.fire(&["QuiltdWriteStall"], stall_log(&cluster, 3)).await?;
+    // After 30 s of this, the replica ends by itself.
+    if cluster.process_mut(3)?.ended()?.is_none() {
+        cluster.kill(3).await?;
+    }
+    pipes.iter().try_for_each(std::fs::remove_file)?;
+    cluster.recover(&[3]).await?;
+
     alerts.fire(&["QuiltdReplicaDown", "QuiltdDegraded"], cluster.kill(3)).await?;
     alerts.fire(&["QuiltdNoLeader", "QuiltdRequestErrors"], cluster.kill(2)).await?;
     admin.get("/metrics").await?.expect(200)?;
@@ -192,6 +200,33 @@ async fn check_slow_request(cluster: &Cluster) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Makes RocksDB stop the writes to a replica's log, and waits for the alarm. Named pipes take the names of its next tables, so
+/// a flush never returns from opening its file. Returns these pipes.
+async fn stall_log(cluster: &Cluster, id: u16) -> Result<Vec<PathBuf>> {
+    let log_dir = cluster.replica(id)?.data_dir.join("log");
+    let tables = (1..200).map(|number| log_dir.join(format!("{number:06}.sst")));
+    let pipes: Vec<PathBuf> = tables.filter(|path| !path.exists()).collect();
+    for pipe in &pipes {
+        rustix::fs::mkfifoat(rustix::fs::CWD, pipe, rustix::fs::Mode::RWXU)?;
+    }
+
+    // These fill both memtables.
+    let admin = cluster.admin(1)?;
+    let large = json!({"metadata": {"generateName": "large-"}, "data": {"a": "a".repeat(1_000_000)}});
+    for _ in 0..22 {
+        until("a large object is written", || async { admin.post(CONFIG_MAPS, &large).await?.expect(201) }).await?;
+    }
+
+    let lines = [
+        r#"quiltd_rocksdb_writes_stopped{database="log"} 1"#,
+        r#"quiltd_rocksdb_writes_stopped{database="state"} 0"#,
+        r#"quiltd_rocksdb_waiting_memtables{database="log"} 2"#,
+        r#"quiltd_alarm{kind="write_stall"} 1"#,
+    ];
+    wait_for_lines(&cluster.admin(id)?, "/metrics", &lines).await?;
+    Ok(pipes)
 }
 
 /// One of another CA, which the replica does not renew.

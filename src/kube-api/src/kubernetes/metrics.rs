@@ -38,6 +38,17 @@ impl Api {
         self.metric_sources.write().push(Box::new(source));
     }
 
+    /// Returns the estimated bytes in each of its large caches, by the name that the metrics give it.
+    #[must_use]
+    pub fn measure_caches(&self) -> [(&'static str, u64); 4] {
+        [
+            ("selector_indexes", self.store.attribute_indexes.used_bytes()),
+            ("definition_cache", self.store.definitions.used_bytes()),
+            ("document_cache", self.documents.used_bytes()),
+            ("conversion_cache", self.writer.conversions.used_bytes()),
+        ]
+    }
+
     /// A response with all metrics, for a client that is authorized.
     #[must_use]
     pub fn scrape(&self) -> Response<Body> {

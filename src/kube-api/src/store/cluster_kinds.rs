@@ -127,6 +127,10 @@ impl Default for ParsedDefinitions {
 }
 
 impl ParsedDefinitions {
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.0.lock().weight()
+    }
+
     /// The cell for the parsed definition at `revision` or newer. Whoever finds it empty fills it.
     fn cell(&self, key: &Key, revision: Revision) -> Cell {
         let cache = self.0.lock();

@@ -54,8 +54,8 @@ pub struct Store {
     /// Set if the control plane stands in for a kube-apiserver without controllers.
     pub api_only: Option<ApiOnly>,
     agent_networks: Indexes<AgentNetworks>,
-    attribute_indexes: AttributeIndexes,
-    definitions: ParsedDefinitions,
+    pub(crate) attribute_indexes: AttributeIndexes,
+    pub(crate) definitions: ParsedDefinitions,
 }
 
 impl Store {

@@ -58,7 +58,7 @@ pub struct Writer {
     pub(crate) advertise: Option<SocketAddr>,
     reviewer: Option<Arc<dyn Reviewer>>,
     pub(crate) outbound: Outbound,
-    conversions: ConversionCache,
+    pub(crate) conversions: ConversionCache,
     configured: Indexes<Configured>,
     /// Requests that wait for admission webhooks, by cluster.
     in_review: Arc<Watches>,

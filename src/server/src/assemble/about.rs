@@ -11,6 +11,7 @@ use quilt_raft::ClusterMemory;
 use serde_json::json;
 
 use crate::console::origins;
+use crate::databases::DatabaseMonitor;
 use crate::operator::{Workers, certificates};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,6 +21,7 @@ const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(
     api: Arc<Api>,
     memory: Arc<ClusterMemory>,
+    databases: Arc<DatabaseMonitor>,
     workers: Workers,
     data_dir: std::path::PathBuf,
     ui_origins: Vec<String>,
@@ -44,6 +46,7 @@ pub(super) async fn run(
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
             memory_alarms: memory.alarms(),
+            stall_alarms: databases.alarms(),
             backups: Some(workers.backups.status()),
             root_key_alarm: workers.root_rotation.alarm(),
             address_alarm: workers.floating.alarm(),

@@ -32,6 +32,7 @@ use crate::backup::volumes::VolumeStore;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::console::origins::KnownOrigins;
 use crate::console::{Console, Port};
+use crate::databases::DatabaseMonitor;
 use crate::floating::{FloatingAddress, Serving};
 use crate::kv::{Credentials, Kv};
 use crate::listener::{self, Services};
@@ -69,8 +70,10 @@ pub(super) async fn serve(
     let memory = ClusterMemory::new(memory::limit_bytes(options).unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
+    let databases = start_database_monitor(&mut tasks, &api, &home, Arc::clone(&memory));
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
-    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone(), ui_origins));
+    let data_dir = options.data_dir.clone();
+    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, databases, workers.clone(), data_dir, ui_origins));
     start_housekeeping(&mut tasks, options, &identity, &api);
     let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
     if let Some(listener) = listeners.metrics.take() {
@@ -246,6 +249,29 @@ fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Ho
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
     tasks.spawn_until_stop(Arc::clone(&workers.restarts).run());
     workers
+}
+
+/// Starts to sample RocksDB, and adds its metrics and those of the memory.
+fn start_database_monitor(
+    tasks: &mut Tasks,
+    api: &Arc<Api>,
+    home: &Home,
+    memory: Arc<ClusterMemory>,
+) -> Arc<DatabaseMonitor> {
+    let monitor = DatabaseMonitor::new();
+    tasks.spawn_until_stop(Arc::clone(&monitor).run(Arc::clone(&home.log), home.state.clone()));
+
+    // The API owns this closure. With a strong reference it would never be dropped, and would keep the databases open.
+    let weak_api = Arc::downgrade(api);
+    let databases = Arc::clone(&monitor);
+    api.add_metrics(move |registry| {
+        databases.register_metrics(registry);
+        if let Some(api) = weak_api.upgrade() {
+            crate::memory_metrics::register(registry, &api, &databases, &memory);
+        }
+    });
+
+    monitor
 }
 
 /// Starts what the API needs done in the background.

@@ -155,6 +155,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         ("root_key", of_members(|about| about.root_key_alarm.as_slice())),
         ("address", of_members(|about| about.address_alarm.as_slice())),
         ("memory", of_members(|about| &about.memory_alarms)),
+        ("write_stall", of_members(|about| &about.stall_alarms)),
     ]
 }
 

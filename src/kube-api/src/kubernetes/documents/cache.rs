@@ -26,6 +26,10 @@ impl<V: Clone + Send + Sync + 'static> Cache<V> {
         Arc::new(Self { values, bytes, turn: Arc::default() })
     }
 
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.values.weight()
+    }
+
     fn find(&self, name: &Name, stamp: u64) -> Option<V> {
         self.values.get(name).and_then(|(made_from, value, _)| (made_from == stamp).then_some(value))
     }

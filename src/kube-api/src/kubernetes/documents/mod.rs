@@ -67,6 +67,12 @@ impl Default for Documents {
     }
 }
 
+impl Documents {
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.kinds.used_bytes() + self.discovery.used_bytes() + self.parts.used_bytes()
+    }
+}
+
 /// A part of an OpenAPI document.
 #[derive(Clone)]
 struct OpenApiPart {

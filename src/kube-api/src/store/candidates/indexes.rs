@@ -38,6 +38,10 @@ fn bytes(indexes: &OfCluster) -> usize {
 }
 
 impl AttributeIndexes {
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.clusters.lock().values().map(bytes).sum::<usize>() as u64
+    }
+
     /// The index, if there is one. That does not count as a use.
     pub(super) fn peek(&self, cluster: &str, subject: &Subject) -> Option<Arc<AttributeIndex>> {
         self.clusters.lock().get(cluster)?.get(subject).map(|kept| Arc::clone(&kept.index))

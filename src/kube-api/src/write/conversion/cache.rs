@@ -36,6 +36,12 @@ impl Content {
 
 pub(crate) struct ConversionCache(pub(super) Cache<Id, Content>);
 
+impl ConversionCache {
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.0.weight()
+    }
+}
+
 impl Default for ConversionCache {
     fn default() -> Self {
         Self(Cache::of_bytes(BYTES_MAX, |id, content| {

@@ -1,0 +1,23 @@
+//! The statistics of the allocator. Only the binary knows the allocator, so it provides the function that reads them.
+
+use std::sync::OnceLock;
+
+static READER: OnceLock<fn() -> Option<AllocatorUsage>> = OnceLock::new();
+
+#[derive(Clone, Copy, Debug)]
+pub struct AllocatorUsage {
+    /// What the program has allocated and not freed.
+    pub allocated_bytes: usize,
+    /// The pages that the allocator holds, also for its own records and for memory that was freed.
+    pub resident_bytes: usize,
+}
+
+/// Only the first call counts.
+pub fn set_reader(reader: fn() -> Option<AllocatorUsage>) {
+    READER.get_or_init(|| reader);
+}
+
+#[must_use]
+pub fn read_usage() -> Option<AllocatorUsage> {
+    READER.get()?()
+}
