@@ -9,11 +9,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 210
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, gate, cargo, newcomer, upgrade, long, simulation, chaos, fuzz, instructions, packages, arm64]
+        part: [advisories, gate, cargo, newcomer, upgrade, long, simulation, chaos, churn, fuzz, instructions, packages, arm64]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
 
 mod api;
+mod churn;
 mod node;
 mod quilt;
 mod schedule;
@@ -27,6 +28,7 @@ enum Benchmark {
     Quilt(quilt::Arguments),
     Schedule(schedule::Arguments),
     Node(node::Arguments),
+    Churn(churn::Arguments),
     #[command(flatten)]
     Role(Role),
 }
@@ -40,6 +42,7 @@ async fn main() -> Result<()> {
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,
         Benchmark::Schedule(arguments) => schedule::run(arguments).await,
         Benchmark::Node(arguments) => node::run(arguments).await,
+        Benchmark::Churn(arguments) => churn::run(arguments).await,
         Benchmark::Role(role) => {
             println!("{}", role.run().await?);
             Ok(())

@@ -8,6 +8,7 @@
 
 pub mod api;
 pub mod case;
+pub mod churn;
 pub mod client;
 pub mod etcd;
 pub mod fanout;

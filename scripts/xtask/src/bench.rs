@@ -27,6 +27,8 @@ pub(crate) enum Bench {
     Schedule(Args),
     /// An agent with real containers, compared with kubelet, kube-proxy and CoreDNS.
     Node(Args),
+    /// Two hours of churn on three replicas, whose memory, descriptors, disk and idle CPU time must level off.
+    Churn(Args),
 }
 
 impl Bench {
@@ -39,6 +41,7 @@ impl Bench {
             Self::Quilt(args) => ("quilt", args),
             Self::Schedule(args) => ("schedule", args),
             Self::Node(args) => ("node", args),
+            Self::Churn(args) => ("churn", args),
         }
     }
 }

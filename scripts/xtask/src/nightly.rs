@@ -27,6 +27,8 @@ pub(crate) enum Part {
     Simulation,
     /// Every chaos scenario with a new seed, also those with the last release.
     Chaos,
+    /// Two hours of churn, in which what the replicas use must level off.
+    Churn,
     /// The fuzzers, and the property tests with a new seed.
     Fuzz,
     /// The instructions of the benchmark's rows, compared with the recorded counts.
@@ -83,6 +85,7 @@ impl Part {
                     &format!("--previous={}", previous.display()),
                 ])
             }
+            Self::Churn => run_task(&["bench", "churn"]),
             Self::Fuzz => run_task(&["fuzz"]),
             Self::Instructions => run_task(&["bench", "upstream", "--instructions=cluster-tests/instructions.json"]),
             Self::Packages => run_task(&["dist", "--test"]),

@@ -1,0 +1,68 @@
+//! The churn run: objects come and go for hours while their number stays the same, and what the replicas use must level off.
+//!
+//! Each minute has some rounds of the [`workload`], and then a pause in which a [`sample`] is taken. At the end, [`judge`]
+//! compares the samples of the last two quarters.
+
+pub mod judge;
+pub mod sample;
+pub mod workload;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use self::sample::Sample;
+use self::workload::Workload;
+use crate::cluster::{Cluster, Plan, Shape};
+
+/// How many of each kind of object exist at a time.
+const SIZE: usize = 20;
+const ROUNDS_PER_SAMPLE: u32 = 38;
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The leader drops deleted clusters every ten seconds, which is not part of its idle CPU time.
+const SETTLING: Duration = Duration::from_secs(13);
+const IDLE: Duration = Duration::from_secs(10);
+
+/// With their defaults, log and history would grow for most of the run, and hide what else grows.
+const RETENTION: [&str; 2] = ["--log-keep=32MiB", "--history-window=5m"];
+
+pub struct ChurnRun {
+    pub cluster: Cluster,
+    workload: Workload,
+}
+
+impl ChurnRun {
+    /// Starts three replicas in a new `directory`.
+    pub async fn start(directory: &Path) -> Result<Self> {
+        let shape = Shape { replicas: 3, agents: 0 };
+        let mut cluster =
+            Cluster::launch(Plan { shape, directory: Some(directory.to_owned()), ..Plan::default() }).await?;
+        cluster.wait_for_features().await?;
+
+        let ids = cluster.ids();
+        cluster.kill_all(&ids).await?;
+        for id in &ids {
+            cluster.process_mut(*id)?.arguments.extend(RETENTION.map(str::to_owned));
+        }
+        cluster.recover(&ids).await?;
+
+        let workload = Workload::start(cluster.tenants(&ids)?, SIZE).await?;
+        Ok(Self { cluster, workload })
+    }
+
+    /// Churns, pauses, and returns a sample of each replica. This takes a minute, or longer on a busy host.
+    pub async fn churn_and_sample(&mut self) -> Result<Vec<Sample>> {
+        let mut ticks = interval(ROUND_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        for _ in 0..ROUNDS_PER_SAMPLE {
+            ticks.tick().await;
+            self.workload.run_round().await?;
+        }
+
+        sleep(SETTLING).await;
+        let sampling = self.cluster.ids().into_iter().map(|id| Sample::take(&self.cluster, id, IDLE));
+        futures::future::try_join_all(sampling).await
+    }
+}
