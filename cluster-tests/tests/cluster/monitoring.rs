@@ -1,8 +1,10 @@
 //! The metrics of replicas and agents, as Prometheus and its tools see them.
 
 mod alerts;
+mod memory;
 mod nodes;
 pub(crate) mod prometheus;
+mod spans;
 
 use std::collections::BTreeSet;
 

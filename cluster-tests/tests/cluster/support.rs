@@ -171,7 +171,7 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs kubectl"]
+#[ignore = "needs kubectl, curl"]
 async fn the_page_works() -> Result<()> {
     reader::follow(&pages::load(pages::BUG_REPORT)?).await.map(drop)
 }
