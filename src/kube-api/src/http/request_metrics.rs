@@ -22,7 +22,7 @@ use super::observed_body::{ObservedBody, Observer, Polled};
 use super::request_labels::RequestLabels;
 
 const SLOW: Duration = Duration::from_secs(1);
-/// When all requests are slow, only so many are logged in a second.
+/// When all requests are slow or fail, only so many are logged in a second.
 const LOGGED_MAX: u32 = 10;
 /// The client chooses path and audit id.
 const TEXT_BYTES_MAX: usize = 400;
@@ -94,11 +94,16 @@ impl RequestMetrics {
     }
 
     fn may_log(&self, now: Instant) -> bool {
-        let mut logged = self.logged.lock();
-        let (since, count) = logged.filter(|(since, _)| now < *since + SLOW).unwrap_or((now, 0));
-        *logged = Some((since, count.saturating_add(1)));
-        count < LOGGED_MAX
+        admit_line(&self.logged, now)
     }
+}
+
+/// Whether the log has room for another line of a kind. `logged` has the start of the current second, and the lines since.
+pub(crate) fn admit_line(logged: &Mutex<Option<(Instant, u32)>>, now: Instant) -> bool {
+    let mut logged = logged.lock();
+    let (since, count) = logged.filter(|(since, _)| now < *since + SLOW).unwrap_or((now, 0));
+    *logged = Some((since, count.saturating_add(1)));
+    count < LOGGED_MAX
 }
 
 struct OfApi {

@@ -156,7 +156,7 @@ impl Envelope {
 
     pub fn of(status: &Status) -> Self {
         if status.reason == Some(Reason::WebhookFailed) {
-            super::log_cause(status);
+            super::log_shown_cause(status);
             // Unlike other internal errors, this one is for the user, whose webhook it is.
             return Self::new(Code::Internal, status.message.clone());
         }

@@ -3,9 +3,12 @@
 
 mod envelope;
 
+use std::time::Instant;
+
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
+use parking_lot::Mutex;
 use quilt_api_types::service::ErrorDetails;
 use quilt_objects::admission::review::Unanswered;
 use quilt_objects::codec::convert::Unconverted;
@@ -16,7 +19,7 @@ use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Reason, Resource, Status};
 
 use crate::http::request_body::BodyError;
-use crate::http::request_metrics::clip;
+use crate::http::request_metrics::{admit_line, clip};
 
 pub use envelope::{Code, Envelope, REPLAYED};
 
@@ -262,7 +265,7 @@ impl Problem {
     /// The response of the Kubernetes API. The cause of a 500 is also logged.
     pub fn response(&self) -> Response<Body> {
         if self.code() == StatusCode::INTERNAL_SERVER_ERROR {
-            log_cause(&self.status);
+            log_shown_cause(&self.status);
         }
 
         let mut response = Response::new(Body::from(self.to_json()));
@@ -275,6 +278,15 @@ impl Problem {
             response.extensions_mut().insert(Abandon);
         }
         response
+    }
+}
+
+/// Logs a cause that the client gets too. A tenant can bring these about at will, so only some are logged in a second.
+fn log_shown_cause(status: &Status) {
+    static LOGGED: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+
+    if admit_line(&LOGGED, Instant::now()) {
+        log_cause(status);
     }
 }
 
