@@ -293,7 +293,10 @@ fn log_shown_cause(status: &Status) {
 /// Logs why a request gets a 500. The span of the request adds its id.
 fn log_cause(status: &Status) {
     if status.reason == Some(Reason::WebhookFailed) {
-        tracing::warn!(cause = clip(&status.message), "a webhook failed");
+        // The first part names the webhook. The rest has its URL and its response, which may quote a Secret.
+        let cause = status.message.trim_start_matches("Internal error occurred: ");
+        let cause = cause.split(": ").next().unwrap_or_default();
+        tracing::warn!(cause = clip(cause), "a webhook failed");
     } else if status.decided.is_some() {
         // The webhook has chosen the message, which may quote the values of a Secret.
         tracing::info!("a webhook denied the request with the code 500");
