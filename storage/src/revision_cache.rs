@@ -19,7 +19,8 @@ const SLOTS: usize = 1 << 19;
 /// Slots that are allocated together: a page of memory.
 const PAGE_SLOTS: usize = 512;
 
-/// Bits of a slot for the revision. The others are a tag that distinguishes keys with the same slot.
+/// Bits of a slot for the revision, counted from the cache's base. The others are a tag that distinguishes keys with the
+/// same slot.
 const REVISION_BITS: u32 = 44;
 const REVISION_MAX: u64 = (1 << REVISION_BITS) - 1;
 
@@ -29,6 +30,8 @@ const REVISION_MAX: u64 = (1 << REVISION_BITS) - 1;
 /// at that revision, it is therefore the newest one of the key, even if the entry comes from another key.
 pub(crate) struct RevisionCache {
     pages: Box<[OnceLock<Box<[AtomicU64]>>]>,
+    /// The revision before the first write. After a restore, revisions begin at a time in microseconds, which no slot holds.
+    base: OnceLock<u64>,
 }
 
 impl Default for RevisionCache {
@@ -39,7 +42,7 @@ impl Default for RevisionCache {
 
 impl RevisionCache {
     fn with_slots(slots: usize) -> Self {
-        Self { pages: (0..slots.div_ceil(PAGE_SLOTS)).map(|_| OnceLock::new()).collect() }
+        Self { pages: (0..slots.div_ceil(PAGE_SLOTS)).map(|_| OnceLock::new()).collect(), base: OnceLock::new() }
     }
 
     /// Records that `row` was written. Has to be called after the write, and before anybody is notified of it.
@@ -48,8 +51,11 @@ impl RevisionCache {
         let Some(page) = self.pages.get(self.page(hash)) else { return };
         let page = page.get_or_init(|| (0..PAGE_SLOTS).map(|_| AtomicU64::new(0)).collect());
         let Some(slot) = page.get(index(hash)) else { return };
+
+        let base = *self.base.get_or_init(|| revision.saturating_sub(1));
+        let offset = revision.saturating_sub(base);
         // A revision that does not fit clears the slot, since the previous one is no longer the latest.
-        let entry = if revision <= REVISION_MAX { (tag(hash) << REVISION_BITS) | revision } else { 0 };
+        let entry = if offset <= REVISION_MAX { (tag(hash) << REVISION_BITS) | offset } else { 0 };
         slot.store(entry, Ordering::Release);
     }
 
@@ -57,8 +63,9 @@ impl RevisionCache {
     pub(crate) fn newest_row(&self, from: &[u8]) -> Option<Bytes> {
         let (hash, revision_max) = split(from)?;
         let entry = self.pages.get(self.page(hash))?.get()?.get(index(hash))?.load(Ordering::Acquire);
-        let revision = entry & REVISION_MAX;
-        if entry >> REVISION_BITS != tag(hash) || revision == 0 || revision > revision_max {
+        let offset = entry & REVISION_MAX;
+        let revision = self.base.get()? + offset;
+        if entry >> REVISION_BITS != tag(hash) || offset == 0 || revision > revision_max {
             return None;
         }
         Some([stem(from), &(!revision).to_be_bytes()].concat().into())
@@ -131,8 +138,18 @@ mod tests {
         cache.record_write(&row(1, 5));
         assert_eq!(cache.newest_row(&row(1, u64::MAX)).as_deref(), Some(&*row(1, 5)));
         assert_eq!(cache.newest_row(&row(1, 4)), None);
-        cache.record_write(&row(1, REVISION_MAX + 1));
+        cache.record_write(&row(1, 5 + REVISION_MAX));
         assert_eq!(cache.newest_row(&row(1, u64::MAX)), None, "revision 5 is no longer the newest");
         assert_eq!(cache.newest_row(b"short"), None);
+    }
+
+    #[test]
+    fn revisions_of_a_later_epoch_are_cached() {
+        let first = 1_800_000_000_000_000;
+        let cache = RevisionCache::default();
+        for revision in [first, first + 1, first + (1 << 40)] {
+            cache.record_write(&row(1, revision));
+            assert_eq!(cache.newest_row(&row(1, u64::MAX)).as_deref(), Some(&*row(1, revision)));
+        }
     }
 }
