@@ -140,6 +140,7 @@ impl Applied {
                 Some(Kind::DropCluster(drop)) if !drop.cluster.is_empty() => {
                     deleted.insert(&drop.cluster);
                 }
+                Some(Kind::ForgetClusters(swept)) => self.recent.forget_records(&swept.clusters),
                 _ => {}
             }
         }

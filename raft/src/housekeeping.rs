@@ -1,15 +1,16 @@
 //! The leader's cleanup of the state: expired keys, old history, rows of deleted clusters. Each step is a bounded
 //! command in the log, proposed only when there is work.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
-use quilt_proto::state::{Compact, Expire, Sweep};
+use quilt_proto::state::{Compact, Expire, ForgetClusters, Sweep};
 use quilt_proto::{KeyPrefix, Revision, command};
-use quilt_state::limits::{COMPACT_ROWS_MAX, EXPIRE_KEYS_MAX};
-use quilt_state::{Family, Horizon, Step, Store, StoreError, SweepCursors, row};
+use quilt_state::limits::{COMPACT_ROWS_MAX, EXPIRE_KEYS_MAX, FORGET_CLUSTERS_MAX};
+use quilt_state::{Family, Feature, Horizon, Step, Store, StoreError, SweepCursors, row};
 
 use crate::applied::Applied;
 use crate::clock::{Clock, millis};
@@ -28,6 +29,8 @@ const WINDOW_ON_FULL_DISK: Duration = Duration::from_secs(600);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// About what one command reads of objects, however large they are. The writes of all tenants wait for it.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
+/// The mark of a dropped cluster stays for one to two such periods, in which caches can find out that it is gone.
+const FORGET_EVERY_MS: u64 = 30_000;
 
 pub(crate) struct Housekeeping {
     pub(crate) applied: Arc<Applied>,
@@ -46,6 +49,7 @@ impl Housekeeping {
     /// Works whenever this replica leads, until the replica stops.
     pub(crate) async fn run(mut self) {
         let mut window = Window::new(self.window, self.budget_bytes);
+        let mut marks = AgingMarks::default();
         // Measured by this process's own clock: cluster time may jump when a new leader first stamps it, which would
         // shorten the window for a watch that lags.
         let began = TypeConfig::now();
@@ -53,7 +57,7 @@ impl Housekeeping {
         loop {
             let elected = async { self.leadership.wait_for(|now| now.held().is_some()).await.map(|now| now.held()) };
             match TypeConfig::timeout(Duration::from_millis(SAMPLE_EVERY_MS), elected).await {
-                Ok(Ok(Some(leader))) => self.lead(leader, &mut window, uptime_ms).await,
+                Ok(Ok(Some(leader))) => self.lead(leader, &mut window, &mut marks, uptime_ms).await,
                 Ok(Err(_)) => return,
                 // The leader removes what falls out of the window.
                 Ok(Ok(None)) | Err(_) => drop(window.look(uptime_ms(), self.applied.mark().revision, &self.written)),
@@ -65,7 +69,7 @@ impl Housekeeping {
         self.leadership.borrow().held() == Some(leader)
     }
 
-    async fn lead(&self, leader: LeaderId, window: &mut Window, uptime_ms: impl Fn() -> u64) {
+    async fn lead(&self, leader: LeaderId, window: &mut Window, marks: &mut AgingMarks, uptime_ms: impl Fn() -> u64) {
         let (mut expired, mut swept) = (ExpiredKeys::default(), SweepCursors::default());
         while self.leads(leader) {
             let now_ms = uptime_ms();
@@ -78,11 +82,12 @@ impl Housekeeping {
                 // Apply hits the same error and stops the replica; here it is only logged.
                 tracing::error!(%error, "cannot read the state for housekeeping");
             }
+            self.forget_clusters(&marks.take_due(&self.applied.horizon(), now_ms)).await;
             TypeConfig::sleep(TICK).await;
         }
     }
 
-    async fn round(
+    pub(crate) async fn round(
         &self,
         leader: LeaderId,
         floors: Floors,
@@ -106,9 +111,16 @@ impl Housekeeping {
             }
         }
         for (cluster, floor) in floors.of {
-            while self.leads(leader) && self.applied.horizon().floor(&cluster) < floor {
+            while self.leads(leader)
+                && let before = self.applied.horizon().floor(&cluster)
+                && before < floor
+            {
                 if !self.compact(cluster.clone(), floor).await {
                     return Ok(());
+                }
+                // The floor of a cluster that was dropped since it wrote this history never rises.
+                if self.applied.horizon().floor(&cluster) <= before {
+                    break;
                 }
             }
         }
@@ -124,6 +136,15 @@ impl Housekeeping {
         Ok(())
     }
 
+    /// Apply leaves out the clusters that are not swept yet. They are due again in the next period.
+    async fn forget_clusters(&self, clusters: &[String]) {
+        for part in clusters.chunks(FORGET_CLUSTERS_MAX) {
+            if !self.command(command::Kind::ForgetClusters(ForgetClusters { clusters: part.to_vec() })).await {
+                return;
+            }
+        }
+    }
+
     async fn compact(&self, cluster: String, floor: Revision) -> bool {
         let compact = Compact { cluster, floor: floor.get(), limit: COMPACT_ROWS_MAX };
         self.command(command::Kind::Compact(compact)).await
@@ -137,10 +158,31 @@ impl Housekeeping {
     }
 }
 
+/// Finds the clusters that have been dropped for a whole period of [`FORGET_EVERY_MS`].
+#[derive(Default)]
+struct AgingMarks {
+    /// The dropped clusters at the beginning of the current period.
+    dropped: Arc<BTreeSet<String>>,
+    period_ends_ms: u64,
+}
+
+impl AgingMarks {
+    /// Returns the clusters to forget, once in each period.
+    fn take_due(&mut self, horizon: &Horizon, now_ms: u64) -> Vec<String> {
+        if now_ms < self.period_ends_ms || !Feature::ForgottenClusters.is_active_at(horizon.feature_level) {
+            return Vec::new();
+        }
+
+        let due = self.dropped.intersection(&horizon.dropped).cloned().collect();
+        *self = Self { dropped: Arc::clone(&horizon.dropped), period_ends_ms: now_ms + FORGET_EVERY_MS };
+        due
+    }
+}
+
 /// Finds out whether keys have expired. RocksDB keeps tombstones of expired keys until it compacts, and an iterator has
 /// to pass all of them, so each search starts where the last one ended.
 #[derive(Default)]
-struct ExpiredKeys {
+pub(crate) struct ExpiredKeys {
     /// No key expires before this cluster time: the last search found none, and keys written later expire later.
     none_before_ms: u64,
 }
@@ -302,6 +344,19 @@ mod tests {
                 |at: &usize| state(*at).1.is_some_and(|first| first <= 5) && state(*at).0.is_none_or(|floor| floor < 5);
             let expected: Vec<&str> = (0..4).filter(due).map(|at| clusters[at]).collect();
             assert_eq!(found, expected, "case {case}");
+        }
+    }
+
+    #[test]
+    fn marks_are_due_after_a_whole_period_from_level_4() {
+        for (feature_level, due) in [(3, vec![]), (4, vec!["old"])] {
+            let mut marks = AgingMarks::default();
+            let mut horizon = Horizon { feature_level, dropped: Arc::new(["old".into()].into()), ..Horizon::default() };
+            assert!(marks.take_due(&horizon, 0).is_empty());
+
+            Arc::make_mut(&mut horizon.dropped).insert("new".into());
+            assert!(marks.take_due(&horizon, FORGET_EVERY_MS - 1).is_empty());
+            assert_eq!(marks.take_due(&horizon, FORGET_EVERY_MS), due);
         }
     }
 }

@@ -92,6 +92,11 @@ impl Recent {
         self.records.write().clear();
     }
 
+    /// Forgets the records of swept clusters. A sweep has no events, so they would still count as unchanged.
+    pub(crate) fn forget_records(&self, clusters: &[String]) {
+        self.records.write().retain(|key, _| clusters.iter().all(|cluster| cluster != key.cluster()));
+    }
+
     /// Whether no resource under `prefix`, or none that it is in, was written after revision `at`. False if that is not
     /// known.
     pub(crate) fn is_unchanged(&self, prefix: &[u8], at: Revision) -> bool {

@@ -11,7 +11,7 @@ use quilt_proto::state::Change;
 use quilt_proto::{Event, Key, KeyPrefix, Op, Record, Revision};
 pub use quilt_state::Page;
 pub use quilt_state::view::{HistoryRows, Limit};
-use quilt_state::{ExpiredKeys, Store, ViewError};
+use quilt_state::{ExpiredKeys, Family, Store, ViewError, row};
 
 use crate::applied::Applied;
 use crate::error::ReadError;
@@ -341,6 +341,13 @@ impl View {
         let now = self.applied.horizon();
         if now.dropped.contains(cluster) {
             return Err(ReadError::Dropped);
+        }
+        // A forgotten cluster has no floor. It must not seem empty at a revision at which it had objects.
+        if oldest < now.forgotten_upto && !now.floors.contains_key(cluster) {
+            let swept = store.get(Family::Meta, &row::swept(cluster)).map_err(|error| translate(error.into()))?;
+            if swept.is_some() {
+                return Err(ReadError::Dropped);
+            }
         }
         let floor = now.floor(cluster);
         if oldest < floor {

@@ -98,7 +98,7 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     until("the roll is complete", || expect_error(&cli, "operator restart --resume --dry-run", 3, &[])).await?;
     ensure!(count_starts(&cluster)? == [2, 2, 2]);
     ensure!(cluster.pids().into_iter().all(process::is_alive), "a replica has another PID");
-    ensure!(find_backups(&cluster, "restart").len() == 1 && find_backups(&cluster, "before-level-3").is_empty());
+    ensure!(find_backups(&cluster, "restart").len() == 1 && find_backups(&cluster, "before-level-4").is_empty());
     cluster.passed();
     Ok(())
 }
@@ -157,11 +157,11 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
     ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 3"));
     expect_error(&cli, "operator finalize", 5, &["add --yes"]).await?;
-    ensure!(find_backups(&cluster, "restart").is_empty() && find_backups(&cluster, "before-level-3").is_empty());
+    ensure!(find_backups(&cluster, "restart").is_empty() && find_backups(&cluster, "before-level-4").is_empty());
 
-    ensure!(cli.run("operator finalize --yes").await? == "feature level: 3");
+    ensure!(cli.run("operator finalize --yes").await? == "feature level: 4");
     wait_for_level(&cluster).await?;
-    ensure!(!find_backups(&cluster, "before-level-3").is_empty());
+    ensure!(!find_backups(&cluster, "before-level-4").is_empty());
     ensure!(cli.run("operator finalize --dry-run").await?.starts_with("nothing to do"));
     cluster.passed();
     Ok(())

@@ -124,6 +124,10 @@ impl Changing<'_> {
                 Some(command::Kind::DropCluster(dropped)) if horizon.dropped.contains(&dropped.cluster) => {
                     meter.drop_cluster(&dropped.cluster);
                 }
+                // A replica that catches up may drop and forget a cluster in one batch.
+                Some(command::Kind::ForgetClusters(swept)) => {
+                    swept.clusters.iter().for_each(|cluster| meter.drop_cluster(cluster));
+                }
                 _ => {}
             }
         }

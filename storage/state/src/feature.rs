@@ -14,7 +14,7 @@ use quilt_proto::command::Kind;
 use crate::machine::{Input, Payload};
 
 /// The highest level this release supports.
-pub const SUPPORTED: u32 = 3;
+pub const SUPPORTED: u32 = 4;
 
 /// Behaviour that depends on the feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,10 +90,12 @@ pub enum Feature {
     ServiceRanges,
     /// Replicas apply add-ons, and record which version each has applied. Earlier releases do not have these records.
     AddOns,
+    /// Swept clusters are forgotten. Earlier releases do not know the command.
+    ForgottenClusters,
 }
 
 impl Feature {
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -126,6 +128,7 @@ impl Feature {
         Self::VolumeBackups,
         Self::ServiceRanges,
         Self::AddOns,
+        Self::ForgottenClusters,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -160,6 +163,7 @@ impl Feature {
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
             Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges | Self::AddOns => 3,
+            Self::ForgottenClusters => 4,
         }
     }
 

@@ -21,8 +21,11 @@ pub struct Horizon {
     pub feature_level: u32,
     /// For each cluster, the oldest revision that reads and watches can start from.
     pub floors: Arc<BTreeMap<String, u64>>,
-    /// Dropped clusters. Their keys cannot be read, even if they are still stored.
+    /// Dropped clusters that are not forgotten yet. Their keys cannot be read, even if they are still stored.
     pub dropped: Arc<BTreeSet<String>>,
+    /// No cluster was forgotten after this revision. Only a reader of an earlier one can still take such a cluster for
+    /// an existing one. It differs between replicas, since each begins with the revision at which it opens its state.
+    pub forgotten_upto: Revision,
     /// Replicas that have opened a session in this epoch.
     pub replicas: Arc<BTreeSet<u64>>,
 }

@@ -30,3 +30,6 @@ pub const COMPACT_ROWS_MAX: u32 = 5_000;
 
 /// Rows that one `Sweep` removes.
 pub const SWEEP_ROWS_MAX: u32 = 5_000;
+
+/// Clusters that one `ForgetClusters` examines.
+pub const FORGET_CLUSTERS_MAX: usize = 32;

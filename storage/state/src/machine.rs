@@ -109,6 +109,10 @@ pub(crate) struct Facts {
     pub(crate) dropped: Arc<BTreeSet<String>>,
     /// In memory only.
     pub(crate) sweep_cursors: apply::SweepCursors,
+    /// In memory only: clusters that are known to be neither dropped nor forgotten, so that a write needs no read for that.
+    pub(crate) writable: BTreeSet<String>,
+    /// In memory only. See [`Horizon::forgotten_upto`].
+    pub(crate) forgotten_upto: Revision,
 }
 
 /// The replicated state machine over a store.
@@ -137,7 +141,7 @@ impl<S: Store + ?Sized> Machine<S> {
             None => MachineState::default(),
         };
         let (mut floors, mut dropped) = (BTreeMap::new(), BTreeSet::new());
-        store.scan(Family::Meta, &[], &[0xff], &mut |key, value| {
+        store.scan(Family::Meta, &[], row::SWEPT, &mut |key, value| {
             if let (Some(cluster), Ok(floor)) = (row::split_floor(key), value.try_into()) {
                 floors.insert(cluster.to_owned(), u64::from_be_bytes(floor));
             } else if let Some(cluster) = row::split_dropped(key) {
@@ -154,6 +158,8 @@ impl<S: Store + ?Sized> Machine<S> {
             floors: Arc::new(floors),
             dropped: Arc::new(dropped),
             sweep_cursors: apply::SweepCursors::default(),
+            writable: BTreeSet::new(),
+            forgotten_upto: Revision::new(row.revision),
         };
         let position = (row.applied_index != 0 || row.applied_term != 0 || !row.membership.is_empty())
             .then_some(Position { index: row.applied_index, term: row.applied_term, leader: row.applied_leader });
@@ -301,6 +307,7 @@ impl<S: Store + ?Sized> Machine<S> {
             feature_level: self.facts.feature_level.level,
             floors: Arc::clone(&self.facts.floors),
             dropped: Arc::clone(&self.facts.dropped),
+            forgotten_upto: self.facts.forgotten_upto,
             replicas: Arc::clone(self.facts.sessions.replicas()),
         }
     }

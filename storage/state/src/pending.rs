@@ -73,6 +73,14 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
         }
     }
 
+    /// Whether a row exists, after the changes of this batch.
+    pub(crate) fn has_row(&self, family: Family, key: &[u8]) -> Result<bool, ApplyError> {
+        match self.batch.writes.iter().rfind(|write| write.family == family && *write.key == *key) {
+            Some(write) => Ok(write.value.is_some()),
+            None => Ok(self.store.get(family, key)?.is_some()),
+        }
+    }
+
     /// The first `limit` rows with `from <= key < to`, and whether there are more.
     ///
     /// Includes the changes of this batch: what a command reads must not depend on how entries were batched.

@@ -9,6 +9,8 @@ pub const MACHINE: &[u8] = b"machine";
 const FLOOR: &[u8] = b"floor/";
 const FLOOR_TIME: &[u8] = b"floor-time/";
 const DROPPED: &[u8] = b"dropped/";
+/// Sorts after all other rows of `Meta`, so that a start need not read these.
+pub(crate) const SWEPT: &[u8] = b"swept/";
 
 fn join(parts: &[&[u8]]) -> Bytes {
     parts.concat().into()
@@ -115,4 +117,10 @@ pub fn dropped(cluster: &str) -> Bytes {
 #[must_use]
 pub fn split_dropped(row: &[u8]) -> Option<&str> {
     std::str::from_utf8(row.strip_prefix(DROPPED)?).ok()
+}
+
+/// Key of the only row that is left of a forgotten cluster.
+#[must_use]
+pub fn swept(cluster: &str) -> Bytes {
+    join(&[SWEPT, cluster.as_bytes()])
 }

@@ -56,11 +56,11 @@ fn the_level_is_part_of_the_state() {
 /// to do, and nothing of the batch is written.
 #[test]
 fn entries_of_a_later_release_stop_the_machine() {
-    // Field 9 of a command: a kind that this release does not know.
-    let unknown = Command::decode(&[0x4a, 0x00][..]).expect("unknown fields are ignored");
+    // Field 15 of a command: a kind that this release does not know.
+    let unknown = Command::decode(&[0x7a, 0x00][..]).expect("unknown fields are ignored");
     for (commands, texts) in [
         (vec![put(), unknown], ["log entry 2 has a command that this release does not know", "start the newer quiltd"]),
-        (vec![put(), raise(feature::SUPPORTED + 1)], ["the control plane is at feature level 4", "or later"]),
+        (vec![put(), raise(feature::SUPPORTED + 1)], ["the control plane is at feature level 5", "or later"]),
     ] {
         let store = Arc::new(MemoryStore::new());
         let mut machine = Machine::open(Arc::clone(&store)).expect("opens");

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
-use quilt_proto::state::{Acknowledge, Compact, DropCluster, Expire, RegisterSession, Sweep, command};
+use quilt_proto::state::{Acknowledge, Compact, DropCluster, Expire, ForgetClusters, RegisterSession, Sweep, command};
 use quilt_proto::{Command, Compare, Entry, FeatureLevel, Key, Op, Put, RequestId, Txn};
 use quilt_state::{Input, Machine, MemoryStore, Payload, Position, invariant};
 
@@ -154,11 +154,11 @@ fn record_a_golden_log() {
                     let cluster = ["", "a", "b"][usize::try_from(numbers.below(3)).expect("small")].to_owned();
                     command::Kind::Compact(Compact { cluster, floor, limit: 5 })
                 }
-                (100, _) => command::Kind::RaiseFeatureLevel(FeatureLevel { level: 1, release: "0.1.0".into() }),
+                (100, _) => command::Kind::RaiseFeatureLevel(FeatureLevel { level: 4, release: "0.5.0".into() }),
                 (250, _) => command::Kind::DropCluster(DropCluster { cluster: "c".into() }),
+                (300..310, _) => command::Kind::Sweep(Sweep { limit: 100 }),
+                (240.., 7) => command::Kind::ForgetClusters(ForgetClusters { clusters: vec!["b".into(), "c".into()] }),
                 (251.., 5) => command::Kind::Sweep(Sweep { limit: 3 }),
-                // The rows are consistent only after the dropped cluster was removed completely.
-                (390.., 7..) => command::Kind::Sweep(Sweep { limit: 100 }),
                 (_, 6) if last.is_some() => last.clone().expect("checked above"),
                 _ => {
                     sequences[at] += 1;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use quilt_proto::state::{
-    Acknowledge, Compact, DropCluster, Expire, RegisterSession, Sweep, command, compare, op, outcome,
+    Acknowledge, Compact, DropCluster, Expire, ForgetClusters, RegisterSession, Sweep, command, compare, op, outcome,
 };
 use quilt_proto::{
     Command, Compare, Entry, Event, EventKind, FeatureLevel, Key, KeyPrefix, Op, Outcome, Put, RequestId, Revision, Txn,
@@ -61,6 +61,7 @@ enum Act {
     },
     Acknowledge,
     DropCluster,
+    Forget,
     Sweep {
         limit: u32,
     },
@@ -93,6 +94,7 @@ fn acts() -> impl Strategy<Value = Vec<(&'static str, Act)>> {
         2 => (1..4_u32).prop_map(|limit| Act::Expire { limit }),
         2 => (0..20_u64, 1..9_u32).prop_map(|(back, limit)| Act::Compact { back, limit }),
         1 => Just(Act::Acknowledge),
+        1 => Just(Act::Forget),
         1 => (0..=feature::SUPPORTED).prop_map(|level| Act::Raise { level }),
         1 => prop_oneof![1 => Just(Act::DropCluster), 4 => (2..9_u32).prop_map(|limit| Act::Sweep { limit })],
     ];
@@ -128,6 +130,7 @@ struct Model {
     keys: BTreeMap<Key, (u64, u64)>,
     revision: u64,
     dropped: BTreeSet<String>,
+    forgotten: BTreeSet<String>,
     feature_level: u32,
     answered: BTreeMap<u64, Outcome>,
     /// For every revision that ends a transaction, the keys and their revisions.
@@ -170,7 +173,7 @@ impl Model {
             return;
         }
         let touched = txn.ops.iter().map(cluster_of).chain(txn.compares.iter().map(|compare| cluster(&compare.key)));
-        if touched.into_iter().any(|cluster| self.dropped.contains(&cluster)) {
+        if touched.into_iter().any(|cluster| self.dropped.contains(&cluster) || self.forgotten.contains(&cluster)) {
             assert!(matches!(result, outcome::Result::Invalid(_)), "in a dropped cluster: {result:?}");
             return;
         }
@@ -352,6 +355,10 @@ impl World {
                 return of(command::Kind::Acknowledge(acknowledge));
             }
             Act::DropCluster => return of(command::Kind::DropCluster(DropCluster { cluster: DROPPED.into() })),
+            Act::Forget => {
+                let clusters = CLUSTERS.map(str::to_owned).into();
+                return of(command::Kind::ForgetClusters(ForgetClusters { clusters }));
+            }
             Act::Sweep { limit } => return of(command::Kind::Sweep(Sweep { limit: *limit })),
             Act::Raise { level } => {
                 let raised = FeatureLevel { level: *level, release: format!("release {level}") };
@@ -396,7 +403,8 @@ impl World {
             command::Kind::Compact(compact) => {
                 let floor = before.floor(&compact.cluster).get();
                 let target = compact.floor.min(self.model.revision);
-                if target > floor && !self.model.dropped.contains(&compact.cluster) {
+                let is_gone = self.model.dropped.union(&self.model.forgotten).any(|gone| *gone == compact.cluster);
+                if target > floor && !is_gone {
                     let changes = self.published.iter().filter(|event| event.key.parts().cluster == compact.cluster);
                     let changes: Vec<u64> = changes
                         .map(|event| event.revision.get())
@@ -418,6 +426,19 @@ impl World {
                     self.store.get(Family::Versions, &row).expect("readable").is_some()
                 };
                 keys.retain(|key, (revision, _)| !dropped.contains(key.parts().cluster) || stored(key, *revision));
+            }
+            command::Kind::ForgetClusters(_) => {
+                if self.model.feature_level >= 4
+                    && self.count_rows_to_sweep() == 0
+                    && self.model.dropped.remove(DROPPED)
+                {
+                    self.model.forgotten.insert(DROPPED.into());
+                    floors.remove(DROPPED);
+                    self.published.retain(|event| event.key.cluster() != DROPPED);
+                    for state in self.model.states.values_mut() {
+                        state.retain(|key, _| key.cluster() != DROPPED);
+                    }
+                }
             }
             command::Kind::RaiseFeatureLevel(raised) => {
                 self.model.feature_level = self.model.feature_level.max(raised.level);
@@ -500,20 +521,20 @@ impl World {
         }
     }
 
+    fn count_rows_to_sweep(&self) -> usize {
+        let dump = self.store.dump();
+        let count =
+            |family| dump.get(&family).map_or(0, |rows| rows.keys().filter(|row| row.starts_with(b"d\0")).count());
+        let expiring =
+            dump.get(&Family::Expiry).map_or(0, |rows| rows.keys().filter(|row| row[8..].starts_with(b"d\0")).count());
+        count(Family::Versions) + count(Family::Changes) + expiring
+    }
+
     /// Each sweep removes rows, until none of the dropped cluster is left.
     fn sweep_to_the_end(&mut self) {
-        let remaining = |world: &Self| {
-            let dump = world.store.dump();
-            let count =
-                |family| dump.get(&family).map_or(0, |rows| rows.keys().filter(|row| row.starts_with(b"d\0")).count());
-            let expiring = dump
-                .get(&Family::Expiry)
-                .map_or(0, |rows| rows.keys().filter(|row| row[8..].starts_with(b"d\0")).count());
-            count(Family::Versions) + count(Family::Changes) + expiring
-        };
-        while let before @ 1.. = remaining(self) {
+        while let before @ 1.. = self.count_rows_to_sweep() {
             self.apply(of(command::Kind::Sweep(Sweep { limit: 7 })));
-            assert!(remaining(self) < before, "a sweep removes rows");
+            assert!(self.count_rows_to_sweep() < before, "a sweep removes rows");
         }
     }
 }
@@ -577,6 +598,9 @@ proptest! {
         }
         if world.model.dropped.contains(DROPPED) {
             world.sweep_to_the_end();
+            for act in [Act::Raise { level: 4 }, Act::Forget, Act::Put { key: 0, value: 0, ttl: 0 }] {
+                world.act(DROPPED, &act);
+            }
         }
         world.check_past_revisions();
         world.check_history();

@@ -1,10 +1,10 @@
-//! Sweeps of a dropped cluster whose keys expire meanwhile. What a replica remembers of earlier sweeps changes no result.
+//! How a dropped cluster is swept and forgotten. What a replica remembers of earlier sweeps changes no result.
 
 use std::sync::Arc;
 
-use quilt_proto::state::{Compact, DropCluster, Expire, Sweep, command};
-use quilt_proto::{Command, Entry, Key, Put, Txn};
-use quilt_state::{Family, Input, Machine, MemoryStore, Payload, Position, SweepCursors};
+use quilt_proto::state::{Compact, DropCluster, Expire, ForgetClusters, Sweep, command};
+use quilt_proto::{Command, Entry, FeatureLevel, Key, Op, Put, Txn};
+use quilt_state::{Family, Input, Machine, MemoryStore, Payload, Position, SweepCursors, row};
 
 /// Two replicas. The second restarts before each entry.
 struct Replicas {
@@ -22,7 +22,7 @@ impl Replicas {
 
     fn apply(&mut self, kind: command::Kind) {
         self.index += 1;
-        let entry = Entry { at_ms: self.now_ms, wall_ms: 0, commands: vec![Command { kind: Some(kind) }] };
+        let entry = Entry { at_ms: self.now_ms, wall_ms: 1, commands: vec![Command { kind: Some(kind) }] };
         let position = Position { index: self.index, term: 1, leader: 1 };
         let inputs = [Input { position, payload: Payload::Entry(entry) }];
         self.running.apply(&inputs).expect("applies");
@@ -67,4 +67,64 @@ fn keys_expire_during_a_sweep() {
         }
         assert!(!replicas.has_rows(), "keys have expired after sweep {sweeps_before}");
     }
+}
+
+fn write() -> command::Kind {
+    let key = Key::new("gone", "", "things", "", "a").expect("valid");
+    command::Kind::Txn(Txn::new(vec![], vec![Op::put(&key, "{}")]))
+}
+
+fn compact() -> command::Kind {
+    command::Kind::Compact(Compact { cluster: "gone".into(), floor: 1, limit: 100 })
+}
+
+fn forget() -> command::Kind {
+    command::Kind::ForgetClusters(ForgetClusters { clusters: vec!["gone".into()] })
+}
+
+/// Returns replicas at a feature level, with a dropped cluster that has rows and a floor.
+fn drop_at_level(level: u32) -> Replicas {
+    let mut replicas = Replicas::new();
+    replicas.apply(command::Kind::RaiseFeatureLevel(FeatureLevel { level, release: String::new() }));
+    replicas.apply(write());
+    replicas.apply(compact());
+    replicas.apply(command::Kind::DropCluster(DropCluster { cluster: "gone".into() }));
+    replicas
+}
+
+#[test]
+fn only_a_swept_cluster_is_forgotten_and_only_from_level_4() {
+    for (level, marks) in [(3, 1), (4, 0)] {
+        let mut replicas = drop_at_level(level);
+        replicas.apply(forget());
+        assert_eq!(replicas.running.horizon().dropped.len(), 1, "it has rows");
+
+        replicas.apply(command::Kind::Sweep(Sweep { limit: 100 }));
+        replicas.apply(forget());
+        assert_eq!(replicas.running.horizon().dropped.len(), marks, "level {level}");
+        assert_eq!(replicas.running.horizon().floors.len(), marks, "level {level}");
+    }
+}
+
+#[test]
+fn late_commands_do_not_revive_a_forgotten_cluster() {
+    let mut replicas = drop_at_level(4);
+    for kind in [command::Kind::Sweep(Sweep { limit: 100 }), forget(), write(), compact()] {
+        replicas.apply(kind);
+    }
+
+    assert!(!replicas.has_rows());
+    let left: Vec<_> = replicas.stores[0].dump()[&Family::Meta].keys().map(|key| key.to_vec()).collect();
+    assert_eq!(left, [row::MACHINE, &row::swept("gone")]);
+}
+
+#[test]
+fn the_leader_keeps_no_cursors_of_forgotten_clusters() {
+    let mut replicas = drop_at_level(4);
+    let mut cursors = SweepCursors::default();
+    for kind in [command::Kind::Sweep(Sweep { limit: 100 }), forget()] {
+        replicas.apply(kind);
+        cursors.next_limit(&*replicas.stores[0], &replicas.running.horizon().dropped, 1).expect("readable");
+    }
+    assert_eq!(cursors, SweepCursors::default());
 }

@@ -9,6 +9,7 @@ use prost::Message;
 use quilt_proto::Revision;
 use quilt_proto::state::{Change, ChangeKind, Compact};
 
+use crate::apply::drop::is_writable;
 use crate::limits::COMPACT_ROWS_MAX;
 use crate::machine::{ApplyError, Facts};
 use crate::pending::Pending;
@@ -23,7 +24,7 @@ pub(super) fn apply<S: Store + ?Sized>(
     let cluster = compact.cluster.as_str();
     let floor = facts.floors.get(cluster).copied().unwrap_or(0);
     let target = compact.floor.min(facts.revision.get());
-    if target <= floor || facts.dropped.contains(cluster) {
+    if target <= floor || !is_writable(facts, pending, cluster)? {
         return Ok(());
     }
     let limit = usize::try_from(compact.limit.clamp(1, COMPACT_ROWS_MAX)).unwrap_or(1);

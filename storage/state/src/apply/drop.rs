@@ -1,11 +1,14 @@
-//! Drops a whole cluster: a mark makes it unreadable at once, and sweeping frees the space later.
+//! Drops a whole cluster: a mark makes it unreadable at once, and sweeping frees the space later. In the end the
+//! cluster is forgotten: only its id stays, in a row that is never loaded into memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quilt_proto::KeyPrefix;
 
-use crate::limits::SWEEP_ROWS_MAX;
+use crate::feature::Feature;
+use crate::limits::{FORGET_CLUSTERS_MAX, SWEEP_ROWS_MAX};
 use crate::machine::{Applied, ApplyError, Facts};
 use crate::pending::Pending;
 use crate::row;
@@ -46,6 +49,13 @@ impl SweepCursors {
         dropped: &BTreeSet<String>,
         bytes_max: usize,
     ) -> Result<u32, StoreError> {
+        if self.starts.len() > dropped.len() * FAMILIES.len() {
+            // Clusters were forgotten.
+            let prefixes = dropped.iter().filter_map(|cluster| KeyPrefix::cluster(cluster).ok());
+            let prefixes: BTreeSet<Bytes> = prefixes.map(|prefix| prefix.bytes().clone()).collect();
+            self.starts.retain(|(_, prefix), _| prefixes.contains(prefix));
+        }
+
         let mut rows = self.count_rows(store, dropped, bytes_max)?;
         if rows == 0 && self.is_sweeping {
             // Keys may have expired behind the cursors.
@@ -102,11 +112,73 @@ pub(super) fn mark<S: Store + ?Sized>(
     let mut dropped: BTreeSet<String> = (*facts.dropped).clone();
     dropped.insert(cluster.to_owned());
     facts.dropped = dropped.into();
+    facts.writable.remove(cluster);
     pending.batch.put(Family::Meta, row::dropped(cluster), Bytes::new());
     applied.dropped.push(cluster.to_owned());
 }
 
-/// Removes up to `limit` rows of dropped clusters. Their marks stay, because cluster ids are never reused.
+/// Whether a cluster is neither dropped nor forgotten.
+pub(super) fn is_writable<S: Store + ?Sized>(
+    facts: &mut Facts,
+    pending: &Pending<'_, S>,
+    cluster: &str,
+) -> Result<bool, ApplyError> {
+    if facts.writable.contains(cluster) {
+        return Ok(true);
+    }
+    if facts.dropped.contains(cluster) || pending.has_row(Family::Meta, &row::swept(cluster))? {
+        return Ok(false);
+    }
+
+    facts.writable.insert(cluster.to_owned());
+    Ok(true)
+}
+
+/// Forgets those of `clusters` that are dropped and swept.
+pub(super) fn forget<S: Store + ?Sized>(
+    facts: &mut Facts,
+    pending: &mut Pending<'_, S>,
+    clusters: &[String],
+) -> Result<(), ApplyError> {
+    if !Feature::ForgottenClusters.is_active_at(facts.feature_level.level) {
+        return Ok(());
+    }
+
+    for cluster in clusters.iter().take(FORGET_CLUSTERS_MAX) {
+        if !facts.dropped.contains(cluster) || has_rows(&mut facts.sweep_cursors, pending, cluster)? {
+            continue;
+        }
+
+        for key in [row::dropped(cluster), row::floor(cluster), row::floor_time(cluster)] {
+            pending.batch.delete(Family::Meta, key);
+        }
+        pending.batch.put(Family::Meta, row::swept(cluster), Bytes::new());
+
+        Arc::make_mut(&mut facts.dropped).remove(cluster);
+        Arc::make_mut(&mut facts.floors).remove(cluster);
+        facts.sweep_cursors.forget(cluster);
+        facts.forgotten_upto = facts.revision;
+    }
+    Ok(())
+}
+
+/// Whether a dropped cluster has rows left to sweep.
+fn has_rows<S: Store + ?Sized>(
+    cursors: &mut SweepCursors,
+    pending: &Pending<'_, S>,
+    cluster: &str,
+) -> Result<bool, ApplyError> {
+    let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(false) };
+    for family in FAMILIES {
+        let (_, has_more) = pending.rows(family, cursors.of(family, &prefix), &prefix.end(), 0)?;
+        if has_more {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Removes up to `limit` rows of dropped clusters.
 pub(super) fn sweep<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,

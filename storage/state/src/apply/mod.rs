@@ -45,6 +45,7 @@ pub(crate) fn entry<S: Store + ?Sized>(
             Some(Kind::Compact(compact)) => compact::apply(facts, pending, compact)?,
             Some(Kind::DropCluster(dropped)) => drop::mark(facts, pending, applied, &dropped.cluster),
             Some(Kind::Sweep(sweep)) => drop::sweep(facts, pending, sweep.limit)?,
+            Some(Kind::ForgetClusters(swept)) => drop::forget(facts, pending, &swept.clusters)?,
             Some(Kind::RaiseFeatureLevel(raised)) => {
                 feature::check(raised, SUPPORTED)?;
                 if raised.level > facts.feature_level.level {

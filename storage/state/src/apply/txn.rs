@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quilt_proto::state::{Applied, Expired, Put, Rejected, compare, op, outcome};
 use quilt_proto::{Compare, Key, Op, Outcome, Record, Revision, Txn};
 
+use crate::apply::drop::is_writable;
 use crate::apply::range::{self, Deletions};
 use crate::apply::{Origin, change};
 use crate::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, TXN_RANGES_MAX, VALUE_BYTES_MAX};
@@ -40,10 +41,13 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
     if txn.expires_at_ms != 0 && facts.cluster_time_ms >= txn.expires_at_ms {
         return Ok(outcome::Result::Expired(Expired {}).into());
     }
-    let keys = match check(facts, txn) {
-        Ok(keys) => keys,
+    let (cluster, keys) = match check(txn) {
+        Ok(checked) => checked,
         Err(text) => return Ok(invalid(text)),
     };
+    if !is_writable(facts, pending, &cluster)? {
+        return Ok(invalid(format!("cluster '{cluster}' was deleted")));
+    }
     for (index, compare) in txn.compares.iter().enumerate() {
         let found = live(facts, pending.head(&compare.key)?.as_ref()).map_or(0, |record| record.mod_revision);
         let holds = match compare.condition {
@@ -137,11 +141,11 @@ fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
     }
 }
 
-/// Validates a transaction and returns the keys of its puts and deletes, in their order.
+/// Validates a transaction and returns its cluster, and the keys of its puts and deletes in their order.
 ///
 /// A transaction writes in one cluster, or in the tenant range. Its compares may use the tenant range in addition,
 /// because a write in a cluster depends on the credential of the caller and on the cluster's entry in the directory.
-fn check(facts: &Facts, txn: &Txn) -> Result<Vec<Key>, String> {
+fn check(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     if txn.ops.len() > TXN_OPS_MAX || txn.compares.len() > TXN_COMPARES_MAX {
         return Err(format!(
             "transaction of {} operations and {} compares is over the limit of {TXN_OPS_MAX} and {TXN_COMPARES_MAX}",
@@ -189,15 +193,11 @@ fn check(facts: &Facts, txn: &Txn) -> Result<Vec<Key>, String> {
     let written = keys.iter().map(Key::cluster).chain(emptied.iter().map(String::as_str));
     let compared = compared.iter().map(Key::cluster).filter(|cluster| !cluster.is_empty());
     let mut clusters = written.chain(compared);
-    if let Some(own) = clusters.next() {
-        if let Some(other) = clusters.find(|cluster| *cluster != own) {
-            return Err(format!("transaction touches two clusters: '{own}' and '{other}'"));
-        }
-        if facts.dropped.contains(own) {
-            return Err(format!("cluster '{own}' was deleted"));
-        }
+    let own = clusters.next().unwrap_or_default();
+    if let Some(other) = clusters.find(|cluster| *cluster != own) {
+        return Err(format!("transaction touches two clusters: '{own}' and '{other}'"));
     }
-    Ok(keys)
+    Ok((own.to_owned(), keys))
 }
 
 /// The key of a put or delete.
@@ -220,7 +220,7 @@ mod tests {
         let is_valid = |compares: &[&str], ops: &[&str]| {
             let compares = compares.iter().map(|cluster| Compare::exists(&key(cluster))).collect();
             let ops = ops.iter().map(|cluster| Op::delete(&key(cluster))).collect();
-            check(&Facts::default(), &Txn::new(compares, ops)).is_ok()
+            check(&Txn::new(compares, ops)).is_ok()
         };
         assert!(is_valid(&["a", ""], &["a", "a"]), "the write depends on a credential");
         assert!(is_valid(&[""], &[""]));
