@@ -57,6 +57,63 @@ async fn an_expired_request_is_never_applied() {
     assert_eq!(inner.applied.mark().revision, revision);
 }
 
+/// Writes a record into a cluster of its own, and returns its key.
+async fn write_into_cluster(replica: &Replica, cluster: &str) -> Key {
+    let key = Key::new(cluster, "", "things", "", "a").expect("valid");
+    replica.propose(Txn::new(vec![], vec![Op::put(&key, "{}")]), Duration::from_secs(60)).await.expect("written");
+    key
+}
+
+#[tokio::test]
+async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
+    use quilt_proto::command::Kind;
+    use quilt_proto::state::{DropCluster, ForgetClusters, Sweep};
+
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let key = write_into_cluster(&replica, "gone").await;
+    let view = replica.own_view();
+    assert!(view.get_cached(&key).expect("readable").is_some());
+
+    // As the deletion of its entry in the directory does.
+    write_into_cluster(&replica, "").await;
+    for kind in [
+        Kind::DropCluster(DropCluster { cluster: "gone".into() }),
+        Kind::Sweep(Sweep { limit: 100 }),
+        Kind::ForgetClusters(ForgetClusters { clusters: vec!["gone".into()] }),
+    ] {
+        replica.inner.proposer.command(kind).expect("queued").await.expect("applied");
+    }
+    assert!(replica.inner.applied.horizon().dropped.is_empty());
+    assert_eq!(view.get_cached(&key), Err(ReadError::Dropped));
+}
+
+#[tokio::test]
+async fn housekeeping_gives_up_the_history_of_a_dropped_cluster() {
+    use crate::history::Floors;
+    use crate::housekeeping::{ExpiredKeys, Housekeeping};
+
+    let replica = Replica::memory(ReplicaId(1)).await;
+    write_into_cluster(&replica, "gone").await;
+    replica.admin().drop_cluster(quilt_proto::ClusterId("gone".into())).await.expect("dropped");
+
+    let housekeeping = Housekeeping {
+        applied: Arc::clone(&replica.inner.applied),
+        clock: Arc::clone(&replica.inner.clock),
+        proposer: Arc::clone(&replica.inner.proposer),
+        leadership: replica.leadership(),
+        space: replica.inner.disk.space.clone(),
+        window: Duration::ZERO,
+        budget_bytes: 0,
+        written: Arc::default(),
+    };
+    let leader = replica.leadership().borrow().held().expect("it leads");
+    let floors = Floors { all: None, of: [("gone".into(), replica.own_view().revision())].into() };
+    let mut expired = ExpiredKeys::default();
+    let mut swept = quilt_state::SweepCursors::default();
+    let round = housekeeping.round(leader, floors, &mut expired, &mut swept);
+    TypeConfig::timeout(Duration::from_secs(60), round).await.expect("the round ends").expect("readable");
+}
+
 /// A single replica whose wall clock is more than ten seconds behind cluster time raises an alarm while that lasts,
 /// with its id and the difference.
 #[tokio::test]
