@@ -161,6 +161,11 @@ impl Applied {
     /// Publishes that all entries up to `horizon` are written.
     pub(crate) fn publish(&self, horizon: Horizon, term: u64, hash: (u64, u64)) {
         let mark = mark(&horizon, term, hash);
+        let before = self.mark();
+        assert!(mark.index >= before.index, "the applied index falls from {before:?} to {mark:?}");
+        assert!(mark.revision >= before.revision, "the revision falls from {before:?} to {mark:?}");
+        assert!(mark.cluster_time_ms >= before.cluster_time_ms, "cluster time falls from {before:?} to {mark:?}");
+
         if mark.index.is_multiple_of(MILESTONE) {
             let mut milestones = self.milestones.lock();
             milestones.push_back((mark.index, hash));

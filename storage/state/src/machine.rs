@@ -97,6 +97,12 @@ pub enum ApplyError {
     Order { last: u64, got: u64 },
 }
 
+/// Stops apply unless an invariant holds. No log may be able to break it, since every replica would stop at that entry
+/// for ever: only a bug or a damaged store may.
+pub(crate) const fn ensure(holds: bool, violation: &'static str) -> Result<(), ApplyError> {
+    if holds { Ok(()) } else { Err(ApplyError::Broken(violation)) }
+}
+
 /// State that every command may read and change: the rows of `Meta` and `Sessions`, decoded.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Facts {
@@ -208,6 +214,7 @@ impl<S: Store + ?Sized> Machine<S> {
     /// # Errors
     /// Nothing was written. The replica has to stop, and must not use the machine again.
     pub fn apply(&mut self, inputs: &[Input]) -> Result<Applied, ApplyError> {
+        let before = self.row();
         let store = Arc::clone(&self.store);
         let audit = Arc::clone(&self.audit);
         // Locked until the rows are written, so that the audit never reads rows that its sum does not reflect.
@@ -239,7 +246,9 @@ impl<S: Store + ?Sized> Machine<S> {
         }
         self.hash = hash;
         self.live_keys = live_keys;
-        batch.put(Family::Meta, row::MACHINE, self.row().encode_to_vec());
+        let after = self.row();
+        check_progress(&before, &after, &events)?;
+        batch.put(Family::Meta, row::MACHINE, after.encode_to_vec());
         store.write(&batch)?;
         drop(reader);
         self.head_cache.update(heads);
@@ -329,6 +338,23 @@ impl<S: Store + ?Sized> Machine<S> {
     }
 }
 
+/// Checks what readers and watches rely on, before a batch is written.
+fn check_progress(before: &MachineState, after: &MachineState, events: &[Arc<Event>]) -> Result<(), ApplyError> {
+    let level = |state: &MachineState| state.feature_level.as_ref().map_or(0, |of| of.level);
+    ensure(after.revision >= before.revision, "the revision has fallen")?;
+    ensure(after.cluster_time_ms >= before.cluster_time_ms, "cluster time has fallen")?;
+    ensure(level(after) >= level(before), "the feature level has fallen")?;
+
+    let mut last = Revision::new(before.revision);
+    for event in events {
+        ensure(event.revision > last, "the revisions of changes do not rise")?;
+        ensure(event.revision <= event.txn_end, "a change comes after the end of its transaction")?;
+        ensure(event.txn_end.get() <= after.revision, "a batch ends within a transaction")?;
+        last = event.revision;
+    }
+    Ok(())
+}
+
 /// Position of the last durably applied entry. The log must keep all later entries, since a crash loses what follows
 /// it.
 ///
@@ -341,5 +367,39 @@ pub fn persisted_position<S: Store + ?Sized>(store: &S) -> Result<Option<Positio
             Ok(Some(Position { index: row.applied_index, term: row.applied_term, leader: row.applied_leader }))
         }
         None => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::{EventKind, Key};
+
+    use super::*;
+
+    fn state(revision: u64, cluster_time_ms: u64, level: u32) -> MachineState {
+        let feature_level = Some(FeatureLevel { level, release: String::new() });
+        MachineState { revision, cluster_time_ms, feature_level, ..MachineState::default() }
+    }
+
+    fn event(revision: u64, txn_end: u64) -> Arc<Event> {
+        let key = Key::new("c", "", "things", "", "a").expect("valid");
+        let kind = EventKind::Delete;
+        Arc::new(Event { revision: revision.into(), txn_end: txn_end.into(), key, kind, record: None, previous: None })
+    }
+
+    #[test]
+    fn a_batch_that_goes_back_is_refused() {
+        let before = state(5, 5, 2);
+        for (after, events, violation) in [
+            (state(4, 5, 2), vec![], "the revision has fallen"),
+            (state(5, 4, 2), vec![], "cluster time has fallen"),
+            (state(5, 5, 1), vec![], "the feature level has fallen"),
+            (state(7, 5, 2), vec![event(6, 7), event(6, 7)], "do not rise"),
+            (state(7, 5, 2), vec![event(7, 6)], "after the end of its transaction"),
+            (state(7, 5, 2), vec![event(7, 8)], "within a transaction"),
+        ] {
+            let error = check_progress(&before, &after, &events).expect_err(violation).to_string();
+            assert!(error.ends_with(violation), "{error}");
+        }
     }
 }

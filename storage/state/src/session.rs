@@ -16,7 +16,7 @@ use quilt_proto::Outcome;
 use quilt_proto::state::{NumberedOutcome, Outcomes, Session};
 
 use crate::hash::StateHash;
-use crate::machine::ApplyError;
+use crate::machine::{ApplyError, ensure};
 use crate::pending::Pending;
 use crate::row;
 use crate::store::{Family, Step, Store};
@@ -99,12 +99,16 @@ impl Sessions {
         }
     }
 
-    pub(crate) fn record(&mut self, session: u64, sequence: u64, outcome: &Outcome) {
-        if let Some(open) = self.open.get_mut(&session) {
-            let chunk = sequence / CHUNK;
-            open.chunks.entry(chunk).or_default().outcomes.insert(sequence, outcome.clone());
-            self.changed.insert((session, Some(chunk)));
-        }
+    /// Records the outcome of a request that is [`Seen::New`].
+    pub(crate) fn record(&mut self, session: u64, sequence: u64, outcome: &Outcome) -> Result<(), ApplyError> {
+        let open =
+            self.open.get_mut(&session).ok_or(ApplyError::Broken("a request of a closed session was applied"))?;
+        ensure(sequence >= open.session.answered_below, "an acknowledged request was applied")?;
+
+        let chunk = sequence / CHUNK;
+        let earlier = open.chunks.entry(chunk).or_default().outcomes.insert(sequence, outcome.clone());
+        self.changed.insert((session, Some(chunk)));
+        ensure(earlier.is_none(), "a request was applied twice")
     }
 
     /// Opens `session` for `replica` and closes earlier sessions of that replica. Does nothing if `session` is open.
@@ -185,5 +189,22 @@ impl Sessions {
 impl Open {
     fn outcome(&self, sequence: u64) -> Option<&Outcome> {
         self.chunks.get(&(sequence / CHUNK))?.outcomes.get(&sequence)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_outcome_of_a_new_request_is_recorded() {
+        let mut sessions = Sessions::default();
+        sessions.open.insert(1, Open { session: Session { replica: 1, answered_below: 5 }, ..Open::default() });
+        sessions.record(1, 5, &Outcome::default()).expect("it is new");
+
+        for (session, sequence, violation) in [(1, 5, "twice"), (1, 4, "acknowledged"), (2, 6, "closed")] {
+            let error = sessions.record(session, sequence, &Outcome::default()).expect_err(violation).to_string();
+            assert!(error.contains(violation), "{error}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use quilt_proto::state::{Change, ChangeKind, Compact};
 
 use crate::apply::drop::is_writable;
 use crate::limits::COMPACT_ROWS_MAX;
-use crate::machine::{ApplyError, Facts};
+use crate::machine::{ApplyError, Facts, ensure};
 use crate::pending::Pending;
 use crate::row;
 use crate::store::{Family, Store};
@@ -48,6 +48,8 @@ pub(super) fn apply<S: Store + ?Sized>(
             reached = revision.get();
         }
     }
+    ensure(reached > floor, "a compaction has not raised the floor")?;
+    ensure(reached <= facts.revision.get(), "a floor is above the latest revision")?;
     // Changes have no time below feature level 2.
     if wall_ms != 0 {
         pending.batch.put(Family::Meta, row::floor_time(cluster), Bytes::copy_from_slice(&wall_ms.to_be_bytes()));

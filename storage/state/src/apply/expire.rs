@@ -5,7 +5,7 @@ use quilt_proto::Key;
 
 use crate::apply::{Origin, change};
 use crate::limits::EXPIRE_KEYS_MAX;
-use crate::machine::{ApplyError, Facts};
+use crate::machine::{ApplyError, Facts, ensure};
 use crate::pending::Pending;
 use crate::row;
 use crate::store::{Family, Store};
@@ -20,6 +20,7 @@ pub(super) fn apply<S: Store + ?Sized>(
     let (due, _) = pending.rows(Family::Expiry, &[], &end, limit)?;
     for (row, _) in due {
         let (at, key) = row::split_expiry(&row).ok_or(ApplyError::Broken("an expiry row has a malformed key"))?;
+        ensure(at <= facts.cluster_time_ms, "a key is deleted before it has expired")?;
         let bytes = Bytes::copy_from_slice(key);
         let head = pending.head(&bytes)?.filter(|head| head.record.expires_at_ms == at);
         let head = head.ok_or(ApplyError::Broken("an expiry row refers to a version that is not the latest"))?;

@@ -8,7 +8,7 @@ use crate::apply::drop::is_writable;
 use crate::apply::range::{self, Deletions};
 use crate::apply::{Origin, change};
 use crate::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, TXN_RANGES_MAX, VALUE_BYTES_MAX};
-use crate::machine::{ApplyError, Facts};
+use crate::machine::{ApplyError, Facts, ensure};
 use crate::pending::{Head, Pending};
 use crate::session::Seen;
 use crate::store::Store;
@@ -27,7 +27,7 @@ pub(super) fn apply<S: Store + ?Sized>(
     }
     let outcome = run(facts, pending, txn)?;
     if let Some(id) = txn.request_id {
-        facts.sessions.record(id.session, id.sequence, &outcome);
+        facts.sessions.record(id.session, id.sequence, &outcome)?;
     }
     Ok(outcome)
 }
@@ -93,6 +93,7 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
             None => return Err(UNCHECKED),
         }
     }
+    ensure(facts.revision == last, "a transaction has taken other revisions than its outcome says")?;
     let applied = Applied { first_revision: first.get(), last_revision: last.get(), ranges };
     Ok(outcome::Result::Applied(applied).into())
 }
