@@ -15,6 +15,7 @@ use crate::hash_consensus::{Hash, MILESTONE};
 use crate::latency::Latency;
 use crate::meter::Metering;
 use crate::recent::Recent;
+use crate::wall::WallTime;
 
 /// Milestones kept; on a busy control plane they cover the last seconds.
 const MILESTONES_KEPT: usize = 16;
@@ -49,6 +50,8 @@ pub(crate) struct Applied {
     gate: RwLock<()>,
     recent: Recent,
     metering: Metering,
+    /// Readers of the state compare it with the expiries that they find there.
+    pub(crate) wall_time: WallTime,
     pub(crate) statistics: Statistics,
 }
 
@@ -76,6 +79,7 @@ impl Applied {
             gate: RwLock::new(()),
             recent,
             metering: Metering::new(),
+            wall_time: WallTime::new(),
             statistics: Statistics::default(),
         }
     }

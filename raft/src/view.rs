@@ -108,6 +108,12 @@ impl View {
         self.revision
     }
 
+    /// The same as [`crate::Replica::wall_ms`]: the time now, whatever the revision of this view is.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.applied.wall_time.now_ms()
+    }
+
     /// The state at a revision, the same on every replica and at any time: keys that expire are included until the
     /// revision that deletes them. Do not use it to decide whether a token is still valid.
     ///

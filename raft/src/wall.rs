@@ -1,13 +1,77 @@
-//! Finds replicas with wrong wall clocks by comparing them with each other.
+//! Finds replicas with wrong wall clocks by comparing them with each other, and gives those the time of the majority.
 //!
 //! Cluster time is no reference: it stops while all replicas are down, after which every clock would seem to be ahead.
 
 use std::time::Duration;
 
+use openraft::Instant as _;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::RwLock;
 use quilt_proto::ReplicaId;
+
+use crate::clock::millis;
+use crate::host;
+use crate::types::TypeConfig;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Clocks that differ by more than this raise an alarm.
 const APART_MS_MAX: u64 = 10_000;
+/// How precisely the clock of a peer is known. An answer that takes longer is not used, and a smaller error is not corrected.
+const PRECISION_MS: u64 = 2_000;
+
+/// Wall time: this host's clock, unless the clocks of a majority of the replicas are all ahead of it or all behind it.
+///
+/// What a peer has reported is carried forward by the monotonic clock. So a jump of this host's clock is corrected at once,
+/// even while no peer answers.
+pub(crate) struct WallTime {
+    origin: Instant,
+    /// For each peer, what its clock would have shown at `origin`, and its id. The earliest comes first.
+    peers: RwLock<Vec<(u64, u64)>>,
+}
+
+impl WallTime {
+    pub(crate) fn new() -> Self {
+        Self { origin: TypeConfig::now(), peers: RwLock::default() }
+    }
+
+    /// Notes the answer that has just arrived from a peer. `wall_ms` is 0 if the peer does not report its clock.
+    pub(crate) fn note_peer(&self, peer: u64, wall_ms: u64, asked_at: Instant) {
+        let now = TypeConfig::now();
+        if wall_ms == 0 || millis(now.saturating_duration_since(asked_at)) > PRECISION_MS {
+            return;
+        }
+
+        let at_origin_ms = wall_ms.saturating_sub(millis(now.saturating_duration_since(self.origin)));
+        let mut peers = self.peers.write();
+        peers.retain(|(_, known)| *known != peer);
+        peers.push((at_origin_ms, peer));
+        peers.sort_unstable();
+    }
+
+    /// Forgets the clocks of replicas that were removed.
+    pub(crate) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
+        self.peers.write().retain(|(_, peer)| is_member(*peer));
+    }
+
+    /// Milliseconds since the Unix epoch.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.correct_time(host::wall_ms(), millis(self.origin.elapsed()))
+    }
+
+    /// Returns the time when this host's clock shows `own_ms`, `elapsed_ms` after the origin.
+    fn correct_time(&self, own_ms: u64, elapsed_ms: u64) -> u64 {
+        let peers = self.peers.read();
+        let clocks = peers.len() + 1;
+        let majority = clocks / 2 + 1;
+        let Some(spare) = peers.len().checked_sub(majority) else { return own_ms };
+
+        let earliest_ms = peers[spare].0.saturating_add(elapsed_ms);
+        let latest_ms = peers[majority - 1].0.saturating_add(elapsed_ms);
+        let agreed_ms = own_ms.clamp(earliest_ms, latest_ms);
+        if agreed_ms.abs_diff(own_ms) > PRECISION_MS { agreed_ms } else { own_ms }
+    }
+}
 
 /// A replica's wall clock, and by how many milliseconds it is ahead of this replica's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,5 +160,40 @@ mod tests {
         assert_eq!(alarms(&clocks(&[0]), Duration::from_secs(10)), Vec::<String>::new());
         let found = alarms(&clocks(&[0]), Duration::from_millis(37_900));
         assert!(found[0].starts_with("the clock of replica 1 is 37 s behind cluster time"), "{found:?}");
+    }
+
+    #[test]
+    fn only_a_majority_corrects_the_time() {
+        for (own, peers, expected) in [
+            (900, vec![], 900),
+            (900, vec![500], 900),
+            (900, vec![500, 501], 501),
+            (100, vec![500, 501], 500),
+            (502, vec![500, 500], 502),
+            (500, vec![500, 900], 500),
+            (500, vec![100, 500], 500),
+            (500, vec![500, 900, 900], 500),
+            (900, vec![500, 500, 500, 900], 500),
+            (500, vec![100, 100, 500, 500], 500),
+        ] {
+            let time = WallTime::new();
+            *time.peers.write() = peers.iter().map(|secs| (secs - 60) * 1_000).zip(1..).collect();
+            assert_eq!(time.correct_time(own * 1_000, 60_000), expected * 1_000, "{own} s beside {peers:?}");
+        }
+    }
+
+    #[test]
+    fn each_member_counts_once() {
+        let time = WallTime::new();
+        let later_ms = host::wall_ms() + 86_400_000;
+        // The answer cannot be late.
+        let report = |peer| time.note_peer(peer, later_ms + 1_000, TypeConfig::now() + Duration::from_secs(600));
+        report(2);
+        report(2);
+        assert!(time.now_ms() < later_ms);
+        report(3);
+        assert!(time.now_ms() > later_ms);
+        time.retain_peers(|peer| peer == 2);
+        assert!(time.now_ms() < later_ms);
     }
 }

@@ -37,7 +37,7 @@ use crate::destination::Destination;
 use crate::disk::Disk;
 use crate::election::Lease;
 use crate::error::{AskError, OpenError, ProposeError, ReadError};
-use crate::host::{self, Handle, JoinHandle, Threads, watch};
+use crate::host::{Handle, JoinHandle, Threads, watch};
 use crate::hub::{EventStream, Hub};
 use crate::leadership::{LeaderId, Leadership};
 use crate::membership::Membership;
@@ -499,10 +499,10 @@ impl Replica {
         self.inner.clock.now_ms()
     }
 
-    /// This host's wall clock, for timestamps that people read.
+    /// Wall time, for timestamps and printed expiries: this host's clock, unless a majority of the replicas contradicts it.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
-        host::wall_ms()
+        self.inner.applied.wall_time.now_ms()
     }
 
     /// Registers a service that keeps its state in the leader's memory. Register it on every replica; requests go to

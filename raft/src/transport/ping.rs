@@ -50,7 +50,8 @@ impl Pinger {
             let peers = self.peers.all();
             // Only another attempt shows that a failure is over.
             peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
-            let replies = join_all(peers.iter().cloned().map(ping)).await;
+            self.applied.wall_time.retain_peers(|id| peers.iter().any(|peer| peer.id == id));
+            let replies = join_all(peers.iter().map(|connection| self.ping_and_note_clock(connection))).await;
             self.guard.check_reports().await;
             for (peer, reply) in peers.iter().zip(&replies) {
                 match reply {
@@ -84,6 +85,13 @@ impl Pinger {
         if let Some(to) = reach.successor().or_else(|| better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
             self.membership.give_way(to).await;
         }
+    }
+
+    async fn ping_and_note_clock(&self, connection: &Arc<Connection>) -> Option<PingReply> {
+        let asked_at = TypeConfig::now();
+        let reply = ping(Arc::clone(connection)).await?;
+        self.applied.wall_time.note_peer(connection.id, reply.wall_ms, asked_at);
+        Some(reply)
     }
 
     fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
