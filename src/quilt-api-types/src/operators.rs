@@ -58,7 +58,7 @@ pub struct TokenInfo {
     pub token_id: String,
     /// In seconds since the Unix epoch.
     pub created_at: u64,
-    /// In seconds since the Unix epoch, for people. What counts is `expires_at_cluster_ms`.
+    /// In seconds since the Unix epoch. The token ends then, or at `expires_at_cluster_ms` if that comes first.
     pub expires_at: u64,
     pub max_uses: u64,
     pub uses_left: u64,

@@ -22,19 +22,20 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-            let ttl_ms = in_range("ttl_secs", ttl_secs, 60, 86_400)?.unsigned_abs() * 1000;
+            let ttl_secs = in_range("ttl_secs", ttl_secs, 60, 86_400)?.unsigned_abs();
             let (bound, now_ms) = (tenant.bound, call.replica().cluster_time_ms());
-            let left_ms = bound.as_ref().map_or(ttl_ms, |bound| bound.expires_at_cluster_ms.saturating_sub(now_ms));
-            let ttl_ms = left_ms.clamp(1, ttl_ms);
+            let created_at = call.replica().wall_ms() / 1000;
+            let ttl_secs = bound.as_ref().map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, call.replica()));
+            let ttl_ms = (ttl_secs * 1000).max(1);
             let max_uses = in_range("max_uses", max_uses, 1, 1000)?.unsigned_abs();
             let key = internal(&entry.cluster.id, "jointokens", secret.digest().as_str())
                 .ok_or_else(|| refuse::internal("token key"))?;
             let mut compares = tenant.compares;
             compares.push(Compare::absent(&key));
-            let wall_ms = call.replica().wall_ms();
+            let expires_at = created_at + ttl_secs;
             let mut record = json!({
                 "token_id": token_id, "max_uses": max_uses, "uses_left": max_uses,
-                "expires_at_ms": now_ms + ttl_ms, "created_at": wall_ms / 1000,
+                "expires_at_ms": now_ms + ttl_ms, "expires_at": expires_at, "created_at": created_at,
             });
             if let Some(bound) = bound {
                 record["bound"] = json!(bound);
@@ -43,7 +44,7 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
                 token_id: token_id.clone(),
                 cluster_id: entry.cluster.id,
                 join_token: secret.plain().to_owned(),
-                expires_at: (wall_ms + ttl_ms) / 1000,
+                expires_at,
                 max_uses,
             };
             // The record expires together with the token.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{Roster, RosterError};
 use crate::access::authn::PresentedKeys;
-use crate::access::authn::bound::{Bound, GENERATIONS_MAX, key_guards};
+use crate::access::authn::bound::{Bound, GENERATIONS_MAX, key_guards, limit_expiry};
 use crate::access::authn::role::{KeyKind, KeyRecord};
 use crate::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use crate::access::authn::token::LOGIN_TOKENS;
@@ -139,6 +139,7 @@ impl Roster {
     fn find_login(&self, view: &View, key: &Key) -> Result<(LoginRecord, Vec<Compare>), RosterError> {
         let (login, revision) = typed_record::<LoginRecord>(view, key)?
             .filter(|(login, _)| !login.token.has_expired(self.replica.cluster_time_ms()))
+            .filter(|(login, _)| !login.token.is_overdue(self.now_secs()))
             .ok_or(RosterError::LoginToken)?;
         let mut guards = key_guards(login.token.bound.as_ref(), view)?.ok_or(RosterError::LoginToken)?;
         guards.push(Compare::at(key, revision));
@@ -160,8 +161,7 @@ impl Roster {
         }
         let (created_at, role) = (self.now_secs(), new.role.unwrap_or_default());
         let asked = new.ttl_secs.map(|secs| (self.replica.cluster_time_ms() + secs * 1000, created_at + secs));
-        let latest = bound.as_ref().map(|bound| (bound.expires_at_cluster_ms, bound.expires_at));
-        let (expires_at_cluster_ms, expires_at) = asked.into_iter().chain(latest).min().unzip();
+        let (expires_at_cluster_ms, expires_at) = limit_expiry(asked, bound.as_ref()).unzip();
         Ok(KeyRecord {
             kind: if role == AdminRole::Admin && expires_at.is_none() { KeyKind::Admin } else { KeyKind::LimitedAdmin },
             key_id: fresh_id(),

@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use quilt_proto::{KeyPrefix, Txn};
 use quilt_raft::Consistency;
 
 use super::*;
+use crate::access::authn::credential::admin_key_record;
 use crate::access::authn::secret::Digest;
+use crate::access::authn::{PresentedKeys, console_token};
 use crate::store::seal::RootKey;
+use crate::store::{put_record, read_oldest_first, tenant_range};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -138,4 +142,54 @@ async fn shared_names_are_stored() {
     assert_eq!((&shared.names, shared.url().as_deref()), (&first, Some("https://[fd00::1]:443")));
     roster.change_shared_names(&first, |shared| shared.names.clear()).await.expect("stored");
     assert!(roster.change_shared_names(&first, |_| ()).await.expect("unchanged").names.is_empty());
+}
+
+/// Moves the printed expiry of all records of a resource into the past, and leaves their cluster time as it is.
+async fn let_wall_time_pass(roster: &Roster, resource: &str) {
+    let prefix = KeyPrefix::resource("", "quilt.sh", resource).expect("valid");
+    for (key, stored) in read_oldest_first(&roster.replica.own_view(), &prefix).expect("readable") {
+        let mut record: serde_json::Value = serde_json::from_slice(&stored.value).expect("JSON");
+        record["expires_at"] = 1.into();
+        roster.replica.propose(Txn::new(vec![], vec![put_record(&key, &record)]), DEADLINE).await.expect("written");
+    }
+}
+
+#[tokio::test]
+async fn a_replica_token_ends_at_its_printed_expiry() {
+    let roster = roster().await;
+    let token = roster.create_token(600, 1, None).await.expect("created").secret.digest();
+    let_wall_time_pass(&roster, "replicatokens").await;
+
+    assert!(!Roster::knows_token(&roster.replica.own_view(), &token).expect("readable"));
+    let joined = roster.join(&token, &Digest::of("key"), "cp-2:7443", &founder()).await;
+    assert!(matches!(joined, Err(RosterError::Token)), "{joined:?}");
+}
+
+#[tokio::test]
+async fn credentials_of_operators_end_at_their_printed_expiry() {
+    let roster = roster().await;
+    let replica = &roster.replica;
+    let find =
+        |text: &str| PresentedKeys::of_text(text, 0).authenticate(&replica.own_view(), |_| true).expect("readable");
+    let key = tenant_range("credentials", "", Digest::of("qa_first").as_str()).expect("a key");
+    replica
+        .propose(Txn::new(vec![], vec![put_record(&key, &admin_key_record("k", 0))]), DEADLINE)
+        .await
+        .expect("written");
+
+    let login =
+        roster.create_login_token(&PresentedKeys::of_text("qa_first", 0), 600, None, None).await.expect("created");
+    let_wall_time_pass(&roster, "logintokens").await;
+    assert!(matches!(roster.log_in(&Digest::of(&login.token), "ada").await, Err(RosterError::LoginToken)));
+
+    let principal = find("qa_first").expect("valid").principal;
+    let parent = console_token::Parent::of("qa_first", &principal).expect("a key");
+    let (ops, token, _) = console_token::plan(replica, &replica.own_view(), &parent, &principal).expect("readable");
+    replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("written");
+    assert!(find(&token).is_some());
+    let_wall_time_pass(&roster, "consoletokens").await;
+    assert!(find(&token).is_none());
+
+    let_wall_time_pass(&roster, "credentials").await;
+    assert!(find("qa_first").is_none());
 }

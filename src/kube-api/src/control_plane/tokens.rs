@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Entry, JoinedBy, Roster, RosterError, Standing, key, next_id, put, stored};
-use crate::access::authn::bound::{Bound, key_guards};
+use crate::access::authn::bound::{Bound, has_passed, key_guards};
 use crate::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use crate::access::authn::token::REPLICA_TOKENS;
 use crate::store::commit::WritePlan;
@@ -46,7 +46,7 @@ impl Roster {
         let secret = Secret::generate(SecretKind::ReplicaToken);
         let key = token_key(&secret.digest())?;
         let created_at = self.now_secs();
-        let ttl_secs = bound.map_or(ttl_secs, |bound| bound.secs_left(self.replica.cluster_time_ms()).min(ttl_secs));
+        let ttl_secs = bound.map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, &self.replica));
         let ttl_ms = ttl_secs.saturating_mul(1000).max(1);
         let info = TokenInfo {
             token_id: fresh_id(),
@@ -78,7 +78,9 @@ impl Roster {
     /// # Errors
     /// See [`RosterError`].
     pub fn knows_token(view: &View, token: &Digest) -> Result<bool, RosterError> {
-        if view.get(&token_key(token)?)?.is_some() {
+        if let Some(record) = view.get(&token_key(token)?)?
+            && !has_passed(parse_token(&record.value)?.info.expires_at, view.wall_ms() / 1000)
+        {
             return Ok(true);
         }
         let used = |entry: &Entry| entry.joined_by.as_ref().is_some_and(|by| by.token == token.as_str());
@@ -128,7 +130,7 @@ impl Roster {
             let TokenRecord { mut info, bound } = parse_token(&record.value)?;
             let guards = key_guards(bound.as_ref(), view)?.ok_or(RosterError::Token)?;
             let left_ms = info.expires_at_cluster_ms.saturating_sub(self.replica.cluster_time_ms());
-            if info.uses_left == 0 || left_ms == 0 {
+            if info.uses_left == 0 || left_ms == 0 || has_passed(info.expires_at, since) {
                 return Err(RosterError::Token);
             }
             let listed = all.iter().filter(|(_, _, entry)| entry.standing != Standing::Removed);

@@ -183,7 +183,7 @@ impl Call<'_> {
             let refused = || unauthorized("the login was refused", "try again; the log of the replica has the reason");
             let external = self.api.options.external.as_ref().ok_or_else(refused)?;
             let parent = external.redeem(&self.api.store, &code).await.ok_or_else(refused)?;
-            let sender = parent.clone().authenticate(&self.api.replica.own_view(), 0)?.ok_or_else(refused)?;
+            let sender = parent.clone().authenticate(&self.api.replica.own_view(), 0, 0)?.ok_or_else(refused)?;
             return self.issue(&parent, &sender).await;
         }
         let (sender, _) = self.authenticate().await?;
@@ -207,7 +207,10 @@ impl Call<'_> {
         let permit = self.count(&identity, Class::Write).await?;
         let _seat = permit.begin().await?;
         let issued = commit(self.api, |view| {
-            let valid = parent.clone().authenticate(view, replica.cluster_time_ms())?.ok_or_else(unknown_key)?;
+            let valid = parent
+                .clone()
+                .authenticate(view, replica.cluster_time_ms(), replica.wall_ms() / 1000)?
+                .ok_or_else(unknown_key)?;
             let (ops, token, expires_at) = console_token::plan(replica, view, parent, &valid.principal)?;
             Ok(WritePlan::commit(valid.compares, ops, (token, expires_at)))
         });

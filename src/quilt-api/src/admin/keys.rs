@@ -1,7 +1,7 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
 
 use quilt_api_types::keys::{self, CreatedKey, KEY_TTL_SECS_MAX, NewKey};
-use quilt_kube_api::access::authn::bound::GENERATIONS_MAX;
+use quilt_kube_api::access::authn::bound::{GENERATIONS_MAX, limit_expiry};
 use quilt_kube_api::access::authn::credential::api_key_record;
 use quilt_kube_api::access::authn::role::{KeyKind, KeyRecord};
 use quilt_kube_api::access::authn::secret::{Secret, SecretKind, fresh_id};
@@ -153,8 +153,7 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
             compares.push(Compare::absent(&key));
             let bound = keys.bound(call, view)?;
             let asked = ttl_secs.map(|secs| (now_ms + secs * 1000, created_at + secs));
-            let latest = bound.as_ref().map(|bound| (bound.expires_at_cluster_ms, bound.expires_at));
-            let (expires_at_cluster_ms, expires_at) = asked.into_iter().chain(latest).min().unzip();
+            let (expires_at_cluster_ms, expires_at) = limit_expiry(asked, bound.as_ref()).unzip();
             let record = KeyRecord {
                 kind: if is_limited || bound.is_some() { KeyKind::Limited } else { KeyKind::Tenant },
                 key_id: key_id.clone(),

@@ -33,7 +33,7 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             let new = NewTenantToken {
                 tenant,
                 token_epoch: record.token_epoch,
-                ttl_secs: bound.map_or(ttl_secs, |bound| bound.secs_left(cluster_ms).min(ttl_secs)),
+                ttl_secs: bound.map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, replica)),
                 wall_ms,
                 cluster_ms,
                 keys: bound.map(|bound| bound.keys.as_slice()).unwrap_or_default(),

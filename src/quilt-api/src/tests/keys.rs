@@ -1,5 +1,6 @@
 //! Keys of a tenant with a role, a cluster or an expiry: how they are made, and what they open on both APIs.
 
+mod printed_expiry;
 mod short_lived;
 
 use axum::body::Body;

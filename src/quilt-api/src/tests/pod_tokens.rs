@@ -69,6 +69,8 @@ async fn agents_get_the_tokens_of_their_pods() {
     let found = keys.authenticate(&plane.view().await, |_| true).expect("readable").expect("valid");
     let view = plane.view().await;
     for (later_secs, is_valid) in [(3_500, true), (3_610, false)] {
+        let by_wall_time = keys.clone().at(0, plane.replica.wall_ms() / 1000 + later_secs);
+        assert_eq!(by_wall_time.authenticate(&view, |_| true).expect("read").is_some(), is_valid, "{later_secs} s");
         let later = keys.clone().at(plane.replica.cluster_time_ms() + later_secs * 1000, 0);
         assert_eq!(later.authenticate(&view, |_| true).expect("readable").is_some(), is_valid, "after {later_secs} s");
     }

@@ -66,7 +66,7 @@ async fn a_token_opens_the_clusters_of_its_tenant() {
     plane.operator("DELETE", "/api/admin/tenants/none/tokens", Value::Null).await.refused(404, "NOT_FOUND");
 }
 
-/// A token expires in cluster time, a few seconds after the time that it names. The answer has the end in wall time.
+/// A token expires in cluster time, even if wall time stands still. The answer has the end in wall time.
 #[tokio::test]
 async fn a_token_expires() {
     let plane = Plane::start().await;

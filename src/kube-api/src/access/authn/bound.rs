@@ -22,6 +22,19 @@ const URN: &str = "urn:quilt:bound:";
 /// Most short-lived keys that have created each other. Each request with the last one reads all of them.
 pub const GENERATIONS_MAX: usize = 8;
 
+/// Whether the printed expiry of a credential has passed at wall time `now_secs`. It is rounded down, so its own second
+/// still counts. That only refuses the credential: wall time may be wrong, so cluster time decides when it is deleted.
+pub(crate) const fn has_passed(expires_at: u64, now_secs: u64) -> bool {
+    expires_at < now_secs
+}
+
+/// Returns the expiry of a new key in cluster time and in Unix seconds: by each clock, the earlier of `asked` and `bound`.
+#[must_use]
+pub fn limit_expiry(asked: Option<(u64, u64)>, bound: Option<&Bound>) -> Option<(u64, u64)> {
+    let latest = bound.map(|bound| (bound.expires_at_cluster_ms, bound.expires_at));
+    asked.into_iter().chain(latest).reduce(|asked, latest| (asked.0.min(latest.0), asked.1.min(latest.1)))
+}
+
 /// The default has expired. It stands for a bound that cannot be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bound {
@@ -49,6 +62,13 @@ impl Bound {
     #[must_use]
     pub const fn secs_left(&self, now_ms: u64) -> u64 {
         self.expires_at_cluster_ms.saturating_sub(now_ms) / 1000
+    }
+
+    /// Shortens the lifetime of a new credential, so that it ends within this bound by both clocks.
+    #[must_use]
+    pub fn limit_ttl(&self, ttl_secs: u64, replica: &Replica) -> u64 {
+        let printed_secs = self.expires_at.saturating_sub(replica.wall_ms() / 1000);
+        ttl_secs.min(printed_secs).min(self.secs_left(replica.cluster_time_ms()))
     }
 
     pub(super) fn of_secret(secret: &Value) -> Option<Arc<Self>> {

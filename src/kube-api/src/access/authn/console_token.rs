@@ -64,10 +64,15 @@ impl Parent {
         }
     }
 
-    /// `now_ms` is cluster time.
-    pub(crate) fn authenticate(self, view: &View, now_ms: u64) -> Result<Option<Authenticated>, ReadError> {
+    /// `now_ms` is cluster time, `now_secs` wall time.
+    pub(crate) fn authenticate(
+        self,
+        view: &View,
+        now_ms: u64,
+        now_secs: u64,
+    ) -> Result<Option<Authenticated>, ReadError> {
         match self {
-            Self::Key { digest } => authenticate_key(view, &digest, now_ms),
+            Self::Key { digest } => authenticate_key(view, &digest, now_ms, now_secs),
             Self::TenantToken { tenant: id, extra, bound } => {
                 let Some(tenant) = active_tenant(view, &id)? else { return Ok(None) };
                 let guards = bound::guards(Some(&bound), view, tenant)?;
@@ -114,10 +119,16 @@ pub(crate) fn find(view: &View, key: &Key) -> Result<Option<(TokenRecord, Revisi
         .and_then(|stored| Some((serde_json::from_slice(&stored.value).ok()?, Revision::new(stored.mod_revision)))))
 }
 
-pub(super) fn authenticate(view: &View, key: &Key, now_ms: u64) -> Result<Option<Authenticated>, ReadError> {
+pub(super) fn authenticate(
+    view: &View,
+    key: &Key,
+    now_ms: u64,
+    now_secs: u64,
+) -> Result<Option<Authenticated>, ReadError> {
     let valid = find(view, key)?.filter(|(record, _)| now_ms < record.expires_at_cluster_ms);
+    let valid = valid.filter(|(record, _)| !bound::has_passed(record.expires_at, now_secs));
     let Some((record, revision)) = valid else { return Ok(None) };
-    Ok(record.parent.authenticate(view, now_ms)?.map(|mut found| {
+    Ok(record.parent.authenticate(view, now_ms, now_secs)?.map(|mut found| {
         found.compares.push(Compare::at(key, revision));
         found
     }))
@@ -155,7 +166,7 @@ pub(crate) fn plan(
     ops.truncate(DELETIONS_MAX);
 
     let now_ms = replica.cluster_time_ms();
-    let ttl_secs = bound.as_ref().map_or(TTL_SECS, |bound| bound.secs_left(now_ms).min(TTL_SECS));
+    let ttl_secs = bound.as_ref().map_or(TTL_SECS, |bound| bound.limit_ttl(TTL_SECS, replica));
     let (expires_at, ttl_ms) = (replica.wall_ms() / 1000 + ttl_secs, ttl_secs * 1000);
     let record = TokenRecord { parent: parent.clone(), expires_at, expires_at_cluster_ms: now_ms + ttl_ms };
     ops.push(put_expiring_record(&key, &json!(record), ttl_ms.max(1)));

@@ -64,6 +64,8 @@ pub struct Authenticated {
 #[derive(Clone, Debug, Default)]
 pub struct PresentedKeys {
     candidates: Vec<Candidate>,
+    /// The wall time that [`PresentedKeys::at`] has set. It counts unless it has passed.
+    at_secs: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -113,7 +115,7 @@ impl PresentedKeys {
 
     fn of<const N: usize>(keys: [Option<&str>; N], now_ms: u64, last: Option<Candidate>) -> Self {
         let keys = keys.into_iter().flatten().map(|key| Candidate::key(key, now_ms));
-        Self { candidates: keys.chain(last).collect() }
+        Self { candidates: keys.chain(last).collect(), at_secs: 0 }
     }
 
     /// Adds the certificate of the connection, unless the request has another credential: if that one is invalid, the
@@ -138,6 +140,7 @@ impl PresentedKeys {
     /// The same credentials at a later time, when they may have expired. `now_ms` is cluster time, `now_secs` wall time.
     #[must_use]
     pub fn at(mut self, now_ms: u64, now_secs: u64) -> Self {
+        self.at_secs = now_secs;
         for candidate in &mut self.candidates {
             match candidate {
                 Candidate::Key(key) => key.now_ms = now_ms,
@@ -199,11 +202,12 @@ impl PresentedKeys {
         view: &View,
         accept: impl Fn(&Principal) -> bool,
     ) -> Result<Option<Authenticated>, ReadError> {
+        let now_secs = self.at_secs.max(view.wall_ms() / 1000);
         for candidate in &self.candidates {
             let authenticated = match candidate {
-                Candidate::Key(key) => key.authenticate(view)?,
-                Candidate::Token(token) => token.authenticate(view)?,
-                Candidate::ServiceAccount(token) => token.authenticate(view)?,
+                Candidate::Key(key) => key.authenticate(view, now_secs)?,
+                Candidate::Token(token) => token.authenticate(view, now_secs)?,
+                Candidate::ServiceAccount(token) => token.authenticate(view, now_secs)?,
                 Candidate::Certificate(certificate) => certificate.authenticate(view)?,
                 Candidate::Bootstrap(token) => token.authenticate(view)?,
             };
@@ -252,19 +256,27 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl PresentedKey {
-    fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
+    fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         match &self.console {
-            Some(key) => console_token::authenticate(view, key, self.now_ms),
-            None => authenticate_key(view, self.digest.as_str(), self.now_ms),
+            Some(key) => console_token::authenticate(view, key, self.now_ms, now_secs),
+            None => authenticate_key(view, self.digest.as_str(), self.now_ms, now_secs),
         }
     }
 }
 
-/// The API key or admin key with this digest. `now_ms` is cluster time.
-pub(super) fn authenticate_key(view: &View, digest: &str, now_ms: u64) -> Result<Option<Authenticated>, ReadError> {
+/// The API key or admin key with this digest. `now_ms` is cluster time, `now_secs` wall time.
+pub(super) fn authenticate_key(
+    view: &View,
+    digest: &str,
+    now_ms: u64,
+    now_secs: u64,
+) -> Result<Option<Authenticated>, ReadError> {
     let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
     let Some(record) = view.get_cached(&key)? else { return Ok(None) };
     let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
+    if stored.is_overdue(now_secs) {
+        return Ok(None);
+    }
     let Some(principal) = stored.principal(digest, now_ms) else { return Ok(None) };
     let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
     let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {

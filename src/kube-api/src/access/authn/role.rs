@@ -67,7 +67,7 @@ pub struct KeyRecord {
     /// Unix seconds, like `expires_at`.
     pub created_at: u64,
     pub expires_at: Option<u64>,
-    /// Cluster time, which decides.
+    /// The same in cluster time. The key is refused after either, and deleted only after this one.
     pub expires_at_cluster_ms: Option<u64>,
     /// That of the credential that has created it. The key expires no later.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -104,6 +104,11 @@ impl KeyRecord {
     #[must_use]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.expires_at_cluster_ms.is_some_and(|end| end <= now_ms)
+    }
+
+    /// Whether the printed expiry has passed at wall time `now_secs`.
+    pub(crate) fn is_overdue(&self, now_secs: u64) -> bool {
+        self.expires_at.is_some_and(|end| super::bound::has_passed(end, now_secs))
     }
 
     /// Whether the credential that has created the key was revoked. The keys of a disabled tenant may become valid again.

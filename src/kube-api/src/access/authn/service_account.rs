@@ -24,7 +24,7 @@ use crate::store::cache::Cache;
 use crate::store::directory::{self, Entry};
 use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOUNTS};
 
-/// A token is accepted for this much longer, since a replica only estimates cluster time.
+/// A token is accepted for this much longer in cluster time, which a replica only estimates.
 const LEEWAY_MS: u64 = 5_000;
 
 /// Tokens whose signature was valid, by their text: a client sends the same one with each request. Everything that can
@@ -121,21 +121,28 @@ impl ServiceAccountToken {
     }
 
     /// Checks the token for the API.
-    pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
+    pub(super) fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         let accepted = self.parsed.accepted.lock().clone();
         if let Some(accepted) =
-            accepted.filter(|accepted| !self.is_expired(accepted.bound.as_deref()) && accepted.holds(view))
+            accepted.filter(|accepted| !self.is_expired(accepted.bound.as_deref(), now_secs) && accepted.holds(view))
         {
             return Ok(Some(accepted.authenticated.clone()));
         }
-        let Some(reviewed) = self.review(view, &api_audiences(&issuer(self.cluster())))? else { return Ok(None) };
+        let Some(reviewed) = self.review_at(view, &api_audiences(&issuer(self.cluster())), now_secs)? else {
+            return Ok(None);
+        };
         let cluster = directory::find(view, self.cluster())?;
         let accepted = cluster.and_then(|cluster| Accepted::new(&reviewed, cluster));
         *self.parsed.accepted.lock() = accepted.map(Arc::new);
         Ok(Some(reviewed.authenticated))
     }
 
-    fn is_expired(&self, bound: Option<&Bound>) -> bool {
+    fn is_expired(&self, bound: Option<&Bound>, now_secs: u64) -> bool {
+        let printed = [self.parsed.claims.expires_at, bound.map(|bound| bound.expires_at)];
+        if printed.into_iter().flatten().any(|end| bound::has_passed(end, now_secs)) {
+            return true;
+        }
+
         let ends = [self.parsed.claims.expires_at_ms, bound.map(|bound| bound.expires_at_cluster_ms)];
         ends.into_iter().flatten().any(|end| self.now_ms >= end.saturating_add(LEEWAY_MS))
     }
@@ -145,19 +152,23 @@ impl ServiceAccountToken {
     /// # Errors
     /// When `view` cannot be read.
     pub(crate) fn review(&self, view: &View, audiences: &[String]) -> Result<Option<ReviewedToken>, ReadError> {
-        match self.check(view, audiences) {
+        self.review_at(view, audiences, view.wall_ms() / 1000)
+    }
+
+    fn review_at(&self, view: &View, audiences: &[String], now_secs: u64) -> Result<Option<ReviewedToken>, ReadError> {
+        match self.check(view, audiences, now_secs) {
             // The cluster was deleted, and its keys with it.
             Err(ReadError::Dropped) => Ok(None),
             checked => checked,
         }
     }
 
-    fn check(&self, view: &View, audiences: &[String]) -> Result<Option<ReviewedToken>, ReadError> {
+    fn check(&self, view: &View, audiences: &[String], now_secs: u64) -> Result<Option<ReviewedToken>, ReadError> {
         let Claims { cluster, binding, .. } = &self.parsed.claims;
         let Some(key) = Issuer::service_accounts(cluster).verifying_key(view, self.parsed.token.key_id())? else {
             return Ok(None);
         };
-        if self.is_expired(None) || !self.is_signed_by(&key.public_key) {
+        if self.is_expired(None, now_secs) || !self.is_signed_by(&key.public_key) {
             return Ok(None);
         }
         let own = match &self.parsed.claims.audiences {
@@ -178,7 +189,8 @@ impl ServiceAccountToken {
             }
             _ => (self.bound_object(view)?, self.parsed.claims.bound.clone().map(Arc::new)),
         };
-        let guards = bound::guards(bound.as_deref(), view, tenant)?.filter(|_| !self.is_expired(bound.as_deref()));
+        let guards =
+            bound::guards(bound.as_deref(), view, tenant)?.filter(|_| !self.is_expired(bound.as_deref(), now_secs));
         let (Some(account), Some(object), Some(guards)) = (account, object, guards) else { return Ok(None) };
         let compares = [key.unchanged, account].into_iter().chain(object).chain(guards).collect();
         let principal = Principal::User(Box::new(self.identity(bound.clone())));

@@ -67,6 +67,8 @@ pub(crate) struct Claims {
     pub binding: Binding,
     /// In cluster time; `None` for a token that does not expire.
     pub expires_at_ms: Option<u64>,
+    /// The claim `exp`, in Unix seconds.
+    pub expires_at: Option<u64>,
     /// That of the short-lived credential that has requested it. A token in a Secret has it in the Secret.
     pub bound: Option<Bound>,
 }
@@ -101,7 +103,17 @@ impl Claims {
         if let Ok(Expiring { iss, aud, jti, binding }) = Expiring::deserialize(claims) {
             // Only a token in a Secret can be without an expiry.
             let expires_at_ms = Some(expires_at_cluster_ms?);
-            return Some(Self { cluster, issuer: iss, audiences: Some(aud), id: jti, binding, expires_at_ms, bound });
+            let expires_at = claims["exp"].as_u64();
+            return Some(Self {
+                cluster,
+                issuer: iss,
+                audiences: Some(aud),
+                id: jti,
+                binding,
+                expires_at_ms,
+                expires_at,
+                bound,
+            });
         }
         let Stored { iss, jti, namespace, secret, name, uid } = Stored::deserialize(claims).ok()?;
         let binding = Binding {
@@ -118,6 +130,7 @@ impl Claims {
             id: jti,
             binding,
             expires_at_ms: None,
+            expires_at: None,
             bound,
         })
     }

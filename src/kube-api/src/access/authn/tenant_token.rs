@@ -11,7 +11,7 @@ use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::bound::{Bound, key_guards};
+use super::bound::{Bound, has_passed, key_guards};
 use super::credential::{Authenticated, Principal, active_tenant};
 use super::issuer::{Signer, TENANT_TOKENS};
 use super::jwt::{SigningError, UnverifiedToken};
@@ -22,7 +22,7 @@ use crate::access::identity::CREDENTIAL_ID;
 const AUDIENCE: &str = "quilt";
 /// Longest validity.
 pub const TTL_SECS_MAX: u64 = 86_400;
-/// A token is accepted for this much longer, since a replica only estimates cluster time.
+/// A token is accepted for this much longer in cluster time, which a replica only estimates.
 const LEEWAY_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -115,12 +115,13 @@ impl PresentedToken {
         self.verified.get().filter(|(verified_by, _)| verified_by == public_key).map(|(_, claims)| claims)
     }
 
-    pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
+    pub(super) fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         let Some(key) = TENANT_TOKENS.verifying_key(view, self.token.key_id())? else { return Ok(None) };
         let Some(claims) = self.claims(&key.public_key) else { return Ok(None) };
         let is_valid = claims.iss == key.issuer
             && claims.aud == AUDIENCE
             && claims.exp.saturating_sub(claims.iat) <= TTL_SECS_MAX
+            && !has_passed(claims.exp, now_secs)
             && self.now_ms < claims.expires_at_cluster_ms.saturating_add(LEEWAY_MS);
         if !is_valid {
             return Ok(None);

@@ -53,6 +53,9 @@ pub fn internal(cluster: &str, resource: &str, name: &str) -> Option<Key> {
     Key::new(cluster, INTERNAL_GROUP, resource, "", name).ok()
 }
 
+/// Releases up to 0.4.0 have not stored the printed expiry of a join token. None of theirs was valid for longer than this.
+const EARLIER_JOIN_TTL_SECS_MAX: u64 = 86_400;
+
 const JOIN_TOKENS: &str = "jointokens";
 /// Resource of the tokens by which replicas join.
 pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
@@ -78,7 +81,7 @@ pub fn presented(headers: &HeaderMap, header: &str) -> Option<Digest> {
     (!text.is_empty()).then(|| Digest::of(text))
 }
 
-/// The join token with `digest` in `cluster`, if it is valid at cluster time `now_ms`.
+/// The join token with `digest` in `cluster`, if it is valid at cluster time `now_ms` and by its printed expiry.
 ///
 /// # Errors
 /// When `view` cannot be read.
@@ -91,6 +94,12 @@ pub fn join_token(view: &View, cluster: &str, digest: &Digest, now_ms: u64) -> R
     if uses_left == 0 || expires_at_ms <= now_ms {
         return Ok(None);
     }
+
+    let latest = record["created_at"].as_u64().map(|created_at| created_at + EARLIER_JOIN_TTL_SECS_MAX);
+    if record["expires_at"].as_u64().or(latest).is_some_and(|end| bound::has_passed(end, view.wall_ms() / 1000)) {
+        return Ok(None);
+    }
+
     let guards = match record.get("bound") {
         Some(bound) => {
             let (Ok(bound), Some(tenant)) = (Bound::deserialize(bound), active_tenant_of(view, cluster)?) else {

@@ -65,7 +65,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             Some(reference) => bind(view, cluster, &account, reference)?,
             None => Binding::to_account(&account),
         };
-        let left = bound.map_or(TTL_SECS_MAX, |bound| bound.secs_left(request.api.replica.cluster_time_ms()));
+        let left = bound.map_or(TTL_SECS_MAX, |bound| bound.limit_ttl(TTL_SECS_MAX, &request.api.replica));
         let ttl_secs = asked.unsigned_abs().min(TTL_SECS_MAX).min(left);
         let issuer = TokenIssuer::new(&request.api.store, view, cluster)?.within(bound);
         let token = issuer.issue(&audiences, ttl_secs, binding)?;
