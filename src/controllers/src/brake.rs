@@ -96,7 +96,7 @@ struct BrakeState {
     reported: HashMap<String, Pace>,
 }
 
-/// What the leader remembers of the nodes of one cluster. A new one waits for a node timeout before it taints a silent one.
+/// What the leader remembers of the nodes of one cluster. A new one counts them again.
 #[derive(Debug, Default)]
 pub struct Brake(Mutex<BrakeState>);
 
@@ -130,15 +130,19 @@ impl BrakeState {
         for (name, count) in counts {
             let pace = Pace::of(count.nodes, count.lost, nodes > 0 && lost == nodes);
             let zone = self.zones.entry(name.clone()).or_default();
+            zone.resumed_ms = zone.resumed_ms.max(view.heartbeats.stopped_until_ms(view.cluster.id(), &name));
             if pace != zone.pace {
                 log(view, &name, count, pace);
             }
-            if zone.pace.interval_ms().is_none() {
+            if zone.pace.interval_ms().is_none() || pace.interval_ms().is_none() {
                 zone.resumed_ms = now_ms;
             }
             zone.expected = Pace::of(count.nodes, count.suspect, nodes > 0 && suspect == nodes);
             (zone.count, zone.pace) = (count, pace);
         }
+
+        let stops = self.zones.iter().map(|(name, zone)| (name.clone(), zone.resumed_ms));
+        view.heartbeats.note_stops(view.cluster.id(), stops.collect());
     }
 }
 
@@ -160,8 +164,8 @@ fn explain(Count { nodes, lost, .. }: Count, pace: Pace) -> Option<String> {
     }
 }
 
-/// How much longer a node has to be silent before that is held against it. A new leader has not heard from any node,
-/// and after an outage one node is back before the others.
+/// How much longer a node has to be silent before that is held against it. After an outage,
+/// one node is back before the others.
 fn doubt_ms(view: &View<'_>, node: &Object, ready: Ready, now_ms: u64) -> u64 {
     let timeout_ms = view.settings.node_timeout_secs * 1000;
     if ready != Ready::Unknown {
@@ -216,7 +220,7 @@ impl Brake {
     }
 
     /// When a Pod has to leave a node that has had the taint `since` then, if it tolerates that for `seconds`. Only time
-    /// in which this leader has served counts.
+    /// in which a leader has served counts.
     pub(crate) fn due(
         &self,
         view: &View<'_>,

@@ -4,22 +4,26 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 /// Most periods that either type remembers.
 const PERIODS_MAX: usize = 64;
 
-/// When this leader could have received heartbeats. That is only while it runs and a majority confirms it.
-#[derive(Debug)]
+/// When a leader could have received heartbeats. That is only while it runs and a majority confirms it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Uptime {
     /// Nothing before this counts.
-    since_ms: u64,
+    pub(crate) since_ms: u64,
     /// Nor anything after this, until the next confirmation.
     until_ms: u64,
+    /// The last confirmation.
+    confirmed_ms: u64,
     gaps: VecDeque<Range<u64>>,
 }
 
 impl Uptime {
     pub(crate) const fn new(now_ms: u64) -> Self {
-        Self { since_ms: now_ms, until_ms: now_ms, gaps: VecDeque::new() }
+        Self { since_ms: now_ms, until_ms: now_ms, confirmed_ms: now_ms, gaps: VecDeque::new() }
     }
 
     /// The leader serves now, and is taken to do so for `valid_ms`.
@@ -29,10 +33,18 @@ impl Uptime {
         }
         if self.gaps.len() > PERIODS_MAX
             && let Some(oldest) = self.gaps.pop_front()
+            && let Some(next) = self.gaps.front_mut()
         {
-            self.since_ms = oldest.end;
+            // The oldest gap moves up to the next one. That keeps their sum, and makes no time up to now count for more.
+            next.start -= oldest.end - oldest.start;
         }
+        self.confirmed_ms = self.confirmed_ms.max(now_ms);
         self.until_ms = self.until_ms.max(now_ms.saturating_add(valid_ms));
+    }
+
+    /// The leadership has ended, at an unknown time after its last confirmation.
+    pub(crate) const fn end(&mut self) {
+        self.until_ms = self.confirmed_ms;
     }
 
     /// For how long it has served between two times.
@@ -44,7 +56,7 @@ impl Uptime {
 }
 
 /// The periods between two heartbeats of any nodes of one cluster.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Silences {
     heard_ms: u64,
     /// Each is longer than all later ones, so the last one of any length is here.
@@ -72,11 +84,15 @@ impl Silences {
     ///
     /// Such a silence may be shorter than the timeout if it began together with that of the node. Otherwise it may not:
     /// it could be the usual time between the heartbeats of the only other node.
-    pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64) -> u64 {
+    pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64, now_ms: u64) -> u64 {
         let counts = |period: &&Range<u64>| {
             let began_together = period.start <= alive_ms + timeout_ms / 2;
             period.end - period.start >= if began_together { timeout_ms / 2 } else { timeout_ms }
         };
+        // After an outage of the control plane, the first heartbeat may still be to come.
+        if now_ms >= self.heard_ms + timeout_ms {
+            return now_ms;
+        }
         self.periods.iter().rev().find(counts).map_or(alive_ms, |period| period.end.max(alive_ms))
     }
 }
@@ -96,7 +112,7 @@ mod tests {
         for now in (600..).step_by(100).take(2 * PERIODS_MAX) {
             uptime.confirm(now, 20);
         }
-        assert_eq!(uptime.served_ms(0, u64::MAX), 20 * (PERIODS_MAX as u64 + 1), "what is forgotten does not count");
+        assert_eq!(uptime.served_ms(0, u64::MAX), 50 + 20 * 2 * PERIODS_MAX as u64, "however many gaps there are");
     }
 
     #[test]
@@ -104,7 +120,7 @@ mod tests {
         let own_since = |heartbeats: &[u64]| {
             let mut silences = Silences::new(0);
             heartbeats.iter().for_each(|at| silences.hear(*at));
-            silences.own_since_ms(0, 40)
+            silences.own_since_ms(0, 40, silences.heard_ms)
         };
         assert_eq!(own_since(&[10, 20, 30, 40, 50]), 0);
         assert_eq!(own_since(&[5, 38, 48]), 38, "an outage that ended just before the timeout");

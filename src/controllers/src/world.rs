@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quilt_objects::admission::review::Reviews;
+use quilt_proto::leader_service::{decode, encode};
 use quilt_proto::{Key, KeyPrefix, Record, Revision, Txn, compare, op};
 use quilt_values::canonical;
 use quilt_values::timestamp::Timestamp;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
+use crate::heartbeats::copy::CopyRequest;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::reconcile::Controller;
@@ -215,11 +217,25 @@ impl World {
             now: self.now,
             cluster_ms: self.cluster_ms,
             revision: self.revision,
+            heartbeats: Heartbeats::default(),
             ..Self::new()
         };
         world.heartbeats.gained(self.cluster_ms);
         world.restart();
         world
+    }
+
+    /// Continues with a copy of the heartbeats of the last leader, and with an index that is loaded after that.
+    pub(crate) fn succeed(&mut self, leader: &Self) {
+        let copy = leader.heartbeats.make_copy(CopyRequest::default(), leader.cluster_ms).expect("leads");
+        self.heartbeats.lost();
+        self.heartbeats.take_copy(decode(&encode(&copy)).expect("a copy"));
+        self.heartbeats.gained(self.cluster_ms);
+
+        for node in self.cluster.resource("", "nodes", "") {
+            let change = Change { key: node.key.clone(), before: None, after: Some(Arc::clone(node)) };
+            self.heartbeats.observe("c", &change, || self.cluster_ms);
+        }
     }
 
     /// Makes the writes of a transaction, whatever its compares say.
@@ -308,6 +324,7 @@ impl World {
                 self.heartbeats.beat("c", node, self.cluster_ms, self.now.0).expect("leads");
             }
         }
+        self.heartbeats.confirm(self.cluster_ms, 0);
     }
 
     /// Lets time pass in which the leader does not run.

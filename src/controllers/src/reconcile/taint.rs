@@ -1,8 +1,8 @@
 //! Evicts Pods from nodes with taints of effect `NoExecute`, each after the time for which it tolerates them.
 //!
 //! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both are in the objects,
-//! so a new leader waits no longer than the old one. Only for the taints of a node that is not ready it starts again:
-//! the node may have tried to report while there was no leader.
+//! so a new leader waits no longer than the old one. For the taints of a node that is not ready, time without a leader
+//! does not count: the node may have tried to report then.
 
 use quilt_values::disruption::Disruption;
 use quilt_values::timestamp::Timestamp;

@@ -31,6 +31,7 @@ use quilt_objects::admission::review::Reviewer;
 
 use crate::adapters::MetricReader;
 use crate::heartbeats::Heartbeats;
+use crate::heartbeats::copy::CopyRequest;
 use crate::reconcile::Controller;
 use index::Index;
 use runner::Shared;
@@ -40,6 +41,12 @@ const RUN_DEADLINE: Duration = Duration::from_secs(3);
 /// How often the leader asks whether it still has a majority, and for how long an answer holds.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRMED_FOR_MS: u64 = 2_000;
+/// How often a follower updates its copy of the table of heartbeats.
+const COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait for a copy is short at first, since the leader may have died. It doubles after each failure, since the link may
+/// be slow.
+const COPY_DEADLINE_MIN: Duration = Duration::from_secs(2);
+const COPY_DEADLINE_MAX: Duration = Duration::from_secs(120);
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
 type Reviewers = Arc<dyn Fn(&str, &str) -> FoundReviewer + Send + Sync>;
@@ -84,6 +91,11 @@ impl Controllers {
         let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
         controllers.replica.serve_requests(move |request: UsageRequest| {
             ready(heartbeats.usage(&request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
+        });
+        let heartbeats = Arc::clone(&controllers.heartbeats);
+        let clock = controllers.replica.clone();
+        controllers.replica.serve_requests(move |request: CopyRequest| {
+            ready(heartbeats.make_copy(request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
         });
         let runners = Arc::clone(&controllers.runners);
         controllers.replica.serve_requests(move |request: EventsRequest| ready(take_events(&runners, &request)));
@@ -166,6 +178,7 @@ impl Controllers {
         tokio::select! {
             () = self.runners.keep_running(&self.replica, new, stopped) => {}
             () = self.replica.while_leading(shutdown, |leader| self.lead(leader)) => {}
+            () = self.keep_copying() => {}
         }
     }
 
@@ -189,6 +202,26 @@ impl Controllers {
         tokio::join!(self.runners.lead(leader), self.keep_confirmed());
     }
 
+    /// Keeps a copy of the leader's table of heartbeats while this replica follows.
+    async fn keep_copying(&self) {
+        let mut request = CopyRequest::default();
+        let mut deadline = COPY_DEADLINE_MIN;
+        loop {
+            tokio::time::sleep(COPY_INTERVAL).await;
+            if !self.heartbeats.needs_copy() {
+                continue;
+            }
+
+            let answer = self.replica.request_leader(&request, deadline).await;
+            deadline = if answer.is_ok() { COPY_DEADLINE_MIN } else { COPY_DEADLINE_MAX.min(deadline * 2) };
+            match answer {
+                Ok(copy) => request = self.heartbeats.take_copy(copy),
+                // A leader of release 0.4.0 does not have the service.
+                Err(error) => tracing::debug!(%error, "cannot copy the heartbeats of nodes"),
+            }
+        }
+    }
+
     /// Lets time count against silent nodes as long as this process runs and a majority answers it.
     async fn keep_confirmed(&self) {
         loop {
@@ -200,7 +233,7 @@ impl Controllers {
     }
 }
 
-/// Clears the table of heartbeats when the leadership is lost.
+/// Tells the table of heartbeats when the leadership is lost.
 struct LeadershipGuard<'a>(&'a Heartbeats);
 
 impl Drop for LeadershipGuard<'_> {

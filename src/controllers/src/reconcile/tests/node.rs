@@ -121,9 +121,9 @@ fn a_cordon_is_not_a_heartbeat() {
     assert_eq!(world.get(&node).expect("present")["status"]["conditions"], Value::Null);
 }
 
-/// A new leader has received no heartbeats yet, so every node has its full timeout from the election on.
+/// A leader that has just started knows no heartbeats, so every node has its full timeout from the election on.
 #[test]
-fn an_election_starts_the_timeouts_again() {
+fn a_leader_without_a_copy_starts_the_timeouts_again() {
     let mut world = World::new();
     let nodes = [register(&mut world, "live"), register(&mut world, "silent")];
     for node in &nodes {
@@ -131,9 +131,7 @@ fn an_election_starts_the_timeouts_again() {
     }
     let ready = |world: &World| nodes.each_ref().map(|node| state(world, node).0);
     world.pass(39, &["live"]);
-    world.heartbeats.lost();
-    world.heartbeats.gained(world.cluster_ms);
-    world.restart();
+    world = world.listed();
     world.pass(39, &["live"]);
     assert_eq!(ready(&world), ["True", "True"]);
     world.pass(1, &["live"]);

@@ -153,12 +153,70 @@ fn downtime_counts_against_no_node() {
         }
         world.settle();
         assert_eq!(condition_of_node(&world, &World::key("", "nodes", "", "n1")), "True");
-        // A new leader does not know how much of the toleration was used.
+        // A leader that has just started does not know how much of the toleration was used.
         pass(&mut world, if is_replaced { 99 } else { 79 }, &names[1..]);
         assert_eq!(evicted(&world, &names), 0);
         pass(&mut world, 1, &names[1..]);
         assert_eq!(evicted(&world, &names), 1);
     }
+}
+
+/// Elects a follower that has a copy of the heartbeats.
+fn hand_over(world: &mut World) {
+    let mut next = world.listed();
+    next.settings = world.settings;
+    next.succeed(world);
+    *world = next;
+}
+
+/// The leader loses its lease, and gets it back.
+fn renew_lease(world: &mut World) {
+    world.heartbeats.lost();
+    world.heartbeats.gained(world.cluster_ms);
+    world.restart();
+}
+
+/// The Pod leaves after 40 s and 60 s of service, however often that is interrupted.
+#[test]
+fn breaks_in_leadership_restart_no_clock() {
+    for resume in [hand_over, renew_lease] {
+        for period in [1, 7, 48] {
+            let (mut world, names) = cluster(3, 60);
+            let evicted_after = (1..300).find(|second| {
+                if second % period == 0 {
+                    world.suspend(3);
+                    resume(&mut world);
+                }
+                pass(&mut world, 1, &names[1..]);
+                evicted(&world, &names) > 0
+            });
+            assert_eq!(evicted_after, Some(100), "a break every {period} s");
+        }
+    }
+}
+
+/// When evictions are allowed again, the other nodes get a whole timeout, whoever leads.
+#[test]
+fn an_election_does_not_shorten_the_time_to_return() {
+    let (mut world, names) = cluster(5, 0);
+    pass(&mut world, 200, &names[3..]);
+    pass(&mut world, 10, &names[1..]);
+    hand_over(&mut world);
+    pass(&mut world, 29, &names[1..]);
+    assert_eq!(evicted(&world, &names), 0);
+    pass(&mut world, 3, &names[1..]);
+    assert_eq!(evicted(&world, &names), 1);
+}
+
+/// The node may have come back during the outage, and is heard only some seconds after it.
+#[test]
+fn the_end_of_a_toleration_waits_for_the_first_heartbeats_after_an_outage() {
+    let (mut world, names) = cluster(3, 60);
+    pass(&mut world, 99, &names[1..]);
+    world.suspend(600);
+    hand_over(&mut world);
+    pass(&mut world, 9, &[]);
+    assert_eq!(evicted(&world, &names), 0);
 }
 
 /// An evicted Pod of a kubelet stays `Terminating`. A deleted Pod of an agent is removed, even during an outage.

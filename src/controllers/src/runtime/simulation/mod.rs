@@ -152,6 +152,10 @@ impl<'a> Simulation<'a> {
 
     fn replace_leader(&mut self) {
         let former = std::mem::replace(&mut self.leader, Leader::new(&self.state, self.log.len()));
+        // Now and then the new leader has just started, and has no copy.
+        if self.counts.leaders % 4 != 3 {
+            self.leader.cache.succeed(&former.cache);
+        }
         self.late.extend(former.into_proposals());
         self.counts.leaders += 1;
     }
