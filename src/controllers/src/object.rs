@@ -140,6 +140,11 @@ impl Object {
         self.deletion.is_none() && self.pod().is_some_and(|pod| pod.phase < Phase::Succeeded)
     }
 
+    /// Whether it is a Pod that has succeeded or failed, and is not being deleted.
+    pub(crate) fn is_finished_pod(&self) -> bool {
+        self.deletion.is_none() && self.pod().is_some_and(|pod| pod.phase >= Phase::Succeeded)
+    }
+
     /// Whether it is a Pod that uses this claim of its namespace.
     #[must_use]
     pub fn uses_claim(&self, name: &str) -> bool {

@@ -15,7 +15,7 @@ use quilt_values::well_known;
 
 use crate::definition;
 use crate::object::{Facts, Labels, Object, Owner, Phase};
-use crate::reconcile::{Controller, aggregation, job, load_balancer, taint};
+use crate::reconcile::{Controller, aggregation, finished_pods, job, load_balancer, taint};
 use crate::view::{Change, Cluster};
 
 /// A controller, and the key it is to reconcile.
@@ -119,6 +119,9 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
         owning_controllers(cluster, object, into);
     }
     if let Some(after) = &change.after {
+        if after.is_finished_pod() && !change.before.as_deref().is_some_and(Object::is_finished_pod) {
+            into.extend(finished_pods::key(cluster).map(|key| (Controller::Termination, key)));
+        }
         let finalizing = after.deletion.is_some() && !after.finalizers.is_empty();
         if finalizing || (change.before.is_none() && !after.owners.is_empty()) || owners_changed(change) {
             into.insert((Controller::Garbage, change.key.clone()));

@@ -29,6 +29,7 @@ use crate::label_index::LabelIndex;
 use crate::object::{Object, Owner};
 use crate::plan::WRITES_MAX;
 use crate::reconcile::addresses::Range;
+use crate::reconcile::finished_pods;
 use crate::scaling::ScalingHistory;
 use crate::tally::{self, Tallies};
 
@@ -49,6 +50,7 @@ pub struct Cluster {
     by_label: LabelIndex,
     /// Definitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
+    finished_pods: usize,
     pub(crate) tallies: Tallies,
 }
 
@@ -115,7 +117,7 @@ impl Cluster {
             None => self.index(&handle, &object),
         }
         let change = Change { key, before, after: Some(object) };
-        self.tallies.note(self, &change);
+        self.count_change(&change);
         change
     }
 
@@ -125,8 +127,18 @@ impl Cluster {
             self.unindex(handle, before);
         }
         let change = Change { key: key.clone(), before: before.map(|(_, object)| object), after: None };
-        self.tallies.note(self, &change);
+        self.count_change(&change);
         change
+    }
+
+    fn count_change(&mut self, change: &Change) {
+        self.finished_pods += usize::from(change.after.as_deref().is_some_and(Object::is_finished_pod));
+        self.finished_pods -= usize::from(change.before.as_deref().is_some_and(Object::is_finished_pod));
+        self.tallies.note(self, change);
+    }
+
+    pub(crate) const fn count_finished_pods(&self) -> usize {
+        self.finished_pods
     }
 
     fn index(&mut self, handle: &Arc<Key>, object: &Object) {
@@ -413,6 +425,8 @@ pub struct Settings {
     pub pod_security_floor: Option<Level>,
     /// For how long the data of a deleted claim is kept.
     pub history_window_secs: u64,
+    /// How many finished Pods are kept; `None` until every replica deletes the others.
+    pub finished_pods_max: Option<usize>,
 }
 
 impl Default for Settings {
@@ -429,6 +443,7 @@ impl Default for Settings {
             upstream_objects: true,
             pod_security_floor: Some(Level::Privileged),
             history_window_secs: 3_600,
+            finished_pods_max: Some(finished_pods::KEPT_MAX),
         }
     }
 }

@@ -92,10 +92,12 @@ pub enum Feature {
     AddOns,
     /// Swept clusters are forgotten. Earlier releases do not know the command.
     ForgottenClusters,
+    /// The oldest finished Pods are deleted. Leaders of earlier releases would keep them.
+    FinishedPods,
 }
 
 impl Feature {
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -129,6 +131,7 @@ impl Feature {
         Self::ServiceRanges,
         Self::AddOns,
         Self::ForgottenClusters,
+        Self::FinishedPods,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -163,7 +166,7 @@ impl Feature {
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
             Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges | Self::AddOns => 3,
-            Self::ForgottenClusters => 4,
+            Self::ForgottenClusters | Self::FinishedPods => 4,
         }
     }
 

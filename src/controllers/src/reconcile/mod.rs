@@ -14,6 +14,7 @@ pub mod deployment;
 pub mod disruption;
 pub mod endpoints;
 pub mod ephemeral;
+pub(crate) mod finished_pods;
 mod folded;
 pub mod garbage;
 pub mod job;
@@ -61,7 +62,7 @@ pub enum Controller {
     /// Status of `PodDisruptionBudgets`.
     Budget,
     Node,
-    /// Removes Pods whose node will not report their end.
+    /// Removes Pods whose node will not report their end, and finished Pods beyond a limit.
     Termination,
     /// Garbage collection by owner references.
     Garbage,
@@ -211,6 +212,7 @@ impl Controller {
             Self::Addresses => addresses::reconcile(view, key, context),
             Self::Budget => budget::reconcile(view, key, context),
             Self::Node => node::reconcile(view, key, context),
+            Self::Termination if key.parts().namespace.is_empty() => finished_pods::reconcile(view, context),
             Self::Termination => termination::reconcile(view, key, context),
             Self::NamespaceDefaults => namespace_defaults::reconcile(view, key, context),
             Self::Garbage => garbage::reconcile(view, key, context),

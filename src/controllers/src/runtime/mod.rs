@@ -50,6 +50,7 @@ const COPY_DEADLINE_MAX: Duration = Duration::from_secs(120);
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
 type Reviewers = Arc<dyn Fn(&str, &str) -> FoundReviewer + Send + Sync>;
+type FinishedPodsShare = Arc<dyn Fn(&str) -> Option<usize> + Send + Sync>;
 type RootCa = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 
 /// The controllers of one replica. Cheap to clone; [`Controllers::run`] does the work.
@@ -62,6 +63,7 @@ pub struct Controllers {
     metric_reader: Option<MetricReader>,
     reviewers: Reviewers,
     root_ca: RootCa,
+    finished_pods_share: FinishedPodsShare,
     history_window: Option<Duration>,
     /// They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<Box<PendingEvent>>>,
@@ -80,6 +82,7 @@ impl Controllers {
             metric_reader: None,
             reviewers: Arc::new(|_, _| Ok(None)),
             root_ca: Arc::new(|| None),
+            finished_pods_share: Arc::new(|_| None),
             history_window: None,
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
@@ -118,6 +121,12 @@ impl Controllers {
     #[must_use]
     pub fn keeping_data_for(self, history_window: Duration) -> Self {
         Self { history_window: Some(history_window), ..self }
+    }
+
+    /// Keeps no more finished Pods in a cluster than `share` returns for it.
+    #[must_use]
+    pub fn limiting_finished_pods(self, share: impl Fn(&str) -> Option<usize> + Send + Sync + 'static) -> Self {
+        Self { finished_pods_share: Arc::new(share), ..self }
     }
 
     /// Runs no other controllers than these.
@@ -192,6 +201,7 @@ impl Controllers {
             metric_reader: self.metric_reader.clone(),
             reviewers: Arc::clone(&self.reviewers),
             root_ca: Arc::clone(&self.root_ca),
+            finished_pods_share: Arc::clone(&self.finished_pods_share),
         })
     }
 

@@ -70,6 +70,7 @@ pub(super) struct Shared {
     pub(super) metric_reader: Option<MetricReader>,
     pub(super) reviewers: super::Reviewers,
     pub(super) root_ca: super::RootCa,
+    pub(super) finished_pods_share: super::FinishedPodsShare,
     pub(super) history_window: Option<Duration>,
 }
 
@@ -247,6 +248,17 @@ impl<'a> Runner<'a> {
         }
     }
 
+    /// Returns the settings with what follows from the tenant's current usage, if the controller needs that.
+    fn complete_settings(&self, controller: Controller) -> Settings {
+        let mut settings = self.settings;
+        if controller == Controller::Termination
+            && let Some(share) = (self.shared.finished_pods_share)(self.cache.cluster.id())
+        {
+            settings.finished_pods_max = settings.finished_pods_max.map(|max| max.min(share));
+        }
+        settings
+    }
+
     /// Applies one change to the cache and queues the work that it makes.
     fn take(&mut self, event: &Event) {
         let Some(noted) = self.cache.take(event, self.shared, &mut self.inbox.cache_size) else { return };
@@ -314,7 +326,7 @@ impl<'a> Runner<'a> {
         let view = View {
             cluster: &self.cache.cluster,
             source,
-            settings: self.settings,
+            settings: self.complete_settings(work.0),
             heartbeats,
             brake: &self.memory.brake,
             scaling: &self.memory.scaling,
@@ -559,6 +571,7 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
+        finished_pods_max: defaults.finished_pods_max.filter(|_| replica.is_active(Feature::FinishedPods)),
     }
 }
 

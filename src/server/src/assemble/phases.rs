@@ -217,8 +217,10 @@ fn start_controllers(
     history_window: Duration,
 ) {
     let (writer, ca) = (Arc::clone(&api.writer), api.options.serving_ca.clone());
+    let budgets = Arc::clone(&api.budgets);
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
         .keeping_data_for(history_window)
+        .limiting_finished_pods(move |cluster| budgets.finished_pods_share(cluster))
         .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
     let (reader, runtime) = (Arc::clone(api), Handle::current());

@@ -24,6 +24,8 @@ pub struct PodFacts {
     /// `status.nominatedNodeName`: the node where Pods were evicted for it.
     pub nominated: Option<Box<str>>,
     pub phase: Phase,
+    /// It has failed because its node has evicted it.
+    pub evicted: bool,
     /// Since when condition Ready is True.
     pub ready_since: Option<Timestamp>,
     /// `status.podIP`.
@@ -162,6 +164,7 @@ impl Facts for PodFacts {
             node: spec.node_name.as_deref().unwrap_or_default().into(),
             nominated: status.nominated_node_name.filter(|node| !node.is_empty()),
             phase,
+            evicted: phase == Phase::Failed && status.reason.as_deref() == Some("Evicted"),
             ready_since: true_since("Ready").map(Option::unwrap_or_default),
             ip: status.pod_ip.unwrap_or_default().into(),
             bound: true_since("PodScheduled").flatten(),
@@ -333,6 +336,7 @@ struct RawStatus<'a> {
     #[serde(borrow)]
     allocated_resources: Option<&'a RawValue>,
     phase: Option<String>,
+    reason: Option<String>,
     #[serde(rename = "podIP")]
     pod_ip: Option<String>,
     start_time: Option<String>,

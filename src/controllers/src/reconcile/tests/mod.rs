@@ -11,6 +11,7 @@ mod daemonset;
 mod definition;
 mod deployment;
 mod drain;
+mod finished_pods;
 mod garbage;
 mod job;
 mod job_history;

@@ -75,6 +75,25 @@ impl Budgets {
         self.ledger.lock().clusters.get(cluster).map_or(0, |account| account.used.bytes())
     }
 
+    /// How many finished Pods a cluster may keep, so that those of its tenant take half of the budget at most. That is what
+    /// the Pods of the other clusters leave of this half, but at least an equal part. `None` if no budget limits it.
+    pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
+        let ledger = self.ledger.lock();
+        // During the count, the tenant's budget may not have been read yet.
+        if !ledger.is_enforced || !*self.is_counted.borrow() {
+            return None;
+        }
+
+        let own = ledger.clusters.get(cluster)?;
+        let (tenant, account) = ledger.tenants.get_key_value(own.tenant.as_ref()?)?;
+        let budget = account.policy.budget_of(tenant);
+        let half = [Limit::Pods, Limit::Objects].into_iter().filter_map(|limit| limit.allowed(&budget)).min()? / 2;
+
+        let left = half - (account.used.pods - own.used.pods);
+        let equal_part = half / account.used.clusters.max(1);
+        usize::try_from(left.max(equal_part)).ok()
+    }
+
     fn admit_at(
         &self,
         txn: &Txn,

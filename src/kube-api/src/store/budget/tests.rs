@@ -288,3 +288,25 @@ fn what_runs_keeps_running_and_can_be_deleted() {
     }
     assert_eq!(model.usage().pods, 0);
 }
+
+#[test]
+fn the_clusters_of_a_tenant_share_half_of_its_budget_for_finished_pods() {
+    for (budget, pods_in_a, expected) in [
+        (json!({"pods": 40}), 0, [Some(20), Some(20)]),
+        (json!({"pods": 40}), 3, [Some(20), Some(17)]),
+        (json!({"pods": 40}), 30, [Some(20), Some(10)]),
+        (json!({"objects": 20}), 0, [Some(10), Some(10)]),
+        (json!({"pods": -1, "objects": -1}), 30, [None, None]),
+    ] {
+        let mut model = Model::new(&budget);
+        model.apply(&put_record(&own_key("clusters", "second"), &json!({"tenant_id": "acme"})));
+        for number in 0..pods_in_a {
+            model.apply(&put_record(&key("", "pods", &format!("p{number}")), &object(1)));
+        }
+        assert_eq!(
+            ["a", "second"].map(|id| model.budgets.finished_pods_share(id)),
+            expected,
+            "{budget}, {pods_in_a} Pods"
+        );
+    }
+}

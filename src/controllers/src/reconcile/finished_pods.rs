@@ -1,0 +1,45 @@
+//! Deletes the finished Pods of a cluster beyond a limit, as upstream's Pod garbage collector does: evicted Pods first,
+//! and then the oldest.
+
+use quilt_proto::Key;
+
+use crate::deletion::delete_pod;
+use crate::plan::Plan;
+use crate::reconcile::termination::is_kept_by_workload;
+use crate::view::{Cluster, LoadError, ReconcileContext, View};
+
+/// The default of upstream's `--terminated-pod-gc-threshold`.
+pub(crate) const KEPT_MAX: usize = 12_500;
+/// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.
+const CHECK_EVERY_SECS: u64 = 20;
+
+/// The key under which this work is queued. No Pod has it, since it has no namespace.
+pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
+    cluster.key("", "pods", "", "finished")
+}
+
+pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let Some(kept_max) = view.settings.finished_pods_max else { return Ok(plan) };
+    let count = view.cluster.count_finished_pods();
+    if count > 0 {
+        plan.requeue(context.now.plus_secs(CHECK_EVERY_SECS));
+    }
+    if count <= kept_max {
+        return Ok(plan);
+    }
+
+    // A Workload would run a deleted Pod again.
+    let pods = view.cluster.resource("", "pods", "");
+    let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
+    finished.sort_by_cached_key(|pod| (!pod.pod().is_some_and(|facts| facts.evicted), pod.created, pod.revision));
+    finished.truncate(finished.len().saturating_sub(kept_max));
+
+    for pod in finished {
+        if plan.is_full() {
+            break;
+        }
+        delete_pod(&mut plan, view, pod, context.now)?;
+    }
+    Ok(plan)
+}
