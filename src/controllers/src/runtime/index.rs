@@ -160,6 +160,9 @@ impl Cache {
             (parts.group, parts.resource, parts.namespace) == ("coordination.k8s.io", "leases", "kube-node-lease");
         if is_lease && event.record.is_some() {
             self.take_heartbeat(parts.name, shared);
+        } else if is_lease && self.cluster.node(parts.name).is_none() {
+            // The kubelet may have renewed it after its Node was deleted.
+            shared.heartbeats.forget(self.cluster.id(), parts.name);
         }
         if is_ignored(key) {
             return None;

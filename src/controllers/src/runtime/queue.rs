@@ -25,6 +25,8 @@ const RESTING: usize = 1_000;
 const PACE: Duration = Duration::from_secs(1);
 /// Keys whose last such write is remembered, before those that are no longer needed are removed.
 const PACED: usize = 1_000;
+/// Writes that are remembered, before those that the view shows are removed.
+const WRITTEN: usize = 1_000;
 /// Room for work that an empty queue keeps.
 const KEPT_CAPACITY: usize = 1_000;
 
@@ -83,6 +85,10 @@ impl Queue {
     /// The next work that may be done on a view at `reached`. To be followed by [`Queue::done`], [`Queue::wrote`] or
     /// [`Queue::failed`].
     pub(super) fn pop(&mut self, now: Instant, reached: Revision) -> Option<Work> {
+        // Work that has deleted its object may never be queued again.
+        if self.written.len() >= WRITTEN {
+            self.written.retain(|_, written| *written > reached);
+        }
         while let Some(entry) = self.later.first_entry() {
             if entry.key().0 > now {
                 break;
@@ -319,5 +325,16 @@ mod tests {
         queue.push_at(work("a"), now + RETRY_MAX);
         queue.push_at(work("a"), now + RETRY_MIN);
         assert_eq!(queue.next_due(), Some(now + RETRY_MIN));
+    }
+
+    #[test]
+    fn work_that_never_returns_is_forgotten() {
+        let mut queue = Queue::default();
+        for number in 0..3 * WRITTEN as u64 {
+            queue.push(work(&format!("n{number}")));
+            let taken = queue.pop(Instant::now(), Revision::new(number)).expect("ready");
+            queue.wrote(&taken, Revision::new(number + 1));
+        }
+        assert!(queue.written.len() <= WRITTEN, "{}", queue.written.len());
     }
 }

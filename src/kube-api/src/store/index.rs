@@ -19,7 +19,7 @@ use crate::store::visit;
 
 /// Changes that are read at a time.
 const CHANGES: usize = 4096;
-/// Indexes that have not been used for this long are deleted when another one is created.
+/// Indexes that have not been used for this long are deleted when another one is created, as are those of dropped clusters.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// What one index knows of the records of a cluster.
@@ -80,7 +80,7 @@ impl<I: Index> Indexes<I> {
     /// Reads the index of `cluster`. Also returns the view that it matches: `view`, or a newer one if the index is
     /// already ahead of it.
     pub fn read<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<(View, T), ReadError> {
-        let index = self.of(cluster);
+        let index = self.of(view, cluster);
         let mut index = index.lock();
         index.last_used = Instant::now();
         let view = index.reach(view, cluster)?;
@@ -94,18 +94,19 @@ impl<I: Index> Indexes<I> {
 
     /// As [`Indexes::newest`], for an index that computes some of its parts only when they are read.
     pub fn update<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&mut I) -> T) -> Result<T, ReadError> {
-        let index = self.of(cluster);
+        let index = self.of(view, cluster);
         let mut index = index.lock();
         index.last_used = Instant::now();
         index.catch_up(view, cluster)?;
         Ok(read(&mut index.index))
     }
 
-    fn of(&self, cluster: &str) -> Arc<Mutex<Followed<I>>> {
+    fn of(&self, view: &View, cluster: &str) -> Arc<Mutex<Followed<I>>> {
         let mut clusters = self.clusters.lock();
         if let Some(index) = clusters.get(cluster) {
             return Arc::clone(index);
         }
+        clusters.retain(|id, _| view.check_readable(id) != Err(ReadError::Dropped));
         clusters.retain(|_, index| index.try_lock().is_none_or(|index| index.last_used.elapsed() < KEPT_FOR));
         let index = Followed { reached: None, last_used: Instant::now(), index: I::default() };
         let index = Arc::new(Mutex::new(index));
@@ -223,7 +224,7 @@ mod tests {
             assert_eq!(at.revision(), view.revision());
             let (later, pods) = bound.read(&before, &cluster, |pods| pods.on(&node)).expect("read");
             assert_eq!(later.revision(), view.revision(), "an index does not go back");
-            let index = bound.of(&cluster);
+            let index = bound.of(&replica.own_view(), &cluster);
             let followed = everything(&index.lock());
             assert_eq!(followed.get(&node).cloned().unwrap_or_default(), pods);
             index.lock().start_over(&view, &cluster).expect("read");
@@ -259,5 +260,17 @@ mod tests {
         assert!(bound.is_built(&cluster));
         let (_, pods) = bound.read(&view, &cluster, |pods| pods.on("n")).expect("read");
         assert_eq!((pods.len(), crate::store::parsed_objects::take()), (30, 0));
+    }
+
+    #[tokio::test]
+    async fn the_index_of_a_dropped_cluster_gives_way_to_the_next() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let indexes = Indexes::<crate::store::subnets::Subnets>::default();
+        let build = |cluster| indexes.newest(&replica.own_view(), cluster, |_| ()).expect("readable");
+        build("gone");
+        build("kept");
+        replica.admin().drop_cluster(quilt_proto::ClusterId("gone".into())).await.expect("dropped");
+        build("next");
+        assert_eq!(["gone", "kept"].map(|cluster| indexes.is_built(cluster)), [false, true]);
     }
 }

@@ -66,6 +66,7 @@ impl Finisher {
             self.listed = Some(view.revision());
             let mut known = std::mem::take(&mut self.idle);
             self.idle = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
+            self.errors.retain(|id, _| self.clusters.iter().any(|cluster| cluster.id == *id));
         }
         let mut has_proposed = false;
         for cluster in &self.clusters {
