@@ -9,26 +9,20 @@ use std::sync::Arc;
 use quilt_kube_api::RootKey;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::StoredObject;
-use quilt_kube_api::store::cache::Cache;
 use quilt_kube_api::store::index::Indexes;
 use quilt_kube_api::store::pods_by_node::{PodsByNode, PodsVersion};
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 
-use super::NODES_MAX;
 use super::assignments::{Assignments, read_fingerprint};
+use super::node_cache::NodeCache;
 use crate::call::Call;
 use crate::reply::is_known;
 use crate::view::node::is_pod_agent;
 
 /// The last list of each node, by the key of its Node.
-pub(crate) struct KnownLists(Cache<Key, Arc<Known>>);
-
-impl Default for KnownLists {
-    fn default() -> Self {
-        Self(Cache::of_entries(NODES_MAX))
-    }
-}
+#[derive(Default)]
+pub(crate) struct KnownLists(NodeCache<Key, Arc<Known>>);
 
 #[derive(Clone)]
 struct Known {

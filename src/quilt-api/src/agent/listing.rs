@@ -7,7 +7,6 @@ use std::sync::Arc;
 use quilt_api_types::agents::{ObjectRevision, ObjectRevisions, PlacedPod};
 use quilt_kube_api::access::authn::issuer::Issuer;
 use quilt_kube_api::http::problem::Problem;
-use quilt_kube_api::store::cache::Cache;
 use quilt_kube_api::store::index::Indexes;
 use quilt_kube_api::store::pods_by_node::{OnNode, PodsByNode, PodsVersion};
 use quilt_kube_api::store::{self, StoredObject};
@@ -15,9 +14,9 @@ use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_values::references::{Referred, references};
 
-use super::NODES_MAX;
 use super::assignments::{is_orphan, rank, sole_workload};
 use super::materials::key_of;
+use super::node_cache::NodeCache;
 use crate::call::Call;
 use crate::reply::Tag;
 
@@ -146,16 +145,11 @@ impl Listing {
 }
 
 /// Listings by the key of their Node.
+#[derive(Default)]
 pub(crate) struct Listings {
-    built: Cache<Key, Arc<Listing>>,
+    built: NodeCache<Key, Arc<Listing>>,
     /// What each agent has got last from this replica, and so what the next delta builds on.
-    pub(super) sent: Cache<Key, Arc<Listing>>,
-}
-
-impl Default for Listings {
-    fn default() -> Self {
-        Self { built: Cache::of_entries(NODES_MAX), sent: Cache::of_entries(NODES_MAX) }
-    }
+    pub(super) sent: NodeCache<Key, Arc<Listing>>,
 }
 
 impl Listings {

@@ -15,6 +15,7 @@ pub(crate) mod known_lists;
 pub(crate) mod listing;
 mod materials;
 pub(crate) mod network;
+mod node_cache;
 pub(crate) mod objects;
 pub(crate) mod peers;
 pub(crate) mod placements;

@@ -4,13 +4,11 @@
 //! body is the same as that of an earlier heartbeat that has changed nothing, and the records are as they were then,
 //! this one changes nothing either, and its token is still valid.
 
-use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
-use parking_lot::Mutex;
 use quilt_api_types::agents::NodeReport;
 use quilt_api_types::field;
 use quilt_kube_api::access::authn::secret::Digest;
@@ -19,7 +17,7 @@ use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
 use serde_json::{Map, Value};
 
-use crate::agent::NODES_MAX;
+use crate::agent::node_cache::NodeCache;
 use crate::agent::usage::METRICS;
 use crate::call::Agent;
 
@@ -52,7 +50,7 @@ impl Unchanged {
 #[derive(Debug, Default)]
 pub(crate) struct UnchangedHeartbeats {
     /// By the digest of the node token.
-    nodes: Mutex<HashMap<Digest, Arc<Unchanged>>>,
+    nodes: NodeCache<Digest, Arc<Unchanged>>,
     hasher: RandomState,
 }
 
@@ -77,7 +75,7 @@ impl UnchangedHeartbeats {
 
     fn of(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> Option<Arc<Unchanged>> {
         let digest = token::presented(headers, NODE_TOKEN_HEADER)?;
-        let known = self.nodes.lock().get(&digest).cloned()?;
+        let known = self.nodes.get(&digest)?;
         (known.cluster == cluster && known.node_id == node_id).then_some(known)
     }
 
@@ -106,11 +104,7 @@ impl UnchangedHeartbeats {
                 (agent.entry.key.clone(), agent.entry.revision),
             ],
         };
-        let mut nodes = self.nodes.lock();
-        if nodes.len() >= NODES_MAX {
-            nodes.clear();
-        }
-        nodes.insert(digest, Arc::new(unchanged));
+        self.nodes.insert(digest, Arc::new(unchanged));
         Ok(())
     }
 
