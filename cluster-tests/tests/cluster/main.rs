@@ -53,6 +53,7 @@ mod shim;
 mod stored_data;
 mod support;
 mod tenant_commands;
+mod time;
 mod undelete;
 mod undo;
 mod upgrade;

@@ -102,7 +102,7 @@ const SUITES: &[Suite] = &[
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
             membership::* monitoring::* one_address::* recovery::* restart::* restore::* setup::* shared_names::* \
-            stored_data::* support::*",
+            stored_data::* support::* time::*",
         )],
         paths: "proto/* raft/* storage/* src/cli/* src/host/* src/server/src/* src/quiltd/src/* \
             src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
