@@ -1,7 +1,7 @@
 //! Service-account tokens for the volumes of a pod. They are requested when the pod starts, and replaced long before they
 //! expire, or when the control plane signs with another key.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quilt_api_types::agents::PodToken;
 use tokio::sync::watch;
@@ -15,6 +15,7 @@ use crate::supervisor::observation::{Observation, Progress};
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// An earlier release of the control plane issues no tokens. After its upgrade it does.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the tokens in `assignment` valid as long as the pod runs.
 pub(crate) async fn run(
@@ -64,8 +65,19 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
                 continue;
             }
         };
-        // The sender lives as long as this task, so only a new key ends the wait early.
-        let _due = tokio::time::timeout(wait, changes.wait_for(|now| now.token_key() != key.as_deref())).await;
+        tokio::select! {
+            () = tokio::time::sleep(wait) => {}
+            () = sleep_by_wall_clock(SystemTime::now(), wait) => {}
+            // The sender lives as long as this task, so only a new key ends this wait.
+            _changed = changes.wait_for(|now| now.token_key() != key.as_deref()) => {}
+        }
+    }
+}
+
+/// Tokens also expire by wall time. Timers notice neither that the host was suspended nor that its clock was set forward.
+async fn sleep_by_wall_clock(since: SystemTime, wait: Duration) {
+    while since.elapsed().unwrap_or_default() < wait {
+        tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
     }
 }
 
