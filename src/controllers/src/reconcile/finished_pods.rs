@@ -4,6 +4,7 @@
 use quilt_proto::Key;
 
 use crate::deletion::delete_pod;
+use crate::object::Object;
 use crate::plan::Plan;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{Cluster, LoadError, ReconcileContext, View};
@@ -16,6 +17,11 @@ const CHECK_EVERY_SECS: u64 = 20;
 /// The key under which this work is queued. No Pod has it, since it has no namespace.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "pods", "", "finished")
+}
+
+/// The back-off of a Job follows from its failed Pods. Without the newest ones it would use up its retries at once.
+fn goes_first(pod: &Object) -> bool {
+    pod.pod().is_some_and(|facts| facts.evicted) && pod.controller().is_none_or(|owner| owner.kind != "Job")
 }
 
 pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
@@ -32,7 +38,7 @@ pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<P
     // A Workload would run a deleted Pod again.
     let pods = view.cluster.resource("", "pods", "");
     let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
-    finished.sort_by_cached_key(|pod| (!pod.pod().is_some_and(|facts| facts.evicted), pod.created, pod.revision));
+    finished.sort_by_cached_key(|pod| (!goes_first(pod), pod.created, pod.revision));
     finished.truncate(finished.len().saturating_sub(kept_max));
 
     for pod in finished {
