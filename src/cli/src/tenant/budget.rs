@@ -20,7 +20,7 @@ pub(super) enum BudgetVerb {
         /// Name or ID of the tenant.
         tenant: String,
     },
-    /// Change limits of a tenant. A limit below its usage deletes nothing.
+    /// Change limits of a tenant. A lower limit deletes only finished Pods.
     #[command(
         after_help = "Examples:\n  quiltd tenant budget set acme --bytes 2GiB --pods 5000\n  quiltd tenant budget set default --objects unlimited"
     )]
