@@ -146,7 +146,7 @@ const LAYERS: &[(&str, &str)] = &[
         "heartbeat sync admission shutdown report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \
          objects supervisor runtime network gateway assignment events csi session devices gpus options logs references pod host \
          mounts shared_file storage_path \
-         certificate finished client replicas identity clock error",
+         certificate finished client replicas progress identity clock error",
     ),
     (
         "src/host/src/",

@@ -1,6 +1,6 @@
 //! [`ControlPlane`]: an HTTP client that fails over between replicas.
 //!
-//! If a replica is dead, slow or has no leader (connection error, timeout, 5xx or 429), the request is sent to the next
+//! If a replica is dead, silent or has no leader (connection error, timeout, 5xx or 429), the request is sent to the next
 //! one. So every request must be idempotent. Reads, heartbeats and reports are; a registration has an
 //! `Idempotency-Key`. The next request starts with the replica that responded last.
 
@@ -9,21 +9,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quilt_api_types::request_body;
 use quilt_api_types::service::ErrorBody;
-use reqwest::{Client, Method, StatusCode, Url, header};
+use reqwest::{Client, Method, Response, StatusCode, Url, header};
 use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use thiserror::Error;
-use tracing::debug;
+use tracing::{debug, info, warn};
 
 use crate::error::AgentError;
 use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause, tls_config};
 
-/// Longer than the 10 s for which a replica without a leader holds a write, so that its error response arrives.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request may make no progress. That is longer than the 10 s for which a replica without a leader holds a write,
+/// so that its error response arrives.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// Buffers hide how much of a request has arrived, so its body gets the time that it takes at this rate.
+const UPLOAD_BYTES_PER_SEC: u64 = 8 << 10;
+/// A larger response counts as a download. Smaller ones, as to heartbeats, must not prolong a request that hangs.
+const SMALL_RESPONSE_BYTES: usize = 8 << 10;
 const CA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough for the network of a large cluster. It limits the memory that a broken server can cost.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -38,7 +43,8 @@ pub(crate) struct ApiRequest {
     method: Method,
     path: String,
     headers: Vec<(&'static str, String)>,
-    body: Option<Value>,
+    /// JSON.
+    body: Option<Bytes>,
     /// How long the replica may hold it.
     wait: Duration,
     /// Replicas of 0.3.0 do not have its route, so 404 makes the client try the next one.
@@ -58,7 +64,7 @@ impl ApiRequest {
     }
 
     pub(crate) fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
-        Self { method: Method::POST, body: Some(request_body(body)), ..Self::get(path) }
+        Self { method: Method::POST, body: Some(request_body(body).to_string().into()), ..Self::get(path) }
     }
 
     pub(crate) fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
@@ -133,7 +139,7 @@ impl ControlPlane {
     ) -> Result<Self, AgentError> {
         let given: Vec<String> = servers.iter().map(|url| url.as_str().trim_end_matches('/').to_owned()).collect();
         let http = http_client(authority, &given)?;
-        let replicas = Replicas::new(given, http, Discovery::On(Some(learned)), PROBE_TIMEOUT);
+        let replicas = Replicas::new(given, http, Discovery::On(Some(learned)), PROBE_TIMEOUT).with_measured_timeouts();
         Ok(Self { replicas, interruptions: Arc::default(), trusted: Arc::new(Mutex::new(authority.to_vec())) })
     }
 
@@ -148,8 +154,9 @@ impl ControlPlane {
         let trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         let config = tls_config(&trusted, self.replicas.given()).map_err(|error| error.to_string())?;
         let builder = Client::builder().use_preconfigured_tls(config).http1_only().no_proxy();
-        let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(REQUEST_TIMEOUT);
-        builder.build().map_err(|error| error.to_string())
+        let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(PAUSE_MAX);
+        // By default the kernel would end an upload that waits 30 s for its turn at the replica.
+        builder.tcp_user_timeout(None).build().map_err(|error| error.to_string())
     }
 
     /// How often a replica has not responded. Each time, the control plane may have been restored from a backup.
@@ -161,7 +168,7 @@ impl ControlPlane {
     pub(crate) async fn authority(&self, http: &Client) -> Option<String> {
         for replica in self.replicas.by_preference(&[]) {
             let url = format!("{}/api/admin/ca", replica.url);
-            let Ok(response) = http.get(url).timeout(CA_TIMEOUT).send().await else { continue };
+            let Ok(response) = http.get(url).timeout(replica.scale_timeout(CA_TIMEOUT)).send().await else { continue };
             let is_short = response.content_length().is_some_and(|bytes| bytes <= CA_BYTES_MAX);
             if response.status().is_success()
                 && is_short
@@ -226,30 +233,40 @@ impl ControlPlane {
         Failure { may_have_applied, reason }
     }
 
+    /// Sends a request, and waits for the headers of its response.
+    async fn begin_request(&self, replica: &Replica, request: &ApiRequest) -> Result<Response, Failure> {
+        let url = format!("{}{}", replica.url, request.path);
+        let mut builder = self.replicas.http().request(request.method.clone(), url);
+        for (name, value) in &request.headers {
+            builder = builder.header(*name, value);
+        }
+        let mut pause = PAUSE_MAX + request.wait;
+        if let Some(body) = &request.body {
+            builder = builder.header(header::CONTENT_TYPE, "application/json").body(body.clone());
+            pause += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
+        }
+
+        let sent = replica.downloads.limit_pause(pause, builder.send()).await;
+        let sent = sent.map_err(|stalled| self.no_response(replica, stalled.to_string(), true))?;
+        sent.map_err(|error| self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder()))
+    }
+
     async fn send_to<T: DeserializeOwned + Default>(
         &self,
         replica: &Replica,
         request: &ApiRequest,
     ) -> Result<ApiResponse<T>, Failure> {
-        let url = format!("{}{}", replica.url, request.path);
-        let mut builder =
-            self.replicas.http().request(request.method.clone(), url).timeout(REQUEST_TIMEOUT + request.wait);
-        for (name, value) in &request.headers {
-            builder = builder.header(*name, value);
-        }
-        if let Some(body) = &request.body {
-            builder = builder.json(body);
-        }
-        let mut response = builder.send().await.map_err(|error| {
-            self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder())
-        })?;
+        let response = self.begin_request(replica, request).await?;
+        log_if_failed(replica, &response);
+
         let status = response.status();
+        let request_id = read_request_id(&response).unwrap_or("unknown").to_owned();
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            replica.mark_failed(&format!("HTTP status {status}"));
+            replica.mark_failed(&format!("HTTP status {status}, request id {request_id}"));
         }
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            let first = response.chunk().await.ok().flatten().unwrap_or_default();
-            let why = serde_json::from_slice(&first)
+            let bytes = receive_body(replica, response).await.unwrap_or_default();
+            let why = serde_json::from_slice(&bytes)
                 .map(|body: ErrorBody| format!(": {:.300}", body.error))
                 .unwrap_or_default();
             // 503 guarantees that the request has no effect. Other 5xx do not.
@@ -258,17 +275,14 @@ impl ControlPlane {
                 reason: format!("HTTP status {status}{why}"),
             });
         }
-        let failure = |reason: String| Failure { may_have_applied: true, reason };
+        let failure = |reason: String| {
+            warn!(replica = %replica.url, request_id, reason, "cannot read a response");
+            Failure { may_have_applied: true, reason }
+        };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
         let restart = header(quilt_api_types::restart::HEADER);
-        let mut bytes = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| failure(root_cause(&error)))? {
-            if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(failure(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes")));
-            }
-            bytes.extend_from_slice(&chunk);
-        }
+        let bytes = receive_body(replica, response).await.map_err(failure)?;
         let (mut body, mut refusal) = (T::default(), ErrorBody::default());
         if status.is_client_error() {
             refusal = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -277,6 +291,43 @@ impl ControlPlane {
             body = serde_json::from_slice(&bytes).map_err(invalid)?;
         }
         Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, restart, body, refusal })
+    }
+}
+
+/// Receives a body for as long as data arrives.
+async fn receive_body(replica: &Replica, mut response: Response) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    loop {
+        let next =
+            replica.downloads.limit_pause(PAUSE_MAX, response.chunk()).await.map_err(|stalled| stalled.to_string())?;
+        let Some(chunk) = next.map_err(|error| root_cause(&error))? else { return Ok(bytes) };
+        if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes"));
+        }
+
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > SMALL_RESPONSE_BYTES {
+            replica.downloads.record();
+        }
+    }
+}
+
+fn read_request_id(response: &Response) -> Option<&str> {
+    response.headers().get("x-request-id")?.to_str().ok()
+}
+
+/// Logs an error response with the id that the replica's log has for the request. The id is not part of errors, because
+/// they become Events and statuses, which would then change with each attempt.
+pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
+    let request_id = read_request_id(response);
+    let path = response.url().path();
+    let status = response.status().as_u16();
+    match status {
+        ..400 => {}
+        // These are usual after the deletion of a Pod, and during an election.
+        404 | 503 => debug!(replica = %replica.url, path, status, request_id, "a request has failed"),
+        400..500 => info!(replica = %replica.url, path, status, request_id, "a request has failed"),
+        _ => warn!(replica = %replica.url, path, status, request_id, "a request has failed"),
     }
 }
 

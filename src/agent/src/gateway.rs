@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use quilt_durable as durable;
 use quilt_streams::relay;
-use reqwest::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -139,10 +138,8 @@ async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
 /// A connection on which a replica has begun to answer `hello`. That the host accepts it says nothing: the kernel does
 /// that for a process that hangs.
 async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpStream)> {
-    let url = Url::parse(&replica.url).ok()?;
-    let address = (url.host_str()?.trim_matches(['[', ']']), url.port_or_known_default()?);
     let opening = async {
-        let mut upstream = TcpStream::connect(address).await?;
+        let mut upstream = replica.connect().await?;
         upstream.set_nodelay(true)?;
         upstream.write_all(hello).await?;
         if upstream.peek(&mut [0]).await? == 0 {
@@ -151,7 +148,8 @@ async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpS
             Ok(upstream)
         }
     };
-    let opened = timeout(PROBE_TIMEOUT, opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let opened =
+        timeout(replica.scale_timeout(PROBE_TIMEOUT), opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
     Some((replica, upstream))
 }

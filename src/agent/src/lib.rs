@@ -56,6 +56,7 @@ mod network;
 mod objects;
 mod options;
 mod pod;
+mod progress;
 mod references;
 pub mod replicas;
 mod report;

@@ -12,7 +12,7 @@ mod tls;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use reqwest::Client;
 use tokio::sync::Notify;
@@ -28,7 +28,7 @@ pub use self::tls::{http_client, tls_config};
 
 /// How long a replica has to answer before the next one is tried as well.
 pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The longest wait for a probe, unless the user sets another for the addresses that were given.
+/// The longest wait for a probe, unless the link is slow, or the user sets another for the addresses that were given.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between the probes of a replica that is in use.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -70,6 +70,7 @@ pub(crate) struct NoneReady {
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
+    measures_round_trips: bool,
 }
 
 #[derive(Debug)]
@@ -112,7 +113,15 @@ impl Replicas {
         if let Discovery::On(Some(file)) = &discovery {
             state.set_members(Members::read(file, &given));
         }
-        Self { inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state) }) }
+        Self {
+            inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state) }),
+            measures_round_trips: false,
+        }
+    }
+
+    /// Lets time limits grow with the round trip to each replica. A command keeps the limit that its user has set.
+    pub(crate) fn with_measured_timeouts(self) -> Self {
+        Self { measures_round_trips: true, ..self }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -226,10 +235,18 @@ impl Replicas {
     }
 
     /// Whether a replica is ready. Something in front of it that does not pass `/readyz` on leaves that to the requests.
-    async fn probe(&self, replica: &Replica) -> Result<bool, reqwest::Error> {
-        let timeout = if replica.is_given { self.inner.timeout } else { self.inner.timeout.min(PROBE_TIMEOUT) };
-        let response = self.http().get(format!("{}/readyz", replica.url)).timeout(timeout).send().await;
-        let mut response = response.inspect_err(|error| replica.mark_failed(&root_cause(error)))?;
+    async fn probe(&self, replica: &Arc<Replica>) -> Result<bool, reqwest::Error> {
+        let mut response = match self.send_probe(replica).await {
+            Ok(response) => response,
+            // The answer waits behind what the replica is sending.
+            Err(error) if error.is_timeout() && replica.downloads.is_within(GRACE) => {
+                return Ok(replica.health() != Health::Failed);
+            }
+            Err(error) => {
+                replica.mark_failed(&root_cause(&error));
+                return Err(error);
+            }
+        };
         // Only a response that was read leaves its connection to the next request.
         let body = response.chunk().await.ok().flatten().unwrap_or_default();
         if response.status().is_server_error() {
@@ -244,6 +261,24 @@ impl Replicas {
             self.learn(header.to_str().unwrap_or_default());
         }
         Ok(true)
+    }
+
+    async fn send_probe(&self, replica: &Arc<Replica>) -> reqwest::Result<reqwest::Response> {
+        let usual = if replica.is_given { self.inner.timeout } else { self.inner.timeout.min(PROBE_TIMEOUT) };
+        let request = self.http().get(format!("{}/readyz", replica.url)).timeout(replica.scale_timeout(usual));
+        let start = Instant::now();
+        let response = request.send().await;
+
+        match &response {
+            Ok(_) if self.measures_round_trips => replica.record_round_trip(start.elapsed()),
+            Err(error) if self.measures_round_trips && error.is_timeout() => {
+                let replica = Arc::clone(replica);
+                tokio::spawn(async move { replica.measure_round_trip().await });
+            }
+            _ => {}
+        }
+
+        response
     }
 
     fn learn(&self, header: &str) {
@@ -309,7 +344,7 @@ impl Replicas {
         self.supervise(replica).await;
     }
 
-    async fn wait_until_ready(&self, replica: &Replica) {
+    async fn wait_until_ready(&self, replica: &Arc<Replica>) {
         while !self.probe(replica).await.unwrap_or(false) {
             sleep(PROBE_INTERVAL).await;
         }
@@ -319,10 +354,23 @@ impl Replicas {
     async fn find_replacement(&self, replica: &Arc<Replica>) {
         loop {
             let received = replica.received();
-            sleep(GRACE).await;
-            if replica.health() == Health::Failed || replica.received() == received {
+            let is_lost = || {
+                let is_silent = replica.received() == received && !replica.downloads.is_within(GRACE);
+                is_silent || replica.health() == Health::Failed
+            };
+            let failed = async {
+                sleep(GRACE).await;
+                while replica.health() != Health::Failed {
+                    sleep(PROBE_INTERVAL).await;
+                }
+            };
+            let _is_paused = replica.downloads.limit_pause(GRACE, failed).await;
+
+            if is_lost() {
+                // On a slow link, data may arrive again while the others are probed.
+                let confirm = |_| std::future::ready(is_lost().then_some(()));
                 let others = self.by_preference(std::slice::from_ref(replica));
-                if self.open_ready(others, Duration::ZERO, |_| std::future::ready(Some(()))).await.is_ok() {
+                if self.open_ready(others, Duration::ZERO, confirm).await.is_ok() {
                     return;
                 }
             }

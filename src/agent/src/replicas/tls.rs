@@ -11,10 +11,13 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+use super::replica::EXCHANGE_TIMEOUT_MAX;
 use crate::error::AgentError;
 
 const COMMON_NAME: &str = "kubernetes.default.svc";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much of one response may be on its way. All other responses on the connection wait behind it: for half a second at
+/// 2 Mbit/s, and for eight seconds with hyper's default.
+const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// Pings detect a frozen replica long before the timeout of a long poll. With the usual heartbeats none is needed.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +52,8 @@ pub fn http_client(authority: &[CertificateDer<'static>], given: &[String]) -> R
     Client::builder()
         .use_preconfigured_tls(config)
         .no_proxy()
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(EXCHANGE_TIMEOUT_MAX)
+        .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
         .http2_keep_alive_interval(PING_INTERVAL)
         .http2_keep_alive_timeout(PING_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())
