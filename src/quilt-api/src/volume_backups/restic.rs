@@ -40,8 +40,9 @@ const FILE_BYTES_MAX: usize = 64 << 20;
 const TRANSFERS_MAX: usize = 8;
 const TRANSFERS_OF_TENANT_MAX: usize = 4;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A pack arrives in this time at half a megabit a second.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
+/// A transfer ends when one step takes longer than this. Single bytes are no progress: they would keep a place for ever.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const STEP_BYTES: usize = 256 << 10;
 
 /// The parts of a path.
 pub(crate) struct Address<'a> {
@@ -93,16 +94,15 @@ type Turn = [OwnedSemaphorePermit; 2];
 
 /// Keeps the content and the place of its transfer until it is sent. A client that stops reading loses both.
 fn send_content(status: StatusCode, content: Bytes, turn: Turn) -> Response<Body> {
-    const CHUNK_BYTES: usize = 256 << 10;
     let ((sender, mut chunks), length) = (mpsc::channel(1), (header::CONTENT_LENGTH, content.len().into()));
-    tokio::spawn(timeout(TRANSFER_TIMEOUT, async move {
+    tokio::spawn(async move {
         let _turn = turn;
-        for chunk in content.chunks(CHUNK_BYTES) {
-            if sender.send(Ok::<_, Infallible>(Bytes::copy_from_slice(chunk))).await.is_err() {
+        for chunk in content.chunks(STEP_BYTES) {
+            if sender.send_timeout(Ok::<_, Infallible>(Bytes::copy_from_slice(chunk)), STEP_TIMEOUT).await.is_err() {
                 return;
             }
         }
-    }));
+    });
     respond(status, length, Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context))))
 }
 
@@ -211,7 +211,7 @@ async fn transfer(
             Ok(send_content(status, content, turn))
         }
         "POST" => {
-            let content = receive(body).await?;
+            let content = receive(body, STEP_TIMEOUT).await?;
             // All other files have the hash of their content as their name, so none is replaced by another.
             let content = match file.split_once('/') {
                 Some((_, name)) => check_hash(content, name).await?,
@@ -245,8 +245,10 @@ fn parse_range(header: &HeaderValue) -> Result<Option<Range<u64>>, Problem> {
 }
 
 /// Does not use the memory for the bodies of other requests, which a few packs would take.
-async fn receive(body: Body) -> Result<Bytes, Problem> {
-    let (until, mut chunks, mut content) = (Instant::now() + TRANSFER_TIMEOUT, body.into_data_stream(), Vec::new());
+async fn receive(body: Body, step_timeout: Duration) -> Result<Bytes, Problem> {
+    let mut until = Instant::now() + step_timeout;
+    let mut chunks = body.into_data_stream();
+    let mut content = Vec::new();
     let late = |_| refuse::with(Code::BodyTimeout, "the file did not arrive in time");
     while let Some(chunk) = timeout_at(until, chunks.next()).await.map_err(late)? {
         let chunk =
@@ -254,7 +256,12 @@ async fn receive(body: Body) -> Result<Bytes, Problem> {
         if content.len() + chunk.len() > FILE_BYTES_MAX {
             return Err(refuse::too_large("the file", "body", FILE_BYTES_MAX, Value::Null));
         }
+
+        let steps = content.len() / STEP_BYTES;
         content.extend_from_slice(&chunk);
+        if content.len() / STEP_BYTES > steps {
+            until = Instant::now() + step_timeout;
+        }
     }
     Ok(content.into())
 }
@@ -266,4 +273,29 @@ async fn check_hash(content: Bytes, name: &str) -> Result<Bytes, Problem> {
         return Err(refuse::with(Code::BadRequest, "the name of the file is not the SHA-256 of its content"));
     }
     Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Uploads chunks for twice the time limit of a step.
+    async fn upload_slowly(chunk_bytes: usize) -> Result<Bytes, Problem> {
+        let limit = Duration::from_millis(500);
+        let chunks = futures::stream::iter(0..40).then(move |_| async move {
+            tokio::time::sleep(limit / 20).await;
+            Ok::<_, Infallible>(vec![0_u8; chunk_bytes])
+        });
+        receive(Body::from_stream(chunks), limit).await
+    }
+
+    #[tokio::test]
+    async fn a_slow_upload_arrives() {
+        assert!(upload_slowly(STEP_BYTES).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn single_bytes_do_not_keep_a_place() {
+        assert!(upload_slowly(1).await.is_err());
+    }
 }

@@ -1,19 +1,22 @@
 //! [`Pulls`]: the pulls in progress. Pods that want the same image with the same logins share one.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quilt_api_types::agents::RegistryLogin;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use crate::runtime::cri::api::{AuthConfig, ImageSpec, PullImageRequest};
+use crate::runtime::cri::api::{AuthConfig, ImageSpec, PullImageRequest, containerd};
 use crate::runtime::cri::client::{Client, is_unavailable};
 use crate::runtime::cri::containerd::Registries;
 
 const PARALLEL_MAX: usize = 4;
-/// containerd 1.6 would wait for ever for a download that has stalled.
-const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+/// containerd 1.6 would wait for ever for a download that has stalled. After this time, a pull goes on only while
+/// downloads advance. It is long because unpacking shows no progress, and neither do other runtimes.
+const UNCHECKED_TIME: Duration = Duration::from_secs(2 * 60 * 60);
+const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
 /// A pull is cancelled when no Pod has waited for it for this long. One that has changed comes back at once.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
@@ -103,19 +106,48 @@ impl Pulls {
         let mut errors = Vec::new();
         for auth in logins {
             let pull = PullImageRequest { image: Some(ImageSpec { image: request.image.clone() }), auth };
-            match timeout(PULL_TIMEOUT, self.client.images().pull_image(pull)).await {
-                Ok(Ok(pulled)) => {
+            let mut images = self.client.images();
+            let stalled = async {
+                sleep(UNCHECKED_TIME).await;
+                wait_until_unchanged(PAUSE_MAX, || list_downloads(&self.client)).await;
+            };
+            let answer = tokio::select! {
+                answer = images.pull_image(pull) => Some(answer),
+                () = stalled => None,
+            };
+            match answer {
+                Some(Ok(pulled)) => {
                     return Ok(Pulled { image_id: pulled.into_inner().image_ref, duration: start.elapsed() });
                 }
-                Ok(Err(status)) if is_unavailable(&status) => {
+                Some(Err(status)) if is_unavailable(&status) => {
                     return Err(PullError { message: status.message().to_owned(), is_transient: true });
                 }
-                Ok(Err(status)) => errors.push(status.message().to_owned()),
-                Err(_elapsed) => errors.push("the pull has timed out".to_owned()),
+                Some(Err(status)) => errors.push(status.message().to_owned()),
+                None => errors.push("the pull has timed out".to_owned()),
             }
         }
         errors.dedup();
         Err(PullError { message: errors.join("; "), is_transient: false })
+    }
+}
+
+/// Returns the bytes that containerd has of each incomplete layer. It does not say which pull a layer belongs to.
+async fn list_downloads(client: &Client) -> BTreeMap<String, i64> {
+    let path = "/containerd.services.content.v1.Content/ListStatuses";
+    let listed: containerd::ListStatusesResponse =
+        client.call_containerd(path, containerd::ListStatusesRequest {}).await.unwrap_or_default();
+    listed.statuses.into_iter().map(|status| (status.r#ref, status.offset)).collect()
+}
+
+async fn wait_until_unchanged<F: Future<Output: PartialEq>>(interval: Duration, mut read: impl FnMut() -> F) {
+    let mut before = read().await;
+    loop {
+        sleep(interval).await;
+        let now = read().await;
+        if now == before {
+            return;
+        }
+        before = now;
     }
 }
 
@@ -126,5 +158,17 @@ async fn abandoned(progress: &Progress) {
         if progress.is_closed() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_pull_is_given_up_at_its_first_pause() {
+        let mut offsets = [1, 2, 3, 3, 4].into_iter();
+        wait_until_unchanged(Duration::ZERO, || std::future::ready(offsets.next())).await;
+        assert_eq!(offsets.next(), Some(4));
     }
 }
