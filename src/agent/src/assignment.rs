@@ -64,6 +64,11 @@ impl Assignment {
         (!pod.needs_tokens()).then(Tokens::new)
     }
 
+    /// Returns the references, unless a part of them has not arrived yet.
+    pub(crate) fn complete_references(&self) -> Option<Arc<References>> {
+        self.references.clone().filter(|references| references.awaited.is_none())
+    }
+
     /// Identifies the key that signs new tokens. `None` until the control plane has sent it.
     pub(crate) fn token_key(&self) -> Option<&str> {
         self.references.as_ref().map(|references| references.token_key.as_str())

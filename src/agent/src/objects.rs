@@ -1,5 +1,10 @@
 //! [`Objects`]: the Pods of this node and the objects that they refer to. The control plane lists their revisions, and each
 //! version is read once. A Pod is resolved again only when it has changed, or something that it refers to.
+//!
+//! ConfigMaps and Secrets may add up to many megabytes, so they are downloaded in the background, and only the containers
+//! that need them wait. The other objects decide whether a Pod is admitted, and are read with each list.
+
+mod downloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,12 +12,17 @@ use std::sync::Arc;
 use quilt_api_types::agents::{NodeObject, OBJECTS_MAX, OWN_NODE, ObjectRevision, ObjectRevisions, PlacedPod};
 use quilt_values::references::{Referred, Source};
 use serde_json::Value;
+use tokio::task::JoinSet;
 
+use self::downloads::{Downloads, Origin};
 use crate::assignment::Assignment;
+use crate::client::ApiResponse;
 use crate::session::{Session, SessionError};
 
 /// For the ids in the URL of one request.
 const QUERY_BYTES: usize = 4 << 10;
+/// What a download counts besides its content, so that empty objects and failures use up a Pod's turn too.
+const REQUEST_BYTES: usize = 16 << 10;
 
 /// A placement whose Pod cannot be read.
 #[derive(Debug, Clone)]
@@ -21,7 +31,23 @@ pub(crate) struct Invalid {
     pub(crate) reason: String,
 }
 
-enum Held {
+/// What [`Objects::poll`] has waited for.
+pub(crate) enum Update {
+    /// The control plane has answered. There are no placements if they are the same as before.
+    Listed(Option<Vec<Result<Assignment, Invalid>>>),
+    Downloaded(Vec<Result<Assignment, Invalid>>),
+}
+
+struct Held {
+    revision: u64,
+    /// The object is at least as new as the list with this number.
+    list: u64,
+    content: Content,
+}
+
+enum Content {
+    /// It was deleted after the list was made, which the next list says.
+    Gone,
     /// As JSON, which takes a fraction of the memory of a value.
     Pod(String),
     Source(Source),
@@ -33,6 +59,12 @@ struct ResolvedPod {
     /// The ids of what it refers to.
     references: BTreeSet<String>,
     assignment: Result<Assignment, Invalid>,
+    /// The id of the first object without which its containers cannot start.
+    awaited: Option<String>,
+    /// A new Pod must not start with versions from before the list that brought it. This is the number of that list.
+    first_list: u64,
+    /// Since it last lacked nothing.
+    downloaded_bytes: usize,
 }
 
 #[derive(Default)]
@@ -41,8 +73,12 @@ pub(crate) struct Objects {
     tag: Option<String>,
     listed: BTreeMap<String, ObjectRevision>,
     token_key: String,
-    /// With the revision of each.
-    held: BTreeMap<String, (u64, Held)>,
+    /// How many lists have arrived.
+    lists: u64,
+    /// The request for the next list, which goes on when a download ends.
+    listing: JoinSet<Result<ApiResponse<ObjectRevisions>, SessionError>>,
+    held: BTreeMap<String, Held>,
+    downloads: Downloads,
     /// The ids whose objects have changed since `pods` were resolved.
     changed: BTreeSet<String>,
     pods: BTreeMap<String, ResolvedPod>,
@@ -59,14 +95,36 @@ impl Objects {
         Self { reads_node, ..Self::default() }
     }
 
-    /// Waits for a change, and returns all placements. `None` if there was none for some minutes. After an error the next
-    /// call goes on with what has arrived.
-    pub(crate) async fn poll(
+    /// Waits for a change, or for some minutes. After an error the next call goes on with what has arrived.
+    pub(crate) async fn poll(&mut self, session: &Session, may_wait: bool) -> Result<Update, SessionError> {
+        self.start_downloads(session);
+        if self.listing.is_empty() {
+            let session = session.clone();
+            let tag = self.tag.clone();
+            let waits = may_wait && !self.is_pending;
+            self.listing.spawn(async move { session.revisions(tag.as_deref(), waits).await });
+        }
+
+        tokio::select! {
+            biased;
+            // While a list is pending, Pods may be missing, and returning the others would stop them.
+            (origin, object) = self.downloads.wait_for_next(), if !self.is_pending => {
+                self.finish_download(&origin, object);
+                Ok(Update::Downloaded(self.resolve()))
+            }
+            ended = self.listing.join_next() => {
+                let Some(Ok(response)) = ended else { return Ok(Update::Listed(None)) };
+                self.complete_list(session, response?).await.map(Update::Listed)
+            }
+        }
+    }
+
+    /// Reads what a list has changed, except for ConfigMaps and Secrets.
+    async fn complete_list(
         &mut self,
         session: &Session,
-        may_wait: bool,
+        response: ApiResponse<ObjectRevisions>,
     ) -> Result<Option<Vec<Result<Assignment, Invalid>>>, SessionError> {
-        let response = session.revisions(self.tag.as_deref(), may_wait && !self.is_pending).await?;
         if response.status != 304 {
             self.tag = response.etag;
             self.list(response.body);
@@ -74,14 +132,13 @@ impl Objects {
         if !self.is_pending {
             return Ok(None);
         }
-        let is_lacking =
-            |(id, listed): &(&String, &ObjectRevision)| self.held.get(*id).is_none_or(|it| it.0 != listed.revision);
-        let mut lacking: BTreeSet<String> = self.listed.iter().filter(is_lacking).map(|(id, _)| id.clone()).collect();
+        let is_lacking = |id: &&String| !is_read_in_background(id) && self.is_older_than(id, self.lists);
+        let mut lacking: BTreeSet<String> = self.listed.keys().filter(is_lacking).cloned().collect();
         while !lacking.is_empty() {
             let before = lacking.len();
             for object in session.objects(&first_ids(&lacking)).await?.objects {
                 if lacking.remove(&object.id) {
-                    self.hold(object);
+                    self.hold(object, self.lists);
                 }
             }
             if lacking.len() == before {
@@ -101,6 +158,13 @@ impl Objects {
     }
 
     fn list(&mut self, sent: ObjectRevisions) {
+        // What was still current is at least as new as the list that is being replaced.
+        for (id, held) in &mut self.held {
+            if self.listed.get(id).is_some_and(|listed| listed.revision == held.revision) {
+                held.list = self.lists;
+            }
+        }
+
         if !sent.is_delta {
             self.listed.clear();
         }
@@ -110,52 +174,125 @@ impl Objects {
         self.changed.extend(unlisted.map(|(id, _)| id));
         if self.token_key != sent.token_key {
             self.token_key = sent.token_key;
-            self.pods.clear();
+            self.changed.extend(self.pods.keys().cloned());
         }
+        self.downloads.retain(|id| self.listed.contains_key(id));
+        self.lists += 1;
         self.is_pending = true;
     }
 
-    fn hold(&mut self, NodeObject { id, revision, object }: NodeObject) {
-        self.changed.insert(id.clone());
-        let held = match self.listed.get(&id).and_then(|listed| listed.pod.as_ref()) {
-            // It is gone since the list was made, which the next list says.
-            _ if object.is_null() => None,
-            Some(placed) => (object["metadata"]["uid"] == *placed.uid).then(|| Held::Pod(object.to_string())),
-            None => Some(Held::Source(Source::new(id.split('/').next().unwrap_or_default(), object))),
-        };
-        match held {
-            Some(held) => drop(self.held.insert(id, (revision, held))),
-            None => drop(self.held.remove(&id)),
+    /// Whether a listed object is not held, or may have been outdated already when that list arrived.
+    fn is_older_than(&self, id: &str, list: u64) -> bool {
+        let Some(listed) = self.listed.get(id) else { return false };
+        self.held.get(id).is_none_or(|held| held.revision != listed.revision && held.list < list)
+    }
+
+    /// The Pods that have received least go first, and among them those that lack least.
+    fn start_downloads(&mut self, session: &Session) {
+        let mut pods = std::mem::take(&mut self.pods);
+        let mut waiting = Vec::new();
+        for (pod_id, pod) in &mut pods {
+            let Ok(assignment) = &pod.assignment else { continue };
+            let is_lacking = |id: &&String| is_read_in_background(id) && self.is_older_than(id, self.lists);
+            let lacking: Vec<&String> = pod.references.iter().filter(is_lacking).collect();
+            if lacking.is_empty() {
+                pod.downloaded_bytes = 0;
+            } else {
+                waiting.push((pod.downloaded_bytes, lacking, pod_id, &assignment.pod));
+            }
         }
+        waiting.sort_by_key(|(bytes, lacking, ..)| (*bytes, lacking.len()));
+
+        for (_, lacking, pod_id, pod) in waiting {
+            // The oldest goes first, so that an object which changes all the time keeps no other one waiting.
+            let oldest = lacking.iter().min_by_key(|id| self.held.get(**id).map(|held| held.list));
+            if let Some(id) = oldest.filter(|_| self.downloads.has_room_for(&lacking)) {
+                let origin = Origin { pod_id: pod_id.clone(), list: self.lists };
+                self.downloads.start(session, id, origin, pod.create_span());
+            }
+        }
+        self.pods = pods;
+    }
+
+    fn finish_download(&mut self, origin: &Origin, object: Option<NodeObject>) {
+        let bytes = match object.map(|object| self.hold(object, origin.list)) {
+            Some(Content::Source(Source::Data(contents))) => contents.values().map(bytes::Bytes::len).sum(),
+            _ => 0,
+        };
+        if let Some(pod) = self.pods.get_mut(&origin.pod_id) {
+            pod.downloaded_bytes += REQUEST_BYTES + bytes;
+        }
+    }
+
+    fn hold(&mut self, NodeObject { id, revision, object }: NodeObject, list: u64) -> &Content {
+        let content = match self.listed.get(&id).and_then(|listed| listed.pod.as_ref()) {
+            _ if object.is_null() => Content::Gone,
+            Some(placed) if object["metadata"]["uid"] != *placed.uid => Content::Gone,
+            Some(_) => Content::Pod(object.to_string()),
+            None => Content::Source(Source::new(read_resource(&id), object)),
+        };
+        // Another Pod of the same name is read again once it is listed.
+        let revision = if matches!(content, Content::Gone) { 0 } else { revision };
+
+        self.changed.insert(id.clone());
+        self.held.insert(id.clone(), Held { revision, list, content });
+        &self.held[&id].content
     }
 
     fn resolve(&mut self) -> Vec<Result<Assignment, Invalid>> {
         let (changed, mut before) = (std::mem::take(&mut self.changed), std::mem::take(&mut self.pods));
         for (id, listed) in &self.listed {
-            let (Some(placed), Some((_, Held::Pod(text)))) = (&listed.pod, self.held.get(id)) else { continue };
+            let content = self.held.get(id).map(|held| &held.content);
+            let (Some(placed), Some(Content::Pod(text))) = (&listed.pod, content) else { continue };
             let is_current = |pod: &ResolvedPod| {
-                pod.placed == *placed && !changed.contains(id) && pod.references.is_disjoint(&changed)
+                pod.placed == *placed
+                    && !changed.contains(id)
+                    && pod.references.is_disjoint(&changed)
+                    && pod.awaited == self.find_awaited(&pod.references, pod.first_list)
             };
-            let pod = before.remove(id).filter(is_current).unwrap_or_else(|| self.resolve_pod(placed, text));
+            let pod = match before.remove(id).filter(|pod| pod.placed.uid == placed.uid) {
+                Some(pod) if is_current(&pod) => pod,
+                Some(ResolvedPod { first_list, downloaded_bytes, .. }) => {
+                    ResolvedPod { downloaded_bytes, ..self.resolve_pod(placed, text, first_list) }
+                }
+                None => self.resolve_pod(placed, text, self.lists),
+            };
             self.pods.insert(id.clone(), pod);
         }
         self.pods.values().map(|pod| pod.assignment.clone()).collect()
     }
 
-    fn resolve_pod(&self, placed: &PlacedPod, text: &str) -> ResolvedPod {
+    fn find_awaited(&self, references: &BTreeSet<String>, first_list: u64) -> Option<String> {
+        references.iter().find(|id| self.is_older_than(id, first_list)).cloned()
+    }
+
+    fn resolve_pod(&self, placed: &PlacedPod, text: &str, first_list: u64) -> ResolvedPod {
         let (object, mut references) = (serde_json::from_str::<Value>(text).unwrap_or_default(), BTreeSet::new());
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
         let find = |kind: Referred, name: &str| {
             let id = format!("{}/{}/{name}", kind.resource(), kind.namespace(&namespace));
             let found = self.held.get(&id);
             references.insert(id);
-            if let (_, Held::Source(source)) = found? { Some(source.clone()) } else { None }
+            if let Content::Source(source) = &found?.content { Some(source.clone()) } else { None }
         };
         let assignment = Assignment::new(placed, object, &self.token_key, find);
-        let assignment =
+        let mut assignment =
             assignment.map_err(|error| Invalid { placement_id: placed.placement.clone(), reason: error.to_string() });
-        ResolvedPod { placed: placed.clone(), references, assignment }
+
+        let awaited = self.find_awaited(&references, first_list);
+        if let Ok(Assignment { references: Some(resolved), .. }) = &mut assignment {
+            Arc::make_mut(resolved).awaited.clone_from(&awaited);
+        }
+        ResolvedPod { placed: placed.clone(), references, assignment, awaited, first_list, downloaded_bytes: 0 }
     }
+}
+
+fn read_resource(id: &str) -> &str {
+    id.split('/').next().unwrap_or_default()
+}
+
+fn is_read_in_background(id: &str) -> bool {
+    [Referred::ConfigMap.resource(), Referred::Secret.resource()].contains(&read_resource(id))
 }
 
 /// As many as fit into one request, separated by commas.
@@ -168,4 +305,76 @@ fn first_ids(ids: &BTreeSet<String>) -> String {
         }
     }
     query
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const MAP: &str = "configmaps/n/m";
+
+    /// Lists Pods with an optional ConfigMap, which exists if it has a revision.
+    fn list_pods(objects: &mut Objects, names: &[&str], revision: Option<u64>) {
+        let mut sent = ObjectRevisions::default();
+        sent.objects.extend(revision.map(|revision| (MAP.to_owned(), ObjectRevision { revision, pod: None })));
+        for name in names {
+            let pod = Some(PlacedPod { uid: (*name).to_owned(), ..PlacedPod::default() });
+            sent.objects.insert(format!("pods/n/{name}"), ObjectRevision { revision: 1, pod });
+        }
+        objects.list(sent);
+
+        let container = json!({"name": "c", "envFrom": [{"configMapRef": {"name": "m", "optional": true}}]});
+        for name in names {
+            let id = format!("pods/n/{name}");
+            let metadata = json!({"namespace": "n", "name": name, "uid": name});
+            let object = json!({"metadata": metadata, "spec": {"containers": [container]}});
+            if !objects.held.contains_key(&id) {
+                objects.hold(NodeObject { id, revision: 1, object }, objects.lists);
+            }
+        }
+        objects.resolve();
+    }
+
+    fn receive_map(objects: &mut Objects, revision: u64, list: u64) {
+        objects.hold(NodeObject { id: MAP.to_owned(), revision, object: json!({}) }, list);
+    }
+
+    fn name_waiting(objects: &mut Objects) -> String {
+        let all = objects.resolve().into_iter().map(Result::unwrap);
+        all.filter(|it| it.references.as_ref().unwrap().awaited.is_some()).map(|it| it.pod.name.clone()).collect()
+    }
+
+    #[test]
+    fn only_a_new_pod_waits_for_a_new_version() {
+        let mut objects = Objects::default();
+        list_pods(&mut objects, &["a"], Some(10));
+        receive_map(&mut objects, 10, 1);
+        list_pods(&mut objects, &["a", "b"], Some(10));
+
+        list_pods(&mut objects, &["a", "b", "c"], Some(11));
+        assert_eq!(name_waiting(&mut objects), "c");
+    }
+
+    #[test]
+    fn a_pod_starts_although_its_object_changes_during_each_download() {
+        let mut objects = Objects::default();
+        list_pods(&mut objects, &["a"], Some(10));
+        list_pods(&mut objects, &["a"], Some(11));
+
+        receive_map(&mut objects, 10, 1);
+        assert_eq!(name_waiting(&mut objects), "");
+        assert!(objects.is_older_than(MAP, objects.lists), "the newer version is still to be read");
+    }
+
+    #[test]
+    fn a_pod_waits_for_an_optional_object_while_it_exists() {
+        let mut objects = Objects::default();
+        list_pods(&mut objects, &["a"], Some(10));
+        assert_eq!(name_waiting(&mut objects), "a");
+
+        list_pods(&mut objects, &["a"], None);
+        assert_eq!(name_waiting(&mut objects), "");
+    }
 }

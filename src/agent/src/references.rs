@@ -29,6 +29,9 @@ pub(crate) struct References {
     pub(crate) missing_sources: Vec<String>,
     /// Why there are none. No container starts then, and those that run keep their files.
     pub(crate) error: Option<String>,
+    /// The id of a ConfigMap or Secret that is still being downloaded. Variables, files and logins are incomplete then.
+    #[serde(skip)]
+    pub(crate) awaited: Option<String>,
 }
 
 /// Where the data of a claim is.

@@ -18,7 +18,7 @@ use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
 use crate::error::AgentError;
 use crate::finished::Finished;
-use crate::objects::{Invalid, Objects};
+use crate::objects::{Invalid, Objects, Update};
 use crate::pod::{Pod, Refusal};
 use crate::session::{Session, SessionError};
 use crate::supervisor::observation::Progress;
@@ -393,7 +393,13 @@ async fn poll(session: Session, reads_node: bool, lists: mpsc::Sender<Polled>) {
     let mut interruptions = session.interruptions();
     loop {
         match objects.poll(&session, interruptions == session.interruptions()).await {
-            Ok(list) => {
+            Ok(Update::Downloaded(list)) => {
+                let polled = Polled { list: Some(list), was_interrupted: false, node: objects.node.clone() };
+                if lists.send(polled).await.is_err() {
+                    return;
+                }
+            }
+            Ok(Update::Listed(list)) => {
                 backoff.reset();
                 let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;
                 if (list.is_some() || was_interrupted)

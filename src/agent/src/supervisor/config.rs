@@ -89,8 +89,10 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     }
     let assignment = state.assignment.borrow().clone();
     let pod = &assignment.pod;
-    let known = match (assignment.references, assignment.tokens) {
+    let known = match (assignment.complete_references(), assignment.tokens) {
         (Some(references), Some(tokens)) => Some((references, tokens)),
+        // What is stored lacks the variables of a container that was added since.
+        (None, _) if assignment.references.is_some() && !pod.spec.ephemeral_containers.is_empty() => None,
         (references, _) => {
             read_stored(state).map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens))
         }

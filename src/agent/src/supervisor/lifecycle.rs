@@ -394,7 +394,7 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     let mut last = None;
     loop {
         let now = assignment.borrow_and_update().clone();
-        let known = now.references.clone().filter(|references| references.error.is_none()).zip(now.tokens);
+        let known = now.complete_references().filter(|references| references.error.is_none()).zip(now.tokens);
         // The status of a Pod changes far more often than what its files are made of.
         let inputs = Some((known.clone(), now.pod.metadata.clone(), now.pending_resize.is_some()));
         if let Some((references, tokens)) = known.filter(|_| inputs != last) {

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::assignment::Assignment;
 use crate::clock;
@@ -20,6 +20,8 @@ use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop, termi
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// After a longer pull, the volumes are looked for again.
 const SOURCES_AGE_MAX: Duration = Duration::from_secs(2);
+/// A shorter wait for ConfigMaps and Secrets is not worth an Event.
+const DOWNLOAD_WARNING_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) enum Start {
     Running(Arc<RunningContainer>),
@@ -60,6 +62,7 @@ impl ContainerSupervisor {
         let (mut assignment, mut retry) = (self.state.assignment.clone(), Retry::from(self.state.profile().retry));
         // The message of an earlier run of the agent is outdated too.
         let mut is_message_outdated = true;
+        let mut waits_since = None;
         while !self.is_stopping() {
             let before = assignment.borrow_and_update().clone();
             self.container.resources = before.pod.sizing_of(&self.container.name).own;
@@ -81,6 +84,7 @@ impl ContainerSupervisor {
             {
                 self.turn = None;
             }
+            waits_since = waits_since.filter(|_| matches!(failure, Failure::NoSources));
             let delay = match failure {
                 Failure::Interrupted => continue,
                 Failure::Other(error) if error.reason == StartError::RUN => {
@@ -89,7 +93,10 @@ impl ContainerSupervisor {
                 }
                 Failure::NoSources => {
                     self.record_waiting(SourceError::NotSent.into());
-                    retry.next_delay()
+                    if waits_since.get_or_insert_with(Instant::now).elapsed() >= DOWNLOAD_WARNING_DELAY {
+                        self.report_download();
+                    }
+                    retry.next_delay().min(DOWNLOAD_WARNING_DELAY)
                 }
                 Failure::Pull(error) => {
                     self.record_waiting(error);
@@ -114,6 +121,13 @@ impl ContainerSupervisor {
         Start::Stopped
     }
 
+    fn report_download(&self) {
+        if let Some(id) = &self.state.references().unwrap_or_default().awaited {
+            let message = format!("{id} has not arrived yet: the link to the control plane may be slow");
+            self.state.report_event(EventType::Warning, "FailedMount", &message);
+        }
+    }
+
     /// Completes when a start that hangs must not delay the end of the pod any longer.
     async fn give_up_start(&self) {
         let Some(limit) = self.state.profile().late_start else { return pending().await };
@@ -127,7 +141,7 @@ impl ContainerSupervisor {
         config::create_directories(state).await?;
         config::mount_remote(state, container).await?;
         let mut sources = state.change_files(config::sources).await.map_err(StartError::from)??;
-        let checked = tokio::time::Instant::now();
+        let checked = Instant::now();
         if is_message_outdated {
             // A pull may take minutes.
             state.update(self.slot, |record| {

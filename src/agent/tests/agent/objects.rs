@@ -1,7 +1,12 @@
 //! How an agent gets its Pods and what they refer to.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use quilt_agent::{AgentOptions, OnShutdown};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{Agent, FakeControlPlane};
 
@@ -55,5 +60,73 @@ async fn an_agent_waits_for_the_upgrade_of_a_replica() {
     plane.report("next", "running", |report| report["state"] == "running").await;
     let last = plane.state(|state| state.reports["p"].last().cloned()).expect("a report");
     assert_eq!((&last["state"], &last["container_id"]), (&first["state"], &first["container_id"]));
+    agent.stop().await.expect("stops");
+}
+
+#[tokio::test]
+async fn only_the_pods_that_need_an_object_wait_for_it() {
+    let plane = FakeControlPlane::start(1).await;
+    plane.change(|state| state.withheld = Some("configmaps/default/large".to_owned()));
+    let large = json!({"configmaps/default/large": {"data": {"k": "x"}}});
+    plane.place_spec("waiting", mount(1), large.clone());
+    plane.place_spec("deleted", mount(1), large);
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+
+    let mut spec = mount(1);
+    spec["volumes"][0]["configMap"]["name"] = json!("small");
+    plane.place_spec("other", spec, json!({"configmaps/default/small": {"data": {"k": "x"}}}));
+    plane.report("other", "running", |report| report["state"] == "running").await;
+
+    plane.terminate("deleted");
+    plane.until("its end", |state| (!state.assignments.contains_key("deleted")).then_some(())).await;
+
+    let is_warning = |event: &&Value| event["name"] == "waiting" && event["type"] == "Warning";
+    let warning = plane.until("a warning", |state| state.events.iter().find(is_warning).cloned()).await;
+    assert_eq!(warning["reason"], "FailedMount");
+    assert!(warning.to_string().contains("configmaps/default/large has not arrived yet"), "{warning}");
+
+    plane.change(|state| state.withheld = None);
+    plane.report("waiting", "running", |report| report["state"] == "running").await;
+    agent.stop().await.expect("stops");
+}
+
+/// Passes a connection on, and slows the responses down to 50 kB/s.
+async fn relay_slowly(client: TcpStream, replica: SocketAddr) -> std::io::Result<()> {
+    let (mut requests, mut to_client) = client.into_split();
+    let (mut responses, mut to_replica) = TcpStream::connect(replica).await?.into_split();
+    tokio::spawn(async move { tokio::io::copy(&mut requests, &mut to_replica).await });
+
+    let mut buffer = vec![0; 4_096];
+    while let bytes @ 1.. = responses.read(&mut buffer).await? {
+        to_client.write_all(&buffer[..bytes]).await?;
+        tokio::time::sleep(Duration::from_micros(20 * bytes as u64)).await;
+    }
+    Ok(())
+}
+
+/// The object takes 16 s, which is longer than any limit of a request or a probe.
+#[tokio::test]
+async fn a_slow_download_is_not_repeated_and_lets_others_pass() {
+    let plane = FakeControlPlane::start(1).await;
+    let replica = plane.servers[0].address;
+    let link = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let servers = vec![format!("https://{}", link.local_addr().expect("an address"))];
+    tokio::spawn(async move {
+        while let Ok((client, _)) = link.accept().await {
+            tokio::spawn(relay_slowly(client, replica));
+        }
+    });
+    let agent = Agent::start(AgentOptions { servers, on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+
+    let id = "configmaps/default/large";
+    plane.place_spec("large", mount(1), json!({id: {"data": {"k": "x".repeat(800_000)}}}));
+    plane.until("the download", |state| state.fetched.iter().find(|it| *it == id).cloned()).await;
+    plane.place("small", "Always", &["sleep", "1000"]);
+    plane.report("large", "running", |report| report["state"] == "running").await;
+
+    let is_start = |event: &&Value| event["reason"] == "Started";
+    let first = plane.until("a start", |state| state.events.iter().find(is_start).cloned()).await;
+    assert_eq!(first["name"], "small");
+    assert_eq!(plane.state(|state| state.fetched.iter().filter(|it| *it == id).count()), 1);
     agent.stop().await.expect("stops");
 }

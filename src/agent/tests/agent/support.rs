@@ -55,6 +55,8 @@ pub(crate) struct State {
     pub(crate) reports: BTreeMap<String, Vec<Value>>,
     /// The ids of the objects that an agent has read, in order.
     pub(crate) fetched: Vec<String>,
+    /// The id of an object whose requests wait.
+    pub(crate) withheld: Option<String>,
     /// Identifies the key that signs tokens.
     pub(crate) token_key: String,
     /// Whether it has only the routes of 0.3.0.
@@ -350,7 +352,10 @@ fn json_answer(status: u16, body: &Value) -> Option<Response<Full<Bytes>>> {
 }
 
 fn refuse(status: u16, code: &str) -> Option<Response<Full<Bytes>>> {
-    json_answer(status, &json!({"error": code.to_lowercase(), "error_code": code, "request_id": "r"}))
+    let mut answer =
+        json_answer(status, &json!({"error": code.to_lowercase(), "error_code": code, "request_id": "r"}))?;
+    answer.headers_mut().insert("x-request-id", "r".parse().expect("a header"));
+    Some(answer)
 }
 
 async fn answer(
@@ -457,6 +462,12 @@ async fn route(
         "revisions" | "objects" if state.lock().expect("lock").is_outdated => refuse(404, "NOT_FOUND"),
         "revisions" => long_poll(revisions, query, &header("if-none-match"), state, version).await,
         "objects" => {
+            let mut changes = version.subscribe();
+            let is_asked = |id: &String| query.is_some_and(|query| query.contains(id));
+            while state.lock().expect("lock").withheld.as_ref().is_some_and(is_asked) {
+                changes.changed().await.ok()?;
+            }
+
             let mut state = state.lock().expect("lock");
             let (all, ids) = (objects(&state), query?.strip_prefix("ids=")?.split(','));
             state.fetched.extend(ids.clone().map(str::to_owned));

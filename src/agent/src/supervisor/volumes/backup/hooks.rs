@@ -91,7 +91,7 @@ fn list_with_commands(pods: &Pods) -> Vec<Arc<PodState>> {
 async fn wait_for_adoption(users: &[Arc<PodState>]) {
     let is_pending = |state: &Arc<PodState>| {
         let (seen, assignment) = (state.seen().borrow().clone(), state.assignment.borrow().clone());
-        let is_unsent = assignment.references.is_none() || assignment.tokens.is_none();
+        let is_unsent = assignment.complete_references().is_none() || assignment.tokens.is_none();
         seen.progress == PodProgress::Active
             && seen.records().any(|it| it.is_running() && (is_unsent || state.running(&it.name).is_none()))
     };
