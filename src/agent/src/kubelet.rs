@@ -28,7 +28,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tracing::debug;
+use tracing::{Instrument, debug};
 
 use self::clients::AnonymousConnections;
 use crate::certificate::KubeletCertificate;
@@ -274,7 +274,7 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
         return text(StatusCode::NOT_FOUND, "the simulated runtime has no logs");
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
-    tokio::spawn(send(state.logs.container(&container), run, read, sender));
+    tokio::spawn(send(state.logs.container(&container), run, read, sender).instrument(state.pod().create_span()));
     let frames = stream::unfold(receiver, |mut receiver| async {
         let chunk = receiver.recv().await?;
         Some((chunk.map(Frame::data), receiver))

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use tracing::{debug, info, warn};
+use tracing::{Instrument, debug, info, warn};
 
 use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
@@ -44,6 +44,7 @@ struct ManagedPod {
 impl ManagedPod {
     /// Stops a pod that was deleted or moved.
     fn stop(&self, grace: Duration, finished: &Finished, node: IpAddr) {
+        let _span = self.handle.assignment.borrow().pod.create_span().entered();
         if self.handle.stop.borrow().is_none() {
             let assignment = self.handle.assignment.borrow().clone();
             let seen = self.handle.observed.borrow().clone();
@@ -104,7 +105,8 @@ impl Sync {
     pub(crate) fn restore(&mut self) {
         for handle in self.supervisor.restore() {
             let assignment = handle.assignment.borrow().clone();
-            info!(pod = %assignment.pod.name, "pod restored");
+            let _span = assignment.pod.create_span().entered();
+            info!("pod restored");
             self.manage(&assignment, handle);
         }
     }
@@ -232,8 +234,9 @@ impl Sync {
 
     fn start(&mut self, assignment: &Assignment) {
         let pod = &assignment.pod;
+        let _span = pod.create_span().entered();
         if let Some(report) = self.finished.find(&pod.uid) {
-            debug!(pod = %pod.name, "pod has finished before: not starting it again");
+            debug!("pod has finished before: not starting it again");
             self.report_ended(assignment.placement_id.clone(), report);
             return;
         }
@@ -244,7 +247,7 @@ impl Sync {
         }
         if pod.ended_phase().is_some() {
             // It has run on this node, which has lost its record since.
-            debug!(pod = %pod.name, "pod has ended before: not starting it again");
+            debug!("pod has ended before: not starting it again");
             return;
         }
         // A previous pod with the same name or placement must have stopped first.
@@ -254,16 +257,16 @@ impl Sync {
                 || (other.pod.namespace == pod.namespace && other.pod.name == pod.name)
         });
         if waits {
-            debug!(pod = %pod.name, "waiting for the previous pod to stop");
+            debug!("waiting for the previous pod to stop");
             return;
         }
         match self.supervisor.start(assignment.clone(), self.admit(pod).err()) {
             Ok(handle) => {
-                info!(pod = %pod.name, namespace = %pod.namespace, "pod started");
+                info!("pod started");
                 self.manage(assignment, handle);
             }
             Err(error) => {
-                warn!(pod = %pod.name, %error, "cannot start the pod");
+                warn!(%error, "cannot start the pod");
                 let message = format!("the node cannot start the pod: {error}");
                 self.report_ended(assignment.placement_id.clone(), failed(&message));
             }
@@ -272,14 +275,12 @@ impl Sync {
 
     /// Starts to report a pod, and to watch for its end.
     fn manage(&mut self, assignment: &Assignment, handle: PodHandle) {
-        let reporter = tokio::spawn(report::run(
-            self.session.clone(),
-            handle.assignment.subscribe(),
-            handle.observed.clone(),
-            self.node,
-        ));
+        let reports =
+            report::run(self.session.clone(), handle.assignment.subscribe(), handle.observed.clone(), self.node);
+        let reporter = tokio::spawn(reports.in_current_span());
         if assignment.pod.needs_tokens() {
-            tokio::spawn(tokens::run(self.session.clone(), handle.assignment.clone(), handle.observed.clone()));
+            let renewal = tokens::run(self.session.clone(), handle.assignment.clone(), handle.observed.clone());
+            tokio::spawn(renewal.in_current_span());
         }
         let uid = assignment.pod.uid.clone();
         let sender = self.stopped_sender.clone();
@@ -299,7 +300,8 @@ impl Sync {
             return;
         };
         let assignment = managed.handle.assignment.borrow().clone();
-        info!(pod = %assignment.pod.name, "pod stopped");
+        let _span = assignment.pod.create_span().entered();
+        info!("pod stopped");
         // The placement stays in the list until the last report has arrived. Do not report it as unknown until then.
         self.reported_ended.insert(assignment.placement_id, managed.reporter);
         self.supervisor.delete(uid);
@@ -311,12 +313,13 @@ impl Sync {
             return;
         }
         let (session, id) = (self.session.clone(), placement_id.clone());
-        let reporter = tokio::spawn(async move {
+        let send = async move {
             let mut backoff = RetryBackoff::default();
             while let Err(SessionError::Unavailable(_)) = session.report(&placement_id, &body).await {
                 backoff.wait().await;
             }
-        });
+        };
+        let reporter = tokio::spawn(send.in_current_span());
         self.reported_ended.insert(id, reporter);
     }
 
@@ -344,7 +347,10 @@ impl Sync {
                 }
                 self.supervisor.delete(&uid);
             }
-            last.extend(reports.then(|| report::send_once(&self.session, assignment, seen, self.node)));
+            let span = assignment.pod.create_span();
+            last.extend(
+                reports.then(|| report::send_once(&self.session, assignment, seen, self.node).instrument(span)),
+            );
         }
         let _control_plane_is_down = timeout(LAST_REPORTS_TIMEOUT, join_all(last)).await;
     }

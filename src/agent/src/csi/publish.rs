@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quilt_api_types::storage::{CsiVolume, VolumeSize};
 use tonic::{Code, Status};
-use tracing::info;
+use tracing::{Instrument, info};
 
 use super::Csi;
 use super::api::{self, Capability, Unit};
@@ -135,12 +135,13 @@ impl Csi {
         self.records.store(&record)?;
         // It keeps its turn if the Pod stops meanwhile, so that nothing is mounted after it was unmounted.
         let csi = Arc::clone(self);
-        let task = tokio::spawn(async move {
+        let work = async move {
             let _turn = turn;
             let volume = csi.await_attachment(&wanted, volume).await?;
             let record = csi.stage(&driver, &volume, wanted.group, record).await?;
             csi.publish(&driver, &volume, wanted.group, record).await
-        });
+        };
+        let task = tokio::spawn(work.in_current_span());
         task.await.map_err(io::Error::other)?
     }
 

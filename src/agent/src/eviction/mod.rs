@@ -177,8 +177,8 @@ fn candidates(pods: &Pods) -> Vec<Arc<PodState>> {
 }
 
 fn evict(state: &PodState, message: String) {
-    let pod = state.pod();
-    warn!(pod = %pod.name, namespace = %pod.namespace, reason = %message, "evicting a pod");
+    let _span = state.pod().create_span().entered();
+    warn!(reason = %message, "evicting a pod");
     state.evict(message);
 }
 

@@ -482,7 +482,8 @@ pub(crate) struct Probe {
 impl Pod {
     /// Creates the span for work on this Pod. It has the highest level, so that a log of only warnings names the Pod too.
     pub(crate) fn create_span(&self) -> tracing::Span {
-        tracing::error_span!(parent: None, "pod", namespace = %self.namespace, name = %self.name, uid = %self.uid)
+        // In JSON, `name` is that of the span.
+        tracing::error_span!(parent: None, "pod", namespace = %self.namespace, pod = %self.name, uid = %self.uid)
     }
 
     /// Parses a Pod. Names that become part of a path are checked, so that none leads out of the pod's directory.

@@ -19,7 +19,7 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use quilt_streams::{Answer, Outcome, Streams, Wanted, refusal, spdy, websocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tracing::debug;
+use tracing::{Instrument, debug};
 
 use crate::runtime::Exit;
 use crate::supervisor::{PodState, Pods, RunningContainer};
@@ -76,9 +76,12 @@ impl Streaming {
 
     fn accept(&self, request: Request<Incoming>) -> Result<Answer, Answer> {
         if let Some((namespace, name, uid)) = port_forward::parse(request.uri().path()) {
-            return port_forward::accept(self.pod(namespace, name, uid)?, self.permit()?, request);
+            let state = self.pod(namespace, name, uid)?;
+            let _span = state.pod().create_span().entered();
+            return port_forward::accept(state, self.permit()?, request);
         }
         let call = self.call(&request)?;
+        let _span = call.container.state.pod().create_span().entered();
         if websocket::is_requested(request.headers()) {
             let answer = websocket::handshake(request.method(), request.headers(), &websocket::COMMANDS)?;
             let dialect = websocket::Dialect::of(&answer);
@@ -130,10 +133,11 @@ fn switch<F: Future<Output = ()> + Send>(
     request: Request<Incoming>,
     serve: impl FnOnce(TokioIo<Upgraded>) -> F + Send + 'static,
 ) {
-    tokio::spawn(async move {
+    let connection = async move {
         match hyper::upgrade::on(request).await {
             Ok(io) => serve(TokioIo::new(io)).await,
             Err(error) => debug!(%error, "a client did not switch its protocol"),
         }
-    });
+    };
+    tokio::spawn(connection.in_current_span());
 }

@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use crate::streaming::switch;
 use crate::supervisor::PodState;
@@ -132,7 +133,7 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
                 waiting.retain(|_pair, first| !first.is_closed());
                 let (sender, second) = oneshot::channel();
                 waiting.insert(purpose.pair.clone(), sender);
-                forwards.spawn(forward(pod.clone(), (stream, purpose), second));
+                forwards.spawn(forward(pod.clone(), (stream, purpose), second).in_current_span());
             }
         }
     }

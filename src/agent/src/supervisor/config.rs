@@ -149,7 +149,9 @@ pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, 
         Ok(())
     };
     // The container may have exited already.
+    let span = tracing::Span::current();
     tokio::task::spawn_blocking(|| {
+        let _span = span.entered();
         report().inspect_err(|error| debug!(%error, "cannot read the mounts of a container"))
     });
 }

@@ -9,7 +9,7 @@ use quilt_values::event::REASONS_OF_NODES;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use crate::clock;
 use crate::events::EventType;
@@ -96,7 +96,7 @@ async fn run_in_sandbox(state: &Arc<PodState>, mut stop: watch::Receiver<Option<
     let (stopping, stop_containers) = watch::channel(*stop.borrow_and_update());
     let mut interrupted = std::pin::pin!(interruption(state, stop.clone()));
     let supervisor = PodSupervisor { state: state.clone(), stop: stop_containers };
-    let mut running = std::pin::pin!(supervisor.run());
+    let mut running = std::pin::pin!(supervisor.run().in_current_span());
     let mut cause = None;
     loop {
         tokio::select! {
@@ -249,7 +249,7 @@ impl PodSupervisor {
         let run = async {
             // They help to find out why a pod does not start, so they wait for nothing.
             let (mut ephemeral, mut sidecars) = (JoinSet::new(), Vec::new());
-            ephemeral.spawn(others.clone().run_ephemeral());
+            ephemeral.spawn(others.clone().run_ephemeral().in_current_span());
             let mut all_exited = true;
             if is_done {
                 let init =
@@ -283,8 +283,11 @@ impl PodSupervisor {
         let has_running = self.state.seen().borrow().containers.iter().any(ContainerRecord::is_running);
         for (index, container) in pod.spec.containers.iter().enumerate() {
             let (turn, turn_ended) = oneshot::channel();
-            containers
-                .spawn(ContainerSupervisor { turn: Some(turn), ..self.supervisor(Slot::Main(index), container) }.run());
+            containers.spawn(
+                ContainerSupervisor { turn: Some(turn), ..self.supervisor(Slot::Main(index), container) }
+                    .run()
+                    .in_current_span(),
+            );
             // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
             if self.state.profile().keeps_order && !has_running && container.lifecycle.post_start.is_some() {
                 let _dropped = turn_ended.await;
@@ -299,7 +302,11 @@ impl PodSupervisor {
 
     fn start_sidecar(&self, index: usize, container: &Container) -> Sidecar {
         let ((held, hold), mut task) = (watch::channel(()), JoinSet::new());
-        task.spawn(ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) }.run());
+        task.spawn(
+            ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) }
+                .run()
+                .in_current_span(),
+        );
         Sidecar { held: Some(held), task }
     }
 
@@ -323,7 +330,7 @@ impl PodSupervisor {
             for container in &pod.spec.ephemeral_containers {
                 if started.insert(container.name.clone()) {
                     let slot = self.state.ephemeral(container);
-                    containers.spawn(self.supervisor(slot, container).run());
+                    containers.spawn(self.supervisor(slot, container).run().in_current_span());
                 }
             }
             tokio::select! {
@@ -411,7 +418,7 @@ async fn refresh_volumes(state: &Arc<PodState>) {
             match state.change_files(refresh).await.and_then(|stored| stored) {
                 Ok(()) => last = inputs,
                 Err(error) => {
-                    warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
+                    warn!(%error, "cannot store what the pod needs while the control plane is down");
                 }
             }
         }

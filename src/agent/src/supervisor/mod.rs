@@ -46,7 +46,7 @@ use serde_json::Value;
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use crate::assignment::Assignment;
 use crate::csi::Csi;
@@ -192,7 +192,7 @@ impl Pods {
         let state = Arc::new(PodState::new(Arc::clone(self), assignment.subscribe(), seen));
         let pod = state.pod();
         self.by_name().insert((pod.namespace.clone(), pod.name.clone()), Arc::downgrade(&state));
-        let task = tokio::spawn(lifecycle::run(Arc::clone(&state), stop.subscribe()));
+        let task = tokio::spawn(lifecycle::run(Arc::clone(&state), stop.subscribe()).instrument(pod.create_span()));
         PodHandle { assignment, stop, observed: state.seen(), state, task }
     }
 

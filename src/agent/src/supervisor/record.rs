@@ -156,6 +156,7 @@ impl PodState {
         let (state, turn) = (Arc::clone(self), Arc::clone(&self.changing_files).lock_owned().await);
         let change = move || {
             let _turn = turn;
+            let _span = state.pod().create_span().entered();
             change(&state)
         };
         Ok(tokio::task::spawn_blocking(change).await?)

@@ -11,7 +11,7 @@ use crate::supervisor::config;
 use crate::supervisor::record::{PodState, Slot};
 
 pub(crate) struct RunningContainer {
-    pub(super) state: Arc<PodState>,
+    pub(crate) state: Arc<PodState>,
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) run: Box<dyn ContainerRun>,

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quilt_durable as durable;
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 use crate::logs::request::ReadOptions;
 use crate::logs::stream;
@@ -54,7 +55,7 @@ pub(super) async fn message(state: &PodState, container: &Container, run: u32, h
     if bytes.is_empty() && has_failed && container.termination_message_policy == "FallbackToLogsOnError" {
         let (sender, mut parts) = mpsc::channel(1);
         let read = ReadOptions { tail_lines: Some(LOG_LINES_MAX), ..ReadOptions::default() };
-        tokio::spawn(stream::send(state.logs.container(&container.name), run, read, sender));
+        tokio::spawn(stream::send(state.logs.container(&container.name), run, read, sender).in_current_span());
         while let Some(Ok(part)) = parts.recv().await {
             bytes.extend_from_slice(&part);
             bytes.drain(..bytes.len().saturating_sub(LOG_BYTES_MAX));

@@ -3,6 +3,7 @@
 mod api_access;
 mod failover;
 mod gateway;
+mod log;
 mod moved;
 mod objects;
 mod process;

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::{Code, Status};
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use crate::clock;
 use crate::pod::{Container, Pod};
@@ -75,7 +75,7 @@ impl CriRun {
         let (log, number, watch) = (Arc::clone(&attempt.log), attempt.number, ExitWatch::new(found.pid));
         let (sender, exit) = oneshot::channel();
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
+        let work = async move {
             let (client, bytes_max) = (&own_node.client, own_node.log_bytes_max);
             let was_killed = || own_node.settings.cgroups.has_oom_kill(&oom, &own_id);
             let rotate = logs::rotate(client, &own_id, &log, number, bytes_max).then(|_| pending());
@@ -85,7 +85,8 @@ impl CriRun {
                 exit = wait(client, &own_id, watch, was_killed) => exit,
             };
             let _dropped = sender.send(exit);
-        });
+        };
+        tasks.spawn(work.in_current_span());
         Box::new(Self {
             node: Arc::clone(node),
             id: id.to_owned(),
@@ -190,7 +191,7 @@ impl ContainerRun for CriRun {
     fn signal(&self, signal: Signal) {
         let (client, id) = (self.node.client.clone(), self.id.clone());
         let timeout = if signal == Signal::Kill { 0 } else { NEVER_SECS };
-        lock(&self.tasks).spawn(async move {
+        let work = async move {
             while let Err(status) = stop(&client, &id, timeout).await {
                 if !client::is_unavailable(&status) {
                     warn!(container = %id, error = %status.message(), "cannot stop a container: retrying");
@@ -198,7 +199,8 @@ impl ContainerRun for CriRun {
                 }
                 sleep(RETRY_INTERVAL).await;
             }
-        });
+        };
+        lock(&self.tasks).spawn(work.in_current_span());
     }
 
     fn exec<'a>(&'a self, command: Exec<'a>, streams: Streams) -> BoxFuture<'a, io::Result<Exit>> {

@@ -14,7 +14,7 @@ use rustix::process::Pid;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::{Code, Status};
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use crate::events::EventType;
 use crate::logs::shared;
@@ -133,13 +133,14 @@ impl CriSandbox {
         let turn = Arc::clone(&self.node.sandbox_starts).acquire_owned().await;
         let this = self.clone();
         // A call that is cancelled half way may leave a sandbox after the next listing. So it is never dropped.
-        let task = tokio::spawn(async move {
+        let work = async move {
             let _held = (changing, turn);
             let ready = client::settle(|| this.find_or_create()).await?;
             this.apply_limits().await;
             *lock(&this.current) = Some(ready.clone());
             Ok(ready)
-        });
+        };
+        let task = tokio::spawn(work.in_current_span());
         task.await.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }
 
@@ -152,7 +153,7 @@ impl CriSandbox {
             if let Some(ready) = self.inspect(&newest.id, attempt_of(newest)).await? {
                 return Ok(ready);
             }
-            warn!(pod = %self.pod.name, id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
+            warn!(id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
             self.node.network.remove_pod(&self.pod.uid).await;
             let containers = client.containers(label).await?;
             for sandbox in &existing {
@@ -226,7 +227,7 @@ impl CriSandbox {
         for tries_left in (0..REMOVAL_TRIES).rev() {
             let Err(error) = self.try_end(removes).await else { return };
             if tries_left == 0 || error.code() == Code::DeadlineExceeded {
-                warn!(pod = %self.pod.name, error = %error.message(), "cannot stop a sandbox");
+                warn!(error = %error.message(), "cannot stop a sandbox");
                 return self.warn("FailedKillPod", &format!("error killing pod: {}", error.message()));
             }
             sleep(RETRY_INTERVAL).await;
@@ -319,10 +320,11 @@ impl Sandbox for CriSandbox {
             }
             let (client, config, target) = (self.node.client.clone(), self.config(sandbox.attempt), target.to_owned());
             // Like the creation of a sandbox, it is never dropped half way.
-            let task = tokio::spawn(async move {
+            let work = async move {
                 let _held = changing;
                 image_volume::mount_image(&client, (&sandbox.id, &config), &image, &target).await
-            });
+            };
+            let task = tokio::spawn(work.in_current_span());
             Ok(task.await.map_err(io::Error::other)?)
         })
     }
@@ -377,13 +379,14 @@ impl Sandbox for CriSandbox {
             let (client, uid) = (node.client.clone(), pod.uid.clone());
             let oom = node.settings.cgroups.watch_oom_kills(&uid);
             // Like the creation of a sandbox, it is never dropped half way.
-            let task = tokio::spawn(async move {
+            let work = async move {
                 let _held = changing;
                 launch::start(&client, &uid, &request).await
-            });
+            };
+            let task = tokio::spawn(work.in_current_span());
             let (id, found) = task.await.map_err(io::Error::other)??;
             if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
-                warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
+                warn!(%error, "cannot link the log of a container, so log collectors may miss it");
             }
             Ok(CriRun::boxed(node, &attempt, &id, found, oom))
         })

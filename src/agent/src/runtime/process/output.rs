@@ -13,7 +13,7 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use crate::logs::ContainerLog;
 use crate::logs::write::{LogWriter, Stream};
@@ -62,7 +62,8 @@ impl Output {
         let live = Arc::new(Live::new());
         let open = |name: &str| pipe::OpenOptions::new().read_write(true).open_receiver(log.directory.join(name));
         let (finish, finished) = oneshot::channel();
-        let task = tokio::spawn(copy(open("stdout")?, open("stderr")?, writer, Arc::clone(&live), finished));
+        let copying = copy(open("stdout")?, open("stderr")?, writer, Arc::clone(&live), finished);
+        let task = tokio::spawn(copying.in_current_span());
         Ok(Self { live, finish: Some(finish), task })
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quilt_api_types::agents::RegistryLogin;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
+use tracing::Instrument;
 
 use crate::runtime::cri::api::{AuthConfig, ImageSpec, PullImageRequest, containerd};
 use crate::runtime::cri::client::{Client, is_unavailable};
@@ -80,14 +81,15 @@ impl Pulls {
         let (progress, receiver) = watch::channel(None);
         running.push((request.clone(), progress.clone()));
         let (pulls, request) = (Arc::clone(self), request.clone());
-        tokio::spawn(async move {
+        let work = async move {
             let result = tokio::select! {
                 result = pulls.try_logins(&request) => Some(result),
                 () = abandoned(&progress) => None,
             };
             pulls.running().retain(|(other, _)| *other != request);
             progress.send_replace(result);
-        });
+        };
+        tokio::spawn(work.in_current_span());
         receiver
     }
 

@@ -14,7 +14,7 @@ use quilt_values::size::format_size;
 use tokio::process::Command;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, warn};
+use tracing::{Instrument, debug, warn};
 
 use super::restic::Restic;
 use super::{Progress, Reporter, describe, open_for_reading};
@@ -75,7 +75,7 @@ impl Fills {
                 scratch: directories.root().join(SCRATCH).join(&scratch),
                 has_containers,
             };
-            tokio::spawn(Arc::clone(self).run(job, ended));
+            tokio::spawn(Arc::clone(self).run(job, ended).in_current_span());
             Fill { scratch, result }
         };
         let mut result = self.all().entry(directory.name.clone()).or_insert_with(start).result.clone();

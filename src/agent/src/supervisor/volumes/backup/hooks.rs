@@ -8,7 +8,7 @@ use std::time::Duration;
 use quilt_durable as durable;
 use quilt_values::duration;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{Instrument, warn};
 
 use super::{Progress, describe};
 use crate::events::EventType;
@@ -51,14 +51,14 @@ pub(super) async fn surround(
     let (mut result, mut begun) = (Ok(()), 0);
     progress.send_replace("running the command before the backup".to_owned());
     while let Some(state) = users.get(begun).filter(|_| result.is_ok()) {
-        (result, begun) = (run(state, BEFORE).await, begun + 1);
+        (result, begun) = (run(state, BEFORE).instrument(state.pod().create_span()).await, begun + 1);
     }
     if result.is_ok() {
         result = work.await;
     }
     progress.send_replace("running the command after the backup".to_owned());
     for state in users.iter().take(begun) {
-        result = result.and(run(state, AFTER).await);
+        result = result.and(run(state, AFTER).instrument(state.pod().create_span()).await);
     }
     let removed = durable::remove_optional(&file).map_err(describe(&file));
     result.and(removed)
@@ -72,7 +72,7 @@ pub(super) async fn resume(pods: &Pods) {
     users.retain(|state| uids.split(' ').any(|uid| uid == state.pod().uid));
     wait_for_adoption(&users).await;
     for state in users {
-        if let Err(error) = run(&state, AFTER).await {
+        if let Err(error) = run(&state, AFTER).instrument(state.pod().create_span()).await {
             state.report_event(EventType::Warning, "Failed", &error);
         }
     }
