@@ -303,6 +303,8 @@ impl Replicas {
         let mut pause = PROBE_INTERVAL;
         loop {
             match which {
+                // The probe would wait behind the download, and lose against that of another replica.
+                Refresh::InUse if self.by_preference(&[]).iter().any(|one| one.downloads.is_within(GRACE)) => {}
                 Refresh::InUse => drop(self.choose(&[], Duration::ZERO).await),
                 Refresh::All => {
                     let all = self.by_preference(&[]);
@@ -354,10 +356,6 @@ impl Replicas {
     async fn find_replacement(&self, replica: &Arc<Replica>) {
         loop {
             let received = replica.received();
-            let is_lost = || {
-                let is_silent = replica.received() == received && !replica.downloads.is_within(GRACE);
-                is_silent || replica.health() == Health::Failed
-            };
             let failed = async {
                 sleep(GRACE).await;
                 while replica.health() != Health::Failed {
@@ -366,13 +364,25 @@ impl Replicas {
             };
             let _is_paused = replica.downloads.limit_pause(GRACE, failed).await;
 
-            if is_lost() {
-                // On a slow link, data may arrive again while the others are probed.
-                let confirm = |_| std::future::ready(is_lost().then_some(()));
-                let others = self.by_preference(std::slice::from_ref(replica));
-                if self.open_ready(others, Duration::ZERO, confirm).await.is_ok() {
-                    return;
+            // On a slow link, data may arrive again while the others are probed.
+            let paused = Instant::now();
+            let is_lost = || {
+                let has_sent = replica.received() != received || replica.downloads.is_within(paused.elapsed());
+                !has_sent || replica.health() == Health::Failed
+            };
+            let resumed = async {
+                while is_lost() {
+                    sleep(ATTEMPT_DELAY).await;
                 }
+            };
+            let others = self.by_preference(std::slice::from_ref(replica));
+            let confirm = |_| std::future::ready(is_lost().then_some(()));
+            tokio::select! {
+                biased;
+                () = resumed => {}
+                found = self.open_ready(others, Duration::ZERO, confirm) => if found.is_ok() {
+                    return;
+                },
             }
         }
     }

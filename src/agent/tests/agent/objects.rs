@@ -104,18 +104,23 @@ async fn relay_slowly(client: TcpStream, replica: SocketAddr) -> std::io::Result
     Ok(())
 }
 
-/// The object takes 16 s, which is longer than any limit of a request or a probe.
-#[tokio::test]
-async fn a_slow_download_is_not_repeated_and_lets_others_pass() {
-    let plane = FakeControlPlane::start(1).await;
-    let replica = plane.servers[0].address;
+/// Returns the URL of a slow link to a replica.
+async fn open_slow_link(replica: SocketAddr) -> String {
     let link = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let servers = vec![format!("https://{}", link.local_addr().expect("an address"))];
+    let url = format!("https://{}", link.local_addr().expect("an address"));
     tokio::spawn(async move {
         while let Ok((client, _)) = link.accept().await {
             tokio::spawn(relay_slowly(client, replica));
         }
     });
+    url
+}
+
+/// The object takes 16 s, which is longer than any limit of a request, and the other replica answers probes sooner.
+#[tokio::test]
+async fn a_slow_download_is_not_repeated_and_lets_others_pass() {
+    let plane = FakeControlPlane::start(2).await;
+    let servers = futures::future::join_all(plane.servers.iter().map(|server| open_slow_link(server.address))).await;
     let agent = Agent::start(AgentOptions { servers, on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
 
     let id = "configmaps/default/large";
