@@ -240,13 +240,19 @@ impl ControlPlane {
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
-        let mut pause = PAUSE_MAX + request.wait;
+        let mut wait = request.wait;
         if let Some(body) = &request.body {
             builder = builder.header(header::CONTENT_TYPE, "application/json").body(body.clone());
-            pause += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
+            wait += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
         }
 
-        let sent = replica.downloads.limit_pause(pause, builder.send()).await;
+        // The wait counts once. If each download began it again, one in a few minutes would keep a lost poll for ever.
+        let mut sending = std::pin::pin!(builder.send());
+        let early = tokio::time::timeout(wait, &mut sending).await;
+        let sent = match early {
+            Ok(sent) => Ok(sent),
+            Err(_elapsed) => replica.downloads.limit_pause(PAUSE_MAX, sending).await,
+        };
         let sent = sent.map_err(|stalled| self.no_response(replica, stalled.to_string(), true))?;
         sent.map_err(|error| self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder()))
     }
