@@ -206,7 +206,7 @@ impl Objects {
         for (_, lacking, pod_id, pod) in waiting {
             // The oldest goes first, so that an object which changes all the time keeps no other one waiting.
             let oldest = lacking.iter().min_by_key(|id| self.held.get(**id).map(|held| held.list));
-            if let Some(id) = oldest.filter(|_| self.downloads.has_room_for(&lacking)) {
+            if let Some(id) = oldest.filter(|id| self.downloads.has_room_for(pod_id, id)) {
                 let origin = Origin { pod_id: pod_id.clone(), list: self.lists };
                 self.downloads.start(session, id, origin, pod.create_span());
             }

@@ -35,8 +35,9 @@ pub(super) struct Downloads {
 
 impl Downloads {
     /// A Pod has one download at a time. Pods that wait for the same object take only one place together.
-    pub(super) fn has_room_for(&self, lacking: &[&String]) -> bool {
-        self.by_id.len() < PARALLEL_MAX && !lacking.iter().any(|id| self.by_id.contains_key(*id))
+    pub(super) fn has_room_for(&self, pod_id: &str, id: &str) -> bool {
+        let has_one = self.by_id.values().any(|download| download.origin.pod_id == pod_id);
+        self.by_id.len() < PARALLEL_MAX && !has_one && !self.by_id.contains_key(id)
     }
 
     pub(super) fn start(&mut self, session: &Session, id: &str, origin: Origin, span: Span) {
