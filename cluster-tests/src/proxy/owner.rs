@@ -5,11 +5,21 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 /// The processes that may connect.
 #[derive(Debug, Default)]
 pub struct Owners {
     processes: Mutex<BTreeMap<u16, u32>>,
+    sockets: Mutex<Sockets>,
+}
+
+/// The last reading of the kernel's table.
+#[derive(Debug, Default)]
+struct Sockets {
+    read_at: Option<Instant>,
+    /// By the local and the remote address.
+    inodes: BTreeMap<(SocketAddr, SocketAddr), u64>,
 }
 
 impl Owners {
@@ -29,7 +39,7 @@ impl Owners {
 
     /// The replica that connected from `peer` to `at`. `None` if its process has ended or is unknown.
     pub(super) fn of(&self, peer: SocketAddr, at: SocketAddr) -> Option<u16> {
-        let wanted = format!("socket:[{}]", inode(&fs::read_to_string("/proc/net/tcp").ok()?, peer, at)?);
+        let wanted = format!("socket:[{}]", self.find_inode(peer, at)?);
         let processes = self.processes();
         let holds = |process: u32| {
             let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
@@ -37,15 +47,28 @@ impl Owners {
         };
         processes.into_iter().find(|(_, process)| holds(*process)).map(|(replica, _)| replica)
     }
+
+    /// Reading the table is slow, so all callers that wait share the next reading. Otherwise, on a busy host, replicas
+    /// would give up and dial again faster than their connections are looked up.
+    fn find_inode(&self, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+        let asked = Instant::now();
+        let mut sockets = self.sockets.lock().unwrap_or_else(PoisonError::into_inner);
+
+        if sockets.read_at.is_none_or(|read_at| read_at <= asked) {
+            let read_at = Some(Instant::now());
+            let table = fs::read_to_string("/proc/net/tcp").ok()?;
+            *sockets = Sockets { read_at, inodes: table.lines().filter_map(parse_socket).collect() };
+        }
+
+        sockets.inodes.get(&(local, remote)).copied()
+    }
 }
 
-/// The inode of the socket with these ends.
-fn inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    table.lines().skip(1).find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let ends = (address(fields.get(1)?)?, address(fields.get(2)?)?);
-        if ends == (local, remote) { fields.get(9)?.parse().ok() } else { None }
-    })
+/// Returns the ends and the inode in a line of the table, unless the socket's process has closed it.
+fn parse_socket(line: &str) -> Option<((SocketAddr, SocketAddr), u64)> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().take(10).collect();
+    let inode = fields.get(9)?.parse().ok().filter(|inode| *inode != 0)?;
+    Some(((address(fields.get(1)?)?, address(fields.get(2)?)?), inode))
 }
 
 /// Parses an address of that file: four bytes in native order, and a port.
