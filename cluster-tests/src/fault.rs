@@ -13,18 +13,22 @@ mod cut;
 mod disk;
 mod firewall;
 mod greed;
+mod hang;
 mod kill;
+mod large;
 mod members;
 mod obligation;
 mod pause;
 mod probe;
 mod quorum;
 mod restart;
+mod revert;
 mod rot;
 mod service;
 mod sick;
 mod trouble;
 mod upgrade;
+mod void;
 
 use std::fmt::{self, Display, Formatter};
 use std::process::ExitStatus;
@@ -34,22 +38,27 @@ use anyhow::{Context, Result, ensure};
 use quilt_test_support::Rng;
 
 pub use cut::Partition;
+pub(crate) use cut::find_largest_majorities;
 pub use disk::DiskFault;
 pub use firewall::Blocked;
 pub use greed::Greed;
+pub use hang::Calls;
+pub(crate) use large::{LOST_WRITE_TIMEOUT, draw_text};
 pub use members::MembershipChange;
+pub(crate) use obligation::Obligation;
 pub use obligation::{Blame, Failure};
 pub use restart::Order;
+pub use revert::Others;
 pub use rot::{Files, When};
 pub use service::Service;
 pub use shim::{Clock, Tail};
-pub use trouble::{LinkFault, LinkSet};
+pub use trouble::{LinkFault, LinkSet, SUPPORTED_BYTES_PER_SECOND};
 pub use upgrade::Steps;
+pub use void::{Cause, Void};
 
 use crate::cluster::Cluster;
 use crate::oracle::{Promise, Violation};
 use crate::process::ProcessState;
-use obligation::Obligation;
 
 /// The longest that an operator should have to wait for anything, on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -180,6 +189,12 @@ pub enum Fault {
     Links(LinkSet, LinkFault),
     /// A disk fails, fills up or is slow.
     Disk(Target, DiskFault),
+    /// Calls to a disk do not return.
+    Hang(Target, Calls),
+    /// A follower starts from an earlier copy of its directory.
+    Revert(Others),
+    /// A client writes an object of this many bytes through a replica.
+    LargeWrite(Target, usize),
     /// Bytes of files change (bit rot).
     Rot(Target, Files, When),
     /// Every sync of the leader takes this many milliseconds longer, so that it must hand over leadership.
@@ -221,6 +236,9 @@ impl Display for Fault {
             Self::Firewall(blocked) => write!(f, "{blocked}"),
             Self::Links(over, trouble) => write!(f, "{trouble} {over}"),
             Self::Disk(target, trouble) => write!(f, "{trouble} of {target}"),
+            Self::Hang(target, calls) => write!(f, "{calls} of {target}"),
+            Self::Revert(others) => write!(f, "reverted directory of a follower {others}"),
+            Self::LargeWrite(target, bytes) => write!(f, "a write of {} kB through {target}", bytes / 1_000),
             Self::Rot(target, files, When::Stopped) => write!(f, "{files} of {target}"),
             Self::Rot(target, files, When::Running) => write!(f, "{files} of {target} while it runs"),
             Self::SickLeader(ms) => write!(f, "sick disk of the leader, syncs of {ms} ms"),
@@ -243,6 +261,8 @@ pub struct Proof {
     pub took: Vec<String>,
     /// Reasons to doubt that. They make the run void.
     pub missing: Vec<String>,
+    /// Other reasons why the run proves nothing.
+    pub void: Vec<Void>,
     /// What the product must not do under this fault, and did.
     pub broken: Vec<Violation>,
     /// The epoch that an operator had to begin because of it.
@@ -286,6 +306,9 @@ pub enum Active {
     Firewall(firewall::Firewall),
     Links(trouble::Links),
     Disk(disk::Disk),
+    Hang(hang::Hang),
+    Revert(revert::Revert),
+    LargeWrite(large::LargeWrite),
     Rot(rot::Rot),
     Sick(sick::Sick),
     Upgrade(upgrade::Upgrade),
@@ -308,6 +331,11 @@ impl Fault {
             Self::Firewall(blocked) => Active::Firewall(firewall::Firewall::begin(cluster, rng, blocked).await?),
             Self::Links(over, trouble) => Active::Links(trouble::Links::begin(cluster, rng, over, trouble).await?),
             Self::Disk(target, trouble) => Active::Disk(disk::Disk::begin(cluster, rng, target, trouble).await?),
+            Self::Hang(target, calls) => Active::Hang(hang::Hang::begin(cluster, rng, target, calls).await?),
+            Self::Revert(others) => Active::Revert(revert::Revert::begin(cluster, rng, others).await?),
+            Self::LargeWrite(target, bytes) => {
+                Active::LargeWrite(large::LargeWrite::begin(cluster, rng, target, bytes).await?)
+            }
             Self::Rot(target, files, when) => Active::Rot(rot::Rot::begin(cluster, rng, target, files, when).await?),
             Self::SickLeader(ms) => Active::Sick(sick::Sick::begin(cluster, rng, ms).await?),
             Self::Upgrade(steps) => Active::Upgrade(upgrade::Upgrade::begin(cluster, rng, steps).await?),
@@ -324,7 +352,7 @@ impl Fault {
     pub fn needs_shim(self) -> bool {
         use MembershipChange::{JoinFull, JoinSlow};
 
-        matches!(self, Self::PowerCut(..) | Self::Disk(..) | Self::Clock(..) | Self::SickLeader(_))
+        matches!(self, Self::PowerCut(..) | Self::Disk(..) | Self::Hang(..) | Self::Clock(..) | Self::SickLeader(_))
             || matches!(self, Self::Members(JoinFull | JoinSlow))
     }
 
@@ -370,8 +398,8 @@ impl Fault {
             Self::Restart(_) => "restart",
             Self::Cut(_) | Self::Firewall(_) => "cut",
             Self::Links(LinkSet::Clients, _) => "client links",
-            Self::Links(..) => "peer links",
-            Self::Disk(..) | Self::SickLeader(_) => "disk",
+            Self::Links(..) | Self::LargeWrite(..) => "peer links",
+            Self::Disk(..) | Self::Hang(..) | Self::Revert(_) | Self::SickLeader(_) => "disk",
             Self::Upgrade(_) => "upgrade",
             Self::Rot(..) => "rot",
             Self::Clock(..) => "clock",
@@ -389,12 +417,43 @@ impl Active {
     pub fn may_end(&self, id: u16) -> bool {
         match self {
             Self::Disk(disk) => disk.may_end(id),
+            Self::Hang(hang) => hang.id == id,
             Self::Rot(rot) => rot.is_about(id),
             _ => false,
         }
     }
 
-    /// The replicas that must serve clients while this is the only fault. Empty if they are no majority.
+    /// Whether this fault excuses a running replica from serving. A link that is only slow excuses nobody.
+    pub(crate) fn impairs(&self, cluster: &Cluster, id: u16) -> bool {
+        match self {
+            Self::Firewall(firewall) => firewall.id == id,
+            Self::Links(links) => links.impaired.contains(&id),
+            Self::Disk(disk) => disk.ids.contains(&id),
+            Self::Hang(hang) => hang.id == id,
+            Self::Revert(revert) => revert.id == id,
+            Self::Rot(rot) => rot.is_about(id),
+            Self::Sick(sick) => sick.id == id,
+            Self::Members(members) => !members.unaffected(cluster).contains(&id),
+            _ => false,
+        }
+    }
+
+    /// Returns the directions between two replicas in which nothing arrives.
+    pub(crate) fn list_cuts(&self) -> Vec<(u16, u16)> {
+        if let Self::Cut(cut) = self { cut.list_cuts() } else { Vec::new() }
+    }
+
+    /// When the fault took effect, if it had to be prepared first.
+    pub(crate) fn in_effect_since(&self) -> Option<Instant> {
+        match self {
+            Self::Hang(hang) => Some(hang.since),
+            Self::Revert(revert) => Some(revert.since),
+            _ => None,
+        }
+    }
+
+    /// The replicas that must take a write within [`Fault::to_serve`] while this is the only fault.
+    /// Empty if they are no majority.
     #[must_use]
     pub fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
         match self {
@@ -409,6 +468,8 @@ impl Active {
                 let is_away = |id: &u16| self.may_end(*id) || !cluster.running().contains(id);
                 without(cluster, &cluster.ids().into_iter().filter(is_away).collect::<Vec<_>>())
             }
+            // The others need longer to notice these, and have the time that holds under any fault.
+            Self::Hang(_) | Self::Revert(_) | Self::LargeWrite(_) => Vec::new(),
             // These write through the other replicas themselves, with stricter limits.
             Self::Sick(_) | Self::Upgrade(_) | Self::Greedy(_) => Vec::new(),
         }
@@ -419,6 +480,7 @@ impl Active {
     pub fn may_still_end(&self) -> Vec<u16> {
         match self {
             Self::Disk(disk) => disk.may_still_end(),
+            Self::Hang(hang) => vec![hang.id],
             _ => Vec::new(),
         }
     }
@@ -433,13 +495,16 @@ impl Active {
             Self::Firewall(firewall) => Ok(firewall.end()),
             Self::Links(links) => Ok(links.end()),
             Self::Disk(disk) => disk.end(cluster).await,
+            Self::Hang(hang) => hang.end(cluster).await,
+            Self::Revert(revert) => revert.end(cluster).await,
+            Self::LargeWrite(write) => Ok(write.proof),
             Self::Rot(rot) => rot.end(cluster).await,
             Self::Sick(sick) => sick.end(cluster).await,
             Self::Upgrade(upgrade) => upgrade.end(cluster).await,
             Self::Clock(clock) => clock.end(cluster),
             Self::Members(members) => members.end(cluster).await,
             Self::Absence(absence) => absence.end(cluster).await,
-            Self::Backups(backups) => Ok(backups.end()),
+            Self::Backups(backups) => backups.end(cluster).await,
             Self::Greedy(greedy) => greedy.end(cluster).await,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 /// A network is reserved while this port of its address `.254` is bound.
 const LOCK_PORT: u16 = 6443;
@@ -15,7 +15,9 @@ pub fn reserve_network() -> Result<[u8; 2]> {
     // 127.0 is in use everywhere.
     let mut networks = all.map(|[x, y]| [x.clamp(1, 254), y]);
     let lock = |[x, y]: &[u8; 2]| UdpSocket::bind((Ipv4Addr::new(127, *x, *y, 254), LOCK_PORT)).map(std::mem::forget);
-    networks.find(|network| lock(network).is_ok()).context("no network on loopback is free")
+    networks
+        .find(|network| lock(network).is_ok())
+        .ok_or_else(|| std::io::Error::other("no network on loopback is free").into())
 }
 
 #[cfg(test)]

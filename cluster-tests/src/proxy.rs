@@ -67,11 +67,11 @@ type Redirects = Mutex<BTreeMap<Place, (Place, SocketAddr)>>;
 struct Links(Mutex<BTreeMap<(Place, Place), Arc<Link>>>);
 
 impl Links {
-    /// Whether no link to or from this place is cut.
+    /// Whether no link to or from this place is cut or delayed.
     fn are_open(&self, place: Place) -> bool {
         let links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut own = links.iter().filter(|((from, to), _)| [from, to].contains(&&place));
-        own.all(|(_, link)| link.shape().flow == Flow::Open)
+        own.all(|(_, link)| link.shape().flow == Flow::Open && link.shape().delay.is_zero())
     }
 
     fn between(&self, from: Place, to: Place) -> Arc<Link> {
@@ -109,6 +109,12 @@ impl Network {
     pub fn links(&self) -> Vec<((Place, Place), Arc<Link>)> {
         let links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
         links.iter().map(|(ends, link)| (*ends, Arc::clone(link))).collect()
+    }
+
+    /// Whether every link carries a packet of this size.
+    #[must_use]
+    pub fn carries_packet(&self, bytes: usize) -> bool {
+        self.links().iter().all(|(_, link)| link.shape().carries_packet(bytes))
     }
 
     /// Removes all faults from all links.
@@ -192,9 +198,12 @@ async fn connect(dialled: TcpStream, target: SocketAddr, up: &Arc<Link>, down: &
     // A connection cannot be made while one direction is cut, since its first packet is lost.
     up.wait_open(true).await;
     down.wait_open(false).await;
+    carry::wait_for_delay(up).await;
+    carry::wait_for_delay(down).await;
+
     match TcpStream::connect(target).await {
         Ok(answered) => carry::carry(dialled, answered, up, down, rng).await,
-        // Nobody listens there. The client gets an error at once, as without a proxy.
+        // Nobody listens there. The client gets an error, as without a proxy.
         Err(_) => carry::reset(&dialled),
     }
 }

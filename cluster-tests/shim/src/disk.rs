@@ -6,7 +6,7 @@ use libc::{c_char, c_int, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
 use crate::control::{self, Slot, count, word};
 use crate::layout::{UNLIMITED, Word};
-use crate::real;
+use crate::{hang, real};
 
 fn fail(error: c_int) -> c_int {
     // SAFETY: errno is this thread's own.
@@ -59,6 +59,7 @@ fn sync(descriptor: c_int, call: unsafe fn(c_int) -> c_int) -> c_int {
         // SAFETY: the caller's argument is handed on.
         return unsafe { call(descriptor) };
     };
+    hang::hold_sync(descriptor);
     delay();
     if fails() {
         slot.lose();
@@ -111,6 +112,7 @@ unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
 /// As the C library's own.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_int {
+    hang::wait_while(Word::ReadsHang);
     // SAFETY: the caller's arguments are handed on.
     let result = unsafe { real::statvfs(path, to) };
     if result == 0 && word(Word::LooksFull).is_some_and(|full| full.load(Ordering::Relaxed) != 0) {

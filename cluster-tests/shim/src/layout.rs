@@ -2,7 +2,7 @@
 //! writes in place. This module is compiled into both.
 
 /// The first word of the file, which identifies this layout.
-pub(crate) const MAGIC: u64 = 0x5155_494c_5446_4c03;
+pub(crate) const MAGIC: u64 = 0x5155_494c_5446_4c04;
 
 /// The words after the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +50,14 @@ pub(crate) enum Word {
     WallSinceNs = 20,
     /// Set by the harness: file systems report that no space is free, and still take writes.
     LooksFull = 21,
+    /// Set by the harness: reads of files in the data directory do not return, and neither does `statvfs`.
+    ReadsHang = 22,
+    /// Set by the harness: syncs do not return.
+    SyncsHang = 23,
+    /// Set by the harness: syncs of the state's tables do not return.
+    FlushesHang = 24,
+    /// Calls that have hung.
+    CallsHung = 25,
 }
 
 pub(crate) const UNLIMITED: u64 = u64::MAX;

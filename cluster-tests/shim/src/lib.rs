@@ -1,5 +1,5 @@
 //! A library between a replica and its disk and clock, loaded with `LD_PRELOAD`. It replaces functions of the C library
-//! by ones that count, delay or fail as the harness demands. It also records which bytes of each file were synced, so
+//! by ones that count, delay, hang or fail as the harness demands. It also records which bytes of each file were synced, so
 //! that the harness can simulate a power cut by killing the replica and removing the others.
 //!
 //! It knows nothing about replicas, and changes nothing without its control file. It never allocates or waits for a
@@ -13,6 +13,7 @@
 
 mod control;
 mod disk;
+mod hang;
 mod layout;
 mod real;
 mod time;

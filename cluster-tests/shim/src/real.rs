@@ -53,6 +53,9 @@ real! {
     openat64(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int;
     fsync(file: c_int) -> c_int;
     fdatasync(file: c_int) -> c_int;
+    read(file: c_int, bytes: *mut c_void, count: size_t) -> ssize_t;
+    pread(file: c_int, bytes: *mut c_void, count: size_t, at: off_t) -> ssize_t;
+    pread64(file: c_int, bytes: *mut c_void, count: size_t, at: off_t) -> ssize_t;
     write(file: c_int, bytes: *const c_void, count: size_t) -> ssize_t;
     pwrite(file: c_int, bytes: *const c_void, count: size_t, at: off_t) -> ssize_t;
     pwrite64(file: c_int, bytes: *const c_void, count: size_t, at: off_t) -> ssize_t;

@@ -1,4 +1,4 @@
-//! [`Etcd`]: a cluster of three etcd processes with TLS for clients and members, set up as in etcd's documentation. All
+//! [`Etcd`]: a cluster of etcd processes with TLS for clients and members, set up as in etcd's documentation. All
 //! settings but [`FLAGS`] are etcd's defaults.
 
 use std::fs;
@@ -25,27 +25,39 @@ const MEMBERS: usize = 3;
 /// A running cluster. Dropping it ends its processes.
 #[derive(Debug)]
 pub struct Etcd {
-    pub(super) dial: Dial,
-    pub(super) members: Vec<Process>,
+    pub(crate) dial: Dial,
+    pub(crate) members: Vec<Process>,
+}
+
+/// Where a member listens for its peers, and where they dial it.
+pub(crate) struct PeerAddress {
+    pub(crate) listen: String,
+    pub(crate) advertise: String,
 }
 
 impl Etcd {
+    /// Starts three members that dial each other directly.
     pub fn start(program: &Path, directory: &Path) -> Result<Self> {
+        let choose = |_| free_address(1).map(|listen| PeerAddress { advertise: listen.clone(), listen });
+        Self::start_at(program, directory, &(0..MEMBERS).map(choose).collect::<Result<Vec<_>>>()?)
+    }
+
+    pub(crate) fn start_at(program: &Path, directory: &Path, peers: &[PeerAddress]) -> Result<Self> {
         fs::create_dir_all(directory)?;
         let ca_pem = certificates(directory)?;
-        let addresses = || (0..MEMBERS).map(|_| free_address(1)).collect::<Result<Vec<_>>>();
-        let (servers, peers) = (addresses()?, addresses()?);
-        let all: Vec<String> = peers.iter().enumerate().map(|(n, peer)| format!("m{n}=https://{peer}")).collect();
+        let servers = peers.iter().map(|_| free_address(1)).collect::<Result<Vec<_>>>()?;
+        let all: Vec<String> =
+            peers.iter().enumerate().map(|(n, peer)| format!("m{n}=https://{}", peer.advertise)).collect();
         let file = |name: &str| directory.join(name).display().to_string();
         let mut members = Vec::new();
-        for (n, (client, peer)) in servers.iter().zip(&peers).enumerate() {
+        for (n, (client, peer)) in servers.iter().zip(peers).enumerate() {
             let mut arguments = vec![
                 format!("--name=m{n}"),
                 format!("--data-dir={}", file(&format!("m{n}"))),
                 format!("--listen-client-urls=https://{client}"),
                 format!("--advertise-client-urls=https://{client}"),
-                format!("--listen-peer-urls=https://{peer}"),
-                format!("--initial-advertise-peer-urls=https://{peer}"),
+                format!("--listen-peer-urls=https://{}", peer.listen),
+                format!("--initial-advertise-peer-urls=https://{}", peer.advertise),
                 format!("--initial-cluster={}", all.join(",")),
                 "--initial-cluster-state=new".to_owned(),
                 format!("--cert-file={}", file("member.crt")),

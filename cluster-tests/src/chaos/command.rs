@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 
-use super::coverage;
 use super::progress::Board;
 use super::report::{Report, summary as run_summary};
 use super::run::{Limits, NO_PREVIOUS, Outcome, Setting, run};
-use super::scenario::{SCENARIOS, Scenario, named};
+use super::scenario::{Phase, SCENARIOS, Scenario, named};
 use super::soak::{SOAK, Soak};
-use crate::{binary, mutants};
+use super::{coverage, etcd, table, tools};
+use crate::fault::Fault;
+use crate::{bench, mutants};
 
 /// Injects named faults into a real control plane while clients use it, and checks what they saw.
 ///
@@ -25,7 +26,7 @@ use crate::{binary, mutants};
 #[derive(Debug, Parser)]
 #[command(
     name = "chaos",
-    after_help = "Examples:\n  ./scripts/chaos --list\n  ./scripts/chaos --scenario kill-leader --seed 7\n  ./scripts/chaos --minutes 60 --binary /usr/local/bin/quiltd"
+    after_help = format!("Examples:\n  {0} --list\n  {0} --scenario kill-leader --seed 7\n  {0} --minutes 60 --binary /usr/local/bin/quiltd", tools::name_command())
 )]
 pub struct Args {
     /// Scenarios by name, separated by commas, or all.
@@ -44,7 +45,7 @@ pub struct Args {
     /// The number of replicas: 3 or 5.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = replicas)]
     replicas: u16,
-    /// The quiltd to test. By default the one built from this clone.
+    /// The quiltd to test. By default the one built from this clone, or without a clone the one on the PATH.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
     /// The quiltd of the previous release. Upgrades are only run with it.
@@ -59,6 +60,12 @@ pub struct Args {
     /// The directory for the report and the files of failed runs. By default a new temporary directory.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
+    /// Run only the scenarios with lasting faults, and print a table of what clients saw and what the status said.
+    #[arg(long, conflicts_with_all = ["minutes", "simulate", "mutants"])]
+    table: bool,
+    /// Put this etcd under the same faults of links, for the last column of the table.
+    #[arg(long, value_name = "PATH", requires = "table")]
+    etcd: Option<PathBuf>,
     /// List all scenarios.
     #[arg(long)]
     list: bool,
@@ -118,7 +125,7 @@ pub fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let done = runtime.context("threads").and_then(|runtime| runtime.block_on(campaign(&args, &chosen)));
     match done {
-        Ok(outcome) => ExitCode::from(outcome.code()),
+        Ok(code) => ExitCode::from(code),
         Err(error) => {
             show(&format!("{error:#}\n"));
             ExitCode::from(Outcome::Void.code())
@@ -203,10 +210,11 @@ fn listing() -> String {
     text
 }
 
-async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> {
+/// Returns the exit code.
+async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
     let binary = match &args.binary {
         Some(path) => path.canonicalize().with_context(|| format!("--binary {}", path.display()))?,
-        None => binary::quiltd()?,
+        None => tools::find_quiltd()?,
     };
     let about = version(&binary)?;
     let previous = match &args.previous {
@@ -216,29 +224,33 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
     if let Some(previous) = &previous {
         show(&format!("upgrades are from {}: {}\n", previous.display(), version(previous)?));
     }
-    let shim = match binary::shim() {
-        Ok(shim) => Some(shim),
-        Err(error) => {
-            show(&format!(
-                "WARNING: faults of disks and clocks are impossible, and runs with them are void: {error:#}\n"
-            ));
-            None
-        }
-    };
+    if let Some(etcd) = &args.etcd {
+        show(&format!("the table compares with etcd {}\n", bench::etcd::version(etcd)?));
+    }
+
     let name = format!("quiltd-chaos-{}", std::process::id());
     let out = args.out.clone().unwrap_or_else(|| std::env::temp_dir().join(name));
     std::fs::create_dir_all(&out).with_context(|| format!("making {}", out.display()))?;
     let out = out.canonicalize()?;
     let total = args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     let (mut chosen, mut soak) = (chosen.to_vec(), None);
+    chosen.retain(|scenario| !args.table || scenario.phases.iter().any(Phase::is_lasting));
+
     let mut not_run = Vec::new();
     if previous.is_none() && !args.scenario.iter().any(|name| named(name).is_some_and(Scenario::needs_previous)) {
-        let left = chosen.extract_if(.., |scenario| scenario.needs_previous());
-        not_run.extend(left.map(|scenario| format!("{}: {NO_PREVIOUS}", scenario.name)));
+        not_run.extend(remove_scenarios(&mut chosen, Fault::needs_previous, NO_PREVIOUS));
     }
+    let shim = tools::find_shim(&binary, &out);
+    if let Err(error) = &shim {
+        not_run.extend(remove_scenarios(&mut chosen, Fault::needs_shim, &format!("{error:#}")));
+    }
+    if chosen.is_empty() {
+        print_not_run(&not_run);
+        show("none of these scenarios can be run here with these options; --list shows the others\n");
+        return Ok(USAGE);
+    }
+
     if let Some(lasts) = total.filter(|_| args.soak) {
-        // Without the shim, a phase with faults of disks or clocks would have no effect.
-        chosen.retain(|scenario| shim.is_some() || !scenario.needs_shim());
         let phases = Soak::of(&chosen, lasts).context("these scenarios have no fault for a soak")?;
         (chosen, soak) = (vec![&SOAK], Some(Arc::new(phases)));
     }
@@ -246,7 +258,7 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
         replicas: args.replicas,
         binary,
         previous,
-        shim,
+        shim: shim.ok(),
         rate: f64::from(args.rate),
         stretch: args.stretch,
         limits: Limits::default(),
@@ -258,6 +270,7 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
     let mut report = Report::new(about, args.replicas);
     report.not_run = not_run;
     show(&format!("{}, {} replicas, report in {}\n", report.binary, args.replicas, out.display()));
+    let mut rows = String::new();
     'all: for round in 0.. {
         for (number, scenario) in (1..).zip(&chosen) {
             if total.is_some_and(|total| begun.elapsed() >= total) {
@@ -270,28 +283,58 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
             ensure!(!place.exists(), "{} exists from an earlier run: give another --out", place.display());
             let done = run(scenario, &setting, seed, place, Arc::clone(&board)).await;
             clear_line();
-            show(&run_summary(&done, &repeat(args, done.scenario, done.seed)));
+            show(&run_summary(&done, &repeat(&tools::name_command(), args, done.scenario, done.seed)));
+            let symptoms = done.symptoms.clone();
             let chart = report.add(done, &out)?;
             show(&format!("    chart: {}\n", chart.display()));
             report.save(&out)?;
+
+            if args.table {
+                let of_etcd = match &args.etcd {
+                    Some(program) => etcd::measure_symptoms(program, scenario, &setting, seed, &out).await?,
+                    None => None,
+                };
+                rows += &table::format_row(scenario, symptoms.as_ref(), of_etcd.as_ref());
+            }
         }
         if total.is_none() || args.soak {
             break;
         }
     }
-    print(&report.verdict());
-    for left in &report.not_run {
-        print(&format!("NOT RUN  {left}\n"));
+
+    if args.table {
+        print(&format!("{}{rows}\n", table::HEADER));
     }
+    print(&report.verdict());
+    print_not_run(&report.not_run);
     print(&summary(&report, begun.elapsed()));
-    Ok(report.outcome)
+    Ok(report.outcome.code())
+}
+
+/// Removes the scenarios that have an impossible fault, and returns a line for each that names those faults.
+fn remove_scenarios(chosen: &mut Vec<&Scenario>, is_impossible: fn(Fault) -> bool, why: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for scenario in chosen.extract_if(.., |scenario| scenario.faults().any(is_impossible)) {
+        let impossible = scenario.faults().filter(|fault| is_impossible(*fault));
+        let mut faults: Vec<String> = impossible.map(|fault| fault.to_string()).collect();
+        faults.dedup();
+        lines.push(format!("{}: cannot inject \"{}\": {why}", scenario.name, faults.join("\" and \"")));
+    }
+    lines
+}
+
+fn print_not_run(lines: &[String]) {
+    for line in lines {
+        print(&format!("NOT RUN  {line}\n"));
+    }
 }
 
 fn summary(report: &Report, took: Duration) -> String {
     let count = |outcome| report.runs.iter().filter(|run| run.outcome == outcome).count();
     let runs = if report.runs.len() == 1 { "run" } else { "runs" };
+    let not_run = if report.not_run.is_empty() { String::new() } else { format!(", {} not run", report.not_run.len()) };
     format!(
-        "{} {runs} in {} s: {} passed, {} failed, {} void; the harness used at most {} MiB\n",
+        "{} {runs} in {} s: {} passed, {} failed, {} void{not_run}; the harness used at most {} MiB\n",
         report.runs.len(),
         took.as_secs(),
         count(Outcome::Pass),
@@ -302,9 +345,9 @@ fn summary(report: &Report, took: Duration) -> String {
 }
 
 /// The command that repeats a run.
-fn repeat(args: &Args, scenario: &str, seed: u64) -> String {
+fn repeat(program: &str, args: &Args, scenario: &str, seed: u64) -> String {
     let scenario = if args.soak { args.scenario.join(",") } else { scenario.to_owned() };
-    let mut command = format!("./scripts/chaos --scenario {scenario} --seed {seed} --replicas {}", args.replicas);
+    let mut command = format!("{program} --scenario {scenario} --seed {seed} --replicas {}", args.replicas);
     if let (true, Some(minutes)) = (args.soak, args.minutes) {
         let _infallible = write!(command, " --soak --minutes {minutes}");
     }
@@ -359,7 +402,7 @@ mod tests {
     fn the_printed_command_repeats_a_run() {
         let line = |line: &str| {
             let args = args(line);
-            repeat(&args, if args.soak { "soak" } else { "kill-all" }, args.seed)
+            repeat("./scripts/chaos", &args, if args.soak { "soak" } else { "kill-all" }, args.seed)
         };
         let usual = "./scripts/chaos --scenario kill-all --seed 7 --replicas 3";
         assert_eq!(line("chaos --scenario all --seed 7"), usual);

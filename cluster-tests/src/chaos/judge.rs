@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::run::{FaultReport, Limits};
 use super::scenario::{Scenario, Work};
+use crate::fault::Void;
 use crate::oracle::{Counts, Promise, Violation};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -88,7 +89,7 @@ pub(super) fn lacks_expired_tokens(scenario: &Scenario, counts: &Counts) -> Opti
 }
 
 /// A broken promise counts even if the run is void otherwise.
-pub(super) fn outcome(violations: &[Violation], void: &[String]) -> Outcome {
+pub(super) fn outcome(violations: &[Violation], void: &[Void]) -> Outcome {
     match (violations.is_empty(), void.is_empty()) {
         (false, _) => Outcome::Fail,
         (true, false) => Outcome::Void,
@@ -100,6 +101,7 @@ pub(super) fn outcome(violations: &[Violation], void: &[String]) -> Outcome {
 mod tests {
     use super::*;
     use crate::chaos::scenario::named;
+    use crate::fault::Cause;
 
     fn fault(kind: &'static str, missing: &[&str]) -> FaultReport {
         let missing = missing.iter().map(|why| (*why).to_owned()).collect();
@@ -157,8 +159,8 @@ mod tests {
         assert_eq!(doubts(limits, 1_000, 0, &Counts::default()).len(), 3);
         let violation = vec![Violation::new(Promise::G1, "x", "y")];
         assert_eq!(outcome(&[], &[]), Outcome::Pass);
-        assert_eq!(outcome(&[], &["no load".into()]), Outcome::Void);
-        assert_eq!(outcome(&violation, &["no load".into()]), Outcome::Fail);
+        assert_eq!(outcome(&[], &[Cause::TooLittleLoad.explain("none")]), Outcome::Void);
+        assert_eq!(outcome(&violation, &[Cause::TooLittleLoad.explain("none")]), Outcome::Fail);
         assert_eq!([Outcome::Pass, Outcome::Fail, Outcome::Void].map(Outcome::code), [0, 1, 3]);
     }
 }

@@ -24,7 +24,7 @@ pub struct Report {
     pub replicas: u16,
     /// The worst outcome.
     pub outcome: Outcome,
-    /// Scenarios that could not be run, and why.
+    /// Scenarios that could not be run, each with the faults that could not be injected, and why.
     pub not_run: Vec<String>,
     pub runs: Vec<RunReport>,
 }
@@ -168,7 +168,7 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
             let _infallible = writeln!(text, "    {violation}");
         }
         for why in &run.void {
-            let _infallible = writeln!(text, "    void: {why}");
+            let _infallible = writeln!(text, "    void: {}: {why}", why.cause);
         }
         if let Some(kept) = &run.kept {
             let _infallible = writeln!(text, "    kept: {}", kept.display());
@@ -203,6 +203,7 @@ mod tests {
             parts: 1,
             memory_mib: 0,
             memory: Memory::default(),
+            symptoms: None,
             kept: None,
         }
     }

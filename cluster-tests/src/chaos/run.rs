@@ -10,18 +10,21 @@ use quilt_test_support::Rng;
 use serde::Serialize;
 
 use super::bystanders::Bystanders;
-use super::judge;
 pub use super::judge::Outcome;
+use super::majority::{EACH_SERVES, KEEPS_SERVING, Majority, SERVES_WITHIN};
+use super::member::Member;
 use super::memory::Memory;
+use super::observer::Observer;
 use super::progress::{Board, Sample, Sampler};
-use super::readiness::Readiness;
 use super::scenario::{Phase, Scenario, Work};
 use super::settle;
 pub use super::settle::Settled;
 use super::soak::{self, Soak};
+use super::table::Symptoms;
 use super::verdict::Judging;
+use super::{health, judge};
 use crate::cluster::{Cluster, Plan, ProxyPlan, RemovedData, Shape};
-use crate::fault::{Active, Blame, Fault, Proof, Service};
+use crate::fault::{Active, Blame, Cause, Fault, Obligation, Proof, Service, Void};
 use crate::oracle::{Counts, Promise, Violation};
 use crate::panics;
 use crate::process::Process;
@@ -33,8 +36,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a replica may still end because of a fault that is over.
 const LINGER: Duration = Duration::from_secs(20);
 
+/// How much of the observer's record is kept after a phase, for a disagreement that goes on in the next.
+const RECORD_KEPT: Duration = health::AGREES_WITHIN.saturating_mul(2);
+
 /// Each has its own proxies to all replicas.
 const CLIENTS: u16 = 6;
+
+const LOAD_IS_SERVED: &str = "the load is served";
 
 /// Why upgrades cannot be run.
 pub(super) const NO_PREVIOUS: &str = "there is no previous build: give one with --previous PATH";
@@ -47,7 +55,7 @@ pub struct Limits {
     pub give_up: Duration,
     /// The longest time until all replicas serve, and have the same state once the load has ended.
     pub equal: Duration,
-    /// A run with fewer acknowledged requests before or after the faults is void.
+    /// So many requests must be acknowledged before the faults, and after them.
     pub requests: u64,
     /// A part of the history with this many requests is closed and checked after the current phase.
     pub part: u64,
@@ -117,7 +125,7 @@ pub struct RunReport {
     pub faults: Vec<FaultReport>,
     pub violations: Vec<Violation>,
     /// Reasons why the run proves nothing.
-    pub void: Vec<String>,
+    pub void: Vec<Void>,
     /// How much was checked.
     pub counts: Counts,
     /// How long recovery took.
@@ -129,6 +137,8 @@ pub struct RunReport {
     /// The most memory of the harness.
     pub memory_mib: u64,
     pub memory: Memory,
+    /// What was seen under a lasting fault.
+    pub symptoms: Option<Symptoms>,
     /// Logs and data directories, if they were kept.
     pub kept: Option<PathBuf>,
 }
@@ -147,15 +157,18 @@ struct Run<'a> {
     board: Arc<Mutex<Board>>,
     faults: Vec<FaultReport>,
     violations: Vec<Violation>,
-    void: Vec<String>,
+    void: Vec<Void>,
+    observer: Observer,
+    /// The replicas that did not have to serve under a fault, and when that was last so.
+    impaired: BTreeMap<u16, Instant>,
+    symptoms: Option<Symptoms>,
     /// Until when a replica may still end because of a fault that is over.
     may_still_end: BTreeMap<u16, Instant>,
     /// An operator has begun a new epoch. The current part must be closed, so that the next one has a single epoch.
     new_epoch: bool,
 }
 
-/// Runs a scenario in a new `directory`, which is removed if the run passes. A run that the harness cannot complete is
-/// void.
+/// Runs a scenario in a new `directory`, which is removed if the run passes.
 pub async fn run(
     scenario: &'static Scenario,
     setting: &Setting,
@@ -172,6 +185,9 @@ pub async fn run(
         faults: Vec::new(),
         violations: Vec::new(),
         void: Vec::new(),
+        observer: Observer::default(),
+        impaired: BTreeMap::new(),
+        symptoms: None,
         may_still_end: BTreeMap::new(),
         new_epoch: false,
     };
@@ -191,10 +207,11 @@ pub async fn run(
         parts: 0,
         memory_mib: 0,
         memory: Memory::default(),
+        symptoms: None,
         kept: None,
     };
     if let Err(error) = run.execute(&mut report, seed, directory.clone()).await {
-        run.void.push(format!("{error:#}"));
+        run.blame("the run could not be completed", &error);
     }
     if let Some(found) = panics::find(&directory) {
         run.violations.push(Violation::new(Promise::G20, "no process panics", found));
@@ -209,6 +226,7 @@ pub async fn run(
     report.outcome = judge::outcome(&run.violations, &run.void);
     report.violations = run.violations;
     report.void = run.void;
+    report.symptoms = run.symptoms;
     if report.outcome == Outcome::Pass {
         let _left_behind = std::fs::remove_dir_all(&directory);
     } else {
@@ -231,13 +249,13 @@ impl Run<'_> {
 
     async fn execute(&mut self, report: &mut RunReport, seed: u64, directory: PathBuf) -> Result<()> {
         let shim = !self.scenario.needs_shim() || self.setting.shim.is_some();
-        ensure!(shim, "there is no fault shim");
+        ensure!(shim, Cause::MissingTool.explain("there is no fault shim"));
         let previous = !self.scenario.needs_previous() || self.setting.previous.is_some();
-        ensure!(previous, "{NO_PREVIOUS}");
+        ensure!(previous, Cause::MissingTool.explain(NO_PREVIOUS));
         self.show("starting", &[]);
         let agents = if matches!(self.scenario.work, Work::Rollout | Work::All) { 2 } else { 0 };
         let plan = Plan {
-            shape: Shape { replicas: self.setting.replicas, agents },
+            shape: Shape { replicas: self.scenario.replicas.unwrap_or(self.setting.replicas), agents },
             arguments: self.scenario.arguments.iter().map(|argument| (*argument).to_owned()).collect(),
             program: Some(self.setting.binary.clone()),
             directory: Some(directory),
@@ -257,14 +275,14 @@ impl Run<'_> {
             }
         }
         let bystanders = Bystanders::start(&cluster, self.setting.planted).await.context("the bystanders")?;
-        let readiness = Readiness::start(&cluster, self.setting.planted)?;
+        self.observe_members(&cluster)?;
         let mix = Mix { backs_off: true, ..self.mix() };
         let load = Arc::new(workload::start(targets(&cluster), mix, seed).await.context("the load")?);
         let sampler = Sampler::start(&cluster, Arc::clone(&load), Arc::clone(&self.board), self.begun)?;
         let mut found = Vec::new();
         let mut judging = Judging::new(cluster.directory().to_owned());
         self.show("warming up", &[]);
-        self.wait_for_load(&mut cluster, &load, 0).await;
+        self.wait_for_load(&mut cluster, &load, 0).await?;
         let before = load.ended().acknowledged;
         match self.setting.soak.clone() {
             None => self.all_phases(&mut cluster, &load, &mut judging).await?,
@@ -273,26 +291,28 @@ impl Run<'_> {
         self.show("settling", &[]);
         report.settled = settle::recover(&mut cluster, self.setting.limits, &mut found).await?;
         let healed = load.ended().acknowledged;
-        self.wait_for_load(&mut cluster, &load, healed).await;
+        self.wait_for_load(&mut cluster, &load, healed).await?;
         let after = load.ended().acknowledged - healed;
         self.show("ending the load", &[]);
         (report.samples, report.memory) = sampler.stop().await;
         let load = Arc::into_inner(load).context("the sampler has ended")?;
         let history = load.stop().await;
+        // The states can only become equal once nobody writes.
+        self.observer.retain_members(&[]);
         settle::equal(&cluster, self.setting.limits, &mut report.settled, &mut found).await;
         let is_stuck = found.iter().any(|violation| violation.promise == Promise::G20);
-        readiness.finish(&mut found, &mut self.void);
+        self.judge_health();
         if !is_stuck {
             match bystanders.finish(&cluster).await {
                 Ok(evicted) => found.extend(evicted),
-                Err(error) => self.void.push(format!("{error:#}")),
+                Err(error) => self.blame("the bystanders could not be checked", &error),
             }
         }
         if is_stuck && settle::no_copy_is_intact(&cluster) {
             // Only an operator can restore the state then. What was served has to be right nevertheless.
             found.retain(|violation| violation.promise != Promise::G20);
-            self.void
-                .push("the state of every replica was damaged, so that none could be repaired from another".into());
+            self.violations.retain(|violation| ![LOAD_IS_SERVED, EACH_SERVES].contains(&violation.check.as_str()));
+            self.void.push(Cause::NoCopyLeft.explain("the state of every replica was damaged"));
         }
         self.check_processes(&mut cluster, &[]);
         judging.take(history).await?;
@@ -302,13 +322,15 @@ impl Run<'_> {
         self.violations.extend(verdict.violations.into_values().flatten());
         self.violations.append(&mut found);
         report.counts = verdict.counts;
-        self.void.extend(judge::doubts(self.setting.limits, before, after, &report.counts));
-        self.void.extend(judge::lacks_transactions(self.scenario.work, &report.counts));
-        self.void.extend(judge::lacks_expired_tokens(self.scenario, &report.counts));
+
+        let mut doubts = judge::doubts(self.setting.limits, before, after, &report.counts);
+        doubts.extend(judge::lacks_transactions(self.scenario.work, &report.counts));
+        doubts.extend(judge::lacks_expired_tokens(self.scenario, &report.counts));
         if self.setting.soak.is_none() {
             let took = judge::kinds(&self.faults);
-            self.void.extend(report.judged.iter().filter_map(|one| judge::not_exercised(*one, &report.counts, &took)));
+            doubts.extend(report.judged.iter().filter_map(|one| judge::not_exercised(*one, &report.counts, &took)));
         }
+        self.void.extend(doubts.into_iter().map(|doubt| Cause::TooLittleLoad.explain(doubt)));
         Ok(())
     }
 
@@ -354,7 +376,7 @@ impl Run<'_> {
 
     async fn all_phases(&mut self, cluster: &mut Cluster, load: &Load, judging: &mut Judging) -> Result<()> {
         for phase in self.scenario.phases {
-            self.phase(cluster, load, phase).await;
+            self.phase(cluster, load, phase).await?;
             self.close_part(cluster, load, judging).await?;
         }
         Ok(())
@@ -373,7 +395,7 @@ impl Run<'_> {
         while self.begun.elapsed() < soak.lasts && self.violations.is_empty() && found.is_empty() && judging.passed() {
             let phase = soak.next(cluster, &mut self.rng);
             let void = std::mem::take(&mut self.void);
-            self.phase(cluster, load, phase).await;
+            self.phase(cluster, load, phase).await?;
             // A single fault without effect does not make a run with hundreds of faults void.
             passing.append(&mut self.void);
             self.void = void;
@@ -385,12 +407,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn phase(&mut self, cluster: &mut Cluster, load: &Load, phase: &Phase) {
+    async fn phase(&mut self, cluster: &mut Cluster, load: &Load, phase: &Phase) -> Result<()> {
         let mut in_force: Vec<InForce> = Vec::new();
         let mut service = None;
+        let mut last_step = Instant::now();
         for fault in phase.faults {
             self.show(&format!("beginning: {fault}"), &in_force);
             let began_ms = self.now_ms();
+            last_step = Instant::now();
             match fault.begin(cluster, &mut self.rng).await {
                 Ok(active) => in_force.push(InForce { fault: *fault, began_ms, active }),
                 Err(error) => {
@@ -400,28 +424,39 @@ impl Run<'_> {
                     self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took: Vec::new(), missing });
                 }
             }
+            self.observe_members(cluster)?;
             if phase.faults.len() == 1 {
                 service = self.probe_unaffected(cluster, &in_force);
+            }
+            if phase.is_lasting() {
+                self.wait_for_majority(cluster, &in_force).await;
             }
             let pause = self.rng.within(0..200);
             self.wait(cluster, pause, &in_force).await;
         }
+
         let hold = self.rng.within(phase.hold_ms.clone()) * self.setting.stretch;
         self.show("broken", &in_force);
-        self.wait(cluster, hold, &in_force).await;
+        self.hold_faults(cluster, hold, &in_force).await?;
+        if phase.is_lasting() {
+            self.symptoms = Some(self.describe_symptoms(phase, &in_force, last_step));
+        }
         let mut served = match service {
             Some(service) => service.end(cluster).await,
             None => Proof::default(),
         };
         self.violations.append(&mut served.broken);
-        self.void.append(&mut served.missing);
+        self.void.append(&mut served.void);
+        self.wait_for_majority(cluster, &in_force).await;
+
         while let Some(InForce { fault, began_ms, active }) = in_force.pop() {
             self.show(&format!("ending: {fault}"), &in_force);
             let until = Instant::now() + LINGER;
             self.may_still_end.extend(active.may_still_end().into_iter().map(|id| (id, until)));
-            let Proof { mut took, missing, broken, new_epoch } = match active.end(cluster).await {
+            let Proof { mut took, missing, void, broken, new_epoch } = match active.end(cluster).await {
                 Ok(proof) => {
-                    self.void.extend(proof.missing.iter().map(|why| format!("{fault} did not take effect: {why}")));
+                    self.void
+                        .extend(proof.missing.iter().map(|why| Cause::NoEffect.explain(format!("{fault}: {why}"))));
                     proof
                 }
                 Err(error) => {
@@ -431,6 +466,7 @@ impl Run<'_> {
             };
             took.append(&mut served.took);
             self.violations.extend(broken);
+            self.void.extend(void);
             if let Some(new_epoch) = new_epoch {
                 load.epoch(new_epoch.begun, new_epoch.revision);
                 self.new_epoch = true;
@@ -438,9 +474,96 @@ impl Run<'_> {
             let (ended_ms, kind, fault) = (self.now_ms(), fault.kind(), fault.to_string());
             self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took, missing });
         }
+        self.observe_members(cluster)?;
+
         self.show("calm", &[]);
         let calm = self.rng.within(phase.calm_ms.clone()) * self.setting.stretch;
         self.wait(cluster, calm, &[]).await;
+        self.judge_health();
+        Ok(())
+    }
+
+    /// Makes the observer follow the replicas that have joined or left.
+    fn observe_members(&mut self, cluster: &Cluster) -> Result<()> {
+        let is_planted = self.setting.planted == Some(Planted::ReadyWithoutLeader);
+        let readyz = if is_planted { "/readyz?exclude=leader" } else { "/readyz" };
+
+        self.observer.retain_members(&cluster.ids());
+        for id in cluster.ids() {
+            if self.observer.member(id).is_none() {
+                self.observer.add_member(id, Member::Quiltd { client: cluster.admin(id)?, readyz });
+            }
+        }
+        Ok(())
+    }
+
+    fn find_majority(&self, cluster: &Cluster, in_force: &[InForce]) -> Option<Majority> {
+        let mut candidates = cluster.running();
+        candidates.retain(|id| self.may_still_end.get(id).is_none_or(|until| *until < Instant::now()));
+
+        let faults: Vec<&Active> = in_force.iter().map(|one| &one.active).collect();
+        Majority::find(cluster, candidates, &faults)
+    }
+
+    /// Waits until each member of the majority that these faults leave has served, if they leave one.
+    async fn wait_for_majority(&mut self, cluster: &Cluster, in_force: &[InForce]) {
+        let majority = self.find_majority(cluster, in_force);
+        if let Some(majority) = &majority
+            && let Err(error) = majority.wait_for_service(cluster, &self.observer).await
+        {
+            self.blame(&describe_faults(in_force), &error);
+        }
+
+        for id in cluster.ids() {
+            if !majority.as_ref().is_some_and(|majority| majority.needs(id)) {
+                self.impaired.insert(id, Instant::now());
+            }
+        }
+    }
+
+    /// Lets the faults last. After the time to adapt to them, the majority must answer every request.
+    async fn hold_faults(&mut self, cluster: &mut Cluster, ms: u64, in_force: &[InForce]) -> Result<()> {
+        let hold = Duration::from_millis(ms);
+        let Some(majority) = self.find_majority(cluster, in_force).filter(|_| hold > SERVES_WITHIN) else {
+            self.wait(cluster, ms, in_force).await;
+            return Ok(());
+        };
+
+        let adapted = Instant::now() + SERVES_WITHIN;
+        let obligation = Obligation::of(cluster, hold, Promise::G20, KEEPS_SERVING)?;
+        self.wait(cluster, ms, in_force).await;
+
+        if let Err(error) = majority.check_requests(&self.observer.record(), adapted) {
+            self.blame(&describe_faults(in_force), &obligation.judge_error(error));
+        }
+        Ok(())
+    }
+
+    /// Reports each kind of disagreement between health and service once for each replica.
+    fn judge_health(&mut self) {
+        let impaired: Vec<u16> = self.impaired.keys().copied().collect();
+        for found in health::find_disagreements(&self.observer.record(), &impaired) {
+            if !self.violations.iter().any(|known| known.check == found.check && known.replica == found.replica) {
+                self.violations.push(found);
+            }
+        }
+
+        self.observer.trim_record(RECORD_KEPT);
+        self.impaired.retain(|_, at| at.elapsed() < RECORD_KEPT);
+    }
+
+    fn describe_symptoms(&self, phase: &Phase, in_force: &[InForce], last_step: Instant) -> Symptoms {
+        let since = in_force.last().and_then(|one| one.active.in_effect_since()).unwrap_or(last_step);
+        let mut symptoms = Symptoms::describe(&self.observer.record(), &(since..Instant::now()));
+
+        for fault in phase.faults.iter().filter(|fault| matches!(fault, Fault::LargeWrite(..))) {
+            match in_force.iter().find(|one| one.fault == *fault).map(|one| &one.active) {
+                Some(Active::LargeWrite(write)) if write.took.is_some() => symptoms.add_large_write(write.took),
+                Some(_not_waited_for) => {}
+                None => symptoms.add_large_write(None),
+            }
+        }
+        symptoms
     }
 
     /// While a single fault is in force, checks that the replicas which it does not affect serve clients.
@@ -454,13 +577,13 @@ impl Run<'_> {
         match Service::begin(cluster, &unaffected, fault.to_serve()) {
             Ok(service) => Some(service),
             Err(error) => {
-                self.void.push(format!("the majority that {fault} spares could not be asked: {error:#}"));
+                self.blame(&format!("the majority that {fault} spares could not be asked"), &error);
                 None
             }
         }
     }
 
-    /// A failure of the product is a broken promise. Any other failure makes the run void.
+    /// An error with a cause in the harness makes the run void. Any other is a broken promise.
     fn blame(&mut self, what: &str, error: &anyhow::Error) {
         match Blame::of(what, error) {
             Blame::Product(violation) => self.violations.push(violation),
@@ -496,20 +619,38 @@ impl Run<'_> {
                         .push(Violation::new(Promise::G20, "no replica stops by itself", explanation).through(id));
                 }
                 if let Err(error) = cluster.restart(id) {
-                    self.void.push(format!("replica {id} cannot be started again: {error:#}"));
+                    self.blame(&format!("replica {id} cannot be started again"), &error);
                 }
             }
         }
     }
 
-    /// Waits until there was enough load for a verdict.
-    async fn wait_for_load(&mut self, cluster: &mut Cluster, load: &Load, from: u64) {
+    /// Waits until there was enough load for a verdict. No fault is in force, so the control plane has to serve it.
+    async fn wait_for_load(&mut self, cluster: &mut Cluster, load: &Load, from: u64) -> Result<()> {
         let wanted = from + self.setting.limits.requests * 3;
         let begun = Instant::now();
         while load.ended().acknowledged < wanted && begun.elapsed() < self.setting.limits.give_up {
             self.wait(cluster, 100, &[]).await;
         }
+
+        let limits = self.setting.limits;
+        let is_served = || async {
+            let count = load.ended().acknowledged - from;
+            ensure!(count >= limits.requests, "only {count} requests were acknowledged");
+            Ok(())
+        };
+        let obligation = Obligation::of(cluster, limits.give_up, Promise::G20, LOAD_IS_SERVED)?;
+        if let Err(error) = obligation.until(is_served).await {
+            self.blame(&describe_faults(&[]), &error);
+        }
+        self.wait_for_majority(cluster, &[]).await;
+        Ok(())
     }
+}
+
+fn describe_faults(in_force: &[InForce]) -> String {
+    let faults: Vec<String> = in_force.iter().map(|one| one.fault.to_string()).collect();
+    if faults.is_empty() { "without a fault".to_owned() } else { format!("under {}", faults.join(" and ")) }
 }
 
 fn targets(cluster: &Cluster) -> Targets {

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use crate::fault::{
-    Blocked, Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps,
-    Tail, Target, When,
+    Blocked, Calls, Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Others,
+    Partition, SUPPORTED_BYTES_PER_SECOND, Steps, Tail, Target, When,
 };
 use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
@@ -35,6 +35,12 @@ pub struct Phase {
 }
 
 impl Phase {
+    /// Whether its faults stay beyond every timeout, so that nothing gets through by waiting for their end.
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        self.hold_ms == LASTING_MS
+    }
+
     /// Whether an operator has to begin a new epoch after it.
     #[must_use]
     pub fn starts_epoch(&self) -> bool {
@@ -54,6 +60,8 @@ pub struct Scenario {
     pub promises: &'static [Promise],
     /// More arguments for `quiltd server`.
     pub arguments: &'static [&'static str],
+    /// The number of replicas, if the command line does not decide it.
+    pub replicas: Option<u16>,
 }
 
 /// The promises that every kind of load checks.
@@ -97,7 +105,7 @@ impl Scenario {
         self.work == Quilt && lasts >= TOKENS_END_MS
     }
 
-    fn faults(&self) -> impl Iterator<Item = Fault> {
+    pub(super) fn faults(&self) -> impl Iterator<Item = Fault> {
         self.phases.iter().flat_map(|phase| phase.faults).copied()
     }
 }
@@ -118,7 +126,12 @@ const fn on(
     phases: &'static [Phase],
     promises: &'static [Promise],
 ) -> Scenario {
-    Scenario { name, shows, work, phases, promises, arguments: &[] }
+    Scenario { name, shows, work, phases, promises, arguments: &[], replicas: None }
+}
+
+const fn with_five_replicas(mut scenario: Scenario) -> Scenario {
+    scenario.replicas = Some(5);
+    scenario
 }
 
 use Work::{Both, Objects, Quilt, Rollout};
@@ -131,6 +144,16 @@ const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
 /// Longer than a leader may take to give way.
 const FIREWALL_MS: Range<u64> = 6_000..6_500;
+
+/// Longer than every timeout of a replica. The longest is that of a stalled disk: 30 s, and 8 s to stop.
+const LASTING_MS: Range<u64> = 40_000..41_000;
+
+/// The longest round trip and the least bandwidth that quiltd supports.
+const FAR: Fault = Fault::Links(LinkSet::Peers, LinkFault::Delay { ms: 150, jitter_ms: 0 });
+const NARROW: Fault = Fault::Links(LinkSet::Peers, LinkFault::Narrow { bytes_per_second: SUPPORTED_BYTES_PER_SECOND });
+/// Handshakes, heartbeats and the usual writes pass.
+const WRONG_MTU: Fault = Fault::Links(LinkSet::PeersOf(Target::Leader), LinkFault::PacketsUpTo(4_000));
+const LARGE_WRITE: Fault = Fault::LargeWrite(Target::Follower, 900_000);
 
 const DAY: i64 = 86_400;
 
@@ -299,6 +322,7 @@ pub const SCENARIOS: &[Scenario] = &[
         phases: &[phase(&[Fault::Absence], 1_000..2_000)],
         promises: &[],
         arguments: &["--log-keep=64KiB"],
+        replicas: None,
     },
     Scenario {
         name: "greedy-tenant",
@@ -307,6 +331,7 @@ pub const SCENARIOS: &[Scenario] = &[
         phases: &[phase(&[Fault::Greedy(Greed { budget_mib: Some(256), disk_mib: 1_024, judges_speed: true })], 30_000..31_000)],
         promises: &[G19],
         arguments: &["--memory-limit=512MiB"],
+        replicas: None,
     },
     Scenario {
         name: "greedy-unlimited",
@@ -315,6 +340,7 @@ pub const SCENARIOS: &[Scenario] = &[
         phases: &[phase(&[Fault::Greedy(Greed { budget_mib: None, disk_mib: 1_024, judges_speed: true })], 30_000..31_000)],
         promises: &[G19],
         arguments: &["--memory-limit=320MiB"],
+        replicas: None,
     },
     on("backups", "Backups are taken one after the other while everything changes.", Objects,
         &[phase(&[Fault::Backups], 2_000..3_000)], &[]),
@@ -330,4 +356,36 @@ pub const SCENARIOS: &[Scenario] = &[
         ], 300..600)], &[]),
     on("rolling-under-loss", "Every replica is restarted in turn while clients' connections are reset.", Objects,
         &[phase(&[Fault::Links(LinkSet::Clients, LinkFault::Resets), Fault::Restart(Order::Rolling)], 100..300)], &[]),
+    on("lasting-slow-leader", "Every replica serves while the leader's links stay slow.", Objects,
+        &[phase(&[Fault::Links(LinkSet::PeersOf(Target::Leader), LinkFault::Delay { ms: 80, jitter_ms: 120 })], LASTING_MS)], &[]),
+    on("lasting-far", "Every replica serves at the longest supported round trip.", Objects,
+        &[phase(&[FAR], LASTING_MS)], &[]),
+    on("lasting-far-restart", "Replicas that start so far apart elect a leader.", Objects,
+        &[phase(&[FAR, Fault::Restart(Order::Together)], LASTING_MS)], &[]),
+    on("lasting-far-failover", "They also replace a leader that dies.", Objects,
+        &[phase(&[FAR, Fault::Kill(Target::Leader)], LASTING_MS)], &[]),
+    with_five_replicas(on("lasting-far-five", "Five replicas start, elect, serve and fail over at that round trip.", Objects,
+        &[phase(&[FAR, Fault::Restart(Order::Together), Fault::Kill(Target::Leader)], LASTING_MS)], &[])),
+    on("lasting-narrow", "At the least supported bandwidth, a follower forwards a large write once, and it is acknowledged.", Objects,
+        &[phase(&[NARROW, LARGE_WRITE], LASTING_MS)], &[]),
+    on("lasting-narrow-failover", "Replicas start, elect, serve and fail over at that bandwidth.", Objects,
+        &[phase(&[NARROW, Fault::Restart(Order::Together), LARGE_WRITE, Fault::Kill(Target::Leader)], LASTING_MS)], &[]),
+    with_five_replicas(on("lasting-narrow-five", "So do five replicas.", Objects,
+        &[phase(&[NARROW, Fault::Restart(Order::Together), LARGE_WRITE, Fault::Kill(Target::Leader)], LASTING_MS)], &[])),
+    on("lasting-mtu", "A leader whose heartbeats arrive, but whose entries do not, gives way.", Objects,
+        &[phase(&[WRONG_MTU, Fault::LargeWrite(Target::Leader, 9_000)], LASTING_MS)], &[]),
+    on("lasting-mtu-forwarded", "A write that cannot reach the leader does not hold up the other requests of its follower.", Objects,
+        &[phase(&[WRONG_MTU, Fault::LargeWrite(Target::Follower, 9_000)], LASTING_MS)], &[]),
+    on("lasting-hung-reads", "A leader that cannot read its disk either serves, or says that it cannot.", Objects,
+        &[phase(&[Fault::Hang(Target::Leader, Calls::Reads)], LASTING_MS)], &[G16]),
+    on("lasting-hung-disk", "A leader whose disk answers nothing is replaced, is not ready, and stops.", Objects,
+        &[phase(&[Fault::Hang(Target::Leader, Calls::ReadsAndSyncs)], LASTING_MS)], &[G16]),
+    on("lasting-stalled-leader", "The same holds if only the flushes of its state hang, until RocksDB takes no more writes.", Objects,
+        &[phase(&[Fault::Hang(Target::Leader, Calls::Flushes)], LASTING_MS)], &[G16]),
+    on("lasting-stalled-follower", "A follower with such a stall does not count among the failures tolerated, and stops.", Objects,
+        &[phase(&[Fault::Hang(Target::Follower, Calls::Flushes)], LASTING_MS)], &[G16]),
+    on("lasting-reverted", "A follower that returns to a snapshot of its disk is repaired without an operator.", Objects,
+        &[phase(&[Fault::Revert(Others::Running)], LASTING_MS)], &[]),
+    on("lasting-reverted-vote", "Until then it does not vote, so no leader is elected that lacks acknowledged writes.", Objects,
+        &[phase(&[Fault::Revert(Others::TakingTurns)], LASTING_MS)], &[]),
 ];

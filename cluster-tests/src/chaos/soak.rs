@@ -6,6 +6,7 @@ use quilt_test_support::Rng;
 
 use super::scenario::{Phase, Scenario, Work};
 use crate::cluster::Cluster;
+use crate::fault::{Cause, Void};
 use crate::oracle::Promise::{G6, G7, G11, G13, G15, G16, G17};
 
 /// At most one fault in this many may have no effect.
@@ -19,6 +20,7 @@ pub const SOAK: Scenario = Scenario {
     phases: &[],
     promises: &[G6, G7, G11, G13, G15, G16, G17],
     arguments: &[],
+    replicas: None,
 };
 
 #[derive(Debug)]
@@ -29,13 +31,13 @@ pub struct Soak {
 }
 
 impl Soak {
-    /// Collects the phases of scenarios that need no special set-up. `None` if there are none.
+    /// Collects the short phases of scenarios that need no special set-up. `None` if there are none.
     #[must_use]
     pub fn of(chosen: &[&'static Scenario], lasts: Duration) -> Option<Self> {
         let plain = chosen.iter().filter(|scenario| scenario.arguments.is_empty() && !scenario.needs_previous());
         let phases: Vec<&Phase> = plain
             .flat_map(|scenario| scenario.phases)
-            .filter(|phase| !phase.faults.is_empty() && !phase.starts_epoch())
+            .filter(|phase| !phase.faults.is_empty() && !phase.starts_epoch() && !phase.is_lasting())
             .collect();
         (!phases.is_empty()).then_some(Self { lasts, phases })
     }
@@ -52,11 +54,11 @@ impl Soak {
 }
 
 /// A soak in which too many faults had no effect proves little.
-pub(super) fn doubts(faults: usize, idle: &[String]) -> Vec<String> {
+pub(super) fn doubts(faults: usize, idle: &[Void]) -> Vec<Void> {
     match (faults, idle.first()) {
-        (0, _) => vec!["no fault was begun".into()],
+        (0, _) => vec![Cause::NoEffect.explain("no fault was begun")],
         (_, Some(first)) if idle.len() * IDLE > faults => {
-            vec![format!("{} of {faults} faults took no effect, as: {first}", idle.len())]
+            vec![first.cause.explain(format!("{} of {faults} faults proved nothing, as: {first}", idle.len()))]
         }
         _ => Vec::new(),
     }
@@ -76,8 +78,8 @@ mod tests {
         assert!(soak.phases.len() >= 50, "{}", soak.phases.len());
         assert!(!soak.phases.iter().any(|phase| phase.faults.contains(&Fault::Absence)));
         assert!(Soak::of(&[&SCENARIOS[0]], Duration::ZERO).is_none(), "calm has none");
-        assert!(doubts(10, &["x".into()]).is_empty());
-        assert_eq!(doubts(10, &vec!["x".into(); 3]).len(), 1);
+        assert!(doubts(10, &[Cause::NoEffect.explain("x")]).is_empty());
+        assert_eq!(doubts(10, &vec![Cause::NoEffect.explain("x"); 3]).len(), 1);
         assert_eq!(doubts(0, &[]).len(), 1);
     }
 }

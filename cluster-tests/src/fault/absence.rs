@@ -10,7 +10,6 @@ use super::obligation::Obligation;
 use super::{Proof, TIMEOUT, Target};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
-use crate::wait::within;
 
 /// Replicas consider purging their log every ten seconds.
 const CUT: Duration = Duration::from_secs(40);
@@ -30,22 +29,24 @@ impl Absence {
     }
 
     pub(super) async fn end(self, cluster: &mut Cluster) -> Result<Proof> {
-        let cut = within(CUT, "every other replica has purged its log", || async {
-            for id in cluster.running() {
-                let purged = cluster.status(id).await?["purged_index"].as_u64().unwrap_or(0);
-                ensure!(
-                    purged > self.last,
-                    "replica {id} has purged its log up to {purged}, and not past {}",
-                    self.last
-                );
-            }
-            Ok(())
-        })
-        .await;
+        let obligation =
+            Obligation::of(cluster, CUT, Promise::G20, "an absent replica does not keep the log from being purged")?;
+        let cut = obligation
+            .until(|| async {
+                for id in cluster.running() {
+                    let purged = cluster.status(id).await?["purged_index"].as_u64().unwrap_or(0);
+                    ensure!(
+                        purged > self.last,
+                        "replica {id} has purged its log up to {purged}, and not past {}",
+                        self.last
+                    );
+                }
+                Ok(())
+            })
+            .await;
         cluster.restart(self.id)?;
-        if let Err(why) = cut {
-            return Ok(Proof::missing(format!("{why:#}")));
-        }
+        cut?;
+
         // A replica that lacks purged entries can only get them with a snapshot.
         let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a replica that was away is brought up")?;
         obligation

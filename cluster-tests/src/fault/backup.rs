@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use anyhow::{Result, ensure};
 use reqwest::Method;
 use tokio::task::JoinHandle;
 
-use super::Proof;
+use super::{Obligation, Proof, TIMEOUT};
 use crate::client::Client;
 use crate::cluster::Cluster;
+use crate::oracle::Promise;
 
 #[derive(Debug)]
 pub struct Backups {
@@ -33,14 +35,21 @@ impl Backups {
         Self { task, done }
     }
 
-    pub(super) fn end(self) -> Proof {
+    pub(super) async fn end(self, cluster: &Cluster) -> Result<Proof> {
+        let count_backups = || async {
+            let count = self.done.load(Ordering::Relaxed);
+            ensure!(count > 0, "none is complete");
+            Ok(count)
+        };
+        let count = Obligation::of(cluster, TIMEOUT, Promise::G20, "a backup is taken")?.until(count_backups).await;
+
         self.task.abort();
-        Proof::counted(self.done.load(Ordering::Relaxed), "backups taken")
+        Ok(Proof::counted(count?, "backups taken"))
     }
 }
 
 /// Reads a whole backup and discards it.
-async fn whole(client: &Client) -> anyhow::Result<()> {
+async fn whole(client: &Client) -> Result<()> {
     let mut response = client.request(Method::GET, "/api/admin/snapshot").send().await?.error_for_status()?;
     while response.chunk().await?.is_some() {}
     Ok(())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use quilt_test_support::Rng;
 
-use super::{Proof, Target};
+use super::{Cause, Proof, Target};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 use crate::proxy::{Link, Passed, Place};
@@ -82,7 +82,7 @@ impl Cut {
                 chosen
             }
         };
-        ensure!(!chosen.is_empty(), "there is no link to cut");
+        ensure!(!chosen.is_empty(), Cause::NoEffect.explain("there is no link to cut"));
         let term = term(cluster).await;
         let links: Vec<(u16, u16, Arc<Link>, Passed)> = chosen
             .into_iter()
@@ -101,8 +101,11 @@ impl Cut {
 
     /// The single majority that is fully connected, if there is one.
     pub(super) fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
-        let cut: Vec<(u16, u16)> = self.links.iter().map(|(a, b, ..)| (*a, *b)).collect();
-        whole(&cluster.ids(), &cut)
+        whole(&cluster.ids(), &self.list_cuts())
+    }
+
+    pub(super) fn list_cuts(&self) -> Vec<(u16, u16)> {
+        self.links.iter().map(|(from, to, ..)| (*from, *to)).collect()
     }
 
     pub(super) async fn end(self, cluster: &Cluster) -> Proof {
@@ -132,18 +135,24 @@ impl Cut {
 
 /// The largest fully connected majority. Empty if there are two of that size.
 fn whole(ids: &[u16], cut: &[(u16, u16)]) -> Vec<u16> {
+    match find_largest_majorities(ids, ids.len() / 2 + 1, cut).as_slice() {
+        [only] => only.clone(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the largest fully connected groups of these replicas, if they have at least `quorum` members.
+pub(crate) fn find_largest_majorities(ids: &[u16], quorum: usize, cut: &[(u16, u16)]) -> Vec<Vec<u16>> {
     let majorities = (0_u32..1 << ids.len()).map(|chosen| -> Vec<u16> {
         ids.iter().enumerate().filter(|(place, _)| chosen >> place & 1 == 1).map(|(_, id)| *id).collect()
     });
-    let majorities = majorities.filter(|some| some.len() > ids.len() / 2);
+    let majorities = majorities.filter(|some| some.len() >= quorum);
     let mut found: Vec<Vec<u16>> =
         majorities.filter(|some| !cut.iter().any(|(a, b)| some.contains(a) && some.contains(b))).collect();
-    found.sort_by_key(Vec::len);
-    match found.as_slice() {
-        [.., next, largest] if next.len() == largest.len() => Vec::new(),
-        [.., largest] => largest.clone(),
-        [] => Vec::new(),
-    }
+
+    let largest = found.iter().map(Vec::len).max();
+    found.retain(|some| Some(some.len()) == largest);
+    found
 }
 
 /// Elections that go on as long as the partition are a livelock, unless a starved host explains them.

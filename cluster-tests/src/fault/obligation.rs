@@ -5,8 +5,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 
+use super::{Cause, Void};
 use crate::cluster::Cluster;
 use crate::oracle::{Promise, Violation};
 use crate::starvation::{Canary, Withheld};
@@ -25,7 +26,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(promise: Promise, check: &'static str, explanation: impl Into<String>) -> Self {
+    pub(crate) fn new(promise: Promise, check: &'static str, explanation: impl Into<String>) -> Self {
         Self { promise, check, explanation: explanation.into() }
     }
 }
@@ -36,41 +37,59 @@ pub enum Blame {
     /// The product, which broke a promise.
     Product(Violation),
     /// The harness or the host. The run proves nothing.
-    Harness(String),
+    Harness(Void),
 }
 
 impl Blame {
-    /// `what` describes the attempt, as in `kill the leader could not be begun`.
+    /// `what` describes the attempt, as in `kill the leader could not be begun`. An error is the product's unless it
+    /// has a [`Cause`] in the harness.
     #[must_use]
     pub fn of(what: &str, error: &anyhow::Error) -> Self {
         let explanation = format!("{what}: {error:#}");
-        match error.downcast_ref::<Failure>() {
-            Some(failure) => Self::Product(Violation::new(failure.promise, failure.check, explanation)),
-            None => Self::Harness(explanation),
+        match (error.downcast_ref::<Failure>(), find_cause(error)) {
+            (Some(failure), _) => Self::Product(Violation::new(failure.promise, failure.check, explanation)),
+            (None, Some(cause)) => Self::Harness(cause.explain(explanation)),
+            (None, None) => {
+                Self::Product(Violation::new(Promise::G20, "the control plane does what it is asked", explanation))
+            }
         }
     }
 }
 
+/// Only the harness's own system calls count. A request that fails on its connection has an error of another type.
+fn find_cause(error: &anyhow::Error) -> Option<Cause> {
+    if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() || error.is::<tokio::task::JoinError>() {
+        return Some(Cause::HarnessError);
+    }
+    error.downcast_ref::<Void>().map(|void| void.cause)
+}
+
 /// Something the product must do in time.
 #[derive(Debug)]
-pub(super) struct Obligation {
+pub(crate) struct Obligation {
     promise: Promise,
     check: &'static str,
     limit: Duration,
     since: Instant,
     canary: Canary,
     pids: Vec<u32>,
+    is_excusable: bool,
 }
 
 impl Obligation {
     /// Starts the clock. Time for which the host starves the replicas does not count towards `limit`.
-    pub(super) fn of(cluster: &Cluster, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
+    pub(crate) fn of(cluster: &Cluster, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
         Self::at(cluster.directory(), cluster.pids(), limit, promise, check)
     }
 
     fn at(directory: &Path, pids: Vec<u32>, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
         let canary = Canary::start(directory, &pids)?;
-        Ok(Self { promise, check, limit, since: Instant::now(), canary, pids })
+        Ok(Self { promise, check, limit, since: Instant::now(), canary, pids, is_excusable: true })
+    }
+
+    /// For what needs little CPU time. A busy host still extends the limit, but excuses nothing after that.
+    pub(crate) fn allow_no_excuse(self) -> Self {
+        Self { is_excusable: false, ..self }
     }
 
     /// The longest that anyone waits for it, on any host.
@@ -79,7 +98,7 @@ impl Obligation {
     }
 
     /// The error for something that is still not done. `None` while there is time.
-    pub(super) fn over(&self, why: &str) -> Option<anyhow::Error> {
+    pub(crate) fn over(&self, why: &str) -> Option<anyhow::Error> {
         let (elapsed, withheld) = (self.since.elapsed(), self.canary.withheld(&self.pids));
         (withheld.at_last(elapsed) > self.limit).then(|| self.late(elapsed, withheld, why))
     }
@@ -92,8 +111,13 @@ impl Obligation {
         self.error(withheld.soon(elapsed) <= limit, explanation)
     }
 
+    /// The error for something that has failed since the clock was started.
+    pub(crate) fn judge_error(&self, error: anyhow::Error) -> anyhow::Error {
+        self.failed(self.since.elapsed(), self.canary.withheld(&self.pids), error)
+    }
+
     fn failed(&self, elapsed: Duration, withheld: Withheld, error: anyhow::Error) -> anyhow::Error {
-        if error.is::<Failure>() || error.is::<std::io::Error>() {
+        if error.is::<Failure>() || find_cause(&error).is_some() {
             return error;
         }
         let explanation = format!("after {elapsed:?}, of which the host withheld {withheld}: {error:#}");
@@ -101,14 +125,14 @@ impl Obligation {
     }
 
     fn error(&self, excused: bool, explanation: String) -> anyhow::Error {
-        match excused {
-            true => anyhow!("the host was too busy to show whether {}: {explanation}", self.check),
+        match excused && self.is_excusable {
+            true => Cause::BusyHost.explain(format!("it is unknown whether {}: {explanation}", self.check)).into(),
             false => Failure::new(self.promise, self.check, explanation).into(),
         }
     }
 
     /// Polls until it is done.
-    pub(super) async fn until<T, F>(self, mut check: impl FnMut() -> F) -> Result<T>
+    pub(crate) async fn until<T, F>(self, mut check: impl FnMut() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
@@ -128,11 +152,7 @@ impl Obligation {
         tokio::pin!(doing);
         loop {
             tokio::select! {
-                done = &mut doing => {
-                    return done.map_err(|error| {
-                        self.failed(self.since.elapsed(), self.canary.withheld(&self.pids), error)
-                    });
-                }
+                done = &mut doing => return done.map_err(|error| self.judge_error(error)),
                 () = tokio::time::sleep(POLL_INTERVAL) => {
                     if let Some(error) = self.over("it is still waited for") {
                         return Err(error);
@@ -145,7 +165,7 @@ impl Obligation {
 
 #[cfg(test)]
 mod tests {
-    use anyhow::Context;
+    use anyhow::{Context, anyhow};
 
     use super::*;
 
@@ -177,6 +197,7 @@ mod tests {
         assert!(is_broken(&obligation.failed(Duration::ZERO, BUSY, anyhow!("500"))));
         let file = anyhow::Error::from(std::io::Error::other("no space")).context("a file");
         assert!(!is_broken(&obligation.failed(Duration::ZERO, IDLE, file)));
+        assert!(is_broken(&obligation.allow_no_excuse().late(seconds(9), BUSY, "nobody leads")));
     }
 
     /// A failure remains one with more context, and names its promise.
@@ -187,9 +208,13 @@ mod tests {
         let Blame::Product(violation) = Blame::of("x", &error) else { panic!("it is the product's") };
         assert_eq!(violation.promise, Promise::G11);
         assert_eq!(violation.to_string(), "G11 a change is finished: x: the way back: a change is finished: 503");
-        assert!(
-            matches!(Blame::of("x", &anyhow!("no shim")), Blame::Harness(explanation) if explanation == "x: no shim")
-        );
+    }
+
+    #[test]
+    fn only_a_named_cause_makes_a_run_void() {
+        let named = anyhow::Error::from(Cause::MissingTool.explain("no shim")).context("a disk");
+        assert_eq!(Blame::of("x", &named), Blame::Harness(Cause::MissingTool.explain("x: a disk: no shim")));
+        assert!(is_broken(&anyhow!("expected 200, got 503")));
     }
 
     /// Nothing is owed if it is seen or done in time.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::Proof;
+use super::{Cause, Obligation, Proof, TIMEOUT};
 use crate::client::{CONFIG_MAPS, Client};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
@@ -55,9 +55,9 @@ impl Seen {
         let (late, broken): (Vec<_>, Vec<_>) = self.failed.iter().partition(|(took, _)| excused(*took));
         if let Some((took, first)) = late.first() {
             let count = late.len();
-            proof.missing.push(format!(
+            proof.void.push(Cause::BusyHost.explain(format!(
                 "{count} writes failed twice on a host that withheld {withheld}, the first after {took:?}: {first}"
-            ));
+            )));
         }
         match broken.first() {
             Some((took, first)) => {
@@ -130,7 +130,10 @@ async fn write(client: &Client) -> Result<()> {
 /// Deletes what was written, since a long run has thousands of faults.
 pub(super) async fn clear(cluster: &Cluster, ids: &[u16]) -> Result<()> {
     let all = format!("{CONFIG_MAPS}?labelSelector={LABEL}");
-    cluster.admin(*ids.first().context("a replica")?)?.delete(&all).await?.expect(200).map(drop)
+    let client = cluster.admin(*ids.first().context("a replica")?)?;
+
+    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a majority serves under the fault")?;
+    obligation.finish(async { client.delete(&all).await?.expect(200).map(drop) }).await
 }
 
 #[cfg(test)]
@@ -147,7 +150,7 @@ mod tests {
         assert_eq!(judged(&failed(20), Withheld::default()).broken.len(), 1);
         assert_eq!(judged(&failed(1), busy).broken.len(), 1);
         let late = judged(&failed(20), busy);
-        assert_eq!((late.broken.len(), late.missing.len()), (0, 1));
-        assert!(judged(&Seen::default(), busy).missing.is_empty());
+        assert_eq!((late.broken.len(), late.void.len()), (0, 1));
+        assert!(judged(&Seen::default(), busy).void.is_empty());
     }
 }

@@ -49,7 +49,7 @@ impl Witness {
     }
 
     /// The objects that a replica does not have.
-    async fn missing(&self, cluster: &Cluster, id: u16) -> Result<Vec<String>> {
+    pub(super) async fn missing(&self, cluster: &Cluster, id: u16) -> Result<Vec<String>> {
         let admin = cluster.admin(id)?;
         let obligation = Obligation::of(cluster, TIMEOUT, Promise::G12, "a restored replica answers")?;
         let list = obligation.until(|| async { admin.get(CONFIG_MAPS).await?.expect(200) }).await?;

@@ -1,4 +1,4 @@
-//! Orderly stops and restarts, as an operator does them.
+//! Stops and restarts, as an operator does them.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -15,6 +15,8 @@ pub enum Order {
     Stop(Target),
     /// Every replica in turn, each after the previous one serves again.
     Rolling,
+    /// All are killed and started at once, so that none knows a leader or has measured its links.
+    Together,
 }
 
 impl Display for Order {
@@ -22,6 +24,7 @@ impl Display for Order {
         match self {
             Self::Stop(target) => write!(f, "stop {target} in order"),
             Self::Rolling => f.write_str("rolling restart"),
+            Self::Together => f.write_str("restart of all at once"),
         }
     }
 }
@@ -41,6 +44,12 @@ impl Restart {
                     restart.stop(cluster, id).await?;
                     restart.stopped.push(id);
                 }
+            }
+            Order::Together => {
+                let ids = cluster.running();
+                super::kill(cluster, &ids).await?;
+                ids.iter().try_for_each(|id| cluster.restart(*id))?;
+                restart.took.push(format!("replicas {ids:?} were killed and started"));
             }
             Order::Rolling => {
                 for id in cluster.running() {

@@ -17,7 +17,7 @@ use quilt_test_support::Rng;
 
 use super::obligation::Obligation;
 use super::quorum::{self, Witness};
-use super::{Proof, TIMEOUT, Target, serving};
+use super::{Cause, Proof, TIMEOUT, Target, serving};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 use crate::process::ProcessState;
@@ -139,7 +139,7 @@ impl Rot {
                         temporary.extend((target == Target::All && files == Files::State).then_some(byte));
                     }
                     // A running replica compacts its files and deletes the old ones.
-                    Err(error) => ensure!(when == When::Running && !path.exists(), "{error:#}"),
+                    Err(error) => ensure!(when == When::Running && !path.exists(), error),
                 }
             }
             // A running replica reads its write-ahead log at its next start.
@@ -237,7 +237,7 @@ fn chosen(directory: &Path, files: Files) -> Result<Vec<PathBuf>> {
     let mut found = crate::files::walk(directory)?;
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |about| about.len());
     found.retain(|path| path.is_file() && files.holds(path) && size(path) > 0);
-    ensure!(!found.is_empty(), "{} has no file to rot", directory.display());
+    ensure!(!found.is_empty(), Cause::NoEffect.explain(format!("{} has no file to rot", directory.display())));
     if files == Files::Logs {
         // The other tables have the replica's notes about its log, not the entries.
         found = found.into_iter().max_by_key(size).into_iter().collect();

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use super::Proof;
 use super::probe::{Probe, Seen};
+use super::{Blame, Proof};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 use crate::starvation::{Canary, Withheld};
@@ -36,14 +36,15 @@ impl Service {
         let (lasted, withheld) = (since.elapsed(), canary.withheld(&cluster.pids()));
         let seen = probe.stop();
         let proof = resumed(&seen, promise, since, lasted, withheld);
-        let proof = seen.judged(proof, promise.0, "a majority serves under the fault", withheld, lasted);
-        match super::probe::clear(cluster, &unaffected)
-            .await
-            .context("what was written to see whether a majority serves")
-        {
-            Ok(()) => proof,
-            Err(error) => Proof { missing: [proof.missing, vec![format!("{error:#}")]].concat(), ..proof },
+        let mut proof = seen.judged(proof, promise.0, "a majority serves under the fault", withheld, lasted);
+
+        if let Err(error) = super::probe::clear(cluster, &unaffected).await {
+            match Blame::of("the probe's objects could not be deleted", &error) {
+                Blame::Product(violation) => proof.broken.push(violation),
+                Blame::Harness(void) => proof.void.push(void),
+            }
         }
+        proof
     }
 }
 

@@ -11,6 +11,8 @@ use anyhow::{Context, Result, ensure};
 use quilt_test_support::Rng;
 use rustix::time::{ClockId, clock_gettime};
 
+use super::{Calls, Cause};
+
 #[path = "../../shim/src/layout.rs"]
 mod layout;
 
@@ -21,6 +23,8 @@ use layout::{LENGTH, LOST, MAGIC, PROBES, SLOTS, SLOTS_AT, UNLIMITED, first_slot
 const FILE: &str = "QUILT_FAULT_SHIM";
 /// The variable with the path of the data directory.
 const ROOT: &str = "QUILT_FAULT_ROOT";
+
+const NO_SLOT: &str = "the shim has no slot for another file";
 
 /// What a disk writes atomically.
 const SECTOR: u64 = 512;
@@ -97,7 +101,7 @@ impl Shim {
         let loaded = self.get(Word::Pid)?;
         ensure!(
             loaded == u64::from(pid),
-            "process {pid} runs without the fault shim: is the binary linked statically?"
+            Cause::MissingTool.explain("quiltd runs without the fault shim: is the binary linked statically?")
         );
         Ok(())
     }
@@ -123,7 +127,21 @@ impl Shim {
         self.set(Word::SyncsLie, 0)?;
         self.set(Word::SpaceLeft, UNLIMITED)?;
         self.set(Word::LooksFull, 0)?;
+        self.set(Word::ReadsHang, 0)?;
+        self.set(Word::SyncsHang, 0)?;
+        self.set(Word::FlushesHang, 0)?;
         self.set_clock(None)
+    }
+
+    /// Makes these calls wait until the shim is healed.
+    pub fn hang_calls(&self, calls: Calls) -> Result<()> {
+        self.set(Word::ReadsHang, u64::from(calls != Calls::Flushes))?;
+        self.set(Word::SyncsHang, u64::from(calls == Calls::ReadsAndSyncs))?;
+        self.set(Word::FlushesHang, u64::from(calls == Calls::Flushes))
+    }
+
+    pub fn count_hung_calls(&self) -> Result<u64> {
+        self.get(Word::CallsHung)
     }
 
     pub fn slow_syncs(&self, by: Duration) -> Result<()> {
@@ -186,7 +204,7 @@ impl Shim {
 
     /// Changes the data directory of a stopped replica as a power cut would.
     pub fn power_cut(&self, tail: Tail, rng: &mut Rng) -> Result<Dropped> {
-        ensure!(self.get(Word::SlotsMissing)? == 0, "the shim has no slot for another file");
+        ensure!(self.get(Word::SlotsMissing)? == 0, Cause::HarnessError.explain(NO_SLOT));
         let mut dropped = Dropped::default();
         for (path, about) in files(&self.root)? {
             let durable = self.durable(about.ino())?;
@@ -224,7 +242,7 @@ impl Shim {
     }
 
     fn note_durable(&self, inode: u64, length: u64) -> Result<()> {
-        let (at, _) = self.slot(inode)?.context("the shim has no slot for another file")?;
+        let (at, _) = self.slot(inode)?.ok_or_else(|| Cause::HarnessError.explain(NO_SLOT))?;
         self.file.write_all_at(&length.to_ne_bytes(), at as u64 + 8)?;
         Ok(self.file.write_all_at(&inode.to_ne_bytes(), at as u64)?)
     }

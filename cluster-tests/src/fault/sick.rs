@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Sick {
-    id: u16,
+    pub(super) id: u16,
     ms: u64,
     since: Instant,
     term: Option<u64>,

@@ -1,4 +1,4 @@
-//! Bad links: slow, corrupted or reset.
+//! Bad links: slow, narrow, corrupted, reset, or with a limit on the size of packets.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
@@ -8,9 +8,12 @@ use anyhow::{Result, ensure};
 use quilt_test_support::Rng;
 use tokio::task::JoinHandle;
 
-use super::{Proof, Target};
+use super::{Cause, Proof, Target};
 use crate::cluster::Cluster;
 use crate::proxy::{Flow, Link, Passed, Place, Shape};
+
+/// 3 Mbit/s, the least bandwidth between replicas that quiltd supports.
+pub const SUPPORTED_BYTES_PER_SECOND: u64 = 375_000;
 
 /// Faults of single connections are repeated at this interval, for all that exist then.
 const AGAIN: Duration = Duration::from_millis(400);
@@ -37,6 +40,8 @@ pub enum LinkFault {
     Narrow {
         bytes_per_second: u64,
     },
+    /// A connection stalls at its first packet of more bytes than this. New connections work until they send one.
+    PacketsUpTo(usize),
     /// Nothing passes, and neither end gets an error.
     Stall,
     /// Connections are reset repeatedly.
@@ -60,8 +65,10 @@ impl Display for LinkSet {
 impl Display for LinkFault {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Delay { ms, jitter_ms: 0 } => write!(f, "round trip of {} ms", 2 * ms),
             Self::Delay { ms, jitter_ms } => write!(f, "delay of {ms} to {} ms", ms + jitter_ms),
-            Self::Narrow { bytes_per_second } => write!(f, "{bytes_per_second} bytes a second"),
+            Self::Narrow { bytes_per_second } => write!(f, "{} Mbit/s", *bytes_per_second as f64 / 125_000.0),
+            Self::PacketsUpTo(bytes) => write!(f, "loss of packets above {bytes} bytes"),
             Self::Stall => f.write_str("stall"),
             Self::Resets => f.write_str("resets"),
             Self::HalfCloses => f.write_str("half-closed connections"),
@@ -77,6 +84,8 @@ pub struct Links {
     repeated: Option<JoinHandle<()>>,
     /// The replicas whose links to each other have no fault, if they are a majority.
     pub(super) unaffected: Vec<u16>,
+    /// The replicas whose links are too bad to talk over.
+    pub(super) impaired: Vec<u16>,
 }
 
 impl Links {
@@ -93,8 +102,8 @@ impl Links {
         };
         let links = cluster.network().links().into_iter().filter(|((from, to), _)| is_chosen(*from, *to));
         let links: Vec<(Arc<Link>, Passed)> = links.map(|(_, link)| (Arc::clone(&link), link.passed())).collect();
-        ensure!(!links.is_empty(), "there is no link {over}");
-        let repeated = match shape(trouble) {
+        ensure!(!links.is_empty(), Cause::NoEffect.explain(format!("there is no link {over}")));
+        let repeated = match trouble.shape() {
             Some(shape) => {
                 for (link, _) in &links {
                     link.set(shape);
@@ -107,7 +116,8 @@ impl Links {
             }
         };
         let unaffected = super::without(cluster, if over == LinkSet::Clients { &[] } else { &chosen });
-        Ok(Self { trouble, links, repeated, unaffected })
+        let impaired = if over == LinkSet::Clients || trouble.lets_replicas_talk() { Vec::new() } else { chosen };
+        Ok(Self { trouble, links, repeated, unaffected, impaired })
     }
 
     pub(super) fn end(self) -> Proof {
@@ -120,6 +130,7 @@ impl Links {
             count += match self.trouble {
                 LinkFault::Delay { .. } | LinkFault::Narrow { .. } => now.slowed - before.slowed,
                 LinkFault::Stall => now.held + now.dials_held - before.held - before.dials_held,
+                LinkFault::PacketsUpTo(_) => now.held - before.held,
                 LinkFault::Resets => now.resets - before.resets,
                 LinkFault::HalfCloses => now.half_closes - before.half_closes,
                 LinkFault::Corruption => now.corrupted - before.corrupted,
@@ -130,6 +141,7 @@ impl Links {
             LinkFault::Delay { .. } => "bytes delayed",
             LinkFault::Narrow { .. } => "bytes throttled",
             LinkFault::Stall => "bytes or dials held",
+            LinkFault::PacketsUpTo(_) => "bytes in packets that were too large",
             LinkFault::Resets => "connections reset",
             LinkFault::HalfCloses => "connections half closed",
             LinkFault::Corruption => "bytes changed",
@@ -138,18 +150,26 @@ impl Links {
     }
 }
 
-/// The settings of links with a constant fault.
-fn shape(trouble: LinkFault) -> Option<Shape> {
-    let millis = Duration::from_millis;
-    match trouble {
-        LinkFault::Delay { ms, jitter_ms } => {
-            Some(Shape { delay: millis(ms), jitter: millis(jitter_ms), ..Shape::default() })
+impl LinkFault {
+    /// The settings of links with a constant fault.
+    pub(crate) fn shape(self) -> Option<Shape> {
+        let millis = Duration::from_millis;
+        let good = Shape::default();
+        match self {
+            Self::Delay { ms, jitter_ms } => Some(Shape { delay: millis(ms), jitter: millis(jitter_ms), ..good }),
+            Self::Narrow { bytes_per_second } => Some(Shape { bytes_per_second: Some(bytes_per_second), ..good }),
+            Self::PacketsUpTo(bytes) => Some(Shape { packet_bytes_max: Some(bytes), ..good }),
+            Self::Stall => Some(Shape { flow: Flow::Stalled, ..good }),
+            Self::Resets | Self::HalfCloses | Self::Corruption => None,
         }
-        LinkFault::Narrow { bytes_per_second } => {
-            Some(Shape { bytes_per_second: Some(bytes_per_second), ..Shape::default() })
+    }
+
+    fn lets_replicas_talk(self) -> bool {
+        match self {
+            Self::Delay { .. } => true,
+            Self::Narrow { bytes_per_second } => bytes_per_second >= SUPPORTED_BYTES_PER_SECOND,
+            Self::PacketsUpTo(_) | Self::Stall | Self::Resets | Self::HalfCloses | Self::Corruption => false,
         }
-        LinkFault::Stall => Some(Shape { flow: Flow::Stalled, ..Shape::default() }),
-        LinkFault::Resets | LinkFault::HalfCloses | LinkFault::Corruption => None,
     }
 }
 

@@ -9,7 +9,7 @@ use quilt_test_support::Rng;
 
 use super::obligation::Obligation;
 use super::probe::Probe;
-use super::{Proof, Target};
+use super::{Cause, Proof, Target};
 use crate::cluster::{Build, Cluster};
 use crate::oracle::Promise;
 use crate::starvation::Canary;
@@ -49,7 +49,7 @@ pub struct Upgrade {
 
 impl Upgrade {
     pub(super) async fn begin(cluster: &mut Cluster, rng: &mut Rng, steps: Steps) -> Result<Self> {
-        ensure!(cluster.has_previous(), "there is no previous build: give one with --previous PATH");
+        ensure!(cluster.has_previous(), Cause::MissingTool.explain("there is no previous build"));
         let leader = Target::Leader.one(cluster, rng).await?;
         let mut order: Vec<u16> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
         if rng.percent(50) {

@@ -55,7 +55,7 @@ pub enum Promise {
     G20,
     /// A request takes effect once. 503 is the answer only if it did not and will not.
     G21,
-    /// A replica that cannot serve never says that it can.
+    /// Readiness and the status agree with what the replicas serve, both ways.
     G22,
     /// No Pod is evicted because of a fault of the control plane.
     G23,
@@ -86,7 +86,7 @@ impl Promise {
             Self::G19 => "a greedy tenant cannot exhaust the control plane",
             Self::G20 => "a majority serves, and all replicas recover",
             Self::G21 => "a request takes effect exactly once",
-            Self::G22 => "a replica that cannot serve does not claim to be ready",
+            Self::G22 => "readiness and the status agree with what clients get",
             Self::G23 => "no fault of the control plane evicts a Pod",
         }
     }

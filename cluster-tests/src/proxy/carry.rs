@@ -14,6 +14,8 @@ use tokio::time::Instant;
 use super::link::{Flow, Link, Orders, Shape};
 
 const CHUNK: usize = 16 << 10;
+/// On a link with limited bandwidth, connections take turns with chunks of this size.
+const NARROW_CHUNK: usize = 3_000;
 /// Chunks in flight in one direction. The sender is not read when there are more, as with a full TCP window.
 const CHUNKS_MAX: usize = 64;
 
@@ -96,9 +98,8 @@ async fn direction(link: &Arc<Link>, from: ReadHalf<'_>, to: WriteHalf<'_>, rng:
 }
 
 async fn read(link: &Link, mut from: ReadHalf<'_>, to: mpsc::Sender<Item>, mut rng: Rng) {
-    let mut due = Instant::now();
     loop {
-        let mut bytes = vec![0; CHUNK];
+        let mut bytes = vec![0; if link.shape().bytes_per_second.is_some() { NARROW_CHUNK } else { CHUNK }];
         // If the writer has ended, nobody takes what is read.
         let got = tokio::select! {
             got = from.read(&mut bytes) => got,
@@ -108,31 +109,44 @@ async fn read(link: &Link, mut from: ReadHalf<'_>, to: mpsc::Sender<Item>, mut r
             Ok(0) => Item::End,
             Ok(count) => {
                 bytes.truncate(count);
-                let shape = link.shape();
-                let wait = wait(shape, count, &mut rng);
-                if !wait.is_zero() {
-                    link.note_slowed(count);
-                }
-                // The bandwidth is limited, so that later bytes wait for earlier ones.
-                let begin = if shape.bytes_per_second.is_some() { due.max(Instant::now()) } else { Instant::now() };
-                due = due.max(begin + wait);
-                Item::Bytes(bytes, due)
+                Item::Bytes(bytes, send_chunk(link, count, &mut rng).await)
             }
             Err(_) => Item::Broken,
         };
+
         let last = !matches!(item, Item::Bytes(..));
+        if last {
+            wait_for_delay(link).await;
+        }
         if to.send(item).await.is_err() || last {
             return;
         }
     }
 }
 
-fn wait(shape: Shape, count: usize, rng: &mut Rng) -> Duration {
+/// Waits as long as a packet without data takes, such as one that opens or ends a connection.
+pub(super) async fn wait_for_delay(link: &Link) {
+    let delay = link.shape().delay;
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Waits until the link is free for a chunk of `count` bytes, and returns when the chunk arrives.
+async fn send_chunk(link: &Link, count: usize, rng: &mut Rng) -> Instant {
+    let shape = link.shape();
     let jitter = Duration::from_micros(rng.within(0..u64::try_from(shape.jitter.as_micros()).unwrap_or(0) + 1));
-    let rate = shape
-        .bytes_per_second
-        .map_or(Duration::ZERO, |rate| Duration::from_micros(1_000_000 * count as u64 / rate.max(1)));
-    shape.delay + jitter + rate
+    let delay = shape.delay + jitter;
+    if !delay.is_zero() || shape.bytes_per_second.is_some() {
+        link.note_slowed(count);
+    }
+
+    let Some(rate) = shape.bytes_per_second else { return Instant::now() + delay };
+    let sending = Duration::from_micros(1_000_000 * count as u64 / rate.max(1));
+    let start = link.reserve_time(sending);
+    tokio::time::sleep_until(start).await;
+
+    start + sending + delay
 }
 
 async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_>) -> io::Result<()> {
@@ -151,10 +165,11 @@ async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_
             }
         };
         if let Some(Item::Bytes(bytes, due)) = &item {
-            if shapes.borrow().flow == Flow::Stalled {
+            if link.shape().flow == Flow::Stalled || !link.shape().carries_packet(bytes.len()) {
                 link.note_held(bytes.len());
             }
             tokio::time::sleep_until(*due).await;
+            let _fits = shapes.wait_for(|shape| shape.carries_packet(bytes.len())).await;
         }
         open(&mut shapes).await;
         match item {

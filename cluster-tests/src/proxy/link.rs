@@ -1,9 +1,11 @@
 //! [`Link`]: one direction between two places, with its faults and counters.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The constant faults of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -12,11 +14,20 @@ pub struct Shape {
     pub delay: Duration,
     /// A random additional delay up to this. Bytes stay in order.
     pub jitter: Duration,
-    /// Unlimited if `None`.
+    /// All connections of the link share it. Unlimited if `None`.
     pub bytes_per_second: Option<u64>,
+    /// A larger packet is lost each time that it is sent, as with a wrong MTU, so nothing after it on its connection
+    /// arrives. The bytes that the proxy receives at once count as a packet.
+    pub packet_bytes_max: Option<usize>,
     pub flow: Flow,
     /// No connection can be opened in this direction. Open ones go on, and so do those of the other end.
     pub blocks_dials: bool,
+}
+
+impl Shape {
+    pub(super) fn carries_packet(&self, bytes: usize) -> bool {
+        self.packet_bytes_max.is_none_or(|most| bytes <= most)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -38,7 +49,7 @@ pub(super) struct Orders {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Passed {
     pub bytes: u64,
-    /// Bytes that waited because the link was stalled.
+    /// Bytes that waited because the link was stalled, or their packet was too large.
     pub held: u64,
     /// Connections that were opened while it was stalled.
     pub dials_held: u64,
@@ -53,6 +64,8 @@ pub struct Passed {
 pub struct Link {
     shape: watch::Sender<Shape>,
     orders: watch::Sender<Orders>,
+    /// When the link has sent all that it was given, if its bandwidth is limited.
+    busy_until: Mutex<Instant>,
     /// Bytes until the one to corrupt. Negative if there is none.
     corrupt_in: AtomicI64,
     bytes: AtomicU64,
@@ -69,6 +82,7 @@ impl Default for Link {
         Self {
             shape: watch::Sender::default(),
             orders: watch::Sender::default(),
+            busy_until: Mutex::new(Instant::now()),
             corrupt_in: AtomicI64::new(-1),
             bytes: AtomicU64::default(),
             held: AtomicU64::default(),
@@ -151,6 +165,14 @@ impl Link {
         }
         // The sender lives as long as this link.
         let _open = shapes.wait_for(is_open).await;
+    }
+
+    /// Reserves the link for the time that some bytes take, and returns when that time begins.
+    pub(super) fn reserve_time(&self, time: Duration) -> Instant {
+        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let start = Instant::now().max(*busy_until);
+        *busy_until = start + time;
+        start
     }
 
     pub(super) fn note_held(&self, bytes: usize) {

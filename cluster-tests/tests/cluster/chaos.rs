@@ -12,7 +12,7 @@ use cluster_tests::chaos::progress::Board;
 use cluster_tests::chaos::report::summary;
 use cluster_tests::chaos::run::{Limits, Outcome, Planted, RunReport, Setting, run};
 use cluster_tests::chaos::scenario::{LYING_DISK, Phase, Scenario, Work, named};
-use cluster_tests::fault::{DiskFault, Fault, Greed, Partition, Target};
+use cluster_tests::fault::{Cause, DiskFault, Fault, Greed, Partition, Target, Void};
 use cluster_tests::oracle::Promise;
 use cluster_tests::{binary, pages};
 use rustix::process::Signal;
@@ -102,6 +102,7 @@ async fn find(planted: Planted, promise: Promise) -> Result<()> {
         }],
         promises: &[],
         arguments: &[],
+        replicas: None,
     };
     let (report, _directory) = run_once(&SCENARIO, &setting, SEED).await?;
     let is_found = report.outcome == Outcome::Fail && report.violations.iter().any(|found| found.promise == promise);
@@ -135,6 +136,7 @@ async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
         ],
         promises: &[Promise::G19],
         arguments: &["--memory-limit=144MiB"],
+        replicas: None,
     };
     let (report, _directory) = run_once(&SCENARIO, &setting()?, SEED).await?;
     ensure!(report.outcome == Outcome::Pass, "{}", summary(&report, ""));
@@ -240,13 +242,13 @@ fn a_void_run_is_reported() -> Result<()> {
     Ok(())
 }
 
-/// Runs a scenario that must be void, and returns the reason.
-async fn void(scenario: &'static Scenario, setting: &Setting) -> Result<String> {
+/// Runs a scenario that must be void, and returns the reasons.
+async fn void(scenario: &'static Scenario, setting: &Setting) -> Result<Vec<Void>> {
     let (report, directory) = run_once(scenario, setting, SEED).await?;
     let place = directory.path().join("run");
     ensure!(report.outcome == Outcome::Void, "it is not void: {}", summary(&report, ""));
     ensure!(report.kept.as_ref() == Some(&place) && place.join("replica-1.log").exists(), "its logs are not kept");
-    Ok(report.void.join("\n"))
+    Ok(report.void)
 }
 
 /// A full disk that has more space than is ever written: a fault without effect makes the run void.
@@ -264,9 +266,10 @@ async fn a_fault_without_effect_is_void() -> Result<()> {
         phases: &[ROOMY],
         promises: &[],
         arguments: &[],
+        replicas: None,
     };
     let why = void(&SCENARIO, &setting()?).await?;
-    ensure!(why == "full disk of a follower did not take effect: no writes refused", "{why}");
+    ensure!(why == [Cause::NoEffect.explain("full disk of a follower: no writes refused")], "{why:?}");
     Ok(())
 }
 
@@ -280,7 +283,16 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     let other = libraries.into_iter().find(|path| path.contains("libc.so")).context("a C library")?;
     let setting = Setting { shim: Some(PathBuf::from(other)), ..setting()? };
     let why = void(&SCENARIO, &setting).await?;
-    ensure!(why.contains("runs without the fault shim: is the binary linked statically?"), "{why}");
+    ensure!(matches!(why[..], [Void { cause: Cause::MissingTool, .. }]), "{why:?}");
+    ensure!(why[0].detail.contains("runs without the fault shim: is the binary linked statically?"), "{why:?}");
+
+    // The program finds that out before it begins a run.
+    let out = tempfile::tempdir()?;
+    let mut program = Command::new(env!("CARGO_BIN_EXE_chaos"));
+    program.args(["--scenario", "disk-full", "--out"]).arg(out.path());
+    let printed = program.env("QUILTD_BIN", binary::quiltd()?).env("QUILTD_FAULT_SHIM", other).output()?.stdout;
+    let printed = String::from_utf8(printed)?;
+    ensure!(pages::matches_output("NOT RUN  disk-full: cannot inject … linked statically?", &printed), "{printed}");
     Ok(())
 }
 
@@ -308,12 +320,14 @@ scenario_tests! {
         cut_leader, cut_to_leader, cut_bridge, outage_of_one, outage_of_majority, address_changed, links_slow,
         links_reset, links_corrupt, clients_reset, clients_stalled, sync_fails_on_leader, disk_full, disk_stalls_leader,
         disk_sick_leader, clock_jumps, rot_in_state, rot_in_log, rot_in_logs_of_two, rot_everywhere, members_transfer,
-        members_replaced, members_join_full, members_abandoned, absence, backups, slow_and_power_cut,
+        members_replaced, members_join_full, members_abandoned, absence, backups, slow_and_power_cut, links_of_leader,
     ],
     night: [
         calm, kill_majority, power_cut_all, power_cut_leader, power_cut_quilt, pause_majority, pause_leader_rollout,
         restart_all, cut_from_leader, cut_masks, cut_leader_rollout, firewall_outbound, links_half_closed,
         clients_reset_quilt, clients_corrupt, sync_fails_on_follower, disk_slow_leader, clock_drifts, clock_frozen,
         rot_in_logs, rot_in_states, members_grow, members_demoted, pause_and_kill, cut_and_jump, rolling_under_loss,
+        lasting_slow_leader, lasting_far_five, lasting_narrow, lasting_mtu, lasting_hung_disk, lasting_stalled_leader,
+        lasting_reverted_vote,
     ],
 }

@@ -142,6 +142,43 @@ async fn is_narrow() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn connections_share_the_bandwidth() -> Result<()> {
+    let line = Line::new().await?;
+    let mut connections = [line.connect().await?, line.connect().await?];
+    line.up().set(Shape { bytes_per_second: Some(100_000), ..Shape::default() });
+
+    let begun = Instant::now();
+    for (sender, _) in &mut connections {
+        sender.write_all(&[1; 10_000]).await?;
+    }
+    for (_, receiver) in &mut connections {
+        read(receiver, 10_000).await?;
+    }
+
+    ensure!(begun.elapsed() >= Duration::from_millis(200), "each had the link to itself");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_large_packet_stalls_only_its_connection() -> Result<()> {
+    let line = Line::new().await?;
+    line.up().set(Shape { packet_bytes_max: Some(100), ..Shape::default() });
+    let (mut stalled, mut waiting) = line.connect().await?;
+    stalled.write_all(&[1; 101]).await?;
+
+    let (mut a, mut b) = line.connect().await?;
+    a.write_all(&[2; 100]).await?;
+    ensure!(read(&mut b, 100).await? == [2; 100]);
+
+    stalled.write_all(&[1]).await?;
+    ensure!(is_silent(&mut waiting).await);
+
+    line.up().heal();
+    ensure!(read(&mut waiting, 102).await? == [1; 102]);
+    Ok(())
+}
+
 /// Both ends of a reset connection get a reset, and the next connection works.
 #[tokio::test]
 async fn resets() -> Result<()> {

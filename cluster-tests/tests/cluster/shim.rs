@@ -8,7 +8,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::binary;
 use cluster_tests::fault::shim::Shim;
-use cluster_tests::fault::{Clock, Tail};
+use cluster_tests::fault::{Calls, Clock, Tail};
+use cluster_tests::wait::until;
 use quilt_test_support::Rng;
 use tempfile::TempDir;
 
@@ -163,4 +164,33 @@ fn the_shim_can_be_detected() -> Result<()> {
     child.kill()?;
     child.wait()?;
     loaded
+}
+
+/// Only the chosen calls hang, and they return when the shim is healed.
+#[tokio::test]
+async fn calls_hang() -> Result<()> {
+    let read = "dd if=data/before of=/dev/null status=none".to_owned();
+    let sync = |name| format!("dd if=/dev/zero of=$QUILT_FAULT_ROOT/{name} count=1 conv=fsync status=none");
+
+    for (calls, returns, hangs) in [
+        (Calls::Reads, sync("log"), read.clone()),
+        (Calls::ReadsAndSyncs, "cat /proc/self/stat".to_owned(), sync("log")),
+        (Calls::Flushes, format!("{read} && {}", sync("1.sst")), sync("state/1/1.sst")),
+    ] {
+        let bench = Bench::new()?;
+        fs::create_dir_all(bench.file("state/1"))?;
+        bench.shim.hang_calls(calls)?;
+        ensure!(bench.run("sh", &["-c", &returns])?.status.success(), "{returns}");
+
+        let mut shell = Command::new("sh");
+        let mut hung =
+            shell.args(["-c", &hangs]).envs(bench.shim.environment()).current_dir(&bench.directory).spawn()?;
+        until(&hangs, || async { (bench.shim.count_hung_calls()? == 1).then_some(()).context("no call hangs") })
+            .await?;
+        ensure!(hung.try_wait()?.is_none(), "{hangs}");
+
+        bench.shim.heal()?;
+        ensure!(hung.wait()?.success(), "{hangs}");
+    }
+    Ok(())
 }

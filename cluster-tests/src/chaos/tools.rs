@@ -1,0 +1,46 @@
+//! Finds the program under test and the fault shim, in a clone or on a host that has only the packages.
+
+use std::env::{args, current_exe, split_paths, var_os};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::binary;
+use crate::fault::shim::Shim;
+
+/// Whether this program is where cargo has built it.
+fn is_in_clone() -> bool {
+    current_exe().is_ok_and(|program| program.with_file_name("deps").is_dir())
+}
+
+/// Returns what a user types to start this program.
+pub(super) fn name_command() -> String {
+    args().next().filter(|_| !is_in_clone()).unwrap_or_else(|| "./scripts/chaos".to_owned())
+}
+
+/// Returns the quiltd of the clone, or else the installed one.
+pub(super) fn find_quiltd() -> Result<PathBuf> {
+    if is_in_clone() || var_os("QUILTD_BIN").is_some() {
+        return binary::quiltd();
+    }
+
+    let directories = var_os("PATH").unwrap_or_default();
+    let found = split_paths(&directories).map(|directory| directory.join("quiltd")).find(|path| path.is_file());
+    found.context("there is no quiltd on the PATH: install it, or name it with --binary PATH")
+}
+
+/// Returns the fault shim, if this quiltd loads it. The trial uses a temporary directory in `out`.
+pub(super) fn find_shim(quiltd: &Path, out: &Path) -> Result<PathBuf> {
+    let is_there = is_in_clone() || var_os("QUILTD_FAULT_SHIM").is_some();
+    ensure!(is_there, "the packages have no fault shim, since their static quiltd cannot load it");
+    let library = binary::shim()?;
+
+    let directory = tempfile::tempdir_in(out)?;
+    let shim = Shim::new(&library, &directory.path().join("shim"), directory.path())?;
+    let mut trial = Command::new(quiltd).arg("version").envs(shim.environment()).stdout(Stdio::null()).spawn()?;
+    trial.wait()?;
+    shim.check_loaded(trial.id())?;
+
+    Ok(library)
+}

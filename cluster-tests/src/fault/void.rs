@@ -1,0 +1,56 @@
+//! [`Void`]: why a run proves nothing. The causes are a closed list, and all of them lie in the harness or its host.
+//! Whatever else goes wrong in a run is a failure of the product.
+
+use std::fmt::{self, Display, Formatter};
+
+use serde::{Serialize, Serializer};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// The run needs the fault shim or the previous build, and does not have it.
+    MissingTool,
+    /// The harness could not use a file, a socket or a process of its own.
+    HarnessError,
+    /// The host was measured to withhold so much CPU or disk time that a delay is not the product's.
+    BusyHost,
+    /// A fault met nothing that it could break.
+    NoEffect,
+    /// A fault destroyed every copy, which nothing survives.
+    NoCopyLeft,
+    /// The clients did too little of what a promise is about.
+    TooLittleLoad,
+}
+
+impl Cause {
+    /// Returns the reason for a void run with this cause.
+    pub fn explain(self, detail: impl Into<String>) -> Void {
+        Void { cause: self, detail: detail.into() }
+    }
+}
+
+impl Display for Cause {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::MissingTool => "missing tool",
+            Self::HarnessError => "error of the harness",
+            Self::BusyHost => "busy host",
+            Self::NoEffect => "no effect",
+            Self::NoCopyLeft => "no copy left",
+            Self::TooLittleLoad => "too little load",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct Void {
+    pub cause: Cause,
+    pub detail: String,
+}
+
+/// In a report, each reason is a text.
+impl Serialize for Void {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{}: {}", self.cause, self.detail))
+    }
+}
