@@ -45,7 +45,10 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     let expect = |script: &str, expected: &str| expect_output(directory.path(), script, expected);
     expect(
         r#"printf '#!/bin/sh\nexec env -u QUILTD_BIN "%s" "$@"\n' "$QUILTD_BIN" > program; chmod +x program
-        pack() { env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --out "$PWD/$1"; }
+        echo 'echo chaos' > chaos
+        pack() {
+            env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --chaos-binary "$PWD/chaos" --out "$PWD/$1"
+        }
         (umask 077; pack again)
         pack target/dist
         cd target/dist; diff SHA256SUMS ../../again; sha256sum --check SHA256SUMS; ls -A | wc -l"#,
@@ -56,7 +59,14 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
         quiltd-….tar.gz: OK
         quiltd_….deb: OK
         quiltd-….oci.tar: OK
-        5",
+        cluster-tests-….tar.gz: OK
+        6",
+    )?;
+    expect(
+        "tar -xzf again/cluster-tests-*.tar.gz; cluster-tests/chaos
+        grep -E '^(reqwest|rocksdb) v.*:' cluster-tests/THIRD-PARTY
+        QUILTD_ROOT=$PWD/beside sh again/install.sh > /dev/null; cmp program beside/usr/local/bin/quiltd",
+        "chaos\nreqwest v…",
     )?;
     let page = read_install_page()?;
     // The page on releasing makes a key, and verifies with it.
@@ -102,6 +112,32 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
         "-rwxr-xr-x 0/0 … usr/bin/quiltd
         drwxrwxrwt 0/0 … tmp/
         drwxr-xr-x 65532/65532 … var/lib/quiltd/",
+    )
+}
+
+/// The host has no clone and no cargo, and quiltd is on its `PATH`.
+#[test]
+fn the_chaos_tests_run_without_a_clone() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    std::fs::copy(env!("CARGO_BIN_EXE_chaos"), directory.path().join("chaos"))?;
+
+    expect_output(
+        directory.path(),
+        r#"run() { env -i PATH="$PWD/bin" ./chaos --out report --rate 80 --scenario "$1" || echo "exit code $?"; }
+        run calm
+        mkdir bin; ln -s "$QUILTD_BIN" bin/quiltd; ln -s "$(command -v grep)" bin
+        run disk-full
+        run calm,disk-full
+        grep 'cannot inject' report/report.json"#,
+        r#"there is no quiltd on the PATH: …
+        exit code 3
+        NOT RUN  disk-full: …
+        none of these scenarios can be run here …
+        exit code 2
+        …
+        NOT RUN  disk-full: cannot inject "full disk of a replica": the packages have no fault shim…
+        1 run in … s: 1 passed, 0 failed, 0 void, 1 not run; …
+        "disk-full: cannot inject …"#,
     )
 }
 

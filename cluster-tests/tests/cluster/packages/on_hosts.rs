@@ -43,8 +43,19 @@ async fn lintian_and_skopeo_accept_the_packages() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "uses the packages: cargo xtask dist --test"]
+async fn the_chaos_tests_run_against_the_installed_program() -> Result<()> {
+    let script = r#"sh target/dist/install.sh; tar -xzf target/dist/cluster-tests-*.tar.gz
+        chroot cluster-tests /chaos --list
+        cluster-tests/chaos --binary /usr/local/bin/quiltd --scenario kill-leader,disk-full --rate 80 > verdict
+        grep '^NOT RUN  disk-full: cannot inject' verdict
+        grep '1 passed, 0 failed, 0 void, 1 not run' verdict"#;
+    run_on_hosts(0, async |hosts| hosts.run(script).await.map(drop)).await
+}
+
+#[tokio::test]
+#[ignore = "uses the packages: cargo xtask dist --test"]
 async fn the_program_needs_no_library_and_resolves_names() -> Result<()> {
-    let script = r#"mkdir empty; tar -xf target/dist/*.tar.gz -C empty --strip-components 2 --wildcards '*/bin/quiltd'
+    let script = r#"mkdir empty; tar -xf target/dist/quiltd-*.tar.gz -C empty --strip-components 2 --wildcards '*/bin/quiltd'
         chroot empty /quiltd version
 
         printf '. {\n hosts {\n 10.0.0.254 api.test\n }\n}\n' > Corefile

@@ -1,5 +1,5 @@
-//! `cargo xtask dist`: one static program as a tarball, a Debian package and a container image (decision 54). The same
-//! program and commit give the same archives.
+//! `cargo xtask dist`: one static program as a tarball, a Debian package and a container image (decision 54), and the
+//! chaos tests in a tarball of their own. The same programs and commit give the same archives.
 
 mod deb;
 mod files;
@@ -17,6 +17,7 @@ use quilt_build::command::{self, capture_output};
 use quilt_build::target::Target;
 
 use self::files::Tree;
+use self::program::Program;
 use crate::workspace::Workspace;
 use crate::{runner, vm};
 
@@ -40,6 +41,9 @@ pub(crate) struct Args {
     /// Package this program instead of building one.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// With --binary, package these chaos tests. Otherwise --binary leaves them out.
+    #[arg(long, value_name = "FILE", requires = "binary")]
+    chaos_binary: Option<PathBuf>,
     /// Directory for the packages. By default target/dist, which is emptied first.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -64,6 +68,7 @@ struct Release {
     /// Of the last commit, in seconds since 1970. All files have it.
     time: String,
     notices: String,
+    chaos: Option<PathBuf>,
 }
 
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
@@ -84,7 +89,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         true => Some(("packages::emulated", ("QUILTD_EMULATOR", vm::ensure_arm64()?))),
         false => None,
     };
-    let releases = targets.iter().map(|target| Release::prepare(workspace, *target, args.binary.as_deref()));
+    let releases = targets.iter().map(|target| Release::prepare(workspace, *target, args));
     let releases = releases.collect::<Result<Vec<_>>>()?;
 
     let out = match &args.out {
@@ -98,6 +103,9 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         names.push(write_tarball(release, &work, &out)?);
         names.push(deb::write_package(release, &work, &out)?);
         names.push(image::write_image(release, &certificates, &work, &out)?);
+        if let Some(chaos) = &release.chaos {
+            names.push(write_chaos_tarball(workspace, release, chaos, &work, &out)?);
+        }
     }
     std::fs::remove_dir_all(&work.0).with_context(|| format!("cannot remove {}", work.0.display()))?;
     out.write("SHA256SUMS", &capture_output(Command::new("sha256sum").current_dir(&out.0).args(&names))?)?;
@@ -138,15 +146,37 @@ fn write_tarball(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
     Ok(name)
 }
 
+/// Returns the name of the file. It must not begin with `quiltd-`, by which `install.sh` finds its tarball.
+fn write_chaos_tarball(
+    workspace: &Workspace,
+    release: &Release,
+    chaos: &Path,
+    work: &Tree,
+    out: &Tree,
+) -> Result<String> {
+    let tree = Tree::create(work.path("chaos"))?;
+    tree.copy_program("cluster-tests/chaos", chaos)?;
+    tree.write("cluster-tests/LICENSE", &release.read_source("LICENSE")?)?;
+    tree.write("cluster-tests/THIRD-PARTY", &notices::collect_notices(workspace, release.target, Program::Chaos)?)?;
+
+    let name = format!("cluster-tests-{}-linux-{}.tar.gz", release.version, release.architecture);
+    command::run(tree.prepare_tar(&out.path(&name), &release.time).args(["--create", "--gzip", "cluster-tests"]))?;
+    Ok(name)
+}
+
 impl Release {
-    fn prepare(workspace: &Workspace, target: Target, binary: Option<&Path>) -> Result<Self> {
+    fn prepare(workspace: &Workspace, target: Target, args: &Args) -> Result<Self> {
         let architecture = target.debian_name()?;
         let sources = workspace.workspace_root.clone();
         let time = describe_commit(&sources, "%ct")?;
-        let notices = notices::collect_notices(workspace, target)?;
-        let program = match binary {
+        let notices = notices::collect_notices(workspace, target, Program::Quiltd)?;
+        let program = match &args.binary {
             Some(given) => program::check_given(given)?,
-            None => program::build_static(workspace, target)?,
+            None => program::build_static(workspace, target, Program::Quiltd)?,
+        };
+        let chaos = match &args.binary {
+            Some(_) => args.chaos_binary.clone(),
+            None => Some(program::build_static(workspace, target, Program::Chaos)?),
         };
         let ask = |field: &str| {
             capture_output(target.prepare_command(&program).args(["version", "-o", &format!("jsonpath={{.{field}}}")]))
@@ -154,7 +184,7 @@ impl Release {
         };
         let version = ask("quiltd").with_context(|| format!("expected quiltd for {architecture}; see --arch"))?;
         let commit = ask("commit")?;
-        Ok(Self { sources, program, version, commit, target, architecture, time, notices })
+        Ok(Self { sources, program, version, commit, target, architecture, time, notices, chaos })
     }
 
     fn stem(&self) -> String {

@@ -1,4 +1,4 @@
-//! The licences of all that is linked into quiltd, each text once.
+//! The licences of all that is linked into a program, each text once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -10,6 +10,7 @@ use quilt_build::command::capture_output;
 use quilt_build::target::Target;
 
 use super::files::{list_directory, read_text};
+use super::program::Program;
 use crate::workspace::{Workspace, shown};
 
 /// How the names of files with licences begin.
@@ -20,30 +21,34 @@ const DEPTH: usize = 2;
 
 const GLIBC_LICENCES: [&str; 2] = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"];
 
-pub(super) fn collect_notices(workspace: &Workspace, target: Target) -> Result<String> {
+pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Program) -> Result<String> {
     let package =
         if target.is_native() { "libc-dev-bin" } else { &format!("libc6-dev-{}-cross", target.debian_name()?) };
     let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]))?;
     // A package for cross builds has a suffix after the version of its source package.
     let glibc = glibc.split("cross").next().unwrap_or_default();
     let mut notices = format!(
-        "quiltd contains the following software. To link it with another GNU C Library, build it from its sources.\n\n\
+        "{} contains the following software. To link it with another GNU C Library, build it from its sources.\n\n\
          GNU C Library, from the source package glibc {glibc}: LGPL-2.1-or-later\n\
          libstdc++ and libgcc: GPL-3.0-or-later WITH GCC-exception-3.1\n\
-         Rust's standard library: MIT OR Apache-2.0\n\
-         The descriptions of the Kubernetes API, by the Kubernetes Authors: Apache-2.0\n\
-         RocksDB, of its two licences: Apache-2.0\n"
+         Rust's standard library: MIT OR Apache-2.0\n",
+        program.name()
     );
     let mut texts = BTreeMap::<String, Vec<String>>::new();
     for path in GLIBC_LICENCES {
         texts.insert(read_text(Path::new(path))?, vec!["GNU C Library".to_owned()]);
     }
-    let vendor = workspace.workspace_root.join("src/server/console/vendor");
-    notices += &read_text(&vendor.join("VERSIONS"))?;
-    for path in find_licences(&vendor, DEPTH)? {
-        texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));
+    if program == Program::Quiltd {
+        notices += "The descriptions of the Kubernetes API, by the Kubernetes Authors: Apache-2.0\n";
+        notices += "RocksDB, of its two licences: Apache-2.0\n";
+        let vendor = workspace.workspace_root.join("src/server/console/vendor");
+        notices += &read_text(&vendor.join("VERSIONS"))?;
+        for path in find_licences(&vendor, DEPTH)? {
+            texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));
+        }
     }
-    let arguments = ["tree", "--locked", "--package=quiltd", "--edges=normal,no-proc-macro", "--prefix=none"];
+    let arguments =
+        ["tree", "--locked", "--package", program.package(), "--edges=normal,no-proc-macro", "--prefix=none"];
     let tree = capture_output(workspace.cargo().args(arguments).args(["--target", &target.triple()]))?;
     // The lines of our own crates end with a path, so that none is found.
     let linked: BTreeSet<&str> = tree.lines().collect();

@@ -1,4 +1,4 @@
-//! Links quiltd statically. Only the last crate gets other flags, so all others are those of a plain release build.
+//! Links quiltd and the chaos tests statically. Only the last crate gets other flags, so all others are those of a plain release build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,29 @@ use crate::workspace::Workspace;
 /// Dependencies ask for these as shared libraries. The linker takes an archive if it finds that in an earlier directory.
 const ARCHIVES: [&str; 7] = ["libstdc++.a", "libc.a", "libm.a", "libdl.a", "librt.a", "libpthread.a", "libutil.a"];
 
-pub(super) fn build_static(workspace: &Workspace, target: Target) -> Result<PathBuf> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Program {
+    Quiltd,
+    Chaos,
+}
+
+impl Program {
+    pub(super) fn package(self) -> &'static str {
+        match self {
+            Self::Quiltd => "quiltd",
+            Self::Chaos => "cluster-tests",
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Quiltd => "quiltd",
+            Self::Chaos => "chaos",
+        }
+    }
+}
+
+pub(super) fn build_static(workspace: &Workspace, target: Target, program: Program) -> Result<PathBuf> {
     let results = workspace.target_directory.join(if target.is_native() { String::new() } else { target.triple() });
     let archives = Tree::create(results.join("static-libraries"))?;
     for name in ARCHIVES {
@@ -25,9 +47,12 @@ pub(super) fn build_static(workspace: &Workspace, target: Target) -> Result<Path
     let mut cargo = workspace.cargo();
     cargo.envs(rocksdb::ensure_compiled(workspace, target)?);
     target.configure_cargo(cargo.arg("rustc"));
-    cargo.args(["--locked", "--release", "--package", "quiltd", "--bin", "quiltd", "--"]);
-    cargo.args(["-Ctarget-feature=+crt-static", "-Clink-arg=scripts/xtask/src/dist/static_glibc.c"]);
-    cargo.arg("-Clink-arg=-Wl,--wrap=__libc_init_first").arg(format!("-Lnative={}", archives.0.display()));
+    cargo.args(["--locked", "--release", "--package", program.package(), "--bin", program.name(), "--"]);
+    cargo.arg("-Ctarget-feature=+crt-static").arg(format!("-Lnative={}", archives.0.display()));
+    // The chaos tests resolve no names, and use the allocator of the C library.
+    if program == Program::Quiltd {
+        cargo.args(["-Clink-arg=scripts/xtask/src/dist/static_glibc.c", "-Clink-arg=-Wl,--wrap=__libc_init_first"]);
+    }
     if target == Target::ARM64 {
         // jemalloc refuses a kernel whose pages are larger than its own. Those of arm64 have 4, 16 or 64 KiB.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
@@ -36,7 +61,7 @@ pub(super) fn build_static(workspace: &Workspace, target: Target) -> Result<Path
     }
     let status = cargo.status().context("cannot run cargo")?;
     ensure!(status.success(), "the build failed; the compiler's message is above");
-    let program = results.join("release/quiltd");
+    let program = results.join("release").join(program.name());
     ensure!(is_static(&program), "{} needs a shared library, which readelf -d names", program.display());
     Ok(program)
 }
