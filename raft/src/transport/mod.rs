@@ -63,8 +63,8 @@ use crate::peer::{
 };
 use crate::reach::BrokenLinks;
 use crate::space::Room;
-use crate::types::{Metrics, TypeConfig};
 use crate::trace_id::TraceId;
+use crate::types::{Metrics, TypeConfig};
 use crate::wall::WallClock;
 use connection::Connection;
 pub(crate) use connection::{PeerHealth, PeerReport};

@@ -54,7 +54,7 @@ struct ClusterRecord {
 struct NodeRecord {
     /// The last heartbeat or report.
     alive_ms: u64,
-    /// The last revision of the Node object that was looked at for a report.
+    /// The last revision of the Node object or its Lease that was looked at for a report.
     revision: u64,
     /// Wall time of the last heartbeat in this leadership.
     beat_wall_ms: Option<u64>,
@@ -164,6 +164,19 @@ impl Heartbeats {
             record.alive_ms = record.alive_ms.max(now_ms);
         }
         record.revision = record.revision.max(after.revision.get());
+    }
+
+    /// Takes a version of a node's Lease as a heartbeat if it is new. That covers the renewals which the leader has missed
+    /// while it had no index of the cluster.
+    pub(crate) fn observe_lease(&self, cluster: &str, node: &str, revision: u64, cluster_ms: u64) {
+        let key = (cluster.to_owned(), node.to_owned());
+        let mut table = self.table.lock();
+        let is_new = table.nodes.get(&key).is_some_and(|record| revision > record.revision);
+
+        if is_new && let Ok(record) = table.change_node(key, cluster_ms) {
+            record.alive_ms = record.alive_ms.max(cluster_ms);
+            record.revision = revision;
+        }
     }
 
     /// For how long leaders have served without a heartbeat of `node`. `None` while this replica does not lead.
@@ -294,5 +307,18 @@ mod tests {
         table.gained(20_000);
         table.confirm(20_000, 10_000);
         assert_eq!(table.silence_ms("c", "n", 21_000), Some(1_500));
+    }
+
+    #[test]
+    fn a_loaded_lease_is_a_heartbeat_only_if_it_was_renewed() {
+        let heartbeats = Heartbeats::default();
+        heartbeats.gained(0);
+        heartbeats.beat("c", "n", 0, 0).expect("it leads");
+
+        let alive = [(5, 1_000), (5, 2_000), (6, 3_000)].map(|(revision, now_ms)| {
+            heartbeats.observe_lease("c", "n", revision, now_ms);
+            heartbeats.table.lock().alive_ms("c", "n")
+        });
+        assert_eq!(alive, [1_000, 1_000, 3_000].map(Some));
     }
 }

@@ -65,6 +65,9 @@ impl ClusterRunner for Index {
     }
 
     fn add_record(&mut self, key: &Key, record: &Record) {
+        if is_node_lease(key) {
+            self.cache.observe_lease(key, record, &self.shared);
+        }
         if !is_ignored(key) && self.cache.put(key, record, &self.shared).is_some_and(|change| change.after.is_some()) {
             self.inbox.cache_size.replace(None, Some(record));
         }
@@ -113,6 +116,11 @@ impl ClusterRunner for Index {
     }
 }
 
+fn is_node_lease(key: &Key) -> bool {
+    let parts = key.parts();
+    (parts.group, parts.resource, parts.namespace) == ("coordination.k8s.io", "leases", "kube-node-lease")
+}
+
 /// Whether it is the Endpoints of the API or one of their slices, whose names may end in a port.
 fn is_address_of_api(key: &Key) -> bool {
     let (parts, (namespace, name)) = (key.parts(), well_known::API_SERVICE);
@@ -156,10 +164,10 @@ impl Cache {
     /// Applies one event. Returns `None` if no controller reads its record.
     pub(super) fn take(&mut self, event: &Event, shared: &Shared, size: &mut CacheSize) -> Option<Noted> {
         let (key, parts) = (&event.key, event.key.parts());
-        let is_lease =
-            (parts.group, parts.resource, parts.namespace) == ("coordination.k8s.io", "leases", "kube-node-lease");
-        if is_lease && event.record.is_some() {
+        let is_lease = is_node_lease(key);
+        if is_lease && let Some(record) = &event.record {
             self.take_heartbeat(parts.name, shared);
+            self.observe_lease(key, record, shared);
         } else if is_lease && self.cluster.node(parts.name).is_none() {
             // The kubelet may have renewed it after its Node was deleted.
             shared.heartbeats.forget(self.cluster.id(), parts.name);
@@ -182,6 +190,10 @@ impl Cache {
             size.replace(before, event.record.as_deref().filter(|_| after.is_some()));
         }
         Some(Noted { key: key.clone(), revision: event.revision, change, deleted_uid })
+    }
+
+    fn observe_lease(&self, key: &Key, record: &Record, Shared { replica, heartbeats, .. }: &Shared) {
+        heartbeats.observe_lease(self.cluster.id(), key.parts().name, record.mod_revision, replica.cluster_time_ms());
     }
 
     /// A kubelet renews its lease as its heartbeat.
