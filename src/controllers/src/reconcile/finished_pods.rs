@@ -11,6 +11,8 @@ use crate::view::{Cluster, LoadError, ReconcileContext, View};
 
 /// The default of upstream's `--terminated-pod-gc-threshold`.
 pub(crate) const KEPT_MAX: usize = 12_500;
+/// A small budget must not take the logs of Pods that have just ended, nor the failures that a Job backs off from.
+pub(crate) const KEPT_MIN: usize = 10;
 /// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.
 const CHECK_EVERY_SECS: u64 = 20;
 

@@ -254,7 +254,8 @@ impl<'a> Runner<'a> {
         if controller == Controller::Termination
             && let Some(share) = (self.shared.finished_pods_share)(self.cache.cluster.id())
         {
-            settings.finished_pods_max = settings.finished_pods_max.map(|max| max.min(share));
+            settings.finished_pods_max =
+                settings.finished_pods_max.map(|max| max.min(share.max(crate::reconcile::finished_pods::KEPT_MIN)));
         }
         settings
     }
