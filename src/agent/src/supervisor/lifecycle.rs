@@ -399,9 +399,17 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     // The first start of a container creates them.
     let mut has_changed = assignment.has_changed().unwrap_or(false);
     let mut last = None;
+    let mut complete = None;
     loop {
         let now = assignment.borrow_and_update().clone();
-        let known = now.complete_references().filter(|references| references.error.is_none()).zip(now.tokens);
+        // Tokens expire, so during a download the files are made of the last references that were complete.
+        complete = now.complete_references().or(complete);
+        if complete.is_none() && now.references.is_some() {
+            let stored = state.change_files(|state: &PodState| stored::read(state.directory())).await;
+            complete = stored.ok().flatten().map(|(references, _)| Arc::new(references));
+        }
+
+        let known = complete.clone().filter(|references| references.error.is_none()).zip(now.tokens);
         // The status of a Pod changes far more often than what its files are made of.
         let inputs = Some((known.clone(), now.pod.metadata.clone(), now.pending_resize.is_some()));
         if let Some((references, tokens)) = known.filter(|_| inputs != last) {

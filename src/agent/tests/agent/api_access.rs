@@ -16,6 +16,31 @@ async fn content(path: &Path, accept: impl Fn(&str) -> bool) -> String {
     read().expect("still there")
 }
 
+#[tokio::test]
+async fn tokens_are_renewed_while_objects_are_awaited() {
+    let plane = FakeControlPlane::start(1).await;
+    let sources = json!([{"serviceAccountToken": {"path": "token"}}, {"configMap": {"name": "m"}},
+        {"configMap": {"name": "late", "optional": true}}]);
+    let volume = json!({"name": "access", "projected": {"sources": sources}});
+    let container = json!({"name": "main", "command": ["sleep", "1000"]});
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container], "volumes": [volume]});
+    plane.place_spec("web", spec, json!({"configmaps/default/m": {"data": {"k": "kept"}}}));
+
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+    let pod = plane.directory.path().join("agent/pods/uid-web");
+    plane.report("web", "running", |report| report["state"] == "running").await;
+
+    plane.change(|state| {
+        let id = "configmaps/default/late";
+        state.assignments.get_mut("web").expect("placed")["objects"][id] = json!({"data": {}});
+        state.withheld = Some(id.to_owned());
+        state.token_key = "second".to_owned();
+    });
+    content(&pod.join("volumes/access/token"), |token| token == "token 2").await;
+    assert_eq!(content(&pod.join("volumes/access/k"), |_| true).await, "kept");
+    agent.stop().await.expect("stops");
+}
+
 /// A container has the files that clients look for, and the token is replaced when the control plane signs with another
 /// key. The address of the API leads to another replica when one is gone.
 #[tokio::test]
