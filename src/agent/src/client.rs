@@ -360,7 +360,7 @@ pub(crate) fn parse_server(server: &str) -> Result<Url, AgentError> {
 }
 
 /// Exponential backoff between attempts that reached no server: from 200 ms to 5 s, with jitter of up to a quarter.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RetryBackoff {
     next: Duration,
 }

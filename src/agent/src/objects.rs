@@ -14,7 +14,7 @@ use quilt_values::references::{Referred, Source};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use self::downloads::{Downloads, Origin};
+use self::downloads::{Batch, Downloads, Outcome, Pace};
 use crate::assignment::Assignment;
 use crate::client::ApiResponse;
 use crate::session::{Session, SessionError};
@@ -65,6 +65,7 @@ struct ResolvedPod {
     first_list: u64,
     /// Since it last lacked nothing.
     downloaded_bytes: usize,
+    pace: Pace,
 }
 
 #[derive(Default)]
@@ -108,8 +109,8 @@ impl Objects {
         tokio::select! {
             biased;
             // While a list is pending, Pods may be missing, and returning the others would stop them.
-            (origin, object) = self.downloads.wait_for_next(), if !self.is_pending => {
-                self.finish_download(&origin, object);
+            (batch, outcome) = self.downloads.wait_for_next(), if !self.is_pending => {
+                self.finish_download(&batch, outcome);
                 Ok(Update::Downloaded(self.resolve()))
             }
             ended = self.listing.join_next() => {
@@ -136,7 +137,7 @@ impl Objects {
         let mut lacking: BTreeSet<String> = self.listed.keys().filter(is_lacking).cloned().collect();
         while !lacking.is_empty() {
             let before = lacking.len();
-            for object in session.objects(&first_ids(&lacking)).await?.objects {
+            for object in session.objects(&join_ids(&take_first_ids(lacking.iter()))).await?.objects {
                 if lacking.remove(&object.id) {
                     self.hold(object, self.lists);
                 }
@@ -192,39 +193,51 @@ impl Objects {
         let mut pods = std::mem::take(&mut self.pods);
         let mut waiting = Vec::new();
         for (pod_id, pod) in &mut pods {
-            let Ok(assignment) = &pod.assignment else { continue };
             let is_lacking = |id: &&String| is_read_in_background(id) && self.is_older_than(id, self.lists);
             let lacking: Vec<&String> = pod.references.iter().filter(is_lacking).collect();
             if lacking.is_empty() {
                 pod.downloaded_bytes = 0;
+                pod.pace = Pace::default();
             } else {
-                waiting.push((pod.downloaded_bytes, lacking, pod_id, &assignment.pod));
+                waiting.push((pod.downloaded_bytes, lacking, pod_id, &*pod));
             }
         }
         waiting.sort_by_key(|(bytes, lacking, ..)| (*bytes, lacking.len()));
 
-        for (_, lacking, pod_id, pod) in waiting {
+        for (_, mut lacking, pod_id, pod) in waiting {
+            let Ok(assignment) = &pod.assignment else { continue };
+            if !self.downloads.has_room_for(pod_id) {
+                continue;
+            }
+
             // The oldest goes first, so that an object which changes all the time keeps no other one waiting.
-            let oldest = lacking.iter().min_by_key(|id| self.held.get(**id).map(|held| held.list));
-            if let Some(id) = oldest.filter(|id| self.downloads.has_room_for(pod_id, id)) {
-                let origin = Origin { pod_id: pod_id.clone(), list: self.lists };
-                self.downloads.start(session, id, origin, pod.create_span());
+            lacking.sort_by_cached_key(|id| self.held.get(*id).map(|held| held.list));
+            // Pods that wait for the same objects take only one place together.
+            let unasked = lacking.into_iter().take_while(|id| !self.downloads.is_coming(id, &pod.references));
+            let batch = Batch { ids: take_first_ids(unasked.take(pod.pace.batch_size)), list: self.lists };
+            if !batch.ids.is_empty() {
+                self.downloads.start(session, pod_id, batch, pod.pace.clone(), assignment.pod.create_span());
             }
         }
         self.pods = pods;
     }
 
-    fn finish_download(&mut self, origin: &Origin, object: Option<NodeObject>) {
-        let bytes = match object.map(|object| self.hold(object, origin.list)) {
-            Some(Content::Source(Source::Data(contents))) => contents.values().map(bytes::Bytes::len).sum(),
-            _ => 0,
-        };
-        if let Some(pod) = self.pods.get_mut(&origin.pod_id) {
-            pod.downloaded_bytes += REQUEST_BYTES + bytes;
+    fn finish_download(&mut self, batch: &Batch, outcome: Outcome) {
+        // It counts for all Pods that share it, because any of them may start the next one.
+        for pod in self.pods.values_mut().filter(|pod| batch.ids.is_subset(&pod.references)) {
+            pod.downloaded_bytes += REQUEST_BYTES + outcome.bytes;
+            pod.pace = outcome.pace.clone();
+        }
+
+        for object in outcome.objects {
+            // Meanwhile it may have left the list, or have arrived in another batch.
+            if self.is_older_than(&object.id, batch.list) {
+                self.hold(object, batch.list);
+            }
         }
     }
 
-    fn hold(&mut self, NodeObject { id, revision, object }: NodeObject, list: u64) -> &Content {
+    fn hold(&mut self, NodeObject { id, revision, object }: NodeObject, list: u64) {
         let content = match self.listed.get(&id).and_then(|listed| listed.pod.as_ref()) {
             _ if object.is_null() => Content::Gone,
             Some(placed) if object["metadata"]["uid"] != *placed.uid => Content::Gone,
@@ -235,8 +248,7 @@ impl Objects {
         let revision = if matches!(content, Content::Gone) { 0 } else { revision };
 
         self.changed.insert(id.clone());
-        self.held.insert(id.clone(), Held { revision, list, content });
-        &self.held[&id].content
+        self.held.insert(id, Held { revision, list, content });
     }
 
     fn resolve(&mut self) -> Vec<Result<Assignment, Invalid>> {
@@ -252,8 +264,8 @@ impl Objects {
             };
             let pod = match before.remove(id).filter(|pod| pod.placed.uid == placed.uid) {
                 Some(pod) if is_current(&pod) => pod,
-                Some(ResolvedPod { first_list, downloaded_bytes, .. }) => {
-                    ResolvedPod { downloaded_bytes, ..self.resolve_pod(placed, text, first_list) }
+                Some(ResolvedPod { first_list, downloaded_bytes, pace, .. }) => {
+                    ResolvedPod { downloaded_bytes, pace, ..self.resolve_pod(placed, text, first_list) }
                 }
                 None => self.resolve_pod(placed, text, self.lists),
             };
@@ -283,7 +295,15 @@ impl Objects {
         if let Ok(Assignment { references: Some(resolved), .. }) = &mut assignment {
             Arc::make_mut(resolved).awaited.clone_from(&awaited);
         }
-        ResolvedPod { placed: placed.clone(), references, assignment, awaited, first_list, downloaded_bytes: 0 }
+        ResolvedPod {
+            placed: placed.clone(),
+            references,
+            assignment,
+            awaited,
+            first_list,
+            downloaded_bytes: 0,
+            pace: Pace::default(),
+        }
     }
 }
 
@@ -295,16 +315,22 @@ fn is_read_in_background(id: &str) -> bool {
     [Referred::ConfigMap.resource(), Referred::Secret.resource()].contains(&read_resource(id))
 }
 
-/// As many as fit into one request, separated by commas.
-fn first_ids(ids: &BTreeSet<String>) -> String {
-    let mut query = String::new();
-    for id in ids.iter().take(OBJECTS_MAX) {
-        query.extend([if query.is_empty() { "" } else { "," }, id]);
-        if query.len() >= QUERY_BYTES {
+/// Takes as many as fit into one request.
+fn take_first_ids<'a>(ids: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    let mut first = BTreeSet::new();
+    let mut bytes = 0;
+    for id in ids.take(OBJECTS_MAX) {
+        first.insert(id.clone());
+        bytes += id.len() + 1;
+        if bytes > QUERY_BYTES {
             break;
         }
     }
-    query
+    first
+}
+
+fn join_ids(ids: &BTreeSet<String>) -> String {
+    ids.iter().map(String::as_str).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -338,12 +364,25 @@ mod tests {
     }
 
     fn receive_map(objects: &mut Objects, revision: u64, list: u64) {
-        objects.hold(NodeObject { id: MAP.to_owned(), revision, object: json!({}) }, list);
+        let batch = Batch { ids: [MAP.to_owned()].into(), list };
+        let map = NodeObject { id: MAP.to_owned(), revision, object: json!({}) };
+        objects.finish_download(&batch, Outcome { objects: vec![map], ..Outcome::default() });
     }
 
     fn name_waiting(objects: &mut Objects) -> String {
         let all = objects.resolve().into_iter().map(Result::unwrap);
         all.filter(|it| it.references.as_ref().unwrap().awaited.is_some()).map(|it| it.pod.name.clone()).collect()
+    }
+
+    #[test]
+    fn a_late_batch_does_not_replace_a_newer_version() {
+        let mut objects = Objects::default();
+        list_pods(&mut objects, &["a"], Some(10));
+        list_pods(&mut objects, &["a", "b"], Some(11));
+
+        receive_map(&mut objects, 11, 2);
+        receive_map(&mut objects, 10, 1);
+        assert_eq!(objects.held[MAP].revision, 11);
     }
 
     #[test]

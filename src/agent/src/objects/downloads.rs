@@ -1,78 +1,138 @@
-//! [`Downloads`]: the ConfigMaps and Secrets that are on their way. Each has its own request, so a failure loses no other.
+//! [`Downloads`]: the ConfigMaps and Secrets that are on their way. Small ones share a request, which saves round trips.
+//! After a large one the next is asked for alone, so that a failure loses little.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
-use std::time::Duration;
 
-use quilt_api_types::agents::NodeObject;
+use quilt_api_types::agents::{NodeObject, OBJECTS_MAX};
 use tokio::task::JoinSet;
-use tracing::{Instrument, Span, debug};
+use tracing::{Instrument, Span, debug, warn};
 
-use crate::session::Session;
+use crate::client::RetryBackoff;
+use crate::session::{Session, SessionError};
 
 /// Heartbeats and reports wait behind a part of each download.
 const PARALLEL_MAX: usize = 4;
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of a response that a batch aims at. It takes a second at 2 Mbit/s.
+const BATCH_BYTES: usize = 256 << 10;
 
-/// For whom and when a download was started.
+/// What one request asks for.
 #[derive(Clone)]
-pub(super) struct Origin {
-    pub(super) pod_id: String,
-    /// The number of the latest list.
+pub(super) struct Batch {
+    pub(super) ids: BTreeSet<String>,
+    /// The number of the latest list when it was started.
     pub(super) list: u64,
 }
 
+/// What a download passes on to the next one.
+#[derive(Clone)]
+pub(super) struct Pace {
+    pub(super) batch_size: usize,
+    backoff: RetryBackoff,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { batch_size: 1, backoff: RetryBackoff::default() }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// There are none after a failure, and a replica may send only the first ones.
+    pub(super) objects: Vec<NodeObject>,
+    pub(super) bytes: usize,
+    pub(super) pace: Pace,
+}
+
 struct Download {
-    origin: Origin,
+    batch: Batch,
     /// A set, so that the task ends with its owner.
-    task: JoinSet<Option<NodeObject>>,
+    task: JoinSet<Outcome>,
 }
 
 #[derive(Default)]
 pub(super) struct Downloads {
-    by_id: BTreeMap<String, Download>,
+    by_pod: BTreeMap<String, Download>,
 }
 
 impl Downloads {
-    /// A Pod has one download at a time. Pods that wait for the same object take only one place together.
-    pub(super) fn has_room_for(&self, pod_id: &str, id: &str) -> bool {
-        let has_one = self.by_id.values().any(|download| download.origin.pod_id == pod_id);
-        self.by_id.len() < PARALLEL_MAX && !has_one && !self.by_id.contains_key(id)
+    /// A Pod has one download at a time.
+    pub(super) fn has_room_for(&self, pod_id: &str) -> bool {
+        self.by_pod.len() < PARALLEL_MAX && !self.by_pod.contains_key(pod_id)
     }
 
-    pub(super) fn start(&mut self, session: &Session, id: &str, origin: Origin, span: Span) {
+    /// Whether an object is on its way in a batch that holds only `references`. Any other object in it might be large.
+    pub(super) fn is_coming(&self, id: &str, references: &BTreeSet<String>) -> bool {
+        self.by_pod.values().any(|Download { batch, .. }| batch.ids.contains(id) && batch.ids.is_subset(references))
+    }
+
+    pub(super) fn start(&mut self, session: &Session, pod_id: &str, batch: Batch, pace: Pace, span: Span) {
         let mut task = JoinSet::new();
-        task.spawn(download_object(session.clone(), id.to_owned()).instrument(span));
-        self.by_id.insert(id.to_owned(), Download { origin, task });
+        task.spawn(download_objects(session.clone(), batch.ids.clone(), pace.backoff).instrument(span));
+        self.by_pod.insert(pod_id.to_owned(), Download { batch, task });
     }
 
-    /// Cancels the downloads of all other objects.
-    pub(super) fn retain(&mut self, is_needed: impl Fn(&str) -> bool) {
-        self.by_id.retain(|id, _| is_needed(id));
+    /// Cancels the downloads that bring nothing that is needed.
+    pub(super) fn retain(&mut self, is_needed: impl Fn(&String) -> bool) {
+        self.by_pod.retain(|_, download| download.batch.ids.iter().any(&is_needed));
     }
 
-    /// Waits until a download ends, which has no object if it has failed. Cancel safe.
-    pub(super) async fn wait_for_next(&mut self) -> (Origin, Option<NodeObject>) {
+    /// Waits until a download ends. Cancel safe.
+    pub(super) async fn wait_for_next(&mut self) -> (Batch, Outcome) {
         let ended = std::future::poll_fn(|context| {
-            for Download { origin, task } in self.by_id.values_mut() {
+            for Download { batch, task } in self.by_pod.values_mut() {
                 if let Poll::Ready(Some(result)) = task.poll_join_next(context) {
-                    return Poll::Ready((origin.clone(), result.ok().flatten()));
+                    return Poll::Ready((batch.clone(), result.unwrap_or_default()));
                 }
             }
             Poll::Pending
         });
         let ended = ended.await;
 
-        self.by_id.retain(|_, download| !download.task.is_empty());
+        self.by_pod.retain(|_, download| !download.task.is_empty());
         ended
     }
 }
 
-async fn download_object(session: Session, id: String) -> Option<NodeObject> {
-    let sent = session.objects(&id).await.inspect_err(|error| debug!(id, %error, "cannot get an object yet: retrying"));
-    let object = sent.unwrap_or_default().objects.into_iter().find(|object| object.id == id);
-    if object.is_none() {
-        tokio::time::sleep(RETRY_INTERVAL).await;
+async fn download_objects(session: Session, ids: BTreeSet<String>, mut backoff: RetryBackoff) -> Outcome {
+    let query = super::join_ids(&ids);
+    let sent = session.objects(&query).await.inspect_err(|error| {
+        if matches!(error, SessionError::Refused { .. }) {
+            warn!(ids = query, %error, "a download was refused: retrying");
+        } else {
+            debug!(ids = query, %error, "cannot get objects yet: retrying");
+        }
+    });
+    let mut objects = sent.unwrap_or_default().objects;
+    objects.retain(|object| ids.contains(&object.id));
+
+    if objects.is_empty() {
+        backoff.wait().await;
+    } else {
+        backoff.reset();
     }
-    object
+
+    let bytes = objects.iter().map(|sent| sent.object.to_string().len()).sum();
+    let batch_size = choose_batch_size(objects.len(), bytes);
+    Outcome { objects, bytes, pace: Pace { batch_size, backoff } }
+}
+
+/// A list has no sizes, so the last response has to stand for the next one.
+fn choose_batch_size(received: usize, bytes: usize) -> usize {
+    let fitting = received * BATCH_BYTES / bytes.max(1);
+    fitting.min(2 * received).clamp(1, OBJECTS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_grows_only_while_responses_are_small() {
+        let table = [(1, 100, 2), (64, 6_400, 64), (8, 512 << 10, 4), (1, 900_000, 1), (2, 900_100, 1), (0, 0, 1)];
+        for (received, bytes, expected) in table {
+            assert_eq!(choose_batch_size(received, bytes), expected, "{received} objects with {bytes} bytes");
+        }
+    }
 }

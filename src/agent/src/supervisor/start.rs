@@ -123,7 +123,7 @@ impl ContainerSupervisor {
 
     fn report_download(&self) {
         if let Some(id) = &self.state.references().unwrap_or_default().awaited {
-            let message = format!("{id} has not arrived yet: the link to the control plane may be slow");
+            let message = format!("{id} has not arrived yet: if its download was refused, the agent's log says why");
             self.state.report_event(EventType::Warning, "FailedMount", &message);
         }
     }

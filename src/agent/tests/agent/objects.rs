@@ -90,6 +90,49 @@ async fn only_the_pods_that_need_an_object_wait_for_it() {
     agent.stop().await.expect("stops");
 }
 
+/// Places a Pod that takes its variables from tiny ConfigMaps.
+fn place_with_maps(plane: &FakeControlPlane, pod: &str, numbers: std::ops::Range<usize>) {
+    let sources: Value = numbers.clone().map(|at| json!({"configMapRef": {"name": format!("m{at}")}})).collect();
+    let container = json!({"name": "main", "command": ["sleep", "1000"], "envFrom": sources});
+    let maps = numbers.map(|at| (format!("configmaps/default/m{at}"), json!({"data": {"k": "x"}}))).collect();
+    plane.place_spec(pod, json!({"terminationGracePeriodSeconds": 1, "containers": [container]}), maps);
+}
+
+#[tokio::test]
+async fn small_objects_share_requests() {
+    let plane = FakeControlPlane::start(1).await;
+    place_with_maps(&plane, "first", 0..400);
+    place_with_maps(&plane, "second", 0..400);
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+    for pod in ["first", "second"] {
+        plane.report(pod, "running", |report| report["state"] == "running").await;
+    }
+
+    let queries = plane.state(|state| state.object_queries.clone());
+    let sizes: Vec<_> = queries.iter().map(|it| it.matches("configmaps/").count()).filter(|size| *size > 0).collect();
+    assert_eq!(sizes, [1, 2, 4, 8, 16, 32, 64, 64, 64, 64, 64, 17]);
+    agent.stop().await.expect("stops");
+}
+
+#[tokio::test]
+async fn a_pod_does_not_wait_for_the_rest_of_a_batch() {
+    let plane = FakeControlPlane::start(1).await;
+    plane.change(|state| state.withheld = Some("configmaps/default/m2".to_owned()));
+    place_with_maps(&plane, "waiting", 0..3);
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+    let batch = "ids=configmaps/default/m1,configmaps/default/m2";
+    plane.until("the batch", |state| state.object_queries.iter().find(|it| *it == batch).cloned()).await;
+
+    place_with_maps(&plane, "other", 1..2);
+    plane.report("other", "running", |report| report["state"] == "running").await;
+
+    // Had the batch run into its time limit, its second object would be asked for again.
+    plane.change(|state| state.withheld = None);
+    plane.report("waiting", "running", |report| report["state"] == "running").await;
+    assert_eq!(plane.state(|state| state.object_queries.iter().filter(|it| it.ends_with("/m2")).count()), 1);
+    agent.stop().await.expect("stops");
+}
+
 /// Passes a connection on, and slows the responses down to 50 kB/s.
 async fn relay_slowly(client: TcpStream, replica: SocketAddr) -> std::io::Result<()> {
     let (mut requests, mut to_client) = client.into_split();

@@ -55,6 +55,8 @@ pub(crate) struct State {
     pub(crate) reports: BTreeMap<String, Vec<Value>>,
     /// The ids of the objects that an agent has read, in order.
     pub(crate) fetched: Vec<String>,
+    /// The queries of the requests for objects, including those that wait.
+    pub(crate) object_queries: Vec<String>,
     /// The id of an object whose requests wait.
     pub(crate) withheld: Option<String>,
     /// Identifies the key that signs tokens.
@@ -462,6 +464,9 @@ async fn route(
         "revisions" | "objects" if state.lock().expect("lock").is_outdated => refuse(404, "NOT_FOUND"),
         "revisions" => long_poll(revisions, query, &header("if-none-match"), state, version).await,
         "objects" => {
+            state.lock().expect("lock").object_queries.extend(query.map(str::to_owned));
+            version.send_modify(|_| ());
+
             let mut changes = version.subscribe();
             let is_asked = |id: &String| query.is_some_and(|query| query.contains(id));
             while state.lock().expect("lock").withheld.as_ref().is_some_and(is_asked) {
