@@ -65,8 +65,8 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     expect(
         "tar -xzf again/cluster-tests-*.tar.gz; cluster-tests/chaos
         grep -E '^(reqwest|rocksdb) v.*:' cluster-tests/THIRD-PARTY
-        QUILTD_ROOT=$PWD/beside sh again/install.sh > /dev/null; cmp program beside/usr/local/bin/quiltd",
-        "chaos\nreqwest v…",
+        QUILTD_ROOT=$PWD/beside sh again/install.sh; cmp program beside/usr/local/bin/quiltd",
+        "chaos\nreqwest v…\ninstalled quiltd …",
     )?;
     let page = read_install_page()?;
     // The page on releasing makes a key, and verifies with it.
