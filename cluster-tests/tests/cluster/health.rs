@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
 use cluster_tests::client::{CONFIG_MAPS, Client};
-use cluster_tests::cluster::{Cluster, Plan, ProxyPlan};
+use cluster_tests::cluster::{Cluster, Plan, ProxyPlan, Standalone};
 use cluster_tests::wait::{LIMIT, until, within};
 use reqwest::Method;
 use serde_json::json;
@@ -193,4 +193,32 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
     ensure!(status["leader"].is_null() && status["failures_tolerated"] == 0, "{status}");
     cluster.passed();
     Ok(())
+}
+
+#[tokio::test]
+async fn the_watchdog_of_systemd_is_on_while_a_replica_serves() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("notify");
+    let systemd = tokio::net::UnixDatagram::bind(&path)?;
+    let receive = async || {
+        let mut message = [0; 64];
+        let length = tokio::time::timeout(LIMIT, systemd.recv(&mut message)).await??;
+        anyhow::Ok(String::from_utf8_lossy(&message[..length]).into_owned())
+    };
+
+    let mut process = Standalone::start(dir.path().join("data"), &[])?.process;
+    process.wait_for_output("this replica leads").await?;
+    process.stop(LIMIT).await?;
+    process.environment.insert("NOTIFY_SOCKET".into(), path.into());
+    process.environment.insert("WATCHDOG_USEC".into(), "600000".into());
+    process.start()?;
+    for expected in ["READY=1", "WATCHDOG_USEC=600000", "WATCHDOG=1", "WATCHDOG=1"] {
+        assert_eq!(receive().await?, expected);
+    }
+
+    let switched_off = async {
+        while receive().await? != "WATCHDOG_USEC=0" {}
+        Ok(())
+    };
+    tokio::try_join!(process.stop(LIMIT), switched_off).map(drop)
 }

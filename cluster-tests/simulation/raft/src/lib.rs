@@ -3,6 +3,7 @@
 //! The build script copies the sources of `raft/` and applies [`MUTANTS`] to the copy. At run time at most one of them is
 //! switched on. Edit the originals: a compiler error in `out/raft/…` is one in `raft/src/…`, at the same line.
 #![forbid(unsafe_code)]
+#![allow(clippy::if_same_then_else, reason = "several mutants may make the same change")]
 
 mod mutants;
 mod switch;
