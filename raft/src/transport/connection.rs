@@ -198,7 +198,10 @@ impl Connection {
 
     /// Asks the peer for a current report, and measures the round trip. `timeout` limits only the wait for a connection.
     pub(crate) async fn ping(&self, timeout: Duration) -> Option<PingReply> {
-        TypeConfig::timeout(timeout, self.control.wait_for_connection()).await.ok()?;
+        if TypeConfig::timeout(timeout, self.control.wait_for_connection()).await.is_err() {
+            tracing::debug!(error = %PeerError::Timeout(self.id), "ping failed");
+            return None;
+        }
 
         let sent = TypeConfig::now();
         match self.control(Body::Ping(PingRequest {}), SILENCE_MAX).await {
