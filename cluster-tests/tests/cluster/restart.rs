@@ -155,7 +155,7 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
     cli.run("operator restart --no-backup --yes").await?;
     wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
-    ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 3"));
+    ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 4"));
     expect_error(&cli, "operator finalize", 5, &["add --yes"]).await?;
     ensure!(find_backups(&cluster, "restart").is_empty() && find_backups(&cluster, "before-level-4").is_empty());
 
