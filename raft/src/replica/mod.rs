@@ -255,6 +255,11 @@ impl Replica {
     /// See [`ReadError`].
     pub async fn read(&self, consistency: Consistency, deadline: Duration) -> Result<View, ReadError> {
         let inner = &self.inner;
+        // Watches of a stopped replica fail at once, so a caller that reads and watches in a loop would never yield.
+        if inner.stopper.reason().is_some() {
+            return Err(ReadError::Stopped);
+        }
+
         let _stage = if consistency == Consistency::Stale { None } else { Stage::Read.enter() };
         let reading = async {
             match consistency {

@@ -68,6 +68,17 @@ async fn writes_reads_and_watches() {
     assert_eq!(middle.next().await.err(), Some(WatchError::Stopped));
 }
 
+#[tokio::test]
+async fn a_stopped_replica_serves_no_read() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let revision = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable").revision();
+    replica.shutdown().await;
+
+    for consistency in [Consistency::Stale, Consistency::AtLeast(revision), Consistency::Linearizable] {
+        assert_eq!(replica.read(consistency, DEADLINE).await.err(), Some(ReadError::Stopped), "{consistency:?}");
+    }
+}
+
 /// With many concurrent writers, every write gets its own revision, and concurrent creates of one key have one winner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_have_one_winner_each() {
