@@ -57,6 +57,23 @@ async fn an_expired_request_is_never_applied() {
     assert_eq!(inner.applied.mark().revision, revision);
 }
 
+#[tokio::test]
+async fn a_lost_log_counts_as_repaired_when_a_further_entry_is_acknowledged() {
+    let replicas = super::leaks::trio().await;
+    let peer = replicas[0].inner.peers.all().pop().expect("a peer");
+    // No report of the peer reaches this term.
+    let term = u64::MAX;
+    peer.note_acknowledged(term, 20);
+    peer.note_lost_log();
+
+    peer.note_acknowledged(term, 19);
+    assert!(peer.has_lost_log());
+    peer.note_acknowledged(term, 21);
+    assert!(!peer.has_lost_log());
+
+    futures::future::join_all(replicas.iter().map(Replica::shutdown)).await;
+}
+
 /// Writes a record into a cluster of its own, and returns its key.
 async fn write_into_cluster(replica: &Replica, cluster: &str) -> Key {
     let key = Key::new(cluster, "", "things", "", "a").expect("valid");

@@ -298,7 +298,11 @@ impl Connection {
     /// The peer has acknowledged the log up to `index` to the leader of `term`.
     pub(crate) fn note_acknowledged(&self, term: u64, index: u64) {
         let mut known = self.acknowledged.lock();
-        *known = (*known).max((term, index));
+        if (term, index) > *known {
+            *known = (term, index);
+            // Under steady writes its reports never show this, because it applies an entry after it has acknowledged the next.
+            self.has_lost_log.store(false, Ordering::Relaxed);
+        }
     }
 
     /// The last term in which the peer has acknowledged entries to this replica, and the last index then.
