@@ -2,6 +2,7 @@
 //!
 //! Cluster time is no reference: it stops while all replicas are down, after which every clock would seem to be ahead.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -28,11 +29,13 @@ pub(crate) struct WallTime {
     origin: Instant,
     /// For each peer, what its clock would have shown at `origin`, and its id. The earliest comes first.
     peers: RwLock<Vec<(u64, u64)>>,
+    /// The number of voters. Those that have not reported yet count for the size of a majority.
+    voters: AtomicUsize,
 }
 
 impl WallTime {
     pub(crate) fn new() -> Self {
-        Self { origin: TypeConfig::now(), peers: RwLock::default() }
+        Self { origin: TypeConfig::now(), peers: RwLock::default(), voters: AtomicUsize::default() }
     }
 
     /// Notes the answer that has just arrived from a peer. `wall_ms` is 0 if the peer does not report its clock.
@@ -49,8 +52,9 @@ impl WallTime {
         peers.sort_unstable();
     }
 
-    /// Forgets the clocks of replicas that were removed.
-    pub(crate) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
+    /// Notes the number of voters, and forgets the clocks of replicas that were removed.
+    pub(crate) fn note_members(&self, voters: usize, is_member: impl Fn(u64) -> bool) {
+        self.voters.store(voters, Ordering::Relaxed);
         self.peers.write().retain(|(_, peer)| is_member(*peer));
     }
 
@@ -62,7 +66,7 @@ impl WallTime {
     /// Returns the time when this host's clock shows `own_ms`, `elapsed_ms` after the origin.
     fn correct_time(&self, own_ms: u64, elapsed_ms: u64) -> u64 {
         let peers = self.peers.read();
-        let clocks = peers.len() + 1;
+        let clocks = self.voters.load(Ordering::Relaxed).max(peers.len() + 1);
         let majority = clocks / 2 + 1;
         let Some(spare) = peers.len().checked_sub(majority) else { return own_ms };
 
@@ -183,6 +187,17 @@ mod tests {
     }
 
     #[test]
+    fn two_of_five_voters_do_not_correct_the_time() {
+        let time = WallTime::new();
+        time.note_members(5, |_| true);
+
+        time.peers.write().extend([(900_000, 2), (900_000, 3)]);
+        assert_eq!(time.correct_time(500_000, 0), 500_000);
+        time.peers.write().push((900_000, 4));
+        assert_eq!(time.correct_time(500_000, 0), 900_000);
+    }
+
+    #[test]
     fn each_member_counts_once() {
         let time = WallTime::new();
         let later_ms = host::wall_ms() + 86_400_000;
@@ -193,7 +208,7 @@ mod tests {
         assert!(time.now_ms() < later_ms);
         report(3);
         assert!(time.now_ms() > later_ms);
-        time.retain_peers(|peer| peer == 2);
+        time.note_members(2, |peer| peer == 2);
         assert!(time.now_ms() < later_ms);
     }
 }

@@ -50,7 +50,10 @@ impl Pinger {
             let peers = self.peers.all();
             // Only another attempt shows that a failure is over.
             peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
-            self.applied.wall_time.retain_peers(|id| peers.iter().any(|peer| peer.id == id));
+
+            let voters = self.raft.metrics().borrow_watched().membership_config.voter_ids().count();
+            self.applied.wall_time.note_members(voters, |id| peers.iter().any(|peer| peer.id == id));
+
             let replies = join_all(peers.iter().map(|connection| self.ping_and_note_clock(connection))).await;
             self.guard.check_reports().await;
             for (peer, reply) in peers.iter().zip(&replies) {
