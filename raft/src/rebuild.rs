@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::type_config::TypeConfigExt;
 use quilt_state::{Machine, Position, Store, persisted_position};
-use quilt_storage::{LogEngine, Loss};
+use quilt_storage::{Completion, LogEngine, Loss};
 use tokio::sync::oneshot;
 
 use crate::codec;
@@ -194,19 +194,13 @@ async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), Snapshot
         return Ok(());
     }
 
-    let (done, durable) = oneshot::channel();
-    // The receiver is awaited below.
-    log.save_vote(codec::encode_vote(&vote), Box::new(move |result| drop(done.send(result))));
-    durable.await.map_err(|_| failed("the log has stopped"))?.map_err(failed)
+    write_durably(|done| log.save_vote(codec::encode_vote(&vote), done)).await
 }
 
 /// A durable state covers what the log has lost: the log resumes after it.
 async fn resume_log_at(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
     truncate_conflict(log, position).await?;
-    let (done, durable) = oneshot::channel();
-    // The receiver is awaited below.
-    log.resolve_loss(position, Box::new(move |result| drop(done.send(result))));
-    durable.await.map_err(|_| SnapshotFailed("the log has stopped".into()))?.map_err(failed)
+    write_durably(|done| log.resolve_loss(position, done)).await
 }
 
 /// Truncates the log where it conflicts with the state. The entry at `position` is committed, so a different one there
@@ -225,10 +219,14 @@ async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Resu
         return Ok(());
     }
     tracing::warn!(index = checked, "the log ends with entries that were never committed: truncating them");
+    write_durably(|done| log.truncate_after(checked.checked_sub(1), done)).await
+}
+
+/// Starts a write to the log, and waits until it is synced.
+async fn write_durably(write: impl FnOnce(Completion)) -> Result<(), SnapshotFailed> {
     let (done, durable) = oneshot::channel();
-    // The receiver is awaited below.
-    log.truncate_after(checked.checked_sub(1), Box::new(move |result| drop(done.send(result))));
-    durable.await.map_err(|_| SnapshotFailed("the log has stopped".into()))?.map_err(failed)
+    write(Box::new(move |result| drop(done.send(result))));
+    durable.await.map_err(|_| failed("the log has stopped"))?.map_err(failed)
 }
 
 /// Takes a snapshot when the state is ahead of its log, as it may be after a power failure. openraft then purges the
