@@ -1,5 +1,7 @@
 //! Status, readiness, metrics and log of a replica that has lost contact with the majority.
 
+use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -191,6 +193,24 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
     cluster.restart(follower)?;
     let status = until("it answers", || cluster.status(follower)).await?;
     ensure!(status["leader"].is_null() && status["failures_tolerated"] == 0, "{status}");
+    cluster.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_replica_refuses_connections_while_it_waits_for_its_repair() -> Result<()> {
+    let (mut cluster, _) = start().await?;
+    cluster.wait_all_ready().await?;
+    cluster.kill_all(&[1, 2, 3]).await?;
+    std::fs::write(cluster.replica(1)?.data_dir.join("log/REVERTED"), "by a test")?;
+
+    cluster.restart(1)?;
+    cluster.process(1)?.wait_for_output("fetching the state of a peer").await?;
+    let error = TcpStream::connect(cluster.flag(1, "listen")?).err().context("the connection was accepted")?;
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+
+    cluster.recover(&[2, 3]).await?;
+    cluster.wait_ready(1).await?;
     cluster.passed();
     Ok(())
 }

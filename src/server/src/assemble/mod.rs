@@ -9,6 +9,7 @@ mod at_rest;
 mod memory;
 pub(crate) mod peer_address;
 mod phases;
+mod ports;
 mod tasks;
 mod watchdog;
 

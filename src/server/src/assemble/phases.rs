@@ -1,6 +1,5 @@
 //! The phases of one run of a replica, from binding its ports to closing its log.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,6 @@ use quilt_host::identity::{ReplicaIdentity, first_start, root_key};
 use quilt_host::options::{KvApi, Options, Start};
 use quilt_host::signals::termination;
 use quilt_host::tls::files::{self, ReplicaFiles};
-use quilt_host::ui_port::UiPort;
 use quilt_host::{identity, machine};
 use quilt_kube_api::audit::Audit;
 use quilt_kube_api::write::admission::reviewer_of_controller;
@@ -25,6 +23,7 @@ use rustls::client::ResolvesClientCert;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
+use super::ports::{ApiListeners, ApiPorts, BoundPort};
 use super::tasks::Tasks;
 use super::watchdog::{ShutdownWatchdog, SystemdWatchdog};
 use super::{about, advertise, memory};
@@ -53,12 +52,14 @@ pub(super) async fn serve(
     let identity = load_identity(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
     // Ports come first: a replica that cannot be reached is not started.
-    let (mut listeners, peer_listener) = bind_ports(options).await?;
+    let ports = ApiPorts::bind(options)?;
+    let peer_listener = BoundPort::bind(options.peer.listen, "--peer-listen")?.listen()?;
     let hold = LevelHold::default();
     // With existing data, the level rises only when `Restarts` allows it.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
     let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
+    let mut listeners = ports.listen()?;
     let renewal = Renewal::start(&replica, &identity, &options.data_dir, options.own_names())?;
     if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
         replica.admin().initialize(options.members.iter().cloned().collect()).await?;
@@ -108,41 +109,6 @@ fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
         identity::create(&paths, options.id, &machine::names(options.listen, None, &options.own_names()))?;
     }
     identity::load(&options.data_dir, options.id, options.own_names())
-}
-
-struct ApiListeners {
-    tls: TcpListener,
-    plain: Option<TcpListener>,
-    metrics: Option<TcpListener>,
-    ui: Option<(TcpListener, UiPort)>,
-}
-
-/// The listeners for clients, and the one for other replicas.
-async fn bind_ports(options: &Options) -> anyhow::Result<(ApiListeners, TcpListener)> {
-    let tls = bind(options.listen, "--listen").await?;
-    let peer = bind(options.peer.listen, "--peer-listen").await?;
-    let plain = match options.http_listen {
-        Some(address) => Some(bind(address, "--http-listen").await?),
-        None => None,
-    };
-    let metrics = match options.metrics_listen {
-        Some(address) => Some(bind(address, "--metrics-listen").await?),
-        None => None,
-    };
-    let ui = match &options.ui {
-        Some(ui) => Some((bind(ui.listen, "--ui-listen").await?, ui.clone())),
-        None => None,
-    };
-    Ok((ApiListeners { tls, plain, metrics, ui }, peer))
-}
-
-async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address)
-        .await
-        .with_context(|| format!("cannot listen on {address}"))
-        .hint(format!("stop the process that uses this port, or choose another address with {flag} IP:PORT"))?;
-    rustix::net::listen(&listener, listener::BACKLOG.into())?;
-    Ok(listener)
 }
 
 fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Result<Home> {
