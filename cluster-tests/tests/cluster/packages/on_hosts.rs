@@ -180,6 +180,31 @@ async fn the_unit_allows_other_settings_and_data_that_root_wrote() -> Result<()>
     .await
 }
 
+#[tokio::test]
+#[ignore = "uses the packages: cargo xtask dist --test"]
+async fn systemd_restarts_a_replica_that_hangs() -> Result<()> {
+    let last_keep_alive = "systemctl show -P WatchdogTimestampMonotonic quiltd";
+    let shorten_timeout = r"mkdir -p /etc/systemd/system/quiltd.service.d
+        printf '[Service]\nWatchdogSec=12\n' > /etc/systemd/system/quiltd.service.d/watchdog.conf
+        systemctl daemon-reload; systemctl restart quiltd; quiltd status --wait";
+    run_on_hosts(1, async |hosts| {
+        hosts.run("scp -r target/dist root@10.0.0.1:").await?;
+        hosts.run_on(1, "sh dist/install.sh server").await?;
+        expect_on(hosts, 1, "systemctl show -P WatchdogUSec quiltd", "1min").await?;
+
+        hosts.run_on(1, shorten_timeout).await?;
+        let before = hosts.run_on(1, last_keep_alive).await?;
+        let has_changed = format!("test $({last_keep_alive}) != {before}");
+        until("systemd gets a keep-alive", || hosts.run_on(1, &has_changed)).await?;
+        expect_on(hosts, 1, "systemctl show -P NRestarts quiltd", "0").await?;
+
+        hosts.run_on(1, "systemctl kill --signal STOP quiltd").await?;
+        until("systemd notices", || hosts.run_on(1, "journalctl --unit quiltd --grep 'Watchdog timeout'")).await?;
+        expect_on(hosts, 1, "quiltd status --wait; systemctl show -P NRestarts quiltd", "…\n1").await
+    })
+    .await
+}
+
 /// The replica that the page has started from the image serves without root, and stops when asked.
 async fn check_container(hosts: &Hosts) -> Result<()> {
     until("the container is ready", || hosts.run("curl --fail --insecure https://10.0.0.5:6443/readyz")).await?;
