@@ -106,7 +106,7 @@ impl Sync {
         for handle in self.supervisor.restore() {
             let assignment = handle.assignment.borrow().clone();
             let _span = assignment.pod.create_span().entered();
-            info!("pod restored");
+            info!(pod = %assignment.pod.name, "pod restored");
             self.manage(&assignment, handle);
         }
     }
@@ -236,7 +236,7 @@ impl Sync {
         let pod = &assignment.pod;
         let _span = pod.create_span().entered();
         if let Some(report) = self.finished.find(&pod.uid) {
-            debug!("pod has finished before: not starting it again");
+            debug!(pod = %pod.name, "pod has finished before: not starting it again");
             self.report_ended(assignment.placement_id.clone(), report);
             return;
         }
@@ -247,7 +247,7 @@ impl Sync {
         }
         if pod.ended_phase().is_some() {
             // It has run on this node, which has lost its record since.
-            debug!("pod has ended before: not starting it again");
+            debug!(pod = %pod.name, "pod has ended before: not starting it again");
             return;
         }
         // A previous pod with the same name or placement must have stopped first.
@@ -257,16 +257,16 @@ impl Sync {
                 || (other.pod.namespace == pod.namespace && other.pod.name == pod.name)
         });
         if waits {
-            debug!("waiting for the previous pod to stop");
+            debug!(pod = %pod.name, "waiting for the previous pod to stop");
             return;
         }
         match self.supervisor.start(assignment.clone(), self.admit(pod).err()) {
             Ok(handle) => {
-                info!("pod started");
+                info!(pod = %pod.name, namespace = %pod.namespace, "pod started");
                 self.manage(assignment, handle);
             }
             Err(error) => {
-                warn!(%error, "cannot start the pod");
+                warn!(pod = %pod.name, %error, "cannot start the pod");
                 let message = format!("the node cannot start the pod: {error}");
                 self.report_ended(assignment.placement_id.clone(), failed(&message));
             }
@@ -301,7 +301,7 @@ impl Sync {
         };
         let assignment = managed.handle.assignment.borrow().clone();
         let _span = assignment.pod.create_span().entered();
-        info!("pod stopped");
+        info!(pod = %assignment.pod.name, "pod stopped");
         // The placement stays in the list until the last report has arrived. Do not report it as unknown until then.
         self.reported_ended.insert(assignment.placement_id, managed.reporter);
         self.supervisor.delete(uid);

@@ -33,16 +33,16 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
     let mut backoff = RetryBackoff::default();
     let mut changes = assignment.subscribe();
     loop {
-        let (placement, key) = {
+        let (placement, pod, key) = {
             let assignment = assignment.borrow();
             let key = assignment.token_key().map(str::to_owned);
-            (assignment.placement_id.clone(), key)
+            (assignment.placement_id.clone(), assignment.pod.name.clone(), key)
         };
         let wait = match session.tokens(&placement).await {
             Ok(answer) => {
                 backoff.reset();
                 if let Some(missing) = answer.missing {
-                    warn!(%missing, "the pod gets no tokens yet: its service account does not exist");
+                    warn!(%pod, %missing, "the pod gets no tokens yet: its service account does not exist");
                     RETRY_INTERVAL
                 } else {
                     let (tokens, renewal) = by_volume(answer.tokens);
@@ -56,7 +56,7 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
                 UPGRADE_INTERVAL
             }
             Err(SessionError::Refused { status, message }) => {
-                warn!(status, %message, "the control plane refused to issue tokens for the pod");
+                warn!(%pod, status, %message, "the control plane refused to issue tokens for the pod");
                 RETRY_INTERVAL
             }
             Err(SessionError::Unavailable(reason)) => {

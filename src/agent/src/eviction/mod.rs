@@ -177,8 +177,9 @@ fn candidates(pods: &Pods) -> Vec<Arc<PodState>> {
 }
 
 fn evict(state: &PodState, message: String) {
-    let _span = state.pod().create_span().entered();
-    warn!(reason = %message, "evicting a pod");
+    let pod = state.pod();
+    let _span = pod.create_span().entered();
+    warn!(pod = %pod.name, namespace = %pod.namespace, reason = %message, "evicting a pod");
     state.evict(message);
 }
 

@@ -256,11 +256,11 @@ impl ContainerSupervisor {
         self.report(EventType::Normal, "Killing", &event);
         let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
         let stop = (*self.stop.borrow()).unwrap_or_else(own);
-        let reason = self.explain_stop(&cause, stop);
-        info!(container = %name, %reason, "stopping a container");
+        let (pod, reason) = (self.state.pod(), self.explain_stop(&cause, stop));
+        info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
         let was_ready = self.state.container(self.slot).ready && !matches!(self.slot, Slot::Ephemeral(_));
         // Services send a deleted Pod their traffic for as long as it is ready, if they have no other.
-        let serves_on = cause == EndCause::Stopped && self.state.pod().deletion_requested();
+        let serves_on = cause == EndCause::Stopped && pod.deletion_requested();
         if !serves_on {
             self.state.update(self.slot, |record| record.ready = false);
         }
@@ -343,8 +343,8 @@ impl ContainerSupervisor {
             tokio::select! {
                 exit = running.run.wait() => return exit,
                 () = sleep_until(deadline.max(earliest)) => {
-                    let container = &self.container.name;
-                    info!(container, "killing a container: its grace period is over");
+                    let (pod, container) = (self.state.pod(), &self.container.name);
+                    info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
                     running.run.signal(Signal::Kill);
                     return running.run.wait().await;
                 }

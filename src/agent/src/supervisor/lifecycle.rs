@@ -426,7 +426,7 @@ async fn refresh_volumes(state: &Arc<PodState>) {
             match state.change_files(refresh).await.and_then(|stored| stored) {
                 Ok(()) => last = inputs,
                 Err(error) => {
-                    warn!(%error, "cannot store what the pod needs while the control plane is down");
+                    warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
                 }
             }
         }

@@ -77,7 +77,7 @@ pub(super) async fn release_volumes(state: &Arc<PodState>) {
         volumes::delete(&state.directory().join(volumes::DIRECTORY))
     };
     if let Err(error) = state.change_files(release).await.and_then(|released| released) {
-        warn!(%error, "cannot delete the volumes of a pod");
+        warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
     }
     // Only now, since each `subPath` was a mount of its own.
     Box::pin(volumes::remote::unmount_all(state)).await;

@@ -29,7 +29,8 @@ async fn lines_name_their_pod_and_their_request() {
 
     let log = std::fs::read_to_string(path).expect("the log");
     let of_pod: String = log.lines().filter(|line| line.contains("pod{namespace=default pod=p uid=uid-p}")).collect();
-    for expected in ["pod started", "stopping a container", r#"status=429 request_id="r""#] {
+    // Users of release 0.4.0 query the fields of the line itself.
+    for expected in ["pod started pod=p namespace=default", "stopping a container", r#"status=429 request_id="r""#] {
         assert!(of_pod.contains(expected), "{expected}: {log}");
     }
 }

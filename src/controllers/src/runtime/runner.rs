@@ -318,7 +318,7 @@ impl<'a> Runner<'a> {
             match attempt.map_or_else(|| reviewers(self.cache.cluster.id(), work.0.account(&work.1)).map(fresh), Ok) {
                 Ok(attempt) => attempt,
                 Err(error) => {
-                    tracing::warn!(%error, "webhooks and policies could not be read");
+                    tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
                     self.queue.failed(&work, Instant::now());
                     return false;
                 }
@@ -338,7 +338,7 @@ impl<'a> Runner<'a> {
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
             Ok(plan) => plan,
             Err(error) => {
-                tracing::warn!(%error, "reconcile failed");
+                tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "reconcile failed");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());
                 return false;
@@ -349,7 +349,7 @@ impl<'a> Runner<'a> {
             return false;
         }
         let may_rest = !plan.more && !plan.creates_objects();
-        tracing::debug!(%plan, "reconciled");
+        tracing::debug!(controller = work.0.name(), key = ?work.1, %plan, "reconciled");
         if let Some(again) = plan.requeue_at {
             let pause = Duration::from_millis(again.0.saturating_sub(context.now.0));
             self.queue.push_at(work.clone(), Instant::now() + pause);
@@ -401,7 +401,7 @@ impl<'a> Runner<'a> {
         let Some(admitted) = admitted else { return };
         if let Some(pause) = self.refusals.refuse(&work, admitted, why, Instant::now()) {
             if pause.count == 1 {
-                tracing::warn!(reason = pause.why, "plan refused");
+                tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
             }
             let parts = work.1.parts();
             if let Some((kind, object)) =
@@ -511,7 +511,7 @@ impl<'a> Runner<'a> {
                 self.refuse(work, admitted, "FailedWrite", "the disk of the control plane is nearly full".to_owned());
             }
             Err(error) => {
-                tracing::warn!(%error, "plan not applied");
+                tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "plan not applied");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());
             }

@@ -153,7 +153,7 @@ impl CriSandbox {
             if let Some(ready) = self.inspect(&newest.id, attempt_of(newest)).await? {
                 return Ok(ready);
             }
-            warn!(id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
+            warn!(pod = %self.pod.name, id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
             self.node.network.remove_pod(&self.pod.uid).await;
             let containers = client.containers(label).await?;
             for sandbox in &existing {
@@ -227,7 +227,7 @@ impl CriSandbox {
         for tries_left in (0..REMOVAL_TRIES).rev() {
             let Err(error) = self.try_end(removes).await else { return };
             if tries_left == 0 || error.code() == Code::DeadlineExceeded {
-                warn!(error = %error.message(), "cannot stop a sandbox");
+                warn!(pod = %self.pod.name, error = %error.message(), "cannot stop a sandbox");
                 return self.warn("FailedKillPod", &format!("error killing pod: {}", error.message()));
             }
             sleep(RETRY_INTERVAL).await;
@@ -386,7 +386,7 @@ impl Sandbox for CriSandbox {
             let task = tokio::spawn(work.in_current_span());
             let (id, found) = task.await.map_err(io::Error::other)??;
             if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
-                warn!(%error, "cannot link the log of a container, so log collectors may miss it");
+                warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
             }
             Ok(CriRun::boxed(node, &attempt, &id, found, oom))
         })
