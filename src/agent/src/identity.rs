@@ -68,7 +68,16 @@ pub(crate) fn new_key() -> Result<String, AgentError> {
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     path: PathBuf,
-    _lock: Option<File>,
+    lock: Option<File>,
+}
+
+impl Drop for DataDirectory {
+    /// Closing the file is not enough: a child process has a copy of the descriptor until it executes its program.
+    fn drop(&mut self) {
+        if let Some(lock) = &self.lock {
+            let _closed_anyway = lock.unlock();
+        }
+    }
 }
 
 impl DataDirectory {
@@ -87,12 +96,12 @@ impl DataDirectory {
             .map_err(|_held| AgentError::DirectoryInUse { path: path.to_owned() })?;
         // Containers get paths below this one, and do not have the agent's working directory.
         let path = std::fs::canonicalize(path).map_err(AgentError::file(path))?;
-        Ok(Self { path, _lock: Some(lock) })
+        Ok(Self { path, lock: Some(lock) })
     }
 
     /// For reading the directory of an agent that may be running.
     pub(crate) fn without_lock(path: &Path) -> Self {
-        Self { path: path.to_owned(), _lock: None }
+        Self { path: path.to_owned(), lock: None }
     }
 
     pub(crate) fn join(&self, name: &str) -> PathBuf {
