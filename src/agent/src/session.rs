@@ -125,6 +125,12 @@ impl Session {
         Ok(self.send(ApiRequest::get(self.path(&format!("/objects?ids={ids}"))).of_new_route()).await?.body)
     }
 
+    /// As [`Session::objects`], but only the first object may take the response beyond `max_bytes`.
+    pub(crate) async fn objects_within(&self, ids: &str, max_bytes: usize) -> Result<NodeObjects, SessionError> {
+        let path = self.path(&format!("/objects?ids={ids}&max_bytes={max_bytes}"));
+        Ok(self.send(ApiRequest::get(path).of_new_route()).await?.body)
+    }
+
     /// Long-polls the network of the cluster. The response may be a delta against `etag`.
     pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
         self.send(self.long_poll("network", etag, true)).await

@@ -97,7 +97,7 @@ impl Downloads {
 
 async fn download_objects(session: Session, ids: BTreeSet<String>, mut backoff: RetryBackoff) -> Outcome {
     let query = super::join_ids(&ids);
-    let sent = session.objects(&query).await.inspect_err(|error| {
+    let sent = session.objects_within(&query, BATCH_BYTES).await.inspect_err(|error| {
         if matches!(error, SessionError::Refused { .. }) {
             warn!(ids = query, %error, "a download was refused: retrying");
         } else {
@@ -114,7 +114,8 @@ async fn download_objects(session: Session, ids: BTreeSet<String>, mut backoff: 
     }
 
     let bytes = objects.iter().map(|sent| sent.object.to_string().len()).sum();
-    let batch_size = choose_batch_size(objects.len(), bytes);
+    // A response that ends early has stopped before a large object, which other Pods may share.
+    let batch_size = if objects.len() < ids.len() { 1 } else { choose_batch_size(objects.len(), bytes) };
     Outcome { objects, bytes, pace: Pace { batch_size, backoff } }
 }
 

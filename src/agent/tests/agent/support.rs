@@ -464,6 +464,8 @@ async fn route(
         "revisions" | "objects" if state.lock().expect("lock").is_outdated => refuse(404, "NOT_FOUND"),
         "revisions" => long_poll(revisions, query, &header("if-none-match"), state, version).await,
         "objects" => {
+            // Like release 0.4.0, it ignores the limit that follows the ids.
+            let query = query.and_then(|query| query.split("&max_bytes=").next());
             state.lock().expect("lock").object_queries.extend(query.map(str::to_owned));
             version.send_modify(|_| ());
 

@@ -94,6 +94,8 @@ pub(crate) async fn get(
         let expected = format!("1 to {OBJECTS_MAX} ids, separated by commas");
         return Err(refuse::invalid("ids", format!("ids must have {expected}"), &[&expected], clip(asked)));
     }
+    let max_bytes = read_max_bytes(query)?;
+
     let (mut document, mut bytes) = (Document::default(), 0);
     document.write(r#"{"objects":["#);
     for (index, id) in ids.into_iter().enumerate() {
@@ -101,6 +103,11 @@ pub(crate) async fn get(
         let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && id_of(key) == id);
         let key = if id == OWN_NODE { Some(&own) } else { key };
         let found = key.map(|key| view.get(key)).transpose()?.flatten().zip(key);
+        bytes += found.as_ref().map_or(0, |(record, _)| record.value.len() + record.sealed.len());
+        if index > 0 && bytes > max_bytes {
+            break;
+        }
+
         let (separator, revision) =
             (if index == 0 { "" } else { "," }, found.as_ref().map_or(0, |(it, _)| it.mod_revision));
         document.write(format!(r#"{separator}{{"id":{},"revision":{revision},"object":"#, json!(id)));
@@ -116,13 +123,19 @@ pub(crate) async fn get(
             }
         }
         document.write("}");
-        bytes += found.map_or(0, |(record, _)| record.value.len() + record.sealed.len());
         if bytes >= RESPONSE_BYTES {
             break;
         }
     }
     document.write("]}");
     Ok(Reply::parts(document.finish()))
+}
+
+fn read_max_bytes(query: &str) -> Result<usize, Problem> {
+    let Some(text) = query_value(query, "max_bytes") else { return Ok(usize::MAX) };
+    let expected = "a number of bytes";
+    text.parse()
+        .map_err(|_| refuse::invalid("max_bytes", format!("max_bytes must be {expected}"), &[expected], clip(text)))
 }
 
 fn prefix_of(key: &Key) -> Result<Prefix, Problem> {

@@ -62,6 +62,24 @@ async fn a_node_gets_the_changes_of_its_own_objects_from_any_replica() {
 }
 
 #[tokio::test]
+async fn a_response_ends_before_an_object_that_does_not_fit() {
+    let (plane, node) = start().await;
+    put(&plane, &node, CONFIG_MAPS, "large", json!({"data": {"k": "x".repeat(20_000)}})).await;
+    put(&plane, &node, PODS, "a", pod("n1", "large", 1)).await;
+
+    for (query, expected) in [
+        ("ids=pods/default/a,configmaps/default/large", 2),
+        ("ids=pods/default/a,configmaps/default/large&max_bytes=30000", 2),
+        ("ids=pods/default/a,configmaps/default/large&max_bytes=10000", 1),
+        ("ids=configmaps/default/large,pods/default/a&max_bytes=10000", 1),
+    ] {
+        let read = plane.agent(&node, "GET", &format!("objects?{query}"), Value::Null).await.expect(200);
+        assert_eq!(read["objects"].as_array().map(Vec::len), Some(expected), "{query}");
+    }
+    plane.agent(&node, "GET", "objects?ids=pods/default/a&max_bytes=1k", Value::Null).await.expect(400);
+}
+
+#[tokio::test]
 async fn a_pod_that_expands_too_far_fails_alone() {
     let (plane, node) = start().await;
     put(&plane, &node, CONFIG_MAPS, "large", json!({"data": {"k": "x".repeat(1_000_000)}})).await;

@@ -71,7 +71,9 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/objects",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Objects },
-            operations: &[get::<NodeObjects>("getObjects", "Get objects that are listed for the node").query(&[IDS])],
+            operations: &[
+                get::<NodeObjects>("getObjects", "Get objects that are listed for the node").query(&[IDS, MAX_BYTES])
+            ],
         },
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/creation",
@@ -178,6 +180,13 @@ pub(super) const TIMEOUT: Parameter = Parameter {
     about: "Takes the place of `wait_secs`, and may be longer. Replicas of 0.3.0 ignore it.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": TIMEOUT_SECS_MAX}),
+};
+
+const MAX_BYTES: Parameter = Parameter {
+    name: "max_bytes",
+    about: "The response ends before the objects exceed this size, but always has the first one. Replicas of 0.4.0 ignore it.",
+    is_required: false,
+    schema: || json!({"type": "integer", "minimum": 0}),
 };
 
 const IDS: Parameter = Parameter {
