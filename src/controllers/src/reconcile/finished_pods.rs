@@ -1,11 +1,13 @@
 //! Deletes the finished Pods of a cluster beyond a limit, as upstream's Pod garbage collector does: evicted Pods first,
-//! and then the oldest.
+//! and then those that have ended first.
 
 use quilt_proto::Key;
+use quilt_values::timestamp::Timestamp;
 
 use crate::deletion::delete_pod;
-use crate::object::Object;
+use crate::object::{Object, Phase};
 use crate::plan::Plan;
+use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{Cluster, LoadError, ReconcileContext, View};
 
@@ -21,9 +23,16 @@ pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "pods", "", "finished")
 }
 
-/// The back-off of a Job follows from its failed Pods. Without the newest ones it would use up its retries at once.
-fn goes_first(pod: &Object) -> bool {
-    pod.pod().is_some_and(|facts| facts.evicted) && pod.controller().is_none_or(|owner| owner.kind != "Job")
+/// Returns the time by which a Pod is ordered for deletion, or `None` if it goes first.
+fn rank_pod(pod: &Object) -> Option<Timestamp> {
+    let facts = pod.pod()?;
+    let ended = backoff::ended_at(pod);
+
+    // The back-off of a Job follows from its failed Pods. Without them it would use up its retries at once.
+    if facts.phase == Phase::Failed && pod.controller().is_some_and(|owner| owner.kind == "Job") {
+        return Some(ended.plus_secs(backoff::MAX_SECS));
+    }
+    (!facts.evicted).then_some(ended)
 }
 
 pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
@@ -40,7 +49,7 @@ pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<P
     // A Workload would run a deleted Pod again.
     let pods = view.cluster.resource("", "pods", "");
     let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
-    finished.sort_by_cached_key(|pod| (!goes_first(pod), pod.created, pod.revision));
+    finished.sort_by_cached_key(|pod| (rank_pod(pod), pod.revision));
     finished.truncate(finished.len().saturating_sub(kept_max));
 
     for pod in finished {

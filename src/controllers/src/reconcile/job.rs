@@ -3,7 +3,7 @@
 //! A Pod of a Job has a finalizer until it is counted. The transaction that removes the finalizer also adds the Pod to the
 //! counters in the Job's status, so every Pod is counted once, and none is deleted before.
 
-mod backoff;
+pub(super) mod backoff;
 mod claim;
 mod counts;
 mod create;

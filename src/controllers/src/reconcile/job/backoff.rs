@@ -8,7 +8,7 @@ use quilt_values::timestamp::Timestamp;
 use crate::object::{Object, Phase};
 
 const FIRST_SECS: u64 = 10;
-const MAX_SECS: u64 = 600;
+pub(crate) const MAX_SECS: u64 = 600;
 
 /// When the delay after the last of `failures` ends.
 pub(super) fn end(failures: usize, last: Timestamp) -> Timestamp {
@@ -17,7 +17,7 @@ pub(super) fn end(failures: usize, last: Timestamp) -> Timestamp {
 }
 
 /// When a Pod has ended.
-pub(super) fn ended_at(pod: &Object) -> Timestamp {
+pub(crate) fn ended_at(pod: &Object) -> Timestamp {
     pod.pod().and_then(|facts| facts.ended).unwrap_or(pod.created)
 }
 

@@ -70,3 +70,29 @@ fn pods_of_workloads_are_left_to_them() {
     let key = finished_pods::key(&world.cluster).expect("valid");
     assert!(world.plan(Controller::Termination, &key).writes.is_empty());
 }
+
+#[test]
+fn an_old_pod_that_has_just_ended_goes_last() {
+    let mut world = run_pods(Some(1));
+    let state = json!({"terminated": {"exitCode": 0, "finishedAt": world.now.rfc3339()}});
+    let status = json!({"phase": "Succeeded", "containerStatuses": [{"name": "a", "state": state}]});
+    world.change(&World::key("", "pods", "default", "running"), |pod| pod["status"] = status);
+
+    world.pass(20, &[]);
+    assert_eq!(list_pods(&world), "running");
+}
+
+#[test]
+fn the_failure_that_a_job_backs_off_from_outlasts_later_pods() {
+    let mut world = World::new();
+    world.settings.finished_pods_max = Some(1);
+    super::job::job(&mut world, &json!({}));
+    world.settle();
+    let (failed, _) = world.all("", "pods").remove(0);
+    world.change(&failed, |pod| pod["status"]["phase"] = json!("Failed"));
+    world.pass(1, &[]);
+
+    world.put(&World::key("", "pods", "default", "later"), json!({"spec": {}, "status": {"phase": "Succeeded"}}));
+    world.pass(1, &[]);
+    assert_eq!(list_pods(&world), failed.parts().name);
+}
