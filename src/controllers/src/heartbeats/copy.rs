@@ -79,7 +79,8 @@ impl Heartbeats {
     /// Takes the leader's answer, unless this replica leads by now. Returns the next request.
     pub(crate) fn take_copy(&self, copy: TableCopy) -> CopyRequest {
         let mut table = self.table.lock();
-        if table.leads_since_ms.is_some() {
+        let has_no_nodes = table.version == 0 && copy.nodes.is_empty();
+        if table.leads_since_ms.is_some() || has_no_nodes {
             return CopyRequest::default();
         }
 

@@ -212,22 +212,23 @@ impl Controllers {
         tokio::join!(self.runners.lead(leader), self.keep_confirmed());
     }
 
-    /// Keeps a copy of the leader's table of heartbeats while this replica follows.
+    /// Keeps a copy of the leader's table of heartbeats while this replica follows. It asks for the first one at once,
+    /// because a rolling restart hands the leadership to a replica that has just started.
     async fn keep_copying(&self) {
         let mut request = CopyRequest::default();
         let mut deadline = COPY_DEADLINE_MIN;
         loop {
-            tokio::time::sleep(COPY_INTERVAL).await;
-            if !self.heartbeats.needs_copy() {
-                continue;
-            }
-
             let answer = self.replica.request_leader(&request, deadline).await;
             deadline = if answer.is_ok() { COPY_DEADLINE_MIN } else { COPY_DEADLINE_MAX.min(deadline * 2) };
             match answer {
                 Ok(copy) => request = self.heartbeats.take_copy(copy),
                 // A leader of release 0.4.0 does not have the service.
                 Err(error) => tracing::debug!(%error, "cannot copy the heartbeats of nodes"),
+            }
+
+            tokio::time::sleep(COPY_INTERVAL).await;
+            while !self.heartbeats.needs_copy() {
+                tokio::time::sleep(COPY_INTERVAL).await;
             }
         }
     }
