@@ -42,10 +42,22 @@ pub struct Process {
     pub environment: BTreeMap<String, OsString>,
     /// Gets standard output and standard error.
     pub log: PathBuf,
+    ignores_host: bool,
     state: ProcessState,
     pid: u32,
     /// `None` while it is absent or adopted.
     child: Option<Child>,
+}
+
+/// Keeps a quiltd from using the variables and the files in `/etc/quiltd` that are meant for the services of this host. With
+/// them it would take their ports, run their add-ons, and write into their directories.
+pub(crate) fn ignore_host_settings(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"QUILTD_") && name != "QUILTD_LOG" && name != "QUILTD_ROOT" {
+            command.env_remove(name);
+        }
+    }
+    command.env("QUILTD_CONFIG", "/dev/null").env("QUILTD_AGENT_CONFIG", "/dev/null");
 }
 
 /// Sends a signal to any process.
@@ -78,7 +90,22 @@ impl Process {
     /// One that does not run yet.
     #[must_use]
     pub fn new(program: PathBuf, arguments: Vec<String>, log: PathBuf) -> Self {
-        Self { program, arguments, environment: BTreeMap::new(), log, state: ProcessState::Absent, pid: 0, child: None }
+        Self {
+            program,
+            arguments,
+            environment: BTreeMap::new(),
+            log,
+            ignores_host: false,
+            state: ProcessState::Absent,
+            pid: 0,
+            child: None,
+        }
+    }
+
+    /// See [`ignore_host_settings`].
+    pub(crate) fn ignoring_host(mut self) -> Self {
+        self.ignores_host = true;
+        self
     }
 
     /// Returns its pid.
@@ -86,6 +113,9 @@ impl Process {
         ensure!(self.state == ProcessState::Absent, "the process of {} runs already", self.log.display());
         let output = OpenOptions::new().append(true).create(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
+        if self.ignores_host {
+            ignore_host_settings(&mut command);
+        }
         command.args(&self.arguments).envs(&self.environment).env(STOP_WITH_STDIN, "1");
         command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("{} cannot be started", self.program.display()))?;

@@ -210,6 +210,16 @@ fn listing() -> String {
     text
 }
 
+/// Creates the directory for the report, and returns its absolute path.
+fn create_directory(given: Option<PathBuf>) -> Result<PathBuf> {
+    let out = match given {
+        Some(out) => out,
+        None => tempfile::TempDir::with_prefix("quiltd-chaos-")?.keep(),
+    };
+    std::fs::create_dir_all(&out).with_context(|| format!("making {}", out.display()))?;
+    Ok(out.canonicalize()?)
+}
+
 /// Returns the exit code.
 async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
     let binary = match &args.binary {
@@ -228,10 +238,7 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
         show(&format!("the table compares with etcd {}\n", bench::etcd::version(etcd)?));
     }
 
-    let name = format!("quiltd-chaos-{}", std::process::id());
-    let out = args.out.clone().unwrap_or_else(|| std::env::temp_dir().join(name));
-    std::fs::create_dir_all(&out).with_context(|| format!("making {}", out.display()))?;
-    let out = out.canonicalize()?;
+    let out = create_directory(args.out.clone())?;
     let total = args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     let (mut chosen, mut soak) = (chosen.to_vec(), None);
     chosen.retain(|scenario| !args.table || scenario.phases.iter().any(Phase::is_lasting));

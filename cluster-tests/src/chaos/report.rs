@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -29,6 +30,12 @@ pub struct Report {
     pub runs: Vec<RunReport>,
 }
 
+/// It does not write through a link, since the tests may run as root.
+fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let _may_be_missing = std::fs::remove_file(path);
+    std::fs::File::create_new(path)?.write_all(content)
+}
+
 impl Report {
     #[must_use]
     pub fn new(binary: String, replicas: u16) -> Self {
@@ -39,7 +46,8 @@ impl Report {
     /// dropped, so that hours fit.
     pub fn add(&mut self, mut run: RunReport, directory: &Path) -> Result<PathBuf> {
         let chart = directory.join(format!("{}-{}.svg", run.scenario, run.seed));
-        std::fs::write(&chart, timeline::draw(&run)).with_context(|| format!("writing {}", chart.display()))?;
+        replace_file(&chart, timeline::draw(&run).as_bytes())
+            .with_context(|| format!("writing {}", chart.display()))?;
 
         if run.outcome == Outcome::Pass {
             run.samples.clear();
@@ -52,7 +60,7 @@ impl Report {
 
     pub fn save(&self, directory: &Path) -> Result<()> {
         let path = directory.join("report.json");
-        std::fs::write(&path, serde_json::to_vec_pretty(self)?).with_context(|| format!("writing {}", path.display()))
+        replace_file(&path, &serde_json::to_vec_pretty(self)?).with_context(|| format!("writing {}", path.display()))
     }
 
     /// Returns each promise in words, with how many runs passed, failed or were void. If there were several kinds of

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::{Cluster, Replica, text, voters};
-use crate::process::Process;
+use crate::process::{Process, ignore_host_settings};
 use crate::proxy::{Dialling, Network, Place};
 use crate::wait::{until, within};
 
@@ -85,6 +85,7 @@ impl Cluster {
         let ids: Vec<u16> = (1..=self.plan.shape.replicas).collect();
         let members = format!("--initial-cluster={}", self.members(&ids));
         let mut init = Command::new(self.first_program());
+        ignore_host_settings(init.as_std_mut());
         run(init.arg("init").arg(&members).arg("--out").arg(&cp).args(self.name_flags(&ids))).await?;
         self.manifest.ca = cp.join("ca.crt").display().to_string();
         self.manifest.admin_token = fs::read_to_string(cp.join("admin.key"))?.trim().into();
@@ -147,7 +148,7 @@ impl Cluster {
             arguments.extend(self.manifest.replicas.iter().map(|replica| format!("--server={}", replica.api)));
             arguments.extend([format!("--join-token-file={token_file}"), format!("--ca={}", self.manifest.ca)]);
             arguments.extend([format!("--name=node-{number}"), format!("--data-dir={}", data.display())]);
-            let mut agent = Process::new(self.first_program(), arguments, data.with_extension("log"));
+            let mut agent = Process::new(self.first_program(), arguments, data.with_extension("log")).ignoring_host();
             agent.start()?;
             self.supervisors.push(agent);
         }
@@ -172,7 +173,7 @@ impl Cluster {
         ];
         arguments.extend(self.plan.arguments.iter().cloned().chain(flags));
         let log = self.directory.join(format!("replica-{id}.log"));
-        self.replicas.insert(id, Process::new(self.first_program(), arguments, log));
+        self.replicas.insert(id, Process::new(self.first_program(), arguments, log).ignoring_host());
         self.manifest.replicas.push(Replica { id, api: format!("https://{api}"), http: String::new(), data_dir });
         self.proxies().plan.shim.clone().map_or(Ok(()), |library| self.attach_shim(id, &library))
     }
@@ -222,6 +223,7 @@ impl Cluster {
     pub async fn operator(&self, arguments: &[&str]) -> Result<String> {
         let (through, ca) = (self.manifest.replicas.first().context("there is no replica")?, &self.manifest.ca);
         let mut command = Command::new(&self.program);
+        ignore_host_settings(command.as_std_mut());
         command.env("QUILTD_ADDRESS", &through.api).env("QUILTD_CA", ca);
         command.env("QUILTD_TOKEN_FILE", Path::new(ca).with_file_name("admin.key"));
         run(command.arg("operator").args(arguments)).await

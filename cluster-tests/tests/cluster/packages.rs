@@ -115,7 +115,7 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     )
 }
 
-/// The host has no clone and no cargo, and quiltd is on its `PATH`.
+/// The host has no clone and no cargo, and quiltd is on its `PATH`. The settings of the host's own replica are not used.
 #[test]
 fn the_chaos_tests_run_without_a_clone() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -123,12 +123,16 @@ fn the_chaos_tests_run_without_a_clone() -> Result<()> {
 
     expect_output(
         directory.path(),
-        r#"run() { env -i PATH="$PWD/bin" ./chaos --out report --rate 80 --scenario "$1" || echo "exit code $?"; }
+        r#"mkdir -p host/etc/quiltd report; echo 'history-window: invalid' > host/etc/quiltd/config.yaml
+        settings="QUILTD_ROOT=$PWD/host QUILTD_METRICS_LISTEN=invalid"
+        echo kept > other; ln -s ../other report/calm-1.svg
+        run() { env -i PATH="$PWD/bin" $settings ./chaos --out report --rate 80 --scenario "$1" || echo "exit code $?"; }
         run calm
         mkdir bin; ln -s "$QUILTD_BIN" bin/quiltd; ln -s "$(command -v grep)" bin
         run disk-full
         run calm,disk-full
-        grep 'cannot inject' report/report.json"#,
+        grep 'cannot inject' report/report.json
+        cat other"#,
         r#"there is no quiltd on the PATH: …
         exit code 3
         NOT RUN  disk-full: …
@@ -137,7 +141,8 @@ fn the_chaos_tests_run_without_a_clone() -> Result<()> {
         …
         NOT RUN  disk-full: cannot inject "full disk of a replica": the packages have no fault shim…
         1 run in … s: 1 passed, 0 failed, 0 void, 1 not run; …
-        "disk-full: cannot inject …"#,
+        "disk-full: cannot inject …
+        kept"#,
     )
 }
 
