@@ -32,6 +32,21 @@ pub(super) fn find_disagreements(record: &Record, impaired: &[u16]) -> Vec<Viola
     found
 }
 
+/// Returns the replicas that served, and did not answer questions about their health. Those could never disagree.
+pub(super) fn find_silences(record: &Record) -> Vec<Violation> {
+    let is_unanswered = |health: &Health| health.is_ready.is_none() || health.status.is_none();
+
+    let mut found = Vec::new();
+    for (id, conduct) in record {
+        let time = find_longest(conduct, |health, _| is_unanswered(health) && conduct.serves(health.asked));
+        if time > AGREES_WITHIN {
+            let what = format!("replica {id} served for {time:.1?} without reporting its readiness or its status");
+            found.push(Violation::new(Promise::G22, "a replica that serves reports its health", what).through(*id));
+        }
+    }
+    found
+}
+
 /// Returns the broken checks of what a replica says about itself, each with its explanation.
 fn judge_own_claims(conduct: &Conduct) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
@@ -134,6 +149,14 @@ mod tests {
         ] {
             let record = make_record(Instant::now(), &[seconds]);
             assert_eq!(list_checks(&record, &[]), expected.as_slice(), "{seconds}");
+        }
+    }
+
+    #[test]
+    fn only_a_replica_that_serves_owes_a_status() {
+        for (letter, seconds, expected) in [("B", 20, 1), ("B", 10, 0), ("n", 20, 0)] {
+            let record = make_record(Instant::now(), &[&letter.repeat(seconds)]);
+            assert_eq!(find_silences(&record).len(), expected, "{letter} for {seconds} s");
         }
     }
 

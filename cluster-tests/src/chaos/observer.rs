@@ -29,6 +29,8 @@ pub(super) struct Answer {
 pub(super) struct Conduct {
     pub(super) answers: Vec<Answer>,
     pub(super) health: Vec<Health>,
+    /// When the requests without an answer have begun.
+    under_way: Vec<Instant>,
 }
 
 impl Conduct {
@@ -75,6 +77,11 @@ impl Observer {
         lock(&self.record).clone()
     }
 
+    /// Whether a request to this member has begun before `time`, and has neither an answer nor a timeout yet.
+    pub(super) fn awaits_answer(&self, id: u16, time: Instant) -> bool {
+        lock(&self.record).get(&id).is_some_and(|conduct| conduct.under_way.iter().any(|began| *began < time))
+    }
+
     /// Drops what is older than `age`, so that hours fit.
     pub(super) fn trim_record(&self, age: Duration) {
         for conduct in lock(&self.record).values_mut() {
@@ -96,10 +103,13 @@ async fn send_requests(id: u16, member: Member, access: Access, record: Arc<Mute
         let record = Arc::clone(&record);
         under_way.spawn(async move {
             let began = Instant::now();
+            lock(&record).entry(id).or_default().under_way.push(began);
             let error = member.request(access).await.err().map(|error| format!("{error:#}"));
 
             let mut record = lock(&record);
-            record.entry(id).or_default().answers.push(Answer { access, began, ended: Instant::now(), error });
+            let conduct = record.entry(id).or_default();
+            conduct.under_way.retain(|other| *other != began);
+            conduct.answers.push(Answer { access, began, ended: Instant::now(), error });
         });
 
         tokio::time::sleep(if access == Access::Write { WRITE_INTERVAL } else { INTERVAL }).await;

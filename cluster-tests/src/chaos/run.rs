@@ -533,6 +533,12 @@ impl Run<'_> {
         let obligation = Obligation::of(cluster, hold, Promise::G20, KEEPS_SERVING)?;
         self.wait(cluster, ms, in_force).await;
 
+        // The end of the faults would rescue a request that hangs.
+        let end = Instant::now();
+        while cluster.ids().into_iter().any(|id| majority.needs(id) && self.observer.awaits_answer(id, end)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
         if let Err(error) = majority.check_requests(&self.observer.record(), adapted) {
             self.blame(&describe_faults(in_force), &obligation.judge_error(error));
         }
@@ -542,7 +548,8 @@ impl Run<'_> {
     /// Reports each kind of disagreement between health and service once for each replica.
     fn judge_health(&mut self) {
         let impaired: Vec<u16> = self.impaired.keys().copied().collect();
-        for found in health::find_disagreements(&self.observer.record(), &impaired) {
+        let record = self.observer.record();
+        for found in health::find_disagreements(&record, &impaired).into_iter().chain(health::find_silences(&record)) {
             if !self.violations.iter().any(|known| known.check == found.check && known.replica == found.replica) {
                 self.violations.push(found);
             }
