@@ -32,6 +32,8 @@ use crate::status::{alive, has_answered_since, last_contact_ms, matched_index};
 use crate::transport::Peers;
 use crate::types::{Metrics, Node, TypeConfig};
 
+const LEFT_BEHIND: &str = "it does not keep up with the log and does not serve";
+
 /// How long after a change of leader a half-finished change of the previous one is completed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
@@ -229,6 +231,9 @@ impl Membership {
                 )));
             }
             Some(to) if !alive(metrics, &self.peers, to) => return Err(does_not_answer(to)),
+            Some(to) if is_left_behind(metrics, &self.peers, to) => {
+                return Err(AdminError::Refused(format!("replica {to} cannot take over leadership: {LEFT_BEHIND}")));
+            }
             Some(to) => to,
             None => {
                 let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
@@ -274,6 +279,11 @@ impl Membership {
         if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
             return;
         }
+        // It could not win the election, and this replica would have given up for nothing.
+        if is_left_behind(&metrics, &self.peers, to) {
+            return;
+        }
+
         tracing::warn!(to, "this replica and other voters cannot connect to each other: handing leadership over");
         if self.transfer_to(to).await.is_err() {
             tracing::debug!("Raft has stopped");
@@ -373,7 +383,7 @@ fn current_voters(metrics: &Metrics) -> BTreeSet<u64> {
     metrics.membership_config.get_joint_config().last().cloned().unwrap_or_default()
 }
 
-/// Refuses to remove `id` when the remaining voters that answer are no majority.
+/// Refuses to remove `id` when the remaining voters that answer and keep up are no majority.
 fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id: u64) -> Result<(), AdminError> {
     let left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
     if left.is_empty() {
@@ -382,8 +392,13 @@ fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id
     let silent: Vec<u64> = left.iter().copied().filter(|voter| !alive(metrics, peers, *voter)).collect();
     let (needed, reachable) = (left.len() / 2 + 1, left.len() - silent.len());
     if reachable >= needed {
-        return Ok(());
+        let mut behind = left.iter().filter(|voter| !silent.contains(voter) && is_left_behind(metrics, peers, **voter));
+        let Some(voter) = behind.nth(reachable - needed) else { return Ok(()) };
+        return Err(AdminError::Refused(format!(
+            "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; repair or remove it first"
+        )));
     }
+
     let silent =
         silent.into_iter().map(|id| SilentVoter { id: ReplicaId(id), silent_ms: last_contact_ms(metrics, id) });
     Err(AdminError::Unsafe(UnsafeChange {
@@ -393,6 +408,13 @@ fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id
         needed: needed as u64,
         silent: silent.collect(),
     }))
+}
+
+/// Whether a member lacks committed entries, and has done so for long enough to stop serving. It may still answer heartbeats.
+fn is_left_behind(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
+    let committed = metrics.cluster_committed.as_ref().map(|id| id.index);
+    let is_out_of_service = peers.fresh_report(id).is_some_and(|report| report.health.is_out_of_service);
+    is_out_of_service && matched_index(metrics, id) < committed
 }
 
 fn does_not_answer(to: u64) -> AdminError {
