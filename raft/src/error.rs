@@ -213,6 +213,12 @@ pub enum OpenError {
          (docs/operate/recovery.md)"
     )]
     NoState { reason: String },
+    /// The data is damaged, and the state of a peer would replace writes that only this replica has.
+    #[error(
+        "the data is damaged: {reason}. It is not repaired, because it has acknowledged writes that the other replicas \
+         lack: see 'A data directory was reverted' in docs/operate/recovery.md"
+    )]
+    Conflict { reason: String },
     /// Keys or certificates cannot be used.
     #[error("peer certificates: {0}")]
     Tls(String),

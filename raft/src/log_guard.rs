@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
 use quilt_storage::LogEngine;
@@ -20,7 +21,7 @@ use crate::codec;
 use crate::election::Lease;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
-use crate::transport::Peers;
+use crate::transport::{PeerReport, Peers};
 use crate::types::{LogId, TypeConfig, Vote, log_id};
 
 /// After its start, a replica waits this long for the report of a silent peer before it votes.
@@ -74,9 +75,18 @@ impl LogGuard {
     /// applied could win only with the vote of a reverted replica.
     pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
         let reports = self.peers.all().into_iter().filter_map(|peer| peer.report());
-        let trusted = reports.filter(|report| report.applied_index > 0 && report.health.conflict.is_none());
+        let trusted = reports.filter(|report| report.applied_index > 0 && self.is_evidence(report));
         let committed = trusted.map(|report| log_id(report.term, report.applied_index)).max();
         last >= committed && !self.lease.abstains()
+    }
+
+    /// Whether the entries that a peer has applied count against the log of this replica. They do not if the peer's history has
+    /// lost already, or if its membership is from before this replica has joined: a peer that was reverted so far may have been
+    /// the only voter then, and commits entries on its own.
+    fn is_evidence(&self, report: &PeerReport) -> bool {
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
+        let is_from_before = report.health.excluded_at.is_some_and(|index| Some(index) < membership);
+        report.health.conflict.is_none() && !is_from_before
     }
 
     /// Lets this replica vote once the peers that run have said what it has acknowledged to them.
@@ -99,7 +109,9 @@ impl LogGuard {
     pub(crate) async fn check_reports(&self) {
         for peer in self.peers.all() {
             let Some(report) = peer.report() else { continue };
-            self.check_entry(report.term, log_id(report.term, report.applied_index));
+            if self.is_evidence(&report) {
+                self.check_entry(report.term, log_id(report.term, report.applied_index));
+            }
 
             // Only the leader of a later term can remove acknowledged entries.
             let own = self.last_log_id().map_or((0, 0), |last| (last.leader_id.term, last.index));

@@ -28,7 +28,7 @@ use crate::peer::control_frame::Body;
 use crate::peer::{RejoinReply, RejoinRequest, rejoin_reply};
 use crate::read::ROUND_TIMEOUT;
 use crate::snapshot::{SnapshotFailed, SnapshotHome, blocking, failed};
-use crate::transport::{Peers, fetch, vote_in};
+use crate::transport::{Connection, Peers, fetch, vote_in};
 use crate::types::{TypeConfig, Vote};
 
 /// Pause between two rounds through all peers.
@@ -104,6 +104,10 @@ pub(crate) async fn repair(
         Some(Loss::Upto(index)) => format!("its log has lost entries up to {index}"),
         Some(Loss::Unknown) | None => "its log has lost an unknown number of entries".to_owned(),
     });
+    if peers.conflict.get().is_some() {
+        return Err(OpenError::Conflict { reason });
+    }
+
     let noted = snapshots.members().map(|noted| decode_members(&noted)).filter(|noted| !noted.is_empty());
     let mut asked = noted.unwrap_or_else(|| given.clone());
     asked.remove(&id);
@@ -112,14 +116,17 @@ pub(crate) async fn repair(
     }
     tracing::warn!(reason, peers = asked.len(), "fetching the state of a peer");
     let purged = log.bounds().purged.map_or(0, |purged| purged.index);
-    let mut needed = match loss {
+    let needed = match loss {
         None => Some(purged),
         Some(Loss::Upto(index)) => Some(purged.max(index)),
         Some(Loss::Unknown) => None,
     };
+
+    let mut search = Search { asked, needed };
     for round in 0_u32.. {
-        for (peer, address) in &asked {
-            match fetch_state(*peer, address, &mut needed, peers, log, snapshots).await {
+        search.asked.remove(&id);
+        for (peer, address) in search.asked.clone() {
+            match fetch_state(peer, &address, &mut search, peers, log, snapshots).await {
                 Ok(position) => {
                     tracing::warn!(peer, index = position.index, "restored the state from a peer");
                     return Ok(repaired);
@@ -135,35 +142,60 @@ pub(crate) async fn repair(
     Ok(repaired)
 }
 
-/// Fetches the state of a peer. When it is unknown how far that must reach, the peer has to be the leader and say so
-/// first.
+/// The search for a peer's state.
+struct Search {
+    /// The peers to ask, with their addresses.
+    asked: BTreeMap<u64, String>,
+    /// The entry that the state must reach, once that is known.
+    needed: Option<u64>,
+}
+
+impl Search {
+    /// Returns how far the state must reach. While that is unknown, the peer has to be the leader and say so.
+    async fn find_end(&mut self, peer: &Connection, log: &Arc<dyn LogEngine>) -> Result<u64, SnapshotFailed> {
+        if let Some(needed) = self.needed {
+            return Ok(needed);
+        }
+
+        let timeout = if peer.is_connected() { ROUND_TIMEOUT } else { CONNECTION_WAIT };
+        let answer = peer.control(Body::Rejoin(RejoinRequest {}), timeout).await.map_err(failed)?;
+        let Body::RejoinReply(RejoinReply { result: Some(result), vote, leader_address }) = answer else {
+            return Err(failed("it sent an answer that this release does not know"));
+        };
+
+        match result {
+            rejoin_reply::Result::LastLogIndex(end) => {
+                adopt_vote(log, vote_in(vote)).await?;
+                tracing::info!(
+                    peer = peer.id,
+                    end,
+                    "the leader named the end of its log: the state must reach that far"
+                );
+                self.needed = Some(end);
+                Ok(end)
+            }
+            rejoin_reply::Result::NotLeader(leader) => {
+                if let Some(address) = leader_address {
+                    self.asked.insert(leader, address);
+                }
+                Err(failed("it is not the leader"))
+            }
+        }
+    }
+}
+
+/// Fetches the state of a peer, and installs it if it reaches far enough.
 async fn fetch_state(
     peer: u64,
     address: &str,
-    needed: &mut Option<u64>,
+    search: &mut Search,
     peers: &Peers,
     log: &Arc<dyn LogEngine>,
     snapshots: &Arc<dyn SnapshotHome>,
 ) -> Result<Position, SnapshotFailed> {
-    let connection = peers.connect(peer, address).ok_or_else(|| SnapshotFailed("cannot connect to it".into()))?;
-    let needed = match *needed {
-        Some(needed) => needed,
-        None => {
-            let question = Body::Rejoin(RejoinRequest {});
-            let timeout = if connection.is_connected() { ROUND_TIMEOUT } else { CONNECTION_WAIT };
-            let answer = connection.control(question, timeout).await;
-            let end = match answer.map_err(|error| SnapshotFailed(error.to_string()))? {
-                Body::RejoinReply(RejoinReply { result: Some(rejoin_reply::Result::LastLogIndex(end)), vote }) => {
-                    adopt_vote(log, vote_in(vote)).await?;
-                    end
-                }
-                Body::RejoinReply(_) => return Err(SnapshotFailed("it is not the leader".into())),
-                _ => return Err(SnapshotFailed("it sent an answer that this release does not know".into())),
-            };
-            tracing::info!(peer, end, "the leader named the end of its log: the state must reach that far");
-            *needed.insert(end)
-        }
-    };
+    let connection = peers.connect(peer, address).ok_or_else(|| failed("cannot connect to it"))?;
+    let needed = search.find_end(&connection, log).await?;
+
     let mut sink = fetch(&connection, needed, Arc::clone(snapshots)).await?;
     let position = sink.position();
     if position.index < needed {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use quilt_proto::{Key, ReplicaId, Revision};
 use quilt_state::{EpochOptions, EpochSummary, Input, Machine, Payload, Position, feature};
-use quilt_storage::{Home, HomeError, Identity, LogEngine, Manifest, RestoreOptions, RocksStore};
+use quilt_storage::{Home, HomeError, Identity, LogEngine, Loss, Manifest, RestoreOptions, RocksStore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::applied::Applied;
@@ -80,6 +80,9 @@ pub struct Findings {
     pub members: BTreeMap<u64, String>,
     /// The voters among them.
     pub voters: BTreeSet<u64>,
+    /// It would not vote after a start, because its log is lost or contradicts that of the others.
+    #[serde(default)]
+    pub abstains: bool,
 }
 
 /// Reads the Raft state in a replica's data. Changes nothing.
@@ -106,6 +109,7 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
     })?;
     let vote = home.log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(damaged)?;
     let committed = home.log.committed().map(|bytes| codec::decode_log_id(&bytes)).transpose().map_err(damaged)?;
+    let conflict = home.snapshots.read_conflict().map_err(HomeError::from)?;
     Ok(Findings {
         replica: home.identity().replica,
         cluster: home.identity().cluster.clone(),
@@ -118,6 +122,7 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         revision: machine.horizon().revision.get(),
         members: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
         voters: membership.voter_ids().collect(),
+        abstains: conflict.is_some() || home.log.loss() == Some(Loss::Unknown),
     })
 }
 

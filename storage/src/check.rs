@@ -37,6 +37,8 @@ pub enum Remedy {
     Start,
     /// Replace the replica: its vote or its identity is lost, so it must not start again.
     Replace,
+    /// Choose between two histories: the replica has acknowledged writes that the others have lost.
+    ChooseHistory,
 }
 
 /// Reads a whole data directory.
@@ -116,6 +118,10 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
     }
     if let Some(why) = damage::read_marker(dir).map_err(io_error(dir))? {
         report.problems.push(format!("state: marked as damaged by the replica: {why}"));
+    }
+    if let Some(how) = damage::read_conflict(dir).map_err(io_error(dir))? {
+        report.problems.push(format!("state: in conflict with the other replicas: {how}"));
+        report.remedy = Remedy::ChooseHistory;
     }
     report.problems.extend(snapshot::damaged_files(dir).map_err(io_error(dir))?);
     Ok(report)

@@ -103,8 +103,7 @@ pub(crate) fn write_marker(home: &Path, what: &str) -> io::Result<()> {
 
 /// Why the current state is damaged, if it was marked.
 pub(crate) fn read_marker(home: &Path) -> io::Result<Option<String>> {
-    let marker = files::read_optional(&home::states(home).join(MARKER))?;
-    Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
+    read_text(home, MARKER)
 }
 
 pub(crate) fn write_conflict(home: &Path, what: &str) -> io::Result<()> {
@@ -112,7 +111,11 @@ pub(crate) fn write_conflict(home: &Path, what: &str) -> io::Result<()> {
 }
 
 pub(crate) fn read_conflict(home: &Path) -> io::Result<Option<String>> {
-    let marker = files::read_optional(&home::states(home).join(CONFLICT))?;
+    read_text(home, CONFLICT)
+}
+
+fn read_text(home: &Path, name: &str) -> io::Result<Option<String>> {
+    let marker = files::read_optional(&home::states(home).join(name))?;
     Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 

@@ -247,6 +247,12 @@ impl Home {
         }
     }
 
+    /// Whether the state is intact, and that of a peer will replace it because the directory was reverted.
+    #[must_use]
+    pub fn has_reverted_state(&self) -> bool {
+        self.log.loss().is_some() && log::was_reverted(&self.dir) && self.snapshots.missing().is_none()
+    }
+
     /// Whether a replica marked its state or its log as damaged. The next start repairs them.
     #[must_use]
     pub fn is_marked_damaged(dir: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Status, readiness, metrics and log of a replica that has lost contact with the majority.
 
+use std::fs::DirEntry;
 use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
 use cluster_tests::client::{CONFIG_MAPS, Client};
 use cluster_tests::cluster::{Cluster, Plan, ProxyPlan, Standalone};
+use cluster_tests::proxy::{Place, Shape};
 use cluster_tests::wait::{LIMIT, until, within};
 use reqwest::Method;
 use serde_json::json;
@@ -197,12 +199,39 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn a_replica_refuses_connections_while_it_waits_for_its_repair() -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn no_command_relies_on_a_voter_that_only_answers_heartbeats() -> Result<()> {
+    let (cluster, leader) = start().await?;
+    let behind = leader % 3 + 1;
+    let good = behind % 3 + 1;
+    for from in [leader, good] {
+        let link = cluster.network().link(Place::Replica(from), Place::Replica(behind));
+        link.set(Shape { packet_bytes_max: Some(8_000), ..Shape::default() });
+    }
+
+    let large = json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(100_000)}});
+    cluster.admin(leader)?.post(CONFIG_MAPS, &large).await?.expect(201)?;
+    cluster.wait_for_status(leader, "a voter is behind", |status| status["unready_voters"] == json!([behind])).await?;
+
+    let cli = cli(&cluster, &[leader]);
+    for command in [format!("demote {good}"), format!("remove {good}"), format!("transfer-leadership {behind}")] {
+        let refusal = cli.run(&format!("operator raft {command} --yes")).await.err().context("it was accepted")?;
+        ensure!(format!("{refusal:#}").contains("does not keep up with the log"), "{command}: {refusal:#}");
+    }
+
+    cli.run(&format!("operator raft remove {behind} --yes")).await?;
+    cluster.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_replica_saves_its_state_and_refuses_connections_until_its_repair() -> Result<()> {
     let (mut cluster, _) = start().await?;
     cluster.wait_all_ready().await?;
-    cluster.kill_all(&[1, 2, 3]).await?;
-    std::fs::write(cluster.replica(1)?.data_dir.join("log/REVERTED"), "by a test")?;
+    cluster.stop(1, LIMIT).await?;
+    cluster.kill_all(&[2, 3]).await?;
+    let data = cluster.replica(1)?.data_dir.clone();
+    std::fs::write(data.join("log/REVERTED"), "by a test")?;
 
     cluster.restart(1)?;
     cluster.process(1)?.wait_for_output("fetching the state of a peer").await?;
@@ -211,6 +240,10 @@ async fn a_replica_refuses_connections_while_it_waits_for_its_repair() -> Result
 
     cluster.recover(&[2, 3]).await?;
     cluster.wait_ready(1).await?;
+
+    let is_saved_state = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("reverted-");
+    let saved = data.read_dir()?.flatten().find(is_saved_state).context("the state was not saved")?;
+    cluster.operator(&["snapshot", "inspect", &saved.path().to_string_lossy()]).await?;
     cluster.passed();
     Ok(())
 }

@@ -72,7 +72,7 @@ impl Elections {
             let now = election_role(&self.raft.metrics().borrow_watched());
             let at = match now {
                 ElectionRole::None => None,
-                ElectionRole::Alone => Some(TypeConfig::now()),
+                ElectionRole::Alone => self.peers.conflict.get().is_none().then(TypeConfig::now),
                 ElectionRole::Voter => {
                     let round_trip = self.peers.majority_round_trip(&self.raft.metrics().borrow_watched());
                     self.lease.campaign_at(self.delays.stretch_timeout(timeout, round_trip, TypeConfig::now()))

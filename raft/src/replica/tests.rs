@@ -59,7 +59,7 @@ async fn an_expired_request_is_never_applied() {
 
 #[tokio::test]
 async fn a_lost_log_counts_as_repaired_when_a_further_entry_is_acknowledged() {
-    let replicas = super::leaks::trio().await;
+    let replicas = leaks::trio().await;
     let peer = replicas[0].inner.peers.all().pop().expect("a peer");
     // No report of the peer reaches this term.
     let term = u64::MAX;

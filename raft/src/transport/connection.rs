@@ -132,7 +132,7 @@ pub(crate) struct PeerReport {
     pub(crate) at: Instant,
 }
 
-/// The part of a report that `peer.proto` describes under the same names. Release 0.4.0 leaves all of it empty.
+/// The part of a report that `peer.proto` describes in detail. Release 0.4.0 leaves most of it empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerHealth {
     pub(crate) is_out_of_service: bool,
@@ -144,6 +144,8 @@ pub(crate) struct PeerHealth {
     pub(crate) acknowledged: (u64, u64),
     pub(crate) received_bits_per_second: Option<u64>,
     pub(crate) conflict: Option<String>,
+    /// The log index of the peer's membership, if this replica is not in it.
+    pub(crate) excluded_at: Option<u64>,
 }
 
 impl Connection {
@@ -243,6 +245,8 @@ impl Connection {
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
 
+        // Index 0 is also that of the first membership, which has no other members if the peer has started alone.
+        let has_membership = reply.membership_index > 0 || reply.is_only_member;
         let health = PeerHealth {
             is_out_of_service: reply.is_out_of_service,
             commits_stall: reply.commits_stall,
@@ -252,6 +256,7 @@ impl Connection {
             acknowledged: (reply.acknowledged_term, reply.acknowledged_index),
             received_bits_per_second: reply.received_bits_per_second,
             conflict: reply.conflict.clone(),
+            excluded_at: (!reply.asker_is_member && has_membership).then_some(reply.membership_index),
         };
         *self.report.lock() = Some(PeerReport {
             term: reply.term,

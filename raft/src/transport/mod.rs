@@ -66,8 +66,7 @@ use crate::space::Room;
 use crate::trace_id::TraceId;
 use crate::types::{Metrics, TypeConfig};
 use crate::wall::WallClock;
-use connection::Connection;
-pub(crate) use connection::{PeerHealth, PeerReport};
+pub(crate) use connection::{Connection, PeerHealth, PeerReport};
 
 /// How long a peer's report about its clock or its disk counts.
 const FRESH: Duration = Duration::from_secs(3);

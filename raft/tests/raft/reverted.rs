@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
-use quilt_raft::{Consistency, Repaired, Status};
+use quilt_proto::ReplicaId;
+use quilt_raft::{Consistency, OpenError, Repaired, Status};
+use quilt_storage::Remedy;
 
 use crate::harness::{Cluster, DEADLINE, create, key, last};
 
@@ -14,6 +16,31 @@ struct Reverted {
     victim: u64,
 }
 
+async fn copy_data(cluster: &mut Cluster, id: u64) {
+    cluster.shut_down(id).await;
+    let data = cluster.data(id);
+    let copy = data.with_extension("copy");
+    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("cp runs").success());
+
+    cluster.restart(id).await;
+    cluster.until(id, |status| status.ready).await;
+}
+
+/// Stops a replica, and puts the copy in the place of its data.
+async fn revert_data(cluster: &mut Cluster, id: u64) {
+    cluster.shut_down(id).await;
+    cluster.wipe(id);
+    std::fs::rename(cluster.data(id).with_extension("copy"), cluster.data(id)).expect("the copy exists");
+}
+
+async fn add_voter(cluster: &mut Cluster) -> u64 {
+    let (id, address) = cluster.add().await;
+    let admin = cluster.get(cluster.leader().await).admin();
+    admin.add_learner(ReplicaId(id), address).await.expect("added");
+    admin.promote(ReplicaId(id), DEADLINE).await.expect("promoted");
+    id
+}
+
 async fn revert_a_follower() -> Reverted {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -21,18 +48,11 @@ async fn revert_a_follower() -> Reverted {
     let absent = victim % 3 + 1;
     cluster.same_state().await;
 
-    cluster.shut_down(victim).await;
-    let data = cluster.data(victim);
-    let copy = data.with_extension("copy");
-    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("cp runs").success());
-    cluster.restart(victim).await;
-    cluster.until(victim, |status| status.ready).await;
+    copy_data(&mut cluster, victim).await;
 
     cluster.shut_down(absent).await;
     last(cluster.get(leader).propose(create("acknowledged"), DEADLINE).await.expect("applied"));
-    cluster.shut_down(victim).await;
-    cluster.wipe(victim);
-    std::fs::rename(copy, data).expect("the copy exists");
+    revert_data(&mut cluster, victim).await;
 
     Reverted { cluster, leader, absent, victim }
 }
@@ -105,6 +125,64 @@ async fn lost_writes_are_a_lasting_alarm_and_are_kept() {
         cluster.restart(leader).await;
         assert!(has_alarm(&cluster.get(leader).status(), "conflict"));
         assert!(cluster.get(leader).own_view().get(&key("acknowledged")).expect("readable").is_some());
+
+        cluster.shut_down(leader).await;
+        assert_eq!(quilt_storage::check(&cluster.data(leader)).expect("readable").remedy, Remedy::ChooseHistory);
+
+        // The repair of a log would replace the state.
+        std::fs::write(cluster.data(leader).join("log/REVERTED"), "by a test").expect("written");
+        let refused = cluster.try_restart(leader).await;
+        assert!(matches!(refused, Err(OpenError::Conflict { .. })), "{refused:?}");
         cluster.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_is_alone_again_does_not_stop_the_others() {
+    let mut cluster = Cluster::start(1).await;
+    copy_data(&mut cluster, 1).await;
+    let others = [add_voter(&mut cluster).await, add_voter(&mut cluster).await];
+    for n in 0..30 {
+        last(cluster.get(1).propose(create(&format!("kept-{n}")), DEADLINE).await.expect("applied"));
+    }
+    cluster.same_state().await;
+    for id in others {
+        cluster.shut_down(id).await;
+    }
+
+    // Each start takes it to a later term, and so beyond that of the others.
+    revert_data(&mut cluster, 1).await;
+    for _ in 0..2 {
+        cluster.restart(1).await;
+        cluster.until(1, |status| status.ready).await;
+        cluster.shut_down(1).await;
+    }
+    for id in cluster.ids() {
+        cluster.restart(id).await;
+    }
+
+    cluster.until(1, |status| has_alarm(status, "conflict")).await;
+    for id in others {
+        let view = cluster.get(id).read(Consistency::Linearizable, DEADLINE).await.expect("it serves");
+        assert!(view.get(&key("kept-29")).expect("readable").is_some(), "replica {id}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_finds_a_leader_that_has_joined_since_the_copy() {
+    let mut cluster = Cluster::start(3).await;
+    let victim = cluster.leader().await % 3 + 1;
+    copy_data(&mut cluster, victim).await;
+
+    let joined = add_voter(&mut cluster).await;
+    cluster.get(joined).admin().transfer_leadership(Some(ReplicaId(joined))).await.expect("transferred");
+    cluster.same_state().await;
+
+    revert_data(&mut cluster, victim).await;
+    std::fs::write(cluster.data(victim).join("log/REVERTED"), "by a test").expect("written");
+    let starting = cluster.begin_restart(victim);
+    cluster.finish_restart(victim, starting).await;
+    assert_eq!(cluster.get(victim).status().repaired, [Repaired::Log]);
+    cluster.stop().await;
 }

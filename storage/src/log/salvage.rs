@@ -50,6 +50,11 @@ pub(crate) fn finish(home: &Path) -> io::Result<()> {
     files::remove_dir(&new)
 }
 
+/// Whether the log that was last set aside was a reverted one.
+pub(crate) fn was_reverted(home: &Path) -> bool {
+    home.join(SET_ASIDE).join(REVERTED).exists()
+}
+
 /// The intact part of a damaged log.
 struct Salvaged {
     vote: Option<Bytes>,

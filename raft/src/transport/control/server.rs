@@ -231,6 +231,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
         membership_index,
         asker_is_member,
+        is_only_member: service.raft.metrics().borrow_watched().membership_config.nodes().count() == 1,
         feature_level: service.feature_level,
         undialable: service.peers.undialable(),
         linked_voters: Some(reach.linked_voters()),
@@ -299,13 +300,18 @@ async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
     }
 
     if let read_index_reply::Result::NotLeader(leader) = read_index(service).await? {
-        return Ok(RejoinReply { result: Some(rejoin_reply::Result::NotLeader(leader)), vote: None });
+        let leader_address = service.peers.get(leader).ok().map(|leader| leader.address.clone());
+        return Ok(RejoinReply { result: Some(rejoin_reply::Result::NotLeader(leader)), vote: None, leader_address });
     }
 
     let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
     let (vote, last) = known.map_err(|error| error.to_string())?;
     let result = rejoin_reply::Result::LastLogIndex(last.map_or(0, |last| last.index));
-    Ok(RejoinReply { result: Some(result), vote: vote.committed.then(|| convert::vote_out(&vote)) })
+    Ok(RejoinReply {
+        result: Some(result),
+        vote: vote.committed.then(|| convert::vote_out(&vote)),
+        leader_address: None,
+    })
 }
 
 async fn read_index(service: &Service) -> Result<read_index_reply::Result, String> {

@@ -90,6 +90,10 @@ const fn advice(remedy: Remedy) -> &'static str {
             "start the replica: it sets the corrupt data aside and repairs itself from a local snapshot or from a peer; \
              if it has neither, restore it from a backup"
         }
+        Remedy::ChooseHistory => {
+            "keep this directory: it has acknowledged writes that the others lack; see 'A data directory was reverted' \
+             in the manual"
+        }
         Remedy::Replace => {
             "this replica cannot return under its ID; no data is lost while a majority of the others runs: remove it \
              with quiltd operator raft remove, and join with an empty directory"

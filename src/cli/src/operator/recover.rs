@@ -94,7 +94,7 @@ struct Plan {
     last_index: u64,
     /// The voters it knew, with their peer addresses.
     voters: std::collections::BTreeMap<u64, String>,
-    /// Voters without output of `collect`.
+    /// The other voters that have no output of `collect`, or would not vote.
     missing: Vec<u64>,
     /// Entries at the end of the log that no survivor knows to be committed. They are kept: some may have been
     /// acknowledged.
@@ -151,8 +151,8 @@ fn plan(found: &[Findings]) -> anyhow::Result<Plan> {
         .into());
     }
     let current = || found.iter().filter(|one| one.epoch == best.epoch);
-    let collected = |id: &u64| current().any(|one| one.replica == *id);
-    let missing: Vec<u64> = best.voters.iter().copied().filter(|id| !collected(id)).collect();
+    let can_vote = |id: &u64| current().any(|one| one.replica == *id && !one.abstains);
+    let mut missing: Vec<u64> = best.voters.iter().copied().filter(|id| !can_vote(id)).collect();
     if missing.len() * 2 < best.voters.len() {
         return Err(Failure::Refused(format!(
             "a majority of the {} voters has survived: no recovery is needed",
@@ -160,6 +160,8 @@ fn plan(found: &[Findings]) -> anyhow::Result<Plan> {
         )))
         .hint("start these replicas; they will elect a leader");
     }
+    missing.retain(|id| *id != best.replica);
+
     let committed = current().map(|one| one.committed_index).max().unwrap_or(0);
     let voters = best.members.iter().filter(|(id, _)| best.voters.contains(id));
     Ok(Plan {
@@ -181,7 +183,9 @@ fn explain(plan: &Plan) {
         plan.replica, plan.last_index, plan.last_term
     ));
     let replicas = if missing.len() == 1 { "replica" } else { "replicas" };
-    output::note(&format!("lost: {replicas} {}, and every write that only they had", missing.join(", ")));
+    if !missing.is_empty() {
+        output::note(&format!("lost: {replicas} {}, and every write that only they had", missing.join(", ")));
+    }
     output::note(&match plan.kept_uncommitted {
         0 => "all entries of that log are known to be committed".to_owned(),
         1 => "the last entry of that log may not have been committed; it is kept".to_owned(),
@@ -301,7 +305,16 @@ mod tests {
             revision: 0,
             members: (1..=5).map(|id| (id, format!("cp-{id}:7443"))).collect(),
             voters: (1..=5).collect(),
+            abstains: false,
         }
+    }
+
+    #[test]
+    fn a_survivor_that_would_not_vote_makes_no_majority() {
+        let reverted = Findings { abstains: true, ..survivor(3, (1, 1), 1) };
+        let chosen = plan(&[survivor(1, (1, 9), 9), survivor(2, (1, 5), 5), reverted]).expect("a plan");
+        assert_eq!(chosen.replica, 1);
+        assert_eq!(chosen.missing, [3, 4, 5]);
     }
 
     /// A longer log from an older term is less complete. With a majority of survivors there is no plan.

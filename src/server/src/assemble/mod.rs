@@ -10,6 +10,7 @@ mod memory;
 pub(crate) mod peer_address;
 mod phases;
 mod ports;
+mod reverted;
 mod tasks;
 mod watchdog;
 

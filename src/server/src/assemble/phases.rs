@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 use super::ports::{ApiListeners, ApiPorts, BoundPort};
 use super::tasks::Tasks;
 use super::watchdog::{ShutdownWatchdog, SystemdWatchdog};
-use super::{about, advertise, memory};
+use super::{about, advertise, memory, reverted};
 use crate::backup::volumes::VolumeStore;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::console::origins::KnownOrigins;
@@ -115,6 +115,12 @@ fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Resul
     let owner = Identity { cluster: identity.control_plane.clone(), replica: options.id.0 };
     let home = Home::open(&options.data_dir, owner).context("cannot open the data directory")?;
     root_key::check_state(&identity.root_key, &home)?;
+
+    if home.has_reverted_state() {
+        reverted::save_state(&home)
+            .context("cannot save the state of the reverted data directory before its repair")
+            .hint("make room on the disk, or remove this replica and let it join again")?;
+    }
     Ok(home)
 }
 
