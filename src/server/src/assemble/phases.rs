@@ -18,12 +18,12 @@ use quilt_kube_api::write::admission::reviewer_of_controller;
 use quilt_kube_api::{Api, ApiOptions, Server};
 use quilt_raft::{ClusterMemory, Leadership, LevelHold, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
-use quilt_storage::{Home, Identity};
+use quilt_storage::{Home, Identity, LogEngine};
 use rustls::client::ResolvesClientCert;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
-use super::ports::{ApiListeners, ApiPorts, BoundPort};
+use super::ports::{self, ApiListeners};
 use super::tasks::Tasks;
 use super::watchdog::{ShutdownWatchdog, SystemdWatchdog};
 use super::{about, advertise, memory, reverted};
@@ -52,14 +52,24 @@ pub(super) async fn serve(
     let identity = load_identity(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
     // Ports come first: a replica that cannot be reached is not started.
-    let ports = ApiPorts::bind(options)?;
-    let peer_listener = BoundPort::bind(options.peer.listen, "--peer-listen")?.listen()?;
+    let listeners = ApiListeners::bind(options).await?;
+    let peer_listener = ports::bind(options.peer.listen, "--peer-listen").await?;
     let hold = LevelHold::default();
     // With existing data, the level rises only when `Restarts` allows it.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
+
+    // A repair may wait for peers for any time. Clients turn to another replica at once if the ports are closed meanwhile.
+    let mut listeners = Some(listeners);
+    if home.snapshots.missing().is_some() || home.log.loss().is_some() {
+        drop(listeners.take());
+    }
     let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
-    let mut listeners = ports.listen()?;
+    let mut listeners = match listeners {
+        Some(listeners) => listeners,
+        None => ApiListeners::bind(options).await?,
+    };
+
     let renewal = Renewal::start(&replica, &identity, &options.data_dir, options.own_names())?;
     if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
         replica.admin().initialize(options.members.iter().cloned().collect()).await?;
