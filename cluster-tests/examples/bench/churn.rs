@@ -44,6 +44,6 @@ pub(crate) async fn run(Arguments { minutes, common }: Arguments) -> Result<()> 
     }
     ensure!(trends.iter().all(Trend::is_level), "what the replicas use does not level off");
 
-    run.cluster.passed();
+    run.passed();
     Ok(())
 }

@@ -1,8 +1,7 @@
 //! Decides whether the samples of a churn run level off. It is pure.
 //!
 //! The first half of a run is not judged: Events gather for an hour, and history, log and deleted clusters reach their limits
-//! earlier. The *level* of a quarter is the lower quartile of its samples. That is near the bottom of a sawtooth, and does not
-//! rise with the peaks that a compaction or a busy host causes.
+//! earlier. The *level* of a quarter is a quartile of its samples. A leak raises both quartiles, and noise mostly moves one.
 
 use std::fmt;
 
@@ -26,30 +25,45 @@ const BOUNDED_CACHES: [(&str, f64); 8] = [
     ("state_memtables", 48.0),
 ];
 
+enum Quartile {
+    /// Near the bottom of a sawtooth. It does not rise with the peaks that a compaction or a busy host causes.
+    Lower,
+    /// It does not fall while the kernel takes pages away.
+    Upper,
+}
+
 struct Quantity {
     name: &'static str,
     read: fn(&Sample) -> f64,
+    level: Quartile,
     /// By how much the level of the last quarter may exceed that of the third.
     allowed_growth: f64,
 }
 
 const QUANTITIES: [Quantity; 6] = [
     // A request that is repeated can leave a cluster behind, which has about 200 objects.
-    Quantity { name: "objects", read: |sample| sample.objects, allowed_growth: 500.0 },
+    Quantity { name: "objects", read: |sample| sample.objects, level: Quartile::Lower, allowed_growth: 500.0 },
     Quantity {
         name: "allocated MiB without caches",
         read: |sample| sample.allocated_mib - sum_caches(sample),
+        level: Quartile::Lower,
         allowed_growth: 6.0,
     },
     // Resident memory moves in huge pages, of which each arena has its own.
     Quantity {
         name: "resident MiB without caches",
         read: |sample| sample.resident_mib - sum_caches(sample),
+        level: Quartile::Upper,
         allowed_growth: 20.0,
     },
-    Quantity { name: "descriptors", read: |sample| sample.descriptors, allowed_growth: 12.0 },
-    Quantity { name: "disk MiB", read: |sample| sample.disk_mib, allowed_growth: 10.0 },
-    Quantity { name: "idle CPU ms/s", read: |sample| sample.idle_cpu_ms_per_second, allowed_growth: 1.5 },
+    Quantity { name: "descriptors", read: |sample| sample.descriptors, level: Quartile::Lower, allowed_growth: 12.0 },
+    Quantity { name: "disk MiB", read: |sample| sample.disk_mib, level: Quartile::Lower, allowed_growth: 10.0 },
+    Quantity {
+        name: "idle CPU ms/s",
+        read: |sample| sample.idle_cpu_ms_per_second / sample.host_slowdown.unwrap_or(1.0),
+        level: Quartile::Lower,
+        allowed_growth: 1.5,
+    },
 ];
 
 fn sum_caches(sample: &Sample) -> f64 {
@@ -111,7 +125,11 @@ pub fn find_trends(samples: &[Vec<Sample>]) -> Option<Vec<Trend>> {
 /// Replicas are compared by their rank and not by their id: a leader uses more, and another replica may become the leader.
 fn find_level(quarter: &[Vec<Sample>], quantity: &Quantity, rank: usize) -> f64 {
     let values = quarter.iter().map(|replicas| sort_values(replicas.iter().map(quantity.read))[rank]);
-    sort_values(values)[quarter.len() / 4]
+    let position = match quantity.level {
+        Quartile::Lower => quarter.len() / 4,
+        Quartile::Upper => quarter.len() * 3 / 4,
+    };
+    sort_values(values)[position]
 }
 
 fn sort_values(values: impl Iterator<Item = f64>) -> Vec<f64> {
@@ -147,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_leak_of_one_replica_is_found() {
-        let leaks: [(&str, Course); 8] = [
+        let leaks: [(&str, Course); 9] = [
             ("objects", |sample, minute| sample.objects = 38.0 * minute),
             ("allocated MiB without caches", |sample, minute| sample.allocated_mib = 0.25 * minute),
             ("allocated MiB without caches", |sample, minute| fill_part(sample, "cluster_indexes", minute)),
@@ -156,6 +174,10 @@ mod tests {
             ("descriptors", |sample, minute| sample.descriptors = minute),
             ("disk MiB", |sample, minute| sample.disk_mib = minute + 20.0 * (minute % 7.0)),
             ("idle CPU ms/s", |sample, minute| sample.idle_cpu_ms_per_second = 0.1 * minute),
+            ("idle CPU ms/s", |sample, minute| {
+                sample.idle_cpu_ms_per_second = 20.0;
+                sample.host_slowdown = Some(1.0 - 0.003 * minute);
+            }),
         ];
         for (quantity, leak) in leaks {
             let growing = find_growing(|sample, minute| leak(sample, if sample.replica == 2 { minute } else { 0.0 }));
@@ -165,11 +187,18 @@ mod tests {
 
     #[test]
     fn bounded_growth_is_no_leak() {
-        let courses: [(&str, Course); 5] = [
+        let courses: [(&str, Course); 7] = [
             ("growth for an hour", |sample, minute| sample.disk_mib = 5.0 * minute.min(65.0)),
             ("a sawtooth", |sample, minute| sample.disk_mib = 8.0 * (minute % 13.0)),
             ("a cache that fills slowly", |sample, minute| fill_part(sample, "definition_cache", 0.5 * minute)),
             ("a busy host at the end", |sample, minute| sample.idle_cpu_ms_per_second = (minute - 105.0).max(1.0)),
+            ("a host that gets slower", |sample, minute| {
+                sample.idle_cpu_ms_per_second = 20.0 + 0.1 * minute;
+                sample.host_slowdown = Some(1.0 + 0.005 * minute);
+            }),
+            ("pages that are reclaimed for a while", |sample, minute| {
+                sample.resident_mib = if (75.0..88.0).contains(&minute) { 60.0 } else { 220.0 };
+            }),
             ("another leader", |sample, minute| {
                 let leader = if minute < 90.0 { 1 } else { 2 };
                 sample.allocated_mib = if sample.replica == leader { 200.0 } else { 100.0 };

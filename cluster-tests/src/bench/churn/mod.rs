@@ -4,6 +4,7 @@
 //! compares the samples of the last two quarters.
 
 pub mod judge;
+mod reference;
 pub mod sample;
 pub mod workload;
 
@@ -11,12 +12,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::try_join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use self::reference::Reference;
 use self::sample::Sample;
 use self::workload::Workload;
 use crate::cluster::{Cluster, Plan, Shape};
 
+const SHAPE: Shape = Shape { replicas: 3, agents: 0 };
 /// How many of each kind of object exist at a time.
 const SIZE: usize = 20;
 const ROUNDS_PER_SAMPLE: u32 = 38;
@@ -29,16 +33,16 @@ const IDLE: Duration = Duration::from_secs(10);
 const RETENTION: [&str; 2] = ["--log-keep=32MiB", "--history-window=5m"];
 
 pub struct ChurnRun {
-    pub cluster: Cluster,
+    cluster: Cluster,
+    reference: Reference,
     workload: Workload,
 }
 
 impl ChurnRun {
     /// Starts three replicas in a new `directory`.
     pub async fn start(directory: &Path) -> Result<Self> {
-        let shape = Shape { replicas: 3, agents: 0 };
         let mut cluster =
-            Cluster::launch(Plan { shape, directory: Some(directory.to_owned()), ..Plan::default() }).await?;
+            Cluster::launch(Plan { shape: SHAPE, directory: Some(directory.to_owned()), ..Plan::default() }).await?;
         cluster.wait_for_features().await?;
 
         let ids = cluster.ids();
@@ -49,11 +53,14 @@ impl ChurnRun {
         cluster.recover(&ids).await?;
 
         let workload = Workload::start(cluster.tenants(&ids)?, SIZE).await?;
-        Ok(Self { cluster, workload })
+        let reference = Reference::start().await?;
+        Ok(Self { cluster, reference, workload })
     }
 
     /// Churns, pauses, and returns a sample of each replica. This takes a minute, or longer on a busy host.
     pub async fn churn_and_sample(&mut self) -> Result<Vec<Sample>> {
+        self.reference.restart().await?;
+
         let mut ticks = interval(ROUND_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for _ in 0..ROUNDS_PER_SAMPLE {
@@ -63,6 +70,16 @@ impl ChurnRun {
 
         sleep(SETTLING).await;
         let sampling = self.cluster.ids().into_iter().map(|id| Sample::take(&self.cluster, id, IDLE));
-        futures::future::try_join_all(sampling).await
+        let (mut samples, slowdown) = tokio::try_join!(try_join_all(sampling), self.reference.measure_slowdown())?;
+        for sample in &mut samples {
+            sample.host_slowdown = Some(slowdown);
+        }
+        Ok(samples)
+    }
+
+    /// Deletes the data, which is kept otherwise.
+    pub fn passed(self) {
+        self.cluster.passed();
+        self.reference.cluster.passed();
     }
 }

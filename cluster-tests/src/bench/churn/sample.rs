@@ -25,6 +25,8 @@ pub struct Sample {
     /// The data directory without scheduled backups, whose number grows for days.
     pub disk_mib: f64,
     pub idle_cpu_ms_per_second: f64,
+    /// How many times as much CPU time idling costs on this host as at the first sample, if that was measured.
+    pub host_slowdown: Option<f64>,
     /// Stored objects other than Events, which are kept for an hour.
     pub objects: f64,
 }
@@ -52,6 +54,7 @@ impl Sample {
             descriptors: read_value("process_open_fds")?,
             disk_mib: disk_bytes as f64 / MIB,
             idle_cpu_ms_per_second,
+            host_slowdown: None,
             objects: objects.into_values().sum(),
         })
     }
@@ -62,6 +65,9 @@ impl fmt::Display for Sample {
         let Self { replica, resident_mib, allocated_mib, descriptors, disk_mib, objects, .. } = self;
         write!(f, "replica {replica}: {objects} objects, {descriptors} descriptors, disk {disk_mib:.0} MiB, ")?;
         write!(f, "idle CPU {:.1} ms/s, ", self.idle_cpu_ms_per_second)?;
+        if let Some(slowdown) = self.host_slowdown {
+            write!(f, "host slowdown {slowdown:.2}, ")?;
+        }
         write!(f, "resident {resident_mib:.0} MiB, allocated {allocated_mib:.1} MiB:")?;
         self.parts_mib.iter().try_for_each(|(part, mib)| write!(f, " {part}={mib:.1}"))
     }
@@ -88,7 +94,7 @@ fn measure_disk(data_dir: &Path) -> Result<u64> {
 }
 
 /// Returns milliseconds of CPU time per second. It adds up the threads, because the time of a process has steps of 10 ms.
-async fn measure_cpu(pid: u32, duration: Duration) -> Result<f64> {
+pub(super) async fn measure_cpu(pid: u32, duration: Duration) -> Result<f64> {
     let began = Instant::now();
     let before = read_thread_times(pid)?;
     tokio::time::sleep(duration).await;
