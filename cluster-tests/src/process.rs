@@ -42,7 +42,6 @@ pub struct Process {
     pub environment: BTreeMap<String, OsString>,
     /// Gets standard output and standard error.
     pub log: PathBuf,
-    ignores_host: bool,
     state: ProcessState,
     pid: u32,
     /// `None` while it is absent or adopted.
@@ -90,22 +89,7 @@ impl Process {
     /// One that does not run yet.
     #[must_use]
     pub fn new(program: PathBuf, arguments: Vec<String>, log: PathBuf) -> Self {
-        Self {
-            program,
-            arguments,
-            environment: BTreeMap::new(),
-            log,
-            ignores_host: false,
-            state: ProcessState::Absent,
-            pid: 0,
-            child: None,
-        }
-    }
-
-    /// See [`ignore_host_settings`].
-    pub(crate) fn ignoring_host(mut self) -> Self {
-        self.ignores_host = true;
-        self
+        Self { program, arguments, environment: BTreeMap::new(), log, state: ProcessState::Absent, pid: 0, child: None }
     }
 
     /// Returns its pid.
@@ -113,9 +97,7 @@ impl Process {
         ensure!(self.state == ProcessState::Absent, "the process of {} runs already", self.log.display());
         let output = OpenOptions::new().append(true).create(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
-        if self.ignores_host {
-            ignore_host_settings(&mut command);
-        }
+        ignore_host_settings(&mut command);
         command.args(&self.arguments).envs(&self.environment).env(STOP_WITH_STDIN, "1");
         command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("{} cannot be started", self.program.display()))?;

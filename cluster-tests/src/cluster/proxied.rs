@@ -148,7 +148,7 @@ impl Cluster {
             arguments.extend(self.manifest.replicas.iter().map(|replica| format!("--server={}", replica.api)));
             arguments.extend([format!("--join-token-file={token_file}"), format!("--ca={}", self.manifest.ca)]);
             arguments.extend([format!("--name=node-{number}"), format!("--data-dir={}", data.display())]);
-            let mut agent = Process::new(self.first_program(), arguments, data.with_extension("log")).ignoring_host();
+            let mut agent = Process::new(self.first_program(), arguments, data.with_extension("log"));
             agent.start()?;
             self.supervisors.push(agent);
         }
@@ -173,7 +173,7 @@ impl Cluster {
         ];
         arguments.extend(self.plan.arguments.iter().cloned().chain(flags));
         let log = self.directory.join(format!("replica-{id}.log"));
-        self.replicas.insert(id, Process::new(self.first_program(), arguments, log).ignoring_host());
+        self.replicas.insert(id, Process::new(self.first_program(), arguments, log));
         self.manifest.replicas.push(Replica { id, api: format!("https://{api}"), http: String::new(), data_dir });
         self.proxies().plan.shim.clone().map_or(Ok(()), |library| self.attach_shim(id, &library))
     }
