@@ -185,7 +185,8 @@ impl ContainerSupervisor {
         run: Box<dyn ContainerRun>,
         config: OnceLock<ContainerConfig>,
     ) -> Arc<RunningContainer> {
-        let (state, container) = (self.state.clone(), self.container.clone());
+        let state = self.state.clone();
+        let container = self.container.clone();
         let running = Arc::new(RunningContainer { state, slot: self.slot, container, run, config });
         self.state.set_running(&self.container.name, Arc::downgrade(&running));
         running
@@ -256,7 +257,8 @@ impl ContainerSupervisor {
         self.report(EventType::Normal, "Killing", &event);
         let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
         let stop = (*self.stop.borrow()).unwrap_or_else(own);
-        let (pod, reason) = (self.state.pod(), self.explain_stop(&cause, stop));
+        let pod = self.state.pod();
+        let reason = self.explain_stop(&cause, stop);
         info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
         let was_ready = self.state.container(self.slot).ready && !matches!(self.slot, Slot::Ephemeral(_));
         // Services send a deleted Pod their traffic for as long as it is ready, if they have no other.
@@ -341,15 +343,16 @@ impl ContainerSupervisor {
         let earliest = Instant::now() + TERM_TO_KILL_MIN;
         loop {
             tokio::select! {
-                exit = running.run.wait() => return exit,
-                () = sleep_until(deadline.max(earliest)) => {
-                    let (pod, container) = (self.state.pod(), &self.container.name);
-                    info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
-                    running.run.signal(Signal::Kill);
-                    return running.run.wait().await;
-                }
-                () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
-            }
+                            exit = running.run.wait() => return exit,
+                            () = sleep_until(deadline.max(earliest)) => {
+                                let pod = self.state.pod();
+            let container = &self.container.name;
+                                info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
+                                running.run.signal(Signal::Kill);
+                                return running.run.wait().await;
+                            }
+                            () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
+                        }
         }
     }
 
@@ -408,7 +411,8 @@ impl ContainerSupervisor {
     /// Waits for the delay, or for another image. Returns whether there is a stop request.
     async fn wait_to_restart(&self, delay: Duration) -> bool {
         if !delay.is_zero() {
-            let (name, pod) = (&self.container.name, self.state.pod());
+            let name = &self.container.name;
+            let pod = self.state.pod();
             let pod = format!("{}_{}({})", pod.name, pod.namespace, pod.uid);
             let event = format!("Back-off restarting failed container {name} in pod {pod}");
             self.report(EventType::Warning, "BackOff", &event);
