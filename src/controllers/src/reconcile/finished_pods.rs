@@ -17,6 +17,8 @@ pub(crate) const KEPT_MAX: usize = 12_500;
 pub(crate) const KEPT_MIN: usize = 10;
 /// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.
 const CHECK_EVERY_SECS: u64 = 20;
+/// An end that is further in the future comes from a wrong clock, and would let its Pod outlast all later ones.
+const CLOCK_SKEW_SECS: u64 = 5;
 
 /// The key under which this work is queued. No Pod has it, since it has no namespace.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
@@ -24,9 +26,10 @@ pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
 }
 
 /// Returns the time by which a Pod is ordered for deletion, or `None` if it goes first.
-fn rank_pod(pod: &Object) -> Option<Timestamp> {
+fn rank_pod(pod: &Object, now: Timestamp) -> Option<Timestamp> {
     let facts = pod.pod()?;
-    let ended = backoff::ended_at(pod);
+    let reported = backoff::ended_at(pod);
+    let ended = if reported > now.plus_secs(CLOCK_SKEW_SECS) { pod.created } else { reported };
 
     // The back-off of a Job follows from its failed Pods. Without them it would use up its retries at once.
     if facts.phase == Phase::Failed && pod.controller().is_some_and(|owner| owner.kind == "Job") {
@@ -49,7 +52,7 @@ pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<P
     // A Workload would run a deleted Pod again.
     let pods = view.cluster.resource("", "pods", "");
     let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
-    finished.sort_by_cached_key(|pod| (rank_pod(pod), pod.revision));
+    finished.sort_by_cached_key(|pod| (rank_pod(pod, context.now), pod.revision));
     finished.truncate(finished.len().saturating_sub(kept_max));
 
     for pod in finished {
