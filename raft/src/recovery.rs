@@ -80,9 +80,12 @@ pub struct Findings {
     pub members: BTreeMap<u64, String>,
     /// The voters among them.
     pub voters: BTreeSet<u64>,
-    /// It would not vote after a start, because its log is lost or contradicts that of the others.
+    /// It has lost its log, and would not vote after a start.
     #[serde(default)]
-    pub abstains: bool,
+    pub has_lost_log: bool,
+    /// Its history contradicts that of other replicas, and it would not vote after a start.
+    #[serde(default)]
+    pub has_conflict: bool,
 }
 
 /// Reads the Raft state in a replica's data. Changes nothing.
@@ -122,7 +125,8 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         revision: machine.horizon().revision.get(),
         members: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
         voters: membership.voter_ids().collect(),
-        abstains: conflict.is_some() || home.log.loss() == Some(Loss::Unknown),
+        has_lost_log: home.log.loss() == Some(Loss::Unknown),
+        has_conflict: conflict.is_some(),
     })
 }
 

@@ -150,8 +150,22 @@ fn plan(found: &[Findings]) -> anyhow::Result<Plan> {
         ))
         .into());
     }
+    if best.voters.is_empty() {
+        return Err(Failure::Refused("none of these replicas has any data to continue with".into()))
+            .hint("collect from another replica, or restore a backup");
+    }
+
     let current = || found.iter().filter(|one| one.epoch == best.epoch);
-    let can_vote = |id: &u64| current().any(|one| one.replica == *id && !one.abstains);
+    let contradicts = |one: &&Findings| one.has_conflict != best.has_conflict || one.committed_index > best.last_index;
+    if let Some(other) = current().find(contradicts) {
+        return Err(Failure::Refused(format!(
+            "replicas {} and {} have different histories, and a recovery keeps only one",
+            best.replica, other.replica
+        )))
+        .hint("give only the report of the one to keep; see 'A data directory was reverted' in the manual");
+    }
+
+    let can_vote = |id: &u64| current().any(|one| one.replica == *id && !one.has_lost_log && !one.has_conflict);
     let mut missing: Vec<u64> = best.voters.iter().copied().filter(|id| !can_vote(id)).collect();
     if missing.len() * 2 < best.voters.len() {
         return Err(Failure::Refused(format!(
@@ -305,24 +319,42 @@ mod tests {
             revision: 0,
             members: (1..=5).map(|id| (id, format!("cp-{id}:7443"))).collect(),
             voters: (1..=5).collect(),
-            abstains: false,
+            has_lost_log: false,
+            has_conflict: false,
         }
     }
 
     #[test]
     fn a_survivor_that_would_not_vote_makes_no_majority() {
-        let reverted = Findings { abstains: true, ..survivor(3, (1, 1), 1) };
+        let reverted = Findings { has_lost_log: true, ..survivor(3, (1, 1), 1) };
         let chosen = plan(&[survivor(1, (1, 9), 9), survivor(2, (1, 5), 5), reverted]).expect("a plan");
         assert_eq!(chosen.replica, 1);
         assert_eq!(chosen.missing, [3, 4, 5]);
     }
 
+    #[test]
+    fn the_operator_chooses_between_two_histories() {
+        let in_conflict = Findings { has_conflict: true, ..survivor(1, (6, 90), 90) };
+        let without_committed_entries = survivor(1, (6, 20), 20);
+        for reverted in [in_conflict, without_committed_entries] {
+            let refusal = plan(&[reverted.clone(), survivor(2, (5, 50), 50)]).expect_err("two histories");
+            assert!(format!("{refusal:#}").contains("different histories"), "{refusal:#}");
+            assert_eq!(plan(&[reverted]).expect("a plan").replica, 1);
+        }
+    }
+
+    #[test]
+    fn a_survivor_without_data_gives_no_plan() {
+        let empty = Findings { voters: [].into(), ..survivor(1, (0, 0), 0) };
+        assert!(plan(&[empty]).is_err());
+    }
+
     /// A longer log from an older term is less complete. With a majority of survivors there is no plan.
     #[test]
     fn the_most_complete_log_is_chosen() {
-        let chosen = plan(&[survivor(4, (3, 90), 80), survivor(2, (4, 70), 60)]).expect("a plan");
+        let chosen = plan(&[survivor(4, (3, 90), 69), survivor(2, (4, 70), 60)]).expect("a plan");
         assert_eq!((chosen.replica, chosen.missing.as_slice()), (2, &[1, 3, 5][..]));
-        assert_eq!(chosen.kept_uncommitted, 0, "the other survivor knows that all of it is committed");
+        assert_eq!(chosen.kept_uncommitted, 1, "the other survivor knows that the rest is committed");
         let majority = [survivor(1, (1, 1), 1), survivor(2, (1, 1), 1), survivor(3, (1, 1), 1)];
         assert!(plan(&majority).is_err());
     }
