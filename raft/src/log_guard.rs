@@ -14,6 +14,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
+use quilt_state::Store;
 use quilt_storage::LogEngine;
 
 use crate::applied::Applied;
@@ -34,6 +35,7 @@ pub(crate) struct LogGuard {
     pub(crate) lease: Arc<Lease>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) log: Arc<dyn LogEngine>,
+    pub(crate) store: Arc<dyn Store>,
     pub(crate) snapshots: Arc<dyn SnapshotHome>,
     pub(crate) is_reverted: AtomicBool,
 }
@@ -137,6 +139,7 @@ impl LogGuard {
         }
 
         self.lease.abstain();
+        self.flush_state();
         self.log.mark_reverted(&format!(
             "this replica has acknowledged entry {index} to replica {peer} and has forgotten that: its data directory was \
              reverted, or its disk has lost synced writes"
@@ -184,6 +187,14 @@ impl LogGuard {
             if let Err(error) = self.snapshots.save_conflict(&conflict) {
                 tracing::error!(%error, "cannot record the conflict on disk");
             }
+            self.flush_state();
+        }
+    }
+
+    /// Makes the applied writes durable without the log, which a later start may set aside. They may be the only copy.
+    fn flush_state(&self) {
+        if let Err(error) = self.store.flush() {
+            tracing::error!(%error, "cannot flush the state");
         }
     }
 }

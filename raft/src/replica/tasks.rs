@@ -272,6 +272,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         lease: Arc::clone(&inner.lease),
         applied: Arc::clone(&inner.applied),
         log: Arc::clone(&inner.log),
+        store: Arc::clone(&inner.store),
         snapshots: Arc::clone(&inner.snapshots),
         is_reverted: false.into(),
     });

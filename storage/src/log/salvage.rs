@@ -29,6 +29,9 @@ const NEW: &str = "log.new";
 /// Directory that keeps the last damaged log for investigation.
 const SET_ASIDE: &str = "damaged-log";
 
+/// A file in a log that has replaced a reverted one.
+const AFTER_REVERT: &str = "AFTER_REVERT";
+
 /// Bytes copied as one batch.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -52,7 +55,7 @@ pub(crate) fn finish(home: &Path) -> io::Result<()> {
 
 /// Whether the log that was last set aside was a reverted one.
 pub(crate) fn was_reverted(home: &Path) -> bool {
-    home.join(SET_ASIDE).join(REVERTED).exists()
+    log_of(home).join(AFTER_REVERT).exists()
 }
 
 /// The intact part of a damaged log.
@@ -86,6 +89,10 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
     files::create_dir(&new).map_err(failed)?;
     build(&new, memory, &salvaged, db.as_ref())?;
     drop(db);
+    if log.join(REVERTED).exists() {
+        files::replace(&new.join(AFTER_REVERT), reason.as_bytes()).map_err(failed)?;
+    }
+
     files::remove_dir(&aside).map_err(failed)?;
     std::fs::rename(&log, &aside).map_err(failed)?;
     files::sync_dir(home).map_err(failed)?;
