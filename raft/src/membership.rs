@@ -32,12 +32,14 @@ use crate::status::{alive, has_answered_since, last_contact_ms, matched_index};
 use crate::transport::Peers;
 use crate::types::{Metrics, Node, TypeConfig};
 
-const LEFT_BEHIND: &str = "it does not keep up with the log and does not serve";
+const LEFT_BEHIND: &str = "it does not keep up with the log";
 
 /// How long after a change of leader a half-finished change of the previous one is completed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How long a change waits for the voters that it relies on to receive what is committed. They go on with that after a refusal.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
@@ -172,7 +174,17 @@ impl Membership {
             }
             return Ok(Changed::Done(id));
         }
+
         refuse_if_unsafe(&metrics, &self.peers, &voters, id)?;
+        let mut left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
+        let majority = left.len() / 2 + 1;
+        left.retain(|voter| alive(&metrics, &self.peers, *voter));
+        if let Some(voter) = self.find_lagging_voter(&left, majority).await {
+            return Err(AdminError::Refused(format!(
+                "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; repair or remove it first"
+            )));
+        }
+
         if id == self.id {
             // The next leader completes the change: a leader that removes itself would leave the others to an election.
             self.hand_over(&metrics, None, FullDisk::Accepted).await?;
@@ -184,6 +196,25 @@ impl Membership {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), then).await?;
         }
         Ok(Changed::Done(id))
+    }
+
+    /// Waits until `needed` of these voters have stored what is committed now. If that fails, returns one that has not.
+    /// Answers to heartbeats do not show this: they also get through a link that drops large packets.
+    async fn find_lagging_voter(&self, voters: &[u64], needed: usize) -> Option<u64> {
+        let committed = self.metrics().cluster_committed.map(|id| id.index);
+        let find_lagging = |metrics: &Metrics| {
+            // A replica that no longer leads cannot tell, and cannot make the change either.
+            metrics.replication.as_ref()?;
+            let mut lagging = voters.iter().filter(|id| **id != self.id && matched_index(metrics, **id) < committed);
+            lagging.nth(voters.len().saturating_sub(needed)).copied()
+        };
+
+        let is_decided = |metrics: &Metrics| {
+            let may_catch_up = voters.iter().filter(|id| !is_left_behind(metrics, &self.peers, **id));
+            find_lagging(metrics).is_none() || may_catch_up.count() < needed
+        };
+        let waited = self.raft.wait(Some(CATCH_UP_WITHIN)).metrics(is_decided, "the voters have caught up").await;
+        find_lagging(&waited.unwrap_or_else(|_| self.metrics()))
     }
 
     /// Transfers leadership to a voter, or to the best one when none is named.
@@ -231,13 +262,11 @@ impl Membership {
                 )));
             }
             Some(to) if !alive(metrics, &self.peers, to) => return Err(does_not_answer(to)),
-            Some(to) if is_left_behind(metrics, &self.peers, to) => {
-                return Err(AdminError::Refused(format!("replica {to} cannot take over leadership: {LEFT_BEHIND}")));
-            }
             Some(to) => to,
             None => {
                 let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
-                let best = others.max_by_key(|id| {
+                let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
+                let best = able.max_by_key(|id| {
                     let report = self.peers.fresh_report(*id);
                     let flaws = report.map(|report| {
                         (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow)
@@ -251,6 +280,10 @@ impl Membership {
             let alarm = self.room(to).alarm(ReplicaId(to), true).unwrap_or_default();
             return Err(AdminError::FullDisk { alarm });
         }
+        if self.find_lagging_voter(&[to], 1).await.is_some() {
+            return Err(AdminError::Refused(format!("replica {to} cannot take over leadership: {LEFT_BEHIND}")));
+        }
+
         self.transfer_to(to).await?;
         Ok(to)
     }
@@ -383,7 +416,7 @@ fn current_voters(metrics: &Metrics) -> BTreeSet<u64> {
     metrics.membership_config.get_joint_config().last().cloned().unwrap_or_default()
 }
 
-/// Refuses to remove `id` when the remaining voters that answer and keep up are no majority.
+/// Refuses to remove `id` when the remaining voters that answer are no majority.
 fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id: u64) -> Result<(), AdminError> {
     let left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
     if left.is_empty() {
@@ -392,11 +425,7 @@ fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id
     let silent: Vec<u64> = left.iter().copied().filter(|voter| !alive(metrics, peers, *voter)).collect();
     let (needed, reachable) = (left.len() / 2 + 1, left.len() - silent.len());
     if reachable >= needed {
-        let mut behind = left.iter().filter(|voter| !silent.contains(voter) && is_left_behind(metrics, peers, **voter));
-        let Some(voter) = behind.nth(reachable - needed) else { return Ok(()) };
-        return Err(AdminError::Refused(format!(
-            "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; repair or remove it first"
-        )));
+        return Ok(());
     }
 
     let silent =
