@@ -10,6 +10,18 @@ setUp(['--agents=0']);
 /** @returns {Promise<any[]>} */
 const listMembers = async () => (await plane.get('/api/admin/status?from=leader')).members;
 
+test('a voter that answers but does not serve is not relied on', async () => {
+  const status = await plane.get('/api/admin/status?from=leader');
+  const unready = (status.leader % 3) + 1;
+  const json = { ...status, unready_voters: [unready] };
+  const tab = await openConsole('replicas');
+  await tab.page.route('**/api/admin/status?*', (route) => route.fulfill({ json }));
+
+  await tab.row('Replicas', new RegExp(`^\\s*${unready}\\s*Follower\\s*Not ready`)).waitFor();
+  await tab.press(`Remove replica ${status.leader}`);
+  await tab.see('Without it, the voters that serve would be no majority.', tab.dialog);
+});
+
 test('the leadership is transferred', async () => {
   const tab = await openConsole('replicas');
   tab.expectFailures(...OUTAGE);

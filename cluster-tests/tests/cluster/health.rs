@@ -211,13 +211,17 @@ async fn no_command_relies_on_a_voter_that_only_answers_heartbeats() -> Result<(
 
     let large = json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(100_000)}});
     cluster.admin(leader)?.post(CONFIG_MAPS, &large).await?.expect(201)?;
-    cluster.wait_for_status(leader, "a voter is behind", |status| status["unready_voters"] == json!([behind])).await?;
 
+    // The first command comes before the voter has noticed that it is behind.
     let cli = cli(&cluster, &[leader]);
     for command in [format!("demote {good}"), format!("remove {good}"), format!("transfer-leadership {behind}")] {
         let refusal = cli.run(&format!("operator raft {command} --yes")).await.err().context("it was accepted")?;
         ensure!(format!("{refusal:#}").contains("does not keep up with the log"), "{command}: {refusal:#}");
     }
+
+    cluster.wait_for_status(leader, "a voter is behind", |status| status["unready_voters"] == json!([behind])).await?;
+    let preview = cli.fails(&format!("operator raft remove {good} --dry-run"), 5).await?;
+    ensure!(preview.contains(&format!("alarm: degraded: replica {behind}")), "{preview}");
 
     cli.run(&format!("operator raft remove {behind} --yes")).await?;
     cluster.passed();
@@ -232,6 +236,10 @@ async fn a_reverted_replica_saves_its_state_and_refuses_connections_until_its_re
     cluster.kill_all(&[2, 3]).await?;
     let data = cluster.replica(1)?.data_dir.clone();
     std::fs::write(data.join("log/REVERTED"), "by a test")?;
+
+    // An offline command sets the log aside, and the operator deletes it.
+    cluster.operator(&["recover", "collect", "--data-dir", &data.to_string_lossy()]).await?;
+    std::fs::remove_dir_all(data.join("damaged-log"))?;
 
     cluster.restart(1)?;
     cluster.process(1)?.wait_for_output("fetching the state of a peer").await?;

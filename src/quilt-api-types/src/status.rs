@@ -25,6 +25,10 @@ pub struct Status {
     pub revision: u64,
     pub cluster_time_ms: u64,
     pub failures_tolerated: u64,
+    /// The voters that do not answer.
+    pub silent_voters: Vec<u64>,
+    /// The voters that answer, but do not serve.
+    pub unready_voters: Vec<u64>,
     pub removed: bool,
     pub members: Vec<Member>,
     pub history: Option<Verbatim<History>>,

@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// Prints the effect of taking a vote away, asks for confirmation, and does it.
+    /// Prints the alarms and the effect of taking a vote away, asks for confirmation, and does it.
     fn confirm_and(
         &self,
         id: u64,
@@ -158,8 +158,17 @@ impl Raft {
         verb: &str,
         act: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        output::note(&effect(&*self.connection.status()?, id, verb));
+        let status = self.connection.status()?;
+        for alarm in &status.alarms {
+            output::note(&format!("alarm: {alarm}"));
+        }
+        output::note(&effect(&status, id, verb));
+
         if consent.dry_run {
+            if count_tolerated_failures(&status, Some(id)).is_none() {
+                let reason = format!("without replica {id}, the voters that serve would be no majority");
+                return Err(hinted(Failure::Refused(reason), "see the other voters with quiltd status"));
+            }
             return Ok(());
         }
         if !consent.yes {
@@ -175,11 +184,11 @@ impl Raft {
 /// What taking a vote away does to the quorum.
 fn effect(status: &Status, id: u64, verb: &str) -> String {
     let voters = status.members.iter().filter(|replica| replica.voter).count();
-    let tolerated = |voters: usize| voters.saturating_sub(1) / 2;
     match status.members.iter().find(|replica| replica.id == id) {
         Some(replica) if replica.voter => {
             let left = voters.saturating_sub(1);
-            let (before, after) = (tolerated(voters), tolerated(left));
+            let before = count_tolerated_failures(status, None).unwrap_or(0);
+            let after = count_tolerated_failures(status, Some(id)).unwrap_or(0);
             let leads =
                 if status.leader == Some(id) { "; it is the leader, and transfers leadership first" } else { "" };
             format!("{verb} replica {id}: voters {voters} -> {left}, failures tolerated {before} -> {after}{leads}")
@@ -187,6 +196,16 @@ fn effect(status: &Status, id: u64, verb: &str) -> String {
         Some(_) => format!("{verb} replica {id}: it is a learner, voters stay {voters}"),
         None => format!("{verb} replica {id}: it is not a member, voters stay {voters}"),
     }
+}
+
+/// Counts the voters that serve and that a majority does not need, once `leaving` has lost its vote.
+/// Returns `None` if those that serve are no majority.
+fn count_tolerated_failures(status: &Status, leaving: Option<u64>) -> Option<usize> {
+    let voters = status.members.iter().filter(|member| member.voter && Some(member.id) != leaving);
+    let majority = voters.clone().count() / 2 + 1;
+
+    let serves = |id| !status.silent_voters.contains(&id) && !status.unready_voters.contains(&id);
+    voters.filter(|voter| serves(voter.id)).count().checked_sub(majority)
 }
 
 #[cfg(test)]
@@ -206,5 +225,15 @@ mod tests {
         assert!(effect(&status, 1, "demote").ends_with("transfers leadership first"));
         assert_eq!(effect(&status, 4, "remove"), "remove replica 4: it is a learner, voters stay 3");
         assert_eq!(effect(&status, 9, "remove"), "remove replica 9: it is not a member, voters stay 3");
+    }
+
+    #[test]
+    fn only_voters_that_serve_tolerate_a_failure() {
+        let members = [1, 2, 3, 4].map(|id| json!({"id": id, "voter": true}));
+        for list in ["silent_voters", "unready_voters"] {
+            let status = typed(json!({"members": members, list: [4]}));
+            assert_eq!(effect(&status, 3, "remove"), "remove replica 3: voters 4 -> 3, failures tolerated 0 -> 0");
+            assert_eq!(effect(&status, 4, "remove"), "remove replica 4: voters 4 -> 3, failures tolerated 0 -> 1");
+        }
     }
 }

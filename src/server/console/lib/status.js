@@ -17,7 +17,8 @@ import { use } from './view.js';
  * @typedef {{id: number, address: string, voter: boolean, lag_entries?: number, last_contact_ms?: number,
  *   log_sync_us?: number, disk_is_slow?: boolean, about?: About}} Member
  * @typedef {{id: number, summary: string, alarms: string[], leader?: number, term: number, revision: number,
- *   cluster_time_ms: number, failures_tolerated: number, members: Member[], silent_voters?: number[]}} Status
+ *   cluster_time_ms: number, failures_tolerated: number, members: Member[], silent_voters?: number[],
+ *   unready_voters?: number[]}} Status
  * @typedef {{at: number, requests?: number, latency?: number, lag?: number}} Sample
  */
 
@@ -74,6 +75,9 @@ export function answers(status, id) {
   return id === status.id || (!isLed(status) && !status.silent_voters?.includes(id));
 }
 
+/** A replica may answer heartbeats, and still serve no client. @param {Status} status @param {number} id */
+export const serves = (status, id) => answers(status, id) && !status.unready_voters?.includes(id);
+
 /** @param {Status} status @param {Member} member */
 export function roleOf(status, member) {
   if (!member.voter) return 'learner';
@@ -84,7 +88,9 @@ export function roleOf(status, member) {
 /** @param {Status} status @param {Member} member @returns {[import('./parts.js').Tone, string]} */
 export function healthOf(status, member) {
   if (!answers(status, member.id)) return ['bad', 'No answer'];
-  if (!isLed(status) || member.about?.restart?.is_ready === false) return ['warn', 'Not ready'];
+
+  const isReady = isLed(status) && serves(status, member.id) && member.about?.restart?.is_ready !== false;
+  if (!isReady) return ['warn', 'Not ready'];
   return member.disk_is_slow ? ['warn', 'Slow disk'] : ['ok', 'Ready'];
 }
 

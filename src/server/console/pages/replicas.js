@@ -7,7 +7,7 @@ import { capitalize, count, duration, plural } from '../lib/format.js';
 import { icon } from '../lib/icons.js';
 import { badge, button, card, facts, iconButton, loaded, meter, notice, pageHeader, time } from '../lib/parts.js';
 import { isAdmin } from '../lib/session.js';
-import { answers, healthOf, isLed, readStatus, roleOf, useStatus } from '../lib/status.js';
+import { healthOf, isLed, readStatus, roleOf, serves, useStatus } from '../lib/status.js';
 import { table } from '../lib/table.js';
 import { html, nothing } from '../lib/view.js';
 import { openRestart, restartProgress } from './restart.js';
@@ -45,7 +45,7 @@ export function replicaColumns(status) {
 function members(status) {
   /** @param {Member} member */
   const actions = ({ id, voter }) => {
-    const canLead = isLed(status) && voter && id !== status.leader && answers(status, id);
+    const canLead = isLed(status) && voter && id !== status.leader && serves(status, id);
     return [
       iconButton('leader', `Make replica ${id} the leader`, () => openTransfer(id), !canLead),
       iconButton('trash', `Remove replica ${id}`, () => openRemoval(id), !isLed(status)),
@@ -115,12 +115,12 @@ function openRemoval(id) {
       const status = await readStatus(signal);
       const voters = status.members.filter(({ voter }) => voter);
       const left = voters.filter((member) => member.id !== id);
-      const spare = left.filter((member) => answers(status, member.id)).length - Math.floor(left.length / 2) - 1;
-      const home = homes.find((page) => answers(status, page.id));
+      const spare = left.filter((member) => serves(status, member.id)).length - Math.floor(left.length / 2) - 1;
+      const home = homes.find((page) => serves(status, page.id));
       return { home, voters: `${voters.length} → ${left.length}`, tolerated: status.failures_tolerated, spare };
     },
     show: ({ voters, tolerated, spare }) => {
-      if (spare < 0) return notice('bad', 'Without it, the voters that answer would be no majority.');
+      if (spare < 0) return notice('bad', 'Without it, the voters that serve would be no majority.');
       return html`${facts([
         ['Voters', voters],
         ['Failures tolerated', `${tolerated} → ${spare}`],
