@@ -44,6 +44,9 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 const TIMES_SLOWER: u32 = 3;
+/// Within this time the voters have dialled a learner that runs, and have reported it.
+const LINKS_WITHIN: Duration = Duration::from_secs(5);
+const LINKS_POLL: Duration = Duration::from_millis(250);
 
 /// Outcome of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +121,18 @@ impl Membership {
     pub(crate) async fn promote(&self, id: u64, timeout: Duration) -> Result<Changed, AdminError> {
         self.must_know(id)?;
         self.levels.admit_member(id)?;
+        let asked = TypeConfig::now();
         self.caught_up(id, timeout).await?;
-        self.refuse_if_unfit(id).await?;
+
+        // The voters' reports about a learner that has just started are from the time when it was down.
+        let links_due = (asked + timeout).min(TypeConfig::now() + LINKS_WITHIN);
+        while let Err(refusal) = self.refuse_if_unfit(id).await {
+            if self.describe_broken_link(id).is_none() || TypeConfig::now() >= links_due {
+                return Err(refusal);
+            }
+            TypeConfig::sleep(LINKS_POLL).await;
+        }
+
         let _turn = self.turn.lock().await;
         self.must_know(id)?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), FormerVoter::Stays).await?;
@@ -134,20 +147,28 @@ impl Membership {
         }
         let silent = || AdminError::Timeout(format!("replica {id} does not answer the leader"));
         let report = self.peers.ask_report(id).await.ok_or_else(silent)?;
-        let reach = Reach::of(&self.metrics(), &self.peers);
-        let with_voter =
-            |(from, to): &(u64, u64)| *from == id && voters.contains(to) || *to == id && voters.contains(from);
         let slow = SLOW_SYNC.max(self.disk.sync().unwrap_or_default() * TIMES_SLOWER);
         let why = if report.room > Some(Room::Enough) {
             "its disk has less room than the reserve, so that new objects would be refused: make room on it".to_owned()
         } else if let Some(sync) = report.sync.filter(|sync| *sync >= slow) {
             format!("a sync of its log takes {} ms, which writes would have to wait for: check its disk", millis(sync))
-        } else if let Some(link) = reach.broken_links().find(with_voter) {
-            reach.describe(link)
+        } else if let Some(link) = self.describe_broken_link(id) {
+            link
         } else {
             return Ok(());
         };
         Err(AdminError::Refused(format!("replica {id} cannot become a voter: {why}")))
+    }
+
+    /// Describes a link between a learner and a voter that one of them cannot open.
+    fn describe_broken_link(&self, id: u64) -> Option<String> {
+        let metrics = self.metrics();
+        let voters = current_voters(&metrics);
+        let reach = Reach::of(&metrics, &self.peers);
+
+        let with_voter =
+            |(from, to): &(u64, u64)| *from == id && voters.contains(to) || *to == id && voters.contains(from);
+        reach.broken_links().find(with_voter).map(|link| reach.describe(link))
     }
 
     /// Demotes a voter to learner.
