@@ -343,16 +343,16 @@ impl ContainerSupervisor {
         let earliest = Instant::now() + TERM_TO_KILL_MIN;
         loop {
             tokio::select! {
-                            exit = running.run.wait() => return exit,
-                            () = sleep_until(deadline.max(earliest)) => {
-                                let pod = self.state.pod();
-            let container = &self.container.name;
-                                info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
-                                running.run.signal(Signal::Kill);
-                                return running.run.wait().await;
-                            }
-                            () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
-                        }
+                exit = running.run.wait() => return exit,
+                () = sleep_until(deadline.max(earliest)) => {
+                    let pod = self.state.pod();
+                    let container = &self.container.name;
+                    info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
+                    running.run.signal(Signal::Kill);
+                    return running.run.wait().await;
+                }
+                () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
+            }
         }
     }
 
