@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use quilt_api_types::agents::PlacementReport;
+use quilt_api_types::workloads::PlacementState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
@@ -13,7 +14,7 @@ use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
 use crate::session::{Session, SessionError};
 use crate::supervisor::changed;
-use crate::supervisor::observation::{Observation, Progress};
+use crate::supervisor::observation::{ContainerRecord, Observation, Progress};
 use crate::supervisor::status::{self, Report, Reported};
 use crate::{clock, pod};
 
@@ -108,6 +109,13 @@ fn build(assignment: &Assignment, seen: &Observation, node: IpAddr, reported: &R
     let mut report = status::report(&assignment.pod, seen, node, reported, &now);
     if let Some(refusal) = &assignment.pending_resize {
         status::add_pending_resize(&mut report, &assignment.pod, refusal, reported, &now);
+    }
+
+    // One container that has exited makes the placement fail, and such a report is held back until the others have stopped.
+    // The Pod would then stay ready for its whole grace period.
+    let still_runs = report.pod_status["phase"] == "Running" && seen.records().any(ContainerRecord::is_running);
+    if assignment.terminating && report.has_ended() && still_runs {
+        report.state = PlacementState::Running;
     }
     report
 }

@@ -435,7 +435,7 @@ pub struct PlacementReport {
     pub container_id: Option<String>,
     /// An empty one removes the last.
     pub message: Option<String>,
-    /// The status of a Kubernetes Pod, which must not contradict `state`.
+    /// The status of a Kubernetes Pod, which must not contradict `state`. A terminating Pod may stay `running`.
     pub pod_status: Option<Object>,
     /// Not stored.
     pub usage: Option<Strings>,

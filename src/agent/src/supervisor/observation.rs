@@ -56,7 +56,7 @@ impl ContainerRecord {
         }
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         matches!(self.state, ContainerState::Running { .. })
     }
 

@@ -50,7 +50,7 @@ pub(crate) async fn report(
                 message: message.as_deref(),
                 pod_status: pod_status.as_ref(),
             };
-            report.check()?;
+            report.check(terminating)?;
             for (field, text) in [("container_id", &container_id), ("message", &message)] {
                 if let Some(text) = text.as_ref().filter(|text| text.len() > TEXT_BYTES_MAX) {
                     let range = format!("at most {TEXT_BYTES_MAX} bytes");

@@ -44,6 +44,12 @@ pub(crate) fn state_of(pod: &Value) -> PlacementState {
     }
 }
 
+fn has_running_container(status: &Value) -> bool {
+    let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
+    let mut containers = lists.into_iter().flat_map(|list| field::items(status, &[list]));
+    containers.any(|container| container["state"]["running"].is_object())
+}
+
 fn state_of_status(status: &Value) -> PlacementState {
     match field::text_or_empty(status, &["phase"]) {
         "Succeeded" => return PlacementState::Stopped,
@@ -164,7 +170,7 @@ impl Report<'_> {
     ///
     /// # Errors
     /// 400 with both states.
-    pub(crate) fn check(&self) -> Result<(), Problem> {
+    pub(crate) fn check(&self, is_terminating: bool) -> Result<(), Problem> {
         let Some(status) = self.pod_status else { return Ok(()) };
         for (field, right) in [
             ("conditions", Value::is_array as fn(&Value) -> bool),
@@ -194,11 +200,15 @@ impl Report<'_> {
         if phase.is_empty() {
             return Ok(());
         }
-        let derived = state_of_status(&Value::Object(status.clone()));
+
+        let status = Value::Object(status.clone());
+        let derived = state_of_status(&status);
         let same = derived == self.state
             || (derived.is_before_running() && self.state.is_before_running())
             // While a container waits for a restart, the agent may report how it ended.
-            || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running);
+            || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running)
+            // A state that is an end would remove a terminating Pod before its last container has stopped.
+            || (is_terminating && self.state == PlacementState::Running && phase == "Running" && has_running_container(&status));
         if same {
             return Ok(());
         }
@@ -243,7 +253,7 @@ impl Report<'_> {
         {
             condition::remove(pod, well_known::PLACEMENT_STATE);
         }
-        if ended.is_none() && state_of(pod) != self.state {
+        if ended.is_none() && self.state != PlacementState::Running && state_of(pod) != self.state {
             let condition = json!({"type": well_known::PLACEMENT_STATE, "status": "True", "reason": reason_of(self.state), "lastTransitionTime": now});
             condition::set(pod, condition);
         }
@@ -382,13 +392,29 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_terminating_pod_may_be_reported_as_running_until_its_last_container_stops() {
+        let exited = json!({"state": {"terminated": {"exitCode": 143}}});
+        let running = json!({"state": {"running": {}}});
+        let is_accepted = |other: &Value, is_terminating| {
+            let status = json!({"phase": "Running", "containerStatuses": [exited, other]});
+            let state = PlacementState::Running;
+            let report = Report { state, container_id: None, message: None, pod_status: status.as_object() };
+            report.check(is_terminating).is_ok()
+        };
+
+        assert!(is_accepted(&running, true));
+        assert!(!is_accepted(&running, false));
+        assert!(!is_accepted(&exited, true));
+    }
+
     /// A status that contradicts the state is refused, but it may be less specific.
     #[test]
     fn state_and_status_must_not_contradict() {
         let check = |word: &str, status: Value| {
             let state = PlacementState::parse(word).expect("word");
             let status = status.as_object().cloned().expect("object");
-            Report { state, container_id: None, message: None, pod_status: Some(&status) }.check().is_ok()
+            Report { state, container_id: None, message: None, pod_status: Some(&status) }.check(false).is_ok()
         };
         assert!(check("running", json!({"phase": "Running"})));
         assert!(check("starting", json!({"phase": "Pending"})));

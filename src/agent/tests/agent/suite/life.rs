@@ -115,8 +115,10 @@ async fn a_pod_ends_with_its_last_container(plane: &Plane) {
     content(&up).await;
     plane.terminate("p");
     // The slow container still has its grace period, so the placement is still reported as running.
-    let ending = |report: &Value| report["state"] == "running" && container(report)["ready"] == false;
-    plane.report("p", "ending", ending).await;
+    let ending = plane.report("p", "ending", |report| container(report)["state"]["terminated"].is_object()).await;
+    assert_eq!(ending["state"], "running");
+    assert_eq!(container(&ending)["ready"], false);
+
     std::fs::write(&gate, "").expect("writes");
     let report = plane.report("p", "ended", |report| report["state"] == "failed").await;
     let ended = report["pod_status"]["containerStatuses"].as_array().expect("a list");
