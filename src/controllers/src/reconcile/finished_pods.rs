@@ -18,7 +18,7 @@ pub(crate) const KEPT_MIN: usize = 10;
 /// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.
 const CHECK_EVERY_SECS: u64 = 20;
 /// An end that is further in the future comes from a wrong clock, and would let its Pod outlast all later ones.
-const CLOCK_SKEW_SECS: u64 = 5;
+const CLOCK_SKEW_SECS: u64 = 120;
 
 /// The key under which this work is queued. No Pod has it, since it has no namespace.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
@@ -29,7 +29,7 @@ pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
 fn rank_pod(pod: &Object, now: Timestamp) -> Option<Timestamp> {
     let facts = pod.pod()?;
     let reported = backoff::ended_at(pod);
-    let ended = if reported > now.plus_secs(CLOCK_SKEW_SECS) { pod.created } else { reported };
+    let ended = if reported > now.plus_secs(CLOCK_SKEW_SECS) { pod.created } else { reported.min(now) };
 
     // The back-off of a Job follows from its failed Pods. Without them it would use up its retries at once.
     if facts.phase == Phase::Failed && pod.controller().is_some_and(|owner| owner.kind == "Job") {

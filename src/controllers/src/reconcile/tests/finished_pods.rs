@@ -73,7 +73,7 @@ fn pods_of_workloads_are_left_to_them() {
 
 #[test]
 fn an_old_pod_that_has_just_ended_goes_last_unless_its_clock_is_wrong() {
-    for (ahead_secs, left) in [(0, "running"), (86_400, "new")] {
+    for (ahead_secs, left) in [(0, "running"), (60, "running"), (86_400, "new")] {
         let mut world = run_pods(Some(1));
         let state = json!({"terminated": {"exitCode": 0, "finishedAt": world.now.plus_secs(ahead_secs).rfc3339()}});
         let status = json!({"phase": "Succeeded", "containerStatuses": [{"name": "a", "state": state}]});
