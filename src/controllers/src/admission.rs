@@ -18,6 +18,7 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::Facts;
+use crate::pace::choose_pause;
 use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::reconcile::Controller;
 use crate::view::{Allowance, LoadError, View};
@@ -122,6 +123,7 @@ impl Plan {
         }
         self.record_event(report.owner.clone(), EventType::Normal, "SuccessfulCreate", report.created);
         self.admitted.insert(key.clone());
+        self.pause += choose_pause(&value);
         self.create(key, value);
         Ok(true)
     }

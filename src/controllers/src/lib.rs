@@ -15,6 +15,7 @@ pub mod heartbeats;
 mod label_index;
 pub mod object;
 mod outages;
+mod pace;
 pub mod plan;
 pub mod pods;
 pub mod reconcile;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quilt_objects::apply;
@@ -23,6 +24,8 @@ pub const WRITES_MAX: usize = 200;
 const BYTES_MAX: usize = 1 << 20;
 /// A plan admits no further object beyond this size. Such plans come in long rows, and other tenants wait for each.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
+/// Nor does it once its large objects have caused this [`Plan::pause`].
+const PAUSE_MAX: Duration = Duration::from_millis(125);
 
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -43,6 +46,8 @@ pub struct Plan {
     pub(crate) admitted: BTreeSet<Key>,
     /// The approximate size of the created and updated objects.
     pub(crate) bytes: usize,
+    /// How long the next plan waits because of the admitted objects, if there is [`Plan::more`] to do.
+    pub(crate) pause: Duration,
     /// It counts as full.
     is_closed: bool,
 }
@@ -119,8 +124,8 @@ impl Plan {
 
     /// Whether the plan may admit one more of at most `objects`. If not, it is full.
     pub(crate) fn may_admit(&mut self, objects: usize) -> bool {
-        self.is_closed |=
-            !self.admitted.is_empty() && (self.admitted.len() >= objects || self.bytes >= ADMITTED_BYTES_MAX);
+        let is_large = self.bytes >= ADMITTED_BYTES_MAX || self.pause >= PAUSE_MAX;
+        self.is_closed |= !self.admitted.is_empty() && (self.admitted.len() >= objects || is_large);
         self.more |= self.is_closed;
         !self.is_closed
     }

@@ -38,7 +38,7 @@ pub fn from_template(
     }
     let mut spec = template.get("spec").cloned().unwrap_or_else(|| json!({}));
     default_service_account(&mut spec);
-    let mut pod = json!({ "metadata": metadata, "spec": spec });
+    let mut pod = Value::from_iter([("metadata", metadata), ("spec", spec)]);
     let status = initial_pod_status(&pod);
     field::set(&mut pod, &["status"], status);
     pod

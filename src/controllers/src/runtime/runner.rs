@@ -27,6 +27,7 @@ use crate::adapters::MetricReader;
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
+use crate::pace::{BURST, estimate_write_time};
 use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::Work;
@@ -47,12 +48,6 @@ const PAGE_BYTES: usize = 1 << 20;
 const STEPS_MAX: usize = 64;
 /// After this time the runners of other clusters get the thread.
 const TURN_MAX: Duration = Duration::from_millis(5);
-/// What the controllers of one cluster write in a second, and for how long they may save that up.
-const BYTES_PER_SECOND: u64 = 8 << 20;
-const BURST: Duration = Duration::from_secs(2);
-/// What objects have beyond an ordinary size is written more slowly: it keeps the disks busy that all tenants wait for.
-const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
-const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
 /// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 /// A runner that has reported a lasting problem stays for as long as that Event. A new one would report it as another.
@@ -136,7 +131,7 @@ pub(super) struct Runner<'a> {
     writing_events: bool,
     charges: Charges,
     refusals: Refusals,
-    /// When all that was written so far would be done, by [`write_time`].
+    /// When all that was written so far would be done, by [`estimate_write_time`].
     written_until: Instant,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Keys that wait for a reviewer. They do not keep others from writing.
@@ -425,7 +420,12 @@ impl<'a> Runner<'a> {
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
-        self.written_until = self.written_until.max(Instant::now()) + write_time(plan.writes.len(), plan.bytes);
+        self.written_until =
+            self.written_until.max(Instant::now()) + estimate_write_time(plan.writes.len(), plan.bytes);
+        if plan.more && !plan.pause.is_zero() && !self.inbox.run_requests.is_waiting() {
+            self.queue.pause(work.clone(), plan.pause, Instant::now());
+        }
+
         let proposed = Proposed { work, events: plan.events, more: plan.more, admitted, span: Span::current() };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
@@ -536,13 +536,6 @@ fn create_span((controller, key): &Work) -> Span {
     )
 }
 
-/// The share of a cluster's time that the writing of these objects uses up.
-fn write_time(objects: usize, bytes: usize) -> Duration {
-    let ordinary = bytes.min(objects * ORDINARY_OBJECT_BYTES);
-    let time = |bytes: usize, rate: u64| Duration::from_micros(bytes as u64 * 1_000_000 / rate);
-    time(ordinary, BYTES_PER_SECOND) + time(bytes - ordinary, LARGE_BYTES_PER_SECOND)
-}
-
 /// Reads the settings from the cluster's record and the feature level. Uses defaults for what the record omits.
 fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8]) -> Settings {
     #[derive(Default, Deserialize)]
@@ -601,16 +594,5 @@ impl Source for Applied {
         let page = self.0.scan(prefix, after, limit);
         let page = page.map_err(|error| LoadError::Read { key: prefix.bytes().clone(), reason: error.to_string() })?;
         Ok(page.records)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_objects_are_written_more_slowly() {
-        assert_eq!(write_time(2_048, 8 << 20), Duration::from_secs(1));
-        assert_eq!(write_time(80, 8 << 20).as_secs(), 4);
     }
 }
