@@ -209,6 +209,8 @@ fn base() -> Options {
     options.set_bytes_per_sync(1 << 20);
     // With direct IO, this is the size of a write. Each step of a sync of the log waits behind one.
     options.set_writable_file_max_buffer_size(128 << 10);
+    // It also waits behind the reads of a compaction, which are 2 MiB each by default.
+    options.set_compaction_readahead_size(256 << 10);
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(DIAGNOSTIC_BYTES_MAX);
     options.set_keep_log_file_num(2);
