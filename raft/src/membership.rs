@@ -196,13 +196,11 @@ impl Membership {
             return Ok(Changed::Done(id));
         }
 
-        refuse_if_unsafe(&metrics, &self.peers, &voters, id)?;
-        let mut left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
-        let majority = left.len() / 2 + 1;
-        left.retain(|voter| alive(&metrics, &self.peers, *voter));
-        if let Some(voter) = self.find_lagging_voter(&left, majority).await {
+        let Majority { reachable, needed } = find_majority_without(&metrics, &self.peers, &voters, id)?;
+        if let Some(voter) = self.find_lagging_voter(&reachable, needed).await {
             return Err(AdminError::Refused(format!(
-                "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; repair or remove it first"
+                "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; retry once it has \
+                 caught up, or repair or remove it first"
             )));
         }
 
@@ -437,16 +435,28 @@ fn current_voters(metrics: &Metrics) -> BTreeSet<u64> {
     metrics.membership_config.get_joint_config().last().cloned().unwrap_or_default()
 }
 
+/// The voters that answer the leader, and how many of them a write needs.
+struct Majority {
+    reachable: Vec<u64>,
+    needed: usize,
+}
+
 /// Refuses to remove `id` when the remaining voters that answer are no majority.
-fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id: u64) -> Result<(), AdminError> {
+fn find_majority_without(
+    metrics: &Metrics,
+    peers: &Peers,
+    voters: &BTreeSet<u64>,
+    id: u64,
+) -> Result<Majority, AdminError> {
     let left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
     if left.is_empty() {
         return Err(AdminError::Refused(format!("replica {id} is the last voter")));
     }
-    let silent: Vec<u64> = left.iter().copied().filter(|voter| !alive(metrics, peers, *voter)).collect();
-    let (needed, reachable) = (left.len() / 2 + 1, left.len() - silent.len());
-    if reachable >= needed {
-        return Ok(());
+
+    let (reachable, silent): (Vec<u64>, Vec<u64>) = left.iter().partition(|voter| alive(metrics, peers, **voter));
+    let needed = left.len() / 2 + 1;
+    if reachable.len() >= needed {
+        return Ok(Majority { reachable, needed });
     }
 
     let silent =
@@ -454,7 +464,7 @@ fn refuse_if_unsafe(metrics: &Metrics, peers: &Peers, voters: &BTreeSet<u64>, id
     Err(AdminError::Unsafe(UnsafeChange {
         id: ReplicaId(id),
         left: left.len() as u64,
-        reachable: reachable as u64,
+        reachable: reachable.len() as u64,
         needed: needed as u64,
         silent: silent.collect(),
     }))
