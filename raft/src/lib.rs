@@ -22,6 +22,7 @@ mod proposer;
 mod request_forwarder;
 mod requests;
 mod state_machine;
+mod stopper;
 
 // Read and watch: the applied state, linearizable reads, and the events of every change.
 mod applied;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
-use quilt_state::Store;
+use quilt_state::StoreError;
 use quilt_storage::LogEngine;
 
 use crate::applied::Applied;
@@ -22,6 +22,7 @@ use crate::codec;
 use crate::election::Lease;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
+use crate::stopper::Stopper;
 use crate::transport::{PeerReport, Peers};
 use crate::types::{LogId, TypeConfig, Vote, log_id};
 
@@ -35,7 +36,7 @@ pub(crate) struct LogGuard {
     pub(crate) lease: Arc<Lease>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) log: Arc<dyn LogEngine>,
-    pub(crate) store: Arc<dyn Store>,
+    pub(crate) stopper: Stopper,
     pub(crate) snapshots: Arc<dyn SnapshotHome>,
     pub(crate) is_reverted: AtomicBool,
 }
@@ -139,11 +140,12 @@ impl LogGuard {
         }
 
         self.lease.abstain();
-        self.flush_state();
+        let flushed = self.flush_state();
         self.log.mark_reverted(&format!(
             "this replica has acknowledged entry {index} to replica {peer} and has forgotten that: its data directory was \
              reverted, or its disk has lost synced writes"
         ));
+        self.stop_on_failure(flushed);
     }
 
     /// Whether a leader's request fits what this replica has applied. openraft does not compare committed entries.
@@ -187,14 +189,19 @@ impl LogGuard {
             if let Err(error) = self.snapshots.save_conflict(&conflict) {
                 tracing::error!(%error, "cannot record the conflict on disk");
             }
-            self.flush_state();
+            self.stop_on_failure(self.flush_state());
         }
     }
 
     /// Makes the applied writes durable without the log, which a later start may set aside. They may be the only copy.
-    fn flush_state(&self) {
-        if let Err(error) = self.store.flush() {
-            tracing::error!(%error, "cannot flush the state");
+    fn flush_state(&self) -> Result<(), StoreError> {
+        let (store, _) = self.applied.state();
+        store.flush()
+    }
+
+    fn stop_on_failure(&self, flushed: Result<(), StoreError>) {
+        if let Err(error) = flushed {
+            self.stopper.stop(&format!("cannot flush the state: {error}"));
         }
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use quilt_state::{Machine, Store, feature};
 use tokio::sync::mpsc;
 
-use super::stopper::Stopper;
 use super::tasks::{self, Listening, Wiring};
 use super::{Inner, Options, Parts};
 use crate::applied::Applied;
@@ -32,6 +31,7 @@ use crate::retention::{OutgoingSnapshots, Retention};
 use crate::service::Services;
 use crate::settings;
 use crate::state_machine::{Listeners, Raft, StateMachine};
+use crate::stopper::Stopper;
 use crate::transport::{self, Dialer, Network, Peers, Tls, TransportOptions};
 
 fn storage(error: impl Display) -> OpenError {

@@ -10,7 +10,6 @@ mod metrics;
 #[cfg(all(test, not(simulated)))]
 mod openraft_regressions;
 mod options;
-mod stopper;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -59,9 +58,9 @@ use crate::transport::{PeerHealth, PeerIdentity, PeerReport, Peers, Tls, Transpo
 use crate::types::TypeConfig;
 use crate::view::{Consistency, View};
 
+use crate::stopper::Stopper;
 pub use decision::{Decision, DeletedRange};
 pub use options::{Options, Parts};
-use stopper::Stopper;
 
 /// Added to a transaction's expiry: the clocks of proposer and leader may differ by a message's delay.
 const EXPIRY_MARGIN_MS: u64 = 500;

@@ -9,7 +9,6 @@ use quilt_storage::LogEngine;
 use tokio::sync::mpsc;
 
 use super::Inner;
-use super::stopper::Stopper;
 use crate::admin;
 use crate::contact::Monitor;
 use crate::destination::{self, Destination};
@@ -28,6 +27,7 @@ use crate::role::{Role, watch_role};
 use crate::scan::Scan;
 use crate::service::Handler;
 use crate::snapshot::SnapshotHome;
+use crate::stopper::Stopper;
 use crate::transport::{self, Admission, Listener, Pinger, Service, Tls};
 use crate::types::TypeConfig;
 use crate::watchdog::watch_threads;
@@ -272,7 +272,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         lease: Arc::clone(&inner.lease),
         applied: Arc::clone(&inner.applied),
         log: Arc::clone(&inner.log),
-        store: Arc::clone(&inner.store),
+        stopper: inner.stopper.clone(),
         snapshots: Arc::clone(&inner.snapshots),
         is_reverted: false.into(),
     });

@@ -9,7 +9,7 @@ use crate::requests::Requests;
 
 /// Fails everything that waits on a replica, and keeps the reason. Clones stop the same replica.
 #[derive(Clone)]
-pub(super) struct Stopper {
+pub(crate) struct Stopper {
     reason: Arc<watch::Sender<Option<String>>>,
     requests: Arc<Requests>,
     hub: Arc<Hub>,
@@ -17,13 +17,13 @@ pub(super) struct Stopper {
 }
 
 impl Stopper {
-    pub(super) fn new(requests: &Arc<Requests>, hub: &Arc<Hub>, reads: &Arc<ReadIndex>) -> Self {
+    pub(crate) fn new(requests: &Arc<Requests>, hub: &Arc<Hub>, reads: &Arc<ReadIndex>) -> Self {
         let (requests, hub, reads) = (Arc::clone(requests), Arc::clone(hub), Arc::clone(reads));
         Self { reason: Arc::new(watch::Sender::new(None)), requests, hub, reads }
     }
 
     /// Stops the replica. Only the first reason is kept.
-    pub(super) fn stop(&self, reason: &str) {
+    pub(crate) fn stop(&self, reason: &str) {
         self.reason.send_if_modified(|known| {
             let first = known.is_none();
             if first {
@@ -37,12 +37,12 @@ impl Stopper {
     }
 
     /// Why the replica has stopped, if it has.
-    pub(super) fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         self.reason.borrow().clone()
     }
 
     /// Receives the reason when the replica stops.
-    pub(super) fn subscribe(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
         self.reason.subscribe()
     }
 }
