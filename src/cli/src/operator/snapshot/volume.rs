@@ -1,6 +1,7 @@
 //! `quiltd backup volume`: the backups of the data of claims.
 
 mod claim;
+mod next_pod;
 mod restore;
 
 use std::time::{Duration, Instant};

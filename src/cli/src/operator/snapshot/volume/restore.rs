@@ -16,6 +16,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::claim::{Claim, Notes, POLL_INTERVAL, parse_name};
+use super::next_pod::wait_for_pod;
 use super::{Named, shorten};
 use crate::confirm::Confirm;
 use crate::listing::{age, now};
@@ -107,7 +108,10 @@ impl Restore {
             if waiting.is_none() {
                 replace(target, old.as_ref(), &new).await?;
             }
-            if is_awaited { wait_for_data(target, &backup).await.map(Some) } else { Ok(None) }
+            if !is_awaited && !wait_for_pod(target).await? {
+                return Ok(None);
+            }
+            wait_for_data(target, &backup).await.map(Some)
         };
         let restored = restored.await;
         if let Ok(Some(node)) = &restored {
