@@ -64,7 +64,11 @@ pub(super) async fn serve(
     if home.snapshots.missing().is_some() || home.log.loss().is_some() {
         drop(listeners.take());
     }
-    let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
+
+    // Both waits share one future, because a signal is lost while nothing listens for it.
+    let mut terminated = std::pin::pin!(termination());
+    let opened = open_replica(options, &identity, &home, &hold, peer_listener, terminated.as_mut()).await?;
+    let Some(replica) = opened else { return Ok(()) };
     let mut listeners = match listeners {
         Some(listeners) => listeners,
         None => ApiListeners::bind(options).await?,
@@ -97,7 +101,7 @@ pub(super) async fn serve(
     tasks.spawn_until_stop(watchdog.send_keep_alives(replica.clone()));
     tracing::info!(replica = options.id.0, listen = %options.listen, version = quilt_host::version::full(), "replica is starting");
 
-    let result = wait_for_end(options, &identity, &replica, &workers).await;
+    let result = wait_for_end(options, &identity, &replica, &workers, terminated).await;
     shut_down(&api, tasks, home, result).await
 }
 
@@ -141,6 +145,7 @@ async fn open_replica(
     home: &Home,
     hold: &LevelHold,
     listener: TcpListener,
+    terminated: impl Future<Output = ()>,
 ) -> anyhow::Result<Option<Replica>> {
     let transport = TransportOptions { listener: listener.into_std()?, identity: identity.peer_identity()? };
     let settings = quilt_raft::Options {
@@ -156,7 +161,7 @@ async fn open_replica(
         opened = Replica::open(settings, Parts::of(home), Some(transport)) => {
             opened.context("cannot start the replica")?
         }
-        () = termination() => return Ok(None),
+        () = terminated => return Ok(None),
     };
     // The log may have had more than the state.
     let checked = identity.root_key.check(&replica.own_view(), &options.data_dir);
@@ -358,13 +363,14 @@ async fn wait_for_end(
     identity: &ReplicaIdentity,
     replica: &Replica,
     workers: &Workers,
+    terminated: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let check_address = async {
         super::peer_address::check(&options.peer, replica, options.peer_address()).await;
         std::future::pending().await
     };
     tokio::select! {
-        () = termination() => Ok(()),
+        () = terminated => Ok(()),
         () = workers.restarts.wait_for_turn() => Ok(()),
         reason = replica.stopped() => Err(anyhow::anyhow!("replica {} has failed: {reason}", options.id)),
         error = root_key::guard(&identity.root_key, replica, &options.data_dir) => Err(error),
