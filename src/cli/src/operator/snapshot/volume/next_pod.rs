@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Returns whether a StatefulSet wants a Pod for the claim, and that Pod has appeared in time.
 pub(super) async fn wait_for_pod(claim: Claim<'_>) -> anyhow::Result<bool> {
     let path = format!("apis/apps/v1/namespaces/{}/statefulsets", claim.namespace);
-    // A restore does not need the right to list StatefulSets.
+    // Without the right to list StatefulSets, the restore goes on and does not wait.
     let Ok(Some(sets)) = claim.get(&path).await else { return Ok(false) };
     if !field::items(&sets, &["items"]).iter().any(|set| wants_claim(set, claim.name)) {
         return Ok(false);
@@ -24,6 +24,7 @@ pub(super) async fn wait_for_pod(claim: Claim<'_>) -> anyhow::Result<bool> {
     let start = Instant::now();
     while claim.list_users().await?.is_empty() {
         if start.elapsed() > TIMEOUT {
+            notes.show("the StatefulSet has not created the Pod yet; kubectl describe statefulset may say why");
             return Ok(false);
         }
         notes.show("waiting for the Pod of its StatefulSet");
