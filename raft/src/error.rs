@@ -1,6 +1,7 @@
 //! The errors of this crate, one enum for each kind of call. None of them knows HTTP.
 
 use quilt_proto::{ReplicaId, Revision};
+use quilt_shares::allowance::Exceeded;
 use quilt_state::Unsupported;
 
 /// Why [`crate::Replica::propose`] cannot return a decision.
@@ -18,6 +19,9 @@ pub enum ProposeError {
     /// The leader's [`crate::Meter`] has refused the transaction: it was not applied and never will be.
     #[error("{0}")]
     OverBudget(Box<OverBudget>),
+    /// The request is past its allowance, or its tenant past its share; the transaction was not sent.
+    #[error(transparent)]
+    Exceeded(#[from] Exceeded),
     /// The transaction itself is invalid.
     #[error("invalid transaction: {0}")]
     Invalid(String),
@@ -48,6 +52,9 @@ pub enum ReadError {
     /// Too many reads are waiting; this one was not started.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },
+    /// The request that reads is past its allowance, or its tenant past its share.
+    #[error(transparent)]
+    Exceeded(#[from] Exceeded),
     /// History at that revision has been compacted.
     #[error("history before revision {floor} has been compacted")]
     Compacted {

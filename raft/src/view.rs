@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quilt_proto::state::Change;
 use quilt_proto::{Event, Key, KeyPrefix, Op, Record, Revision};
+use quilt_shares::allowance;
 pub use quilt_state::Page;
 pub use quilt_state::view::{HistoryRows, Limit};
 use quilt_state::{ExpiredKeys, Family, Store, ViewError, row};
@@ -341,6 +342,8 @@ impl View {
         oldest: Revision,
         read: impl FnOnce(&quilt_state::View<'_, dyn Store>) -> Result<T, ViewError>,
     ) -> Result<T, ReadError> {
+        allowance::charge()?;
+
         let _reading = self.applied.reading();
         let (store, horizon) = self.applied.state();
         let result = read(&quilt_state::View::new(&*store, &horizon, self.revision, self.expired_keys));

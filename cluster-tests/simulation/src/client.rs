@@ -179,9 +179,12 @@ impl Client {
         let outcome = match answer {
             Some(Ok(Decision::Applied { first, last, .. })) => Outcome::Applied(first.get(), last.get()),
             Some(Ok(Decision::Rejected { .. })) => Outcome::Rejected,
-            Some(Err(ProposeError::NotApplied | ProposeError::NotLeader | ProposeError::Overloaded { .. })) => {
-                Outcome::NotApplied
-            }
+            Some(Err(
+                ProposeError::NotApplied
+                | ProposeError::NotLeader
+                | ProposeError::Overloaded { .. }
+                | ProposeError::Exceeded(_),
+            )) => Outcome::NotApplied,
             Some(Err(ProposeError::Invalid(text))) => {
                 checker.fail("a well-formed request is taken", text);
                 Outcome::Unknown

@@ -121,6 +121,7 @@ pub(super) async fn assemble(
         outgoing,
     };
     let inner = Inner {
+        pools: quilt_shares::Pools::default(),
         raft,
         store,
         log,

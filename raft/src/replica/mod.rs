@@ -25,6 +25,8 @@ use futures::future::BoxFuture;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
 use quilt_proto::{KeyPrefix, ReplicaId, Revision, Txn};
+use quilt_shares::Pools;
+use quilt_shares::allowance::{self, Event};
 use quilt_state::{Feature, Store};
 use quilt_storage::LogEngine;
 
@@ -53,12 +55,12 @@ use crate::service::{Handler, Services};
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
 use crate::status::{self, FeatureLevels, History, Load, Status};
+use crate::stopper::Stopper;
 use crate::stopwatch::Stage;
 use crate::transport::{PeerHealth, PeerIdentity, PeerReport, Peers, Tls, TransportOptions};
 use crate::types::TypeConfig;
 use crate::view::{Consistency, View};
 
-use crate::stopper::Stopper;
 pub use decision::{Decision, DeletedRange};
 pub use options::{Options, Parts};
 
@@ -106,6 +108,7 @@ struct Inner {
     stopper: Stopper,
     threads: parking_lot::Mutex<Option<Threads>>,
     control: Handle,
+    pools: Pools,
 }
 
 /// One replica of the control plane. Cheap to clone; the replica stops when the last clone is dropped.
@@ -164,6 +167,12 @@ impl Replica {
         self.inner.options.id
     }
 
+    /// All that tenants share on this replica. The layers above open their pools here too.
+    #[must_use]
+    pub fn pools(&self) -> &Pools {
+        &self.inner.pools
+    }
+
     /// Applies a transaction exactly once, from any replica. Returns after this replica has applied it too, unless it
     /// lags.
     ///
@@ -173,7 +182,14 @@ impl Replica {
         if self.is_cut_off().await {
             return Err(ProposeError::NotApplied);
         }
-        self.request(txn, deadline, None).await
+
+        allowance::charge()?;
+        allowance::note(Event::WriteBegan);
+        let decision = self.request(txn, deadline, None).await?;
+        if matches!(decision, Decision::Applied { .. }) {
+            allowance::note(Event::WriteApplied);
+        }
+        Ok(decision)
     }
 
     /// Applies a transaction only under this leadership, which is checked when the entry is appended.

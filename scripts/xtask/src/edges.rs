@@ -16,11 +16,12 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("quilt-state", &["quilt-proto"]),
     ("quilt-durable", &[]),
+    ("quilt-shares", &[]),
     ("quilt-build", &[]),
     ("quilt-storage", &["quilt-build", "quilt-proto", "quilt-durable", "quilt-state"]),
-    ("quilt-raft", &["quilt-tls", "quilt-proto", "quilt-state", "quilt-storage"]),
-    ("quilt-values", &["quilt-proto"]),
-    ("quilt-objects", &["quilt-proto", "quilt-values"]),
+    ("quilt-raft", &["quilt-tls", "quilt-proto", "quilt-shares", "quilt-state", "quilt-storage"]),
+    ("quilt-values", &["quilt-proto", "quilt-shares"]),
+    ("quilt-objects", &["quilt-proto", "quilt-shares", "quilt-values"]),
     ("quilt-streams", &[]),
     ("quilt-tls", &[]),
     ("quilt-api-types", &[]),
@@ -29,6 +30,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
         &[
             "quilt-tls",
             "quilt-proto",
+            "quilt-shares",
             "quilt-values",
             "quilt-objects",
             "quilt-streams",
@@ -36,9 +38,20 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-raft",
         ],
     ),
-    ("quilt-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-api-types", "quilt-raft", "quilt-kube-api"]),
-    ("quilt-controllers", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-raft"]),
-    ("quilt-scheduler", &["quilt-proto", "quilt-values", "quilt-raft"]),
+    (
+        "quilt-api",
+        &[
+            "quilt-proto",
+            "quilt-shares",
+            "quilt-values",
+            "quilt-objects",
+            "quilt-api-types",
+            "quilt-raft",
+            "quilt-kube-api",
+        ],
+    ),
+    ("quilt-controllers", &["quilt-proto", "quilt-shares", "quilt-values", "quilt-objects", "quilt-raft"]),
+    ("quilt-scheduler", &["quilt-proto", "quilt-shares", "quilt-values", "quilt-raft"]),
     ("quilt-network", &["quilt-durable", "quilt-api-types"]),
     (
         "quilt-agent",
@@ -64,6 +77,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
         "quilt-server",
         &[
             "quilt-proto",
+            "quilt-shares",
             "quilt-durable",
             "quilt-storage",
             "quilt-raft",
@@ -99,7 +113,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     // These run the binary as a separate process. Only a benchmark calls the scheduler itself.
     ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler", TEST_SUPPORT]),
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
-    ("quilt-raft-simulated", &["quilt-proto", "quilt-state", "quilt-storage", TEST_SUPPORT]),
+    ("quilt-raft-simulated", &["quilt-proto", "quilt-shares", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
     (
         "quilt-fuzz",
@@ -163,7 +177,7 @@ const LAYERS: &[(&str, &str)] = &[
         "src/values/src/",
         "summary references manifest volumes event partial workload_rebalance disruption amounts document schedule size \
          stored label_selector node_rules labels condition status go_struct field_error canonical duration env_file field int_or_string \
-         jsonpath jwt names phase quantity scan shorten time_zone timestamp well_known",
+         jsonpath jwt stored_json parsed_size names phase quantity scan shorten time_zone timestamp well_known",
     ),
     (
         "src/server/src/",

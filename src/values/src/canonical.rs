@@ -203,7 +203,7 @@ pub fn resplice(stored: &[u8], splice_at: u32, old: u64, new: u64) -> Result<Byt
 /// # Errors
 /// Bytes that are not a JSON object: the record is corrupt.
 pub fn parse_as(api_version: &str, kind: &str, stored: &[u8]) -> Result<Value, CanonicalError> {
-    let mut object: Value = serde_json::from_slice(stored)?;
+    let mut object: Value = crate::stored_json::parse(stored)?;
     let map = object.as_object_mut().ok_or(CanonicalError::NotAnObject)?;
     map.entry("apiVersion").or_insert_with(|| api_version.into());
     map.insert("kind".to_owned(), kind.into());

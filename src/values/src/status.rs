@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use quilt_shares::allowance::Exceeded;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -600,6 +601,17 @@ impl Status {
         Self::timeout(&format!("Too large resource version: {requested}, current: {current}"))
             .with_retry_after(1)
             .with_cause("ResourceVersionTooLarge", "Too large resource version", "")
+    }
+}
+
+impl From<Exceeded> for Status {
+    fn from(exceeded: Exceeded) -> Self {
+        let text = exceeded.to_string();
+        match exceeded {
+            Exceeded::Memory { .. } | Exceeded::Time { .. } => Self::too_large(&text),
+            Exceeded::Busy(_) => Self::too_many_requests(text, 1),
+            Exceeded::ClientLeft => Self::timeout(&text),
+        }
     }
 }
 

@@ -71,7 +71,7 @@ impl StoredObject {
         Ok(Self {
             key,
             revision: Revision::new(record.mod_revision),
-            value: serde_json::from_slice(&record.value)?,
+            value: crate::stored_json::parse(&record.value)?,
             sealed: record.sealed.clone(),
         })
     }

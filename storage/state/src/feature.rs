@@ -94,10 +94,15 @@ pub enum Feature {
     ForgottenClusters,
     /// The oldest finished Pods are deleted. Leaders of earlier releases would keep them.
     FinishedPods,
+    /// Backups of volumes have a budget, are deleted with a delay, and end with their tenant. Earlier releases would store
+    /// any amount, and would drop the limit from a budget that they change.
+    BackupBudgets,
+    /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting it.
+    RevocableJoinTokens,
 }
 
 impl Feature {
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 36] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -132,6 +137,8 @@ impl Feature {
         Self::AddOns,
         Self::ForgottenClusters,
         Self::FinishedPods,
+        Self::BackupBudgets,
+        Self::RevocableJoinTokens,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -166,7 +173,7 @@ impl Feature {
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
             Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges | Self::AddOns => 3,
-            Self::ForgottenClusters | Self::FinishedPods => 4,
+            Self::ForgottenClusters | Self::FinishedPods | Self::BackupBudgets | Self::RevocableJoinTokens => 4,
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use quilt_shares::allowance;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::Status;
@@ -32,6 +33,7 @@ const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 /// The object is refused, the state could not be read, or a reviewer has [not answered yet](Unanswered).
 pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -> Result<Vec<StoredObject>, H::Error> {
     // Default.
+    allowance::charge().map_err(Status::from)?;
     if request.settings.rules >= Rules::LEVEL_2
         && let Some(warning) = validate::drop_repeated_owners(object)
     {
@@ -41,9 +43,11 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     let unowned = if is_sent { Unowned::find(request.kind, object) } else { Unowned::default() };
     let old = set_defaults(request, object)?;
     let old = old.as_ref();
+    allowance::charge().map_err(Status::from)?;
     unowned.hide(object, |object| host.record_owners(object));
 
     // Mutate.
+    allowance::charge().map_err(Status::from)?;
     let ranges = limit_ranges(host, request, object)?;
     let mut is_mutated = mutate(host, request, &ranges, object)?;
     if mutate_by_reviewer(host, request, object)? {
@@ -69,6 +73,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     }
 
     // Check.
+    allowance::charge().map_err(Status::from)?;
     let certificate = field::get(object, &CERTIFICATE).cloned();
     host.check(object)?;
     super::resize::check_node(host, request, object)?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quilt_shares::allowance;
 use serde_json::{Map, Value};
 
 use super::fields::FieldSet;
@@ -35,7 +36,8 @@ impl Changes {
 impl Type<'_> {
     pub(super) fn compare(self, old: Option<&Value>, new: Option<&Value>) -> Changes {
         let mut changes = Changes::default();
-        if old == new {
+        // The result of a request that has to stop is neither stored nor sent.
+        if old == new || allowance::charge_step().is_err() {
             return changes;
         }
         let topologies = (old.map(|value| self.topology(value)), new.map(|value| self.topology(value)));

@@ -25,6 +25,7 @@ mod warnings;
 
 use std::sync::LazyLock;
 
+use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::field;
 use quilt_values::status::{Cause, Status};
 use serde_json::{Map, Value, json};
@@ -83,6 +84,8 @@ pub enum ApplyError {
     /// Other managers own fields that would change.
     #[error("{}", conflict_text(.0))]
     Conflicts(Vec<Conflict>),
+    #[error(transparent)]
+    Exceeded(#[from] Exceeded),
 }
 
 impl ApplyError {
@@ -90,6 +93,7 @@ impl ApplyError {
     pub fn status(&self) -> Status {
         match self {
             Self::Malformed(text) => Status::bad_request(text.clone()),
+            Self::Exceeded(exceeded) => (*exceeded).into(),
             Self::Conflicts(conflicts) => {
                 let causes = conflicts.iter().map(|conflict| Cause {
                     reason: "FieldManagerConflict".to_owned(),
@@ -176,6 +180,7 @@ pub fn apply(
     if force == Force::Supersede && current.is_some() {
         supersede::prepare(kind, live, applied, &me, &mut managers);
     }
+    allowance::charge()?;
     let mut next = managers.clone();
     let merged = match change.apply(live, applied, &mut next, writer.now, force) {
         Ok(merged) => merged,
@@ -194,6 +199,7 @@ pub fn apply(
             change.apply(live, applied, &mut next, writer.now, Force::Take).unwrap_or_else(|_| live.clone())
         }
     };
+    allowance::charge()?;
     let mut merged = if kind.origin == Origin::BuiltIn {
         // Drops nulls and zero values, as for any other body.
         decode::value(kind, merged, FieldValidation::Ignore)

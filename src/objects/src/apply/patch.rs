@@ -4,6 +4,7 @@ pub mod json;
 pub mod merge;
 pub mod strategic;
 
+use quilt_shares::allowance;
 use quilt_values::document::{self, DecodeError, Parsed};
 use quilt_values::field_error::{FieldError, FieldErrorReason, Path};
 use quilt_values::status::{Resource, Status};
@@ -78,6 +79,7 @@ pub fn apply<'a>(
         PatchType::Merge => merge::apply(current, &patch)?,
         PatchType::Strategic => strategic::apply(target.node, current, patch)?,
     };
+    allowance::charge().map_err(DecodeError::from)?;
     Ok(decode::parsed(target, Parsed { value, duplicates, lines }, validation)?)
 }
 

@@ -3,6 +3,7 @@
 
 use std::sync::LazyLock;
 
+use quilt_shares::allowance;
 use quilt_values::document::yaml;
 use quilt_values::field::{self, is_set};
 use serde_json::Value;
@@ -21,7 +22,8 @@ const KINDS: [(&str, &str, &str); 6] = [
 
 /// Fields of a Pod spec, each with what follows it in its warning. A path covers every item of a list.
 static POD_FIELDS: LazyLock<Vec<(Vec<String>, String)>> = LazyLock::new(|| {
-    let table = yaml(include_bytes!("../../differences.yaml")).expect("the table is valid: a test checks it").value;
+    let parsed = allowance::exempt(|| yaml(include_bytes!("../../differences.yaml")));
+    let table = parsed.expect("the table is valid: a test checks it").value;
     let fields = table.get("node").and_then(Value::as_array).into_iter().flatten().flat_map(|row| {
         let paths = field::items(&row["fields"], &[]).iter().filter_map(Value::as_str);
         paths.map(|path| {

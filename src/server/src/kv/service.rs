@@ -63,6 +63,7 @@ fn write_error(error: ProposeError) -> Status {
         ProposeError::Invalid(text) => Status::invalid_argument(text),
         ProposeError::Overloaded { limit } => overloaded(limit),
         ProposeError::OverBudget(refusal) => Status::resource_exhausted(refusal.message),
+        ProposeError::Exceeded(exceeded) => Status::resource_exhausted(exceeded.to_string()),
         ProposeError::Unknown => Status::unknown("the write may or may not have taken effect"),
         not_applied @ (ProposeError::NotApplied | ProposeError::NotLeader | ProposeError::Stopped) => {
             Status::unavailable(not_applied.to_string())
@@ -75,6 +76,7 @@ pub(super) fn read_error(error: &ReadError) -> Status {
         ReadError::Compacted { .. } | ReadError::Ahead { .. } => Status::out_of_range(error.to_string()),
         ReadError::Storage(_) => Status::internal(error.to_string()),
         ReadError::Overloaded { limit } => overloaded(limit),
+        ReadError::Exceeded(exceeded) => Status::resource_exhausted(exceeded.to_string()),
         ReadError::NoLeader | ReadError::Dropped | ReadError::Stopped => Status::unavailable(error.to_string()),
     }
 }

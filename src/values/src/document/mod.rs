@@ -1,19 +1,21 @@
 //! Parses JSON and YAML as people write them, within limits of size and depth, and says where an error is.
 
 mod parse;
-mod size;
 mod syntax;
 mod text;
 mod yaml;
 
+use quilt_shares::allowance::Exceeded;
 use serde_json::Value;
 use thiserror::Error;
 
 use crate::shorten::shortened;
 use crate::status::Status;
 
+pub use crate::parsed_size::{
+    OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max,
+};
 pub use parse::{Parsed, RESERVED_KEY, has_reserved_key, parse, parse_large, parse_long, parse_unique};
-pub use size::{OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max};
 pub use text::utf8;
 pub(crate) use yaml::documents_up_to;
 pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
@@ -37,6 +39,8 @@ pub enum DecodeError {
     TooDeep,
     #[error("the body holds more than {MAX_VALUES} values")]
     TooMany,
+    #[error(transparent)]
+    Exceeded(#[from] Exceeded),
     #[error("the body is not valid JSON: {0}")]
     Syntax(String),
     #[error("the body is not valid YAML: line {line}, column {column}: {problem}")]
@@ -77,6 +81,7 @@ impl DecodeError {
     pub fn status(&self) -> Status {
         match self {
             Self::TooLarge { .. } => Status::too_large(&self.to_string()),
+            Self::Exceeded(exceeded) => (*exceeded).into(),
             _ => Status::bad_request(self.to_string()),
         }
     }

@@ -1,5 +1,6 @@
 //! Parses JSON. Unlike `serde_json`, it reports duplicate keys by path and limits depth and size.
 
+use quilt_shares::allowance::{self, Exceeded};
 use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
@@ -69,6 +70,7 @@ fn tree(body: &[u8], on_duplicate: Duplicates, (depth_max, values_max): (usize, 
     match (parsed, state.stopped) {
         (_, Some(Stopped::Depth)) => Err(DecodeError::TooDeep),
         (_, Some(Stopped::Values)) => Err(DecodeError::TooMany),
+        (_, Some(Stopped::Exceeded(exceeded))) => Err(exceeded.into()),
         (Err(error), Some(Stopped::Duplicate)) => Err(DecodeError::Syntax(syntax::duplicate(body, &error))),
         (Err(error), _) => Err(DecodeError::Syntax(syntax::cause(body, &error))),
         (Ok(value), _) => Ok(Parsed { value, duplicates: state.duplicates, lines: Vec::new() }),
@@ -87,6 +89,7 @@ enum Stopped {
     Depth,
     Values,
     Duplicate,
+    Exceeded(Exceeded),
 }
 
 struct ParseState {
@@ -122,6 +125,10 @@ impl<'de> DeserializeSeed<'de> for Tree<'_, '_> {
         if self.state.values > self.state.values_max {
             self.state.stopped = Some(Stopped::Values);
             return Err(D::Error::custom("too many values"));
+        }
+        if let Err(exceeded) = allowance::charge_step() {
+            self.state.stopped = Some(Stopped::Exceeded(exceeded));
+            return Err(D::Error::custom(exceeded));
         }
         deserializer.deserialize_any(self)
     }

@@ -10,6 +10,7 @@ mod scalar;
 
 use std::collections::HashMap;
 
+use quilt_shares::allowance;
 use serde_json::{Map, Value};
 use serde_saphyr::granit_parser::{self, Event, Marker, Parser, ScalarStyle, ScanError, Tag};
 
@@ -176,6 +177,7 @@ impl<'a> Tree<'a> {
             Event::Alias(_) | Event::SequenceEnd | Event::MappingEnd => 0,
             _ => return Ok(()),
         };
+        allowance::charge_step()?;
         // More events than values, because keys and the ends of lists and objects are events too.
         if self.events.len() >= 3 * MAX_VALUES {
             return Err(DecodeError::TooMany);
@@ -303,6 +305,7 @@ impl<'a> Tree<'a> {
     }
 
     fn count(&mut self, event: &Event<'_>, marker: Marker) -> Result<(), DecodeError> {
+        allowance::charge_step()?;
         self.values += 1;
         if self.values > MAX_VALUES {
             return Err(DecodeError::TooMany);

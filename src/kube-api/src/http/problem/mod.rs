@@ -14,6 +14,8 @@ use quilt_objects::admission::review::Unanswered;
 use quilt_objects::codec::convert::Unconverted;
 use quilt_objects::kinds::Kind;
 use quilt_raft::{DISK_RESERVE, DISK_RESERVE_BYTES, OverBudget, ProposeError, ReadError};
+use quilt_shares::Full;
+use quilt_shares::allowance::Exceeded;
 use quilt_values::document::TOO_MANY_VALUES;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Reason, Resource, Status};
@@ -329,8 +331,21 @@ impl From<ProposeError> for Problem {
             ProposeError::Overloaded { limit } if limit == DISK_RESERVE => Self::disk_full(),
             ProposeError::Overloaded { limit } => Self::busy(limit),
             ProposeError::OverBudget(refusal) => Self::over_budget(*refusal),
+            ProposeError::Exceeded(exceeded) => exceeded.into(),
             ProposeError::Invalid(message) => Status::too_large(&message).into(),
         }
+    }
+}
+
+impl From<Exceeded> for Problem {
+    fn from(exceeded: Exceeded) -> Self {
+        Status::from(exceeded).into()
+    }
+}
+
+impl From<Full> for Problem {
+    fn from(full: Full) -> Self {
+        Exceeded::Busy(full).into()
     }
 }
 
@@ -353,6 +368,7 @@ impl From<ReadError> for Problem {
             ReadError::NoLeader => Self::unavailable("no leader within the deadline"),
             ReadError::Overloaded { limit: TOO_MANY_VALUES } => Status::too_large(TOO_MANY_VALUES).into(),
             ReadError::Overloaded { limit } => Self::busy(limit),
+            ReadError::Exceeded(exceeded) => exceeded.into(),
             ReadError::Compacted { floor } => {
                 Self::expired(format!("The resourceVersion is too old: history begins after {floor}"))
             }

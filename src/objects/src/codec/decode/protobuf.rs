@@ -3,6 +3,7 @@
 //! The zero-value rule: Go always writes fields that are not pointers, zero or not, and pointers only if set. So a zero in a
 //! pointer field was set on purpose and is kept. Any other zero is dropped if JSON would omit it.
 
+use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::document::parse;
 use quilt_values::document::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES, Place};
 use quilt_values::duration;
@@ -87,6 +88,7 @@ fn envelope(body: &[u8]) -> Result<Envelope<'_>, DecodeError> {
 enum Fault {
     TooDeep,
     TooMany,
+    Exceeded(Exceeded),
     Mismatch(Mismatch),
 }
 
@@ -95,6 +97,7 @@ impl Fault {
         match self {
             Fault::TooDeep => DecodeError::TooDeep,
             Fault::TooMany => DecodeError::TooMany,
+            Fault::Exceeded(exceeded) => exceeded.into(),
             Fault::Mismatch(mismatch) => field_error(target, mismatch),
         }
     }
@@ -117,6 +120,7 @@ struct Walk<'r> {
 
 impl Walk<'_> {
     fn count(&mut self) -> Result<(), Fault> {
+        allowance::charge_step().map_err(Fault::Exceeded)?;
         self.values += 1;
         if self.values > MAX_VALUES { Err(Fault::TooMany) } else { Ok(()) }
     }

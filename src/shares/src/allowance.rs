@@ -1,0 +1,126 @@
+//! The memory and the CPU time that one request may use.
+//!
+//! The gate gives each request a [`Meter`], which is current on the thread that works for the request. The meter reads the
+//! counters of the allocator and the thread's clock, so no code has to estimate what it builds. Shared primitives, and loops
+//! whose length a tenant chooses, only call [`charge`] now and then. Outside of a request, that does nothing.
+//!
+//! A refusal is final: later charges and writes of the request fail too, and the gate sends the refusal in place of the
+//! response. So code that takes the error for something else, such as a missing object, cannot cause a wrong answer. It must
+//! not keep such a result for other requests, though: see [`exempt`].
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+
+use crate::holder::Holder;
+use crate::pool::Full;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<dyn Meter>>> = const { RefCell::new(None) };
+    static STEPS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// [`charge_step`] charges once in so many calls.
+const STEPS_PER_CHARGE: u32 = 256;
+
+/// Why a request has to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Exceeded {
+    #[error("the request needs more than {} MiB of memory: ask for fewer or smaller objects at a time", bytes_max >> 20)]
+    Memory { bytes_max: usize },
+    #[error("the request needs more than {seconds_max} s of CPU time: ask for fewer or smaller objects at a time")]
+    Time { seconds_max: u64 },
+    /// The request may succeed later.
+    #[error(transparent)]
+    Busy(#[from] Full),
+    #[error("the client has left")]
+    ClientLeft,
+}
+
+/// Measures the work of one request.
+pub trait Meter: Send + Sync {
+    fn holder(&self) -> Holder;
+
+    /// Checks what the request has used so far, with `bytes_ahead` more of memory.
+    ///
+    /// # Errors
+    /// The request has to stop.
+    fn charge(&self, bytes_ahead: usize) -> Result<(), Exceeded>;
+
+    fn note(&self, event: Event);
+}
+
+/// What a [`Meter`] has to know besides the charges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// See [`exempt`]. Exemptions can be nested.
+    ExemptionBegan,
+    ExemptionEnded,
+    /// The request has proposed a transaction.
+    WriteBegan,
+    /// The request has changed the state, so a refusal has to say that.
+    WriteApplied,
+}
+
+/// Makes `meter` the current one while `work` runs.
+pub fn enter<T>(meter: Arc<dyn Meter>, work: impl FnOnce() -> T) -> T {
+    let outer = CURRENT.replace(Some(meter));
+    let output = work();
+    CURRENT.set(outer);
+    output
+}
+
+/// Whom this thread works for, if it works for a request.
+pub fn holder() -> Option<Holder> {
+    CURRENT.with_borrow(|meter| meter.as_deref().map(Meter::holder))
+}
+
+/// Charges what the request has used so far. Long work pauses here while other work waits for a thread.
+///
+/// # Errors
+/// The request has to stop.
+pub fn charge() -> Result<(), Exceeded> {
+    charge_ahead(0)
+}
+
+/// As [`charge`], before a step that allocates about `bytes` and cannot be interrupted.
+///
+/// # Errors
+/// The request has to stop.
+pub fn charge_ahead(bytes: usize) -> Result<(), Exceeded> {
+    CURRENT.with_borrow(|meter| meter.as_ref().map_or(Ok(()), |meter| meter.charge(bytes)))
+}
+
+/// As [`charge`], for steps that take nanoseconds, such as one value of a document. Most calls only count.
+///
+/// # Errors
+/// The request has to stop.
+#[inline]
+pub fn charge_step() -> Result<(), Exceeded> {
+    let steps = STEPS.get() + 1;
+    if steps < STEPS_PER_CHARGE {
+        STEPS.set(steps);
+        return Ok(());
+    }
+
+    // After a failure the count stays, so that every further step fails too.
+    charge()?;
+    STEPS.set(0);
+    Ok(())
+}
+
+/// Runs work whose result other requests use too, such as an index or the entry of a cache. It is neither refused nor paused,
+/// and the memory that it keeps is not the request's. So it needs a bound of its own.
+pub fn exempt<T>(work: impl FnOnce() -> T) -> T {
+    note(Event::ExemptionBegan);
+    let output = work();
+    note(Event::ExemptionEnded);
+    output
+}
+
+pub fn note(event: Event) {
+    CURRENT.with_borrow(|meter| {
+        if let Some(meter) = meter {
+            meter.note(event);
+        }
+    });
+}

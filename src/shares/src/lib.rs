@@ -1,0 +1,14 @@
+//! `quilt-shares`: how the tenants of a replica share it (decision 80).
+//!
+//! Read [`Size`] first, which has the rule of every [`Pool`], and then [`allowance`], which bounds the work of one request.
+//! The crate has no runtime and starts no thread, so every layer can use it.
+#![forbid(unsafe_code)]
+
+pub mod allowance;
+mod holder;
+mod pool;
+mod spec;
+
+pub use self::holder::Holder;
+pub use self::pool::{Claim, Full, Pool, PoolUsage, Pools, Shortage};
+pub use self::spec::{PoolSpec, Size, Unit};

@@ -1,0 +1,138 @@
+//! [`Ledger`]: who holds how much of a pool, and whether a holder may have more.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::holder::{Holder, Reserve};
+use crate::spec::Size;
+
+/// Units of a pool, by the part that they are from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Units {
+    /// From the holder's share or the common part.
+    pub(super) ordinary: usize,
+    pub(super) reserved: usize,
+}
+
+impl Units {
+    pub(super) const fn sum(self) -> usize {
+        self.ordinary + self.reserved
+    }
+
+    pub(super) const fn add(&mut self, other: Self) {
+        self.ordinary += other.ordinary;
+        self.reserved += other.reserved;
+    }
+
+    pub(super) const fn subtract(&mut self, other: Self) {
+        self.ordinary -= other.ordinary;
+        self.reserved -= other.reserved;
+    }
+}
+
+/// The limit that keeps a holder from getting more. A later one affects more holders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lack {
+    /// The holder would have more than its share and the whole common part.
+    Own,
+    Common,
+    Total,
+}
+
+#[derive(Debug)]
+pub(super) struct Ledger {
+    size: Size,
+    held: BTreeMap<Arc<str>, Units>,
+    /// The sum of what holders have within their shares.
+    within_shares: usize,
+    /// The sum of what they have beyond their shares.
+    borrowed: usize,
+    /// By [`Reserve`].
+    reserved: [usize; 2],
+}
+
+impl Ledger {
+    pub(super) const fn new(size: Size) -> Self {
+        Self { size, held: BTreeMap::new(), within_shares: 0, borrowed: 0, reserved: [0; 2] }
+    }
+
+    pub(super) fn held_by(&self, holder: &Holder) -> Units {
+        self.held.get(&holder.name).copied().unwrap_or_default()
+    }
+
+    pub(super) fn used(&self) -> usize {
+        self.within_shares + self.borrowed + self.reserved.iter().sum::<usize>()
+    }
+
+    pub(super) fn holders(&self) -> impl Iterator<Item = (&Arc<str>, usize)> {
+        self.held.iter().map(|(name, units)| (name, units.sum()))
+    }
+
+    /// Finds the part from which `holder` can have `amount` more. `awaited` is what an earlier request waits for.
+    pub(super) fn find_room(&self, holder: &Holder, amount: usize, awaited: Option<Lack>) -> Result<Units, Lack> {
+        let held = self.held_by(holder);
+        let Some(lack) = self.find_lack(held.ordinary, amount, awaited) else {
+            return Ok(Units { ordinary: amount, reserved: 0 });
+        };
+
+        let Some(reserve) = holder.reserve else { return Err(lack) };
+        let half = self.size.reserve / 2;
+        let own_max = match reserve {
+            Reserve::Operators => half,
+            Reserve::Heartbeats => self.size.heartbeat_share(),
+        };
+        if amount > own_max - held.reserved || amount > half - self.reserved[reserve as usize] {
+            return Err(lack);
+        }
+        Ok(Units { ordinary: 0, reserved: amount })
+    }
+
+    fn find_lack(&self, held: usize, amount: usize, awaited: Option<Lack>) -> Option<Lack> {
+        let Size { total, share, common, reserve } = self.size;
+        if held.saturating_add(amount) > self.size.most() {
+            return Some(Lack::Own);
+        }
+
+        let to_borrow = (held + amount).saturating_sub(share.max(held));
+        if to_borrow > 0 && (self.borrowed + to_borrow > common || awaited >= Some(Lack::Common)) {
+            return Some(Lack::Common);
+        }
+
+        // An overdraft of the common part takes nothing from the shares of others.
+        let used = self.within_shares + self.borrowed.min(common);
+        if used + amount + reserve > total || awaited == Some(Lack::Total) {
+            return Some(Lack::Total);
+        }
+        None
+    }
+
+    pub(super) fn add(&mut self, holder: &Holder, units: Units) {
+        let before = self.held_by(holder);
+        let mut after = before;
+        after.add(units);
+        self.replace(holder, before, after);
+    }
+
+    pub(super) fn subtract(&mut self, holder: &Holder, units: Units) {
+        let before = self.held_by(holder);
+        let mut after = before;
+        after.subtract(units);
+        self.replace(holder, before, after);
+    }
+
+    fn replace(&mut self, holder: &Holder, before: Units, after: Units) {
+        let share = self.size.share;
+        self.within_shares = self.within_shares + after.ordinary.min(share) - before.ordinary.min(share);
+        self.borrowed = self.borrowed + after.ordinary.saturating_sub(share) - before.ordinary.saturating_sub(share);
+        if let Some(reserve) = holder.reserve {
+            let reserved = &mut self.reserved[reserve as usize];
+            *reserved = *reserved + after.reserved - before.reserved;
+        }
+
+        if after.sum() == 0 {
+            self.held.remove(&holder.name);
+        } else {
+            self.held.insert(Arc::clone(&holder.name), after);
+        }
+    }
+}

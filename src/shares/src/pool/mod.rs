@@ -1,0 +1,314 @@
+//! [`Pool`]: something of which a replica has a fixed amount for all tenants, such as memory, threads or streams.
+
+mod ledger;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use self::ledger::{Lack, Ledger, Units};
+use self::queue::{Queue, Ticket};
+use crate::holder::Holder;
+use crate::spec::{PoolSpec, Unit};
+
+/// The pools of one replica, for its metrics and alarms. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Pools(Arc<Mutex<Vec<Weak<Pool>>>>);
+
+#[derive(Debug)]
+pub struct Pool {
+    spec: PoolSpec,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    ledger: Ledger,
+    queue: Queue,
+    refusals: u64,
+    last_shortage: Option<Shortage>,
+}
+
+/// A part of a pool. It is returned when the claim is dropped.
+#[must_use]
+pub struct Claim {
+    pool: Arc<Pool>,
+    holder: Holder,
+    units: Units,
+}
+
+/// A pool has no more for a holder. The text is for that holder, so it names no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the pool '{pool}' of this replica is full: your tenant holds {} of it, and its share is {}",
+    unit.describe(*held),
+    unit.describe(*share)
+)]
+pub struct Full {
+    pub pool: &'static str,
+    unit: Unit,
+    held: usize,
+    share: usize,
+}
+
+/// A refusal as the operator sees it.
+#[derive(Clone, Debug)]
+pub struct Shortage {
+    pub at: Instant,
+    /// The name of the holder that had most of the pool.
+    pub largest_holder: Arc<str>,
+    /// What that holder had.
+    pub held: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct PoolUsage {
+    pub spec: PoolSpec,
+    pub used: usize,
+    /// The name of each holder with what it has, the largest first.
+    pub holders: Vec<(Arc<str>, usize)>,
+    pub waiting: usize,
+    pub refusals: u64,
+    pub last_shortage: Option<Shortage>,
+}
+
+impl Pools {
+    /// Creates a pool that is listed for as long as it exists.
+    pub fn open(&self, spec: PoolSpec) -> Arc<Pool> {
+        let pool = Pool::new(spec);
+
+        let mut pools = self.0.lock();
+        pools.retain(|pool| pool.strong_count() > 0);
+        pools.push(Arc::downgrade(&pool));
+        pool
+    }
+
+    pub fn measure(&self) -> Vec<PoolUsage> {
+        self.0.lock().iter().filter_map(Weak::upgrade).map(|pool| pool.measure()).collect()
+    }
+}
+
+impl Pool {
+    /// Creates a pool without metrics. What tenants share is created by [`Pools::open`].
+    pub fn new(spec: PoolSpec) -> Arc<Self> {
+        let state = State { ledger: Ledger::new(spec.size), queue: Queue::default(), refusals: 0, last_shortage: None };
+        Arc::new(Self { spec, state: Mutex::new(state) })
+    }
+
+    pub const fn spec(&self) -> &PoolSpec {
+        &self.spec
+    }
+
+    /// Creates a claim that holds nothing yet.
+    pub fn begin_claim(self: &Arc<Self>, holder: &Holder) -> Claim {
+        Claim { pool: Arc::clone(self), holder: holder.clone(), units: Units::default() }
+    }
+
+    /// Takes `amount` at once, even before requests that wait.
+    ///
+    /// # Errors
+    /// The pool has no room. That counts as a refusal.
+    pub fn try_take(self: &Arc<Self>, holder: &Holder, amount: usize) -> Result<Claim, Full> {
+        let mut claim = self.begin_claim(holder);
+        claim.grow(amount)?;
+        Ok(claim)
+    }
+
+    /// As [`Pool::try_take`], for a caller that can do without it. A failure does not count as a refusal.
+    pub fn take_if_free(self: &Arc<Self>, holder: &Holder, amount: usize) -> Option<Claim> {
+        let mut claim = self.begin_claim(holder);
+        claim.take_more(&mut self.state.lock().ledger, amount).ok()?;
+        Some(claim)
+    }
+
+    /// Waits for `amount`, or for the most that a holder can have if that is less. The caller must not wait while it has a
+    /// claim of the same pool, because all holders could then wait for each other.
+    pub async fn take(self: &Arc<Self>, holder: &Holder, amount: usize) -> Claim {
+        let amount = amount.min(self.spec.size.most());
+        let mut claim = self.begin_claim(holder);
+
+        let ticket = {
+            let mut state = self.state.lock();
+            if state.queue.is_empty() && claim.take_more(&mut state.ledger, amount).is_ok() {
+                return claim;
+            }
+            let ticket = state.queue.join(holder, amount);
+            serve_queue(state);
+            ticket
+        };
+
+        let mut waiting = Waiting { pool: self, holder, ticket: Some(ticket) };
+        claim.units = poll_fn(|context| waiting.poll_units(context)).await;
+        claim
+    }
+
+    /// As [`Pool::take`], until `timeout` completes.
+    ///
+    /// # Errors
+    /// The pool had no room in time. That counts as a refusal.
+    pub async fn take_until(
+        self: &Arc<Self>,
+        holder: &Holder,
+        amount: usize,
+        timeout: impl Future<Output = ()>,
+    ) -> Result<Claim, Full> {
+        let mut taking = pin!(self.take(holder, amount));
+        let mut timeout = pin!(timeout);
+        poll_fn(|context| match taking.as_mut().poll(context) {
+            Poll::Ready(claim) => Poll::Ready(Ok(claim)),
+            Poll::Pending => timeout.as_mut().poll(context).map(|()| Err(self.refuse(holder))),
+        })
+        .await
+    }
+
+    /// Counts a refusal of `holder`, and describes it.
+    pub fn refuse(&self, holder: &Holder) -> Full {
+        let mut state = self.state.lock();
+        let largest = state.ledger.holders().max_by_key(|(_, held)| *held);
+        let (name, held) = largest.unwrap_or((&holder.name, 0));
+        state.last_shortage = Some(Shortage { at: Instant::now(), largest_holder: Arc::clone(name), held });
+        state.refusals += 1;
+
+        let PoolSpec { name, unit, size, .. } = self.spec;
+        Full { pool: name, unit, held: state.ledger.held_by(holder).sum(), share: size.share }
+    }
+
+    pub fn held_by(&self, holder: &Holder) -> usize {
+        self.state.lock().ledger.held_by(holder).sum()
+    }
+
+    pub fn count_waiting(&self, holder: &Holder) -> usize {
+        self.state.lock().queue.count_of(holder)
+    }
+
+    /// Whether a request of any holder waits.
+    pub fn is_awaited(&self) -> bool {
+        !self.state.lock().queue.is_empty()
+    }
+
+    pub fn measure(&self) -> PoolUsage {
+        let state = self.state.lock();
+        let mut holders = Vec::from_iter(state.ledger.holders().map(|(name, held)| (Arc::clone(name), held)));
+        holders.sort_by_key(|(_, held)| Reverse(*held));
+
+        PoolUsage {
+            spec: self.spec,
+            used: state.ledger.used(),
+            holders,
+            waiting: state.queue.count(),
+            refusals: state.refusals,
+            last_shortage: state.last_shortage.clone(),
+        }
+    }
+}
+
+/// Serves the requests that have room now, and wakes them without the lock.
+fn serve_queue(mut state: MutexGuard<'_, State>) {
+    let State { ledger, queue, .. } = &mut *state;
+    let wakers = queue.serve(ledger);
+    drop(state);
+
+    wakers.into_iter().for_each(Waker::wake);
+}
+
+/// A request in the queue. It leaves when it is dropped.
+struct Waiting<'a> {
+    pool: &'a Pool,
+    holder: &'a Holder,
+    /// `None` once the request has its units.
+    ticket: Option<Ticket>,
+}
+
+impl Waiting<'_> {
+    fn poll_units(&mut self, context: &Context<'_>) -> Poll<Units> {
+        let collect = |ticket| self.pool.state.lock().queue.collect(self.holder, ticket, context.waker());
+        let Some(units) = self.ticket.and_then(collect) else { return Poll::Pending };
+
+        self.ticket = None;
+        Poll::Ready(units)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let Some(ticket) = self.ticket else { return };
+
+        let mut state = self.pool.state.lock();
+        let units = state.queue.leave(self.holder, ticket);
+        state.ledger.subtract(self.holder, units);
+        serve_queue(state);
+    }
+}
+
+impl Claim {
+    pub const fn amount(&self) -> usize {
+        self.units.sum()
+    }
+
+    pub const fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    /// Takes `amount` more at once.
+    ///
+    /// # Errors
+    /// The pool has no room. That counts as a refusal, and the claim stays as it was.
+    pub fn grow(&mut self, amount: usize) -> Result<(), Full> {
+        let pool = Arc::clone(&self.pool);
+        let taken = self.take_more(&mut pool.state.lock().ledger, amount);
+        taken.map_err(|_| pool.refuse(&self.holder))
+    }
+
+    /// Counts `amount` more even if the pool has no room, because it is in use already.
+    pub fn overdraw(&mut self, amount: usize) {
+        let mut state = self.pool.state.lock();
+        let room = state.ledger.find_room(&self.holder, amount, None);
+        let units = room.unwrap_or(Units { ordinary: amount, reserved: 0 });
+
+        state.ledger.add(&self.holder, units);
+        self.units.add(units);
+    }
+
+    /// Returns what the claim has beyond `amount`.
+    pub fn shrink_to(&mut self, amount: usize) {
+        let surplus = self.amount().saturating_sub(amount);
+        if surplus == 0 {
+            return;
+        }
+
+        let reserved = surplus.min(self.units.reserved);
+        let returned = Units { ordinary: surplus - reserved, reserved };
+        self.units.subtract(returned);
+
+        let mut state = self.pool.state.lock();
+        state.ledger.subtract(&self.holder, returned);
+        serve_queue(state);
+    }
+
+    fn take_more(&mut self, ledger: &mut Ledger, amount: usize) -> Result<(), Lack> {
+        let units = ledger.find_room(&self.holder, amount, None)?;
+        ledger.add(&self.holder, units);
+        self.units.add(units);
+        Ok(())
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+impl std::fmt::Debug for Claim {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {} for {}", self.amount(), self.pool.spec.name, self.holder.name)
+    }
+}

@@ -1,0 +1,113 @@
+//! [`Queue`]: the requests that wait for a part of a pool. The holder that has least is served next (max-min fairness), and
+//! holders that have the same take turns, however many requests each has.
+
+use std::collections::BTreeMap;
+use std::task::Waker;
+
+use super::ledger::{Ledger, Units};
+use crate::holder::Holder;
+
+/// Identifies a waiting request. Later ones have higher numbers.
+pub(super) type Ticket = u64;
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// No line is empty.
+    lines: BTreeMap<Holder, Line>,
+    /// What requests have been given and have not collected yet.
+    granted: BTreeMap<Ticket, Units>,
+    last_ticket: Ticket,
+}
+
+/// The requests of one holder.
+#[derive(Debug)]
+struct Line {
+    /// When the holder began to wait, or was last served.
+    since: Ticket,
+    requests: BTreeMap<Ticket, Request>,
+}
+
+#[derive(Debug)]
+struct Request {
+    amount: usize,
+    waker: Option<Waker>,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.lines.values().map(|line| line.requests.len()).sum()
+    }
+
+    pub(super) fn count_of(&self, holder: &Holder) -> usize {
+        self.lines.get(holder).map_or(0, |line| line.requests.len())
+    }
+
+    pub(super) fn join(&mut self, holder: &Holder, amount: usize) -> Ticket {
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+
+        let line =
+            self.lines.entry(holder.clone()).or_insert_with(|| Line { since: ticket, requests: BTreeMap::new() });
+        line.requests.insert(ticket, Request { amount, waker: None });
+        ticket
+    }
+
+    /// Returns what the request has been given. Until then, it notes whom to wake.
+    pub(super) fn collect(&mut self, holder: &Holder, ticket: Ticket, waker: &Waker) -> Option<Units> {
+        if let Some(request) = self.lines.get_mut(holder).and_then(|line| line.requests.get_mut(&ticket)) {
+            request.waker = Some(waker.clone());
+        }
+        self.granted.remove(&ticket)
+    }
+
+    /// Removes a request, and returns what it has been given meanwhile.
+    pub(super) fn leave(&mut self, holder: &Holder, ticket: Ticket) -> Units {
+        self.remove(holder, ticket);
+        self.granted.remove(&ticket).unwrap_or_default()
+    }
+
+    /// Serves all requests for which `ledger` has room, and returns whom to wake.
+    pub(super) fn serve(&mut self, ledger: &mut Ledger) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        while let Some((holder, ticket, units)) = self.find_next(ledger) {
+            ledger.add(&holder, units);
+            self.granted.insert(ticket, units);
+            wakers.extend(self.remove(&holder, ticket));
+
+            self.last_ticket += 1;
+            if let Some(line) = self.lines.get_mut(&holder) {
+                line.since = self.last_ticket;
+            }
+        }
+        wakers
+    }
+
+    fn find_next(&self, ledger: &Ledger) -> Option<(Holder, Ticket, Units)> {
+        let mut lines = Vec::from_iter(&self.lines);
+        lines.sort_by_cached_key(|(holder, line)| (ledger.held_by(holder).sum(), line.since));
+
+        // Small requests must not keep taking the units that a large one before them waits for.
+        let mut awaited = None;
+        for (holder, line) in lines {
+            let (ticket, request) = line.requests.first_key_value()?;
+            match ledger.find_room(holder, request.amount, awaited) {
+                Ok(units) => return Some((holder.clone(), *ticket, units)),
+                Err(lack) => awaited = awaited.max(Some(lack)),
+            }
+        }
+        None
+    }
+
+    fn remove(&mut self, holder: &Holder, ticket: Ticket) -> Option<Waker> {
+        let line = self.lines.get_mut(holder)?;
+        let request = line.requests.remove(&ticket);
+        if line.requests.is_empty() {
+            self.lines.remove(holder);
+        }
+        request?.waker
+    }
+}

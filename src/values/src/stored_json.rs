@@ -1,0 +1,22 @@
+//! Parses stored JSON within the allowance of the current request.
+
+use quilt_shares::allowance;
+use serde::Deserialize;
+use serde::de::Error as _;
+
+use crate::parsed_size::parsed_bytes;
+
+/// A shorter text takes a few megabytes at most when it is parsed, so an estimate is not worth its time.
+const SHORT_BYTES: usize = 32 << 10;
+
+/// As `serde_json::from_slice`, but a request that cannot afford the value is stopped before the value is built.
+///
+/// # Errors
+/// The text is not valid, or the request has to stop.
+pub fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, serde_json::Error> {
+    let is_estimated = text.len() > SHORT_BYTES && allowance::holder().is_some();
+    let expected = if is_estimated { parsed_bytes(text) } else { 0 };
+    allowance::charge_ahead(expected).map_err(serde_json::Error::custom)?;
+
+    serde_json::from_slice(text)
+}
