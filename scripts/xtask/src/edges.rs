@@ -154,7 +154,7 @@ const IMPURE: &[&str] =
 /// Directories whose modules are layers, from the top down. A module imports only those after it.
 const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
-    ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store http"),
+    ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store gate http"),
     (
         "src/agent/src/",
         "heartbeat sync admission shutdown report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \

@@ -1,8 +1,9 @@
-//! The statistics of the allocator. Only the binary knows the allocator, so it provides the function that reads them.
+//! The statistics of the allocator. Only the binary knows the allocator, so it provides the functions that read them.
 
 use std::sync::OnceLock;
 
 static READER: OnceLock<fn() -> Option<AllocatorUsage>> = OnceLock::new();
+static THREAD_READER: OnceLock<fn() -> u64> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug)]
 pub struct AllocatorUsage {
@@ -20,4 +21,15 @@ pub fn set_reader(reader: fn() -> Option<AllocatorUsage>) {
 #[must_use]
 pub fn read_usage() -> Option<AllocatorUsage> {
     READER.get()?()
+}
+
+/// Only the first call counts.
+pub fn set_thread_reader(reader: fn() -> u64) {
+    THREAD_READER.get_or_init(|| reader);
+}
+
+/// Returns the bytes that the current thread has allocated, less those that it has freed. The number wraps around.
+#[must_use]
+pub fn read_thread_bytes() -> u64 {
+    THREAD_READER.get().map_or(0, |read| read())
 }

@@ -2,7 +2,7 @@
 //! RocksDB, controllers or the scheduler: it only uses `quilt_raft::Replica`.
 //!
 //! Each layer imports only those after it: `server`, [`history`], [`leader`], [`kubernetes`], [`mod@write`], [`outbound`],
-//! [`control_plane`], [`access`], [`store`], [`http`].
+//! [`control_plane`], [`access`], [`store`], [`gate`], [`http`].
 //!
 //! Each verb has one implementation for all kinds. What is special about a kind is data in `quilt-objects` or an entry
 //! in [`write::lifecycle`], never a branch in a verb.
@@ -10,6 +10,7 @@
 
 pub mod access;
 pub mod control_plane;
+pub mod gate;
 pub mod history;
 pub mod http;
 pub mod kubernetes;
@@ -36,3 +37,19 @@ pub use self::write::ServingCa;
 pub use self::write::api_only;
 pub use self::write::bootstrap;
 pub use crate::outbound::webhook::WebhookAllow;
+
+/// The pools of this crate, for the manual.
+pub const POOLS: &[quilt_shares::PoolSpec] = &[
+    gate::pools::REQUESTS,
+    http::request_body::BODIES,
+    limits::SEATS,
+    gate::pools::MEMORY,
+    gate::pools::WORKERS,
+    gate::pools::PAUSED,
+    gate::pools::RESPONSES,
+    kubernetes::documents::DOCUMENTS,
+    kubernetes::streaming::STREAMS,
+    kubernetes::PROXIED,
+    write::admission::reviews::REVIEWS,
+    authn::logins::CONSOLE_LOGINS,
+];

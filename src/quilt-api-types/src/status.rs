@@ -82,6 +82,8 @@ pub struct About {
     pub memory_alarms: Vec<String>,
     /// About the databases whose writes RocksDB holds back.
     pub stall_alarms: Vec<String>,
+    /// About the pools that have no room for a tenant.
+    pub pool_alarms: Vec<String>,
     pub backups: Option<BackupStatus>,
     pub root_key_alarm: Option<String>,
     /// About the floating address.

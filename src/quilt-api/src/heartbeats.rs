@@ -1,6 +1,6 @@
 //! [`HeartbeatBatcher`]: sends heartbeats of nodes to the leader in batches. The leader keeps them in memory.
 //!
-//! All requests that wait for a batch drive it together, so a client that disconnects does not delay the others.
+//! A batch has the nodes of all tenants, so it is sent by a task of its own, and not under the allowance of a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +101,8 @@ fn batch(open: &Open, open_for: Duration, replica: Replica, deadline: Duration) 
         let beats = std::mem::take(&mut *own.lock());
         report(&replica, beats, deadline).await
     };
+    let stopped = |_| Err(Problem::unavailable("this replica is stopping"));
+    let sent = tokio::spawn(sent).map(move |joined| joined.unwrap_or_else(stopped));
     (beats, sent.boxed().shared())
 }
 

@@ -245,13 +245,11 @@ impl Quilt {
                 return Err(refuse::invalid("consistency", message, &expected, clip(other)));
             }
         };
-        let permit = limited::admit_tenant(&call, &route, method, standing).await?;
+        let permit = Box::pin(limited::admit(self, &call, &route, parts, standing)).await?;
         // Boxed, so that polls, which wait most of the time, do not have room for everything that others need.
         if *method == Method::GET {
             let _seat = permit.begin().await?;
-            let reply = Box::pin(self.read(&call, route, query)).await?;
-            limited::admit_node(&call, &route, method, standing).await?;
-            return Ok(reply);
+            return Box::pin(self.read(&call, route, query)).await;
         }
         if *method == Method::DELETE {
             attempts.hold_seat(permit.begin().await?);
@@ -271,8 +269,6 @@ impl Quilt {
         standing: &mut Standing,
     ) -> Result<Reply, Problem> {
         let (method, audit_event) = (&parts.method, call.audit_event);
-        // Check the credential before reading any of the body. The tokens of most heartbeats were valid a few seconds
-        // ago. Whether they still are is checked afterwards, with those of many other nodes.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
             let body = match read_object(&self.api, body).await {
                 Ok(body) => body,
@@ -289,8 +285,6 @@ impl Quilt {
             }
             body
         } else {
-            check_sender(&call, &route, parts).await?;
-            limited::admit_node(&call, &route, method, standing).await?;
             read_object(&self.api, body).await?
         };
         audit_event.received_fields(&body);

@@ -1,44 +1,94 @@
-//! Counts requests of the Quilt API. A tenant's key has the same limits here and in the Kubernetes API, and a node those
-//! of a kubelet.
+//! The steps before the work of any route: authenticate, authorize, name the sender to the gate, and count.
+//!
+//! A tenant's key has the same limits here and in the Kubernetes API, and a node those of a kubelet.
 
 use http::Method;
+use http::request::Parts;
 use quilt_kube_api::access::identity::{Identity, IdentityKind, NODE_USER, NODES, Scope};
-use quilt_kube_api::access::limits::{Class, Demand, Permit, Refused, Standing};
+use quilt_kube_api::access::limits::{Class, Demand, Permit, Purpose, Refused, Standing};
+use quilt_kube_api::gate::{self, TenantState};
 use quilt_kube_api::http::problem::Problem;
+use quilt_shares::Holder;
 use serde_json::{Map, Value};
 
 use super::agent::usage::METRICS;
 use super::call::Call;
 use super::path::AgentVerb;
 use super::path::{Credential, Route};
+use super::sender::{check_sender, knows_node_token};
+use super::{Quilt, refuse};
 
-/// Counts a request to a route for tenants. Fails if its credential is invalid.
-pub(super) async fn admit_tenant(
+/// Lets a request begin. A success may rest on an old state, so a route checks the credential again in the state that it reads
+/// or changes.
+pub(super) async fn admit(
+    quilt: &Quilt,
     call: &Call<'_>,
     route: &Route<'_>,
-    method: &Method,
+    parts: &Parts,
     standing: &mut Standing,
 ) -> Result<Permit, Problem> {
-    match class_of(route, method) {
-        Some(class) if route.credential() == Credential::Tenant && *route != Route::Apply => {
-            count_tenant(call, class, standing).await
+    let limits = &call.api.limits;
+    let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
+    let class = class_of(route, method);
+
+    match route.credential() {
+        Credential::None => {}
+        Credential::AdminKey => {
+            check_sender(call, route, parts).await?;
+            gate::identify(&Holder::operators(), TenantState::Active).await?;
         }
-        _ => Ok(Permit::default()),
+        Credential::Tenant => {
+            let identity = call.check(|view| call.tenant(view)).await?.identity();
+            limits.identify(&identity, "", Purpose::Other).await?;
+            if let Some(class) = class.filter(|_| *route != Route::Apply && limits.apply_to(None)) {
+                return count(call, &identity, class, standing).await;
+            }
+        }
+        Credential::JoinToken => {
+            check_sender(call, route, parts).await?;
+            limits.identify_agent(route.cluster().unwrap_or_default(), Purpose::Other).await?;
+        }
+        Credential::NodeToken => admit_node(quilt, call, route, parts, class, standing).await?,
     }
+    Ok(Permit::default())
 }
 
-/// Counts a request of a node whose token was checked.
-pub(super) async fn admit_node(
+/// Nodes take no seats, so that they never wait for the users of their tenant.
+async fn admit_node(
+    quilt: &Quilt,
     call: &Call<'_>,
     route: &Route<'_>,
-    method: &Method,
+    parts: &Parts,
+    class: Option<Class>,
     standing: &mut Standing,
 ) -> Result<(), Problem> {
-    let Route::Agent { cluster, node, .. } = *route else { return Ok(()) };
-    let Some(class) = class_of(route, method).filter(|_| call.api.limits.apply_to(Some(cluster))) else {
-        return Ok(());
-    };
-    count(call, &node_identity(cluster, node), class, standing).await.map(drop)
+    let Route::Agent { cluster, node, verb } = *route else { return Err(refuse::unauthorized()) };
+    let limits = &call.api.limits;
+    let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
+
+    // The tokens of most heartbeats were valid a few seconds ago. Whether they still are is checked afterwards, with those
+    // of many other nodes.
+    if quilt.is_usual_heartbeat(call, route, parts) {
+        return limits.identify_agent(cluster, purpose).await;
+    }
+
+    // The whole check reads the Node, which can be large. So it comes after the tenant is known, if that is possible.
+    let is_known = knows_node_token(call, cluster, node);
+    if !is_known {
+        check_sender(call, route, parts).await?;
+    }
+    limits.identify_agent(cluster, purpose).await?;
+    if is_known && !parts.method.is_safe() {
+        check_sender(call, route, parts).await?;
+    }
+
+    if class == Some(Class::Watch) {
+        gate::mark_long_lived();
+    }
+    if let Some(class) = class.filter(|_| limits.apply_to(Some(cluster))) {
+        count(call, &node_identity(cluster, node), class, standing).await?;
+    }
+    Ok(())
 }
 
 /// Counts the requests for which that depends on their body: an apply, which may be a dry run, and registrations and

@@ -26,6 +26,12 @@ pub(super) fn has_credential(call: &Call<'_>, route: &Route<'_>) -> bool {
     }
 }
 
+/// Whether the state of this replica has the node token of a request.
+pub(super) fn knows_node_token(call: &Call<'_>, cluster: &str, node: &str) -> bool {
+    let Some(digest) = token::presented(call.headers, NODE_TOKEN_HEADER) else { return false };
+    matches!(token::node_token(&call.replica().own_view(), cluster, &digest), Ok(Some(token)) if token.node_id == node)
+}
+
 /// Says which header the route of `path` requires. The hint does not depend on what is wrong with the credential.
 pub(super) fn with_credential_hint(problem: Problem, path: &str) -> Problem {
     problem.hint(openapi::find(path).map_or(Credential::Tenant, |(_, route)| route.credential()).hint())

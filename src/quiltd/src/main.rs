@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use quilt_host::allocator::AllocatorUsage;
 use quilt_host::options::Servers;
+use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 use tikv_jemalloc_ctl::{epoch, stats};
 
 /// All memory, also that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
@@ -16,6 +17,7 @@ fn main() -> ExitCode {
     abort_on_panic();
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
     quilt_host::allocator::set_reader(read_allocator_usage);
+    quilt_host::allocator::set_thread_reader(read_thread_bytes);
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
 }
 
@@ -26,6 +28,14 @@ fn read_allocator_usage() -> Option<AllocatorUsage> {
         allocated_bytes: stats::allocated::read().ok()?,
         resident_bytes: stats::resident::read().ok()?,
     })
+}
+
+fn read_thread_bytes() -> u64 {
+    thread_local! {
+        static ALLOCATED: ThreadLocal<u64> = allocatedp::read().expect("jemalloc is built with its statistics");
+        static FREED: ThreadLocal<u64> = deallocatedp::read().expect("jemalloc is built with its statistics");
+    }
+    ALLOCATED.with(|bytes| bytes.get()).wrapping_sub(FREED.with(|bytes| bytes.get()))
 }
 
 /// Makes every build end as a release does. With unwinding, a panic would end only its thread or task, and a replica would go
@@ -44,6 +54,17 @@ mod tests {
     use std::process::Command;
 
     const SIGABRT: i32 = 6;
+
+    #[test]
+    fn the_memory_of_a_thread_is_counted_until_it_is_freed() {
+        let before = super::read_thread_bytes();
+
+        let buffer = std::hint::black_box(vec![0_u8; 1 << 20]);
+        assert_eq!(super::read_thread_bytes().wrapping_sub(before), 1 << 20);
+
+        drop(buffer);
+        assert_eq!(super::read_thread_bytes(), before);
+    }
 
     #[test]
     fn a_panic_of_any_thread_ends_the_process() {

@@ -1,4 +1,4 @@
-//! Writes `docs/reference/kinds.md` and the tables of `docs/reference/kubernetes.md` from the tables of the code, and
+//! Writes `docs/reference/kinds.md` and the tables of `kubernetes.md` and `limits.md` from the tables of the code, and
 //! fails when they differ.
 
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::unsupported::warnings;
 use quilt_scheduler::filter::FILTERS;
 use quilt_scheduler::score::PREFERENCES;
+use quilt_shares::PoolSpec;
 use quilt_test_support::page;
 use serde_json::Value;
 
@@ -94,4 +95,19 @@ fn not_served() -> String {
     }
     let lacking = lacking.into_iter().map(|(name, kinds)| format!("`{name}` of {}", kinds.join(", ")));
     lacking.collect::<Vec<_>>().join("; ")
+}
+
+#[test]
+fn the_page_has_every_pool() {
+    let mut table = "| pool | holds | share | tenants | common | reserve | beyond it |\n".to_owned();
+    table += "| --- | --- | --- | --- | --- | --- | --- |\n";
+
+    for PoolSpec { name, holds, unit, size, beyond } in [quilt_kube_api::POOLS].concat() {
+        let describe = |amount| if amount > 0 { unit.describe(amount) } else { "none".to_owned() };
+        let [share, common, reserve] = [size.share, size.common, size.reserve].map(describe);
+        let tenants = size.count_shares().map_or_else(|| "any".to_owned(), |count| count.to_string());
+        table += &format!("| `{name}` | {holds} | {share} | {tenants} | {common} | {reserve} | {beyond} |\n");
+    }
+
+    page::check_tables("docs/reference/limits.md", |_| table.clone());
 }

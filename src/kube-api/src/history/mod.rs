@@ -8,52 +8,35 @@ mod point;
 pub mod restore;
 mod runs;
 
-use std::sync::Arc;
-
 use axum::body::Body;
 use http::{Response, StatusCode};
 use quilt_api_types::history::{CommandsQuery, HistoryQuery};
 
 pub(crate) use self::kinds::find_kind;
 pub(crate) use self::point::revision_at;
-use crate::access::authz::Attributes;
-use crate::access::limits::Class;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::{Query, ReadAt};
 use crate::http::route::Target;
 use crate::kubernetes::cluster_request::ClusterRequest;
-use crate::kubernetes::limited;
 use crate::kubernetes::render::respond_value;
 
 const CHANGES_MAX: usize = 1_000;
 
-pub(crate) async fn serve(mut request: ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
-    // Without the right to list anything, the answer tells no more than discovery.
-    request.attributes = Arc::new(Attributes::path("get", "/apis"));
-    let api = Arc::clone(&request.api);
-    let permit = match limited::admit_as(&mut request, Class::List).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
-    };
-    let response = async {
-        let _seat = permit.begin().await?;
-        let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
-        let query = parse_query(&request.query)?;
-        let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
-        let response = place.run(async move {
-            if !matches!(target, Target::Commands) {
-                let page = page::read(&request, &view, &authorized, &query).await?;
-                return respond_value(StatusCode::OK, Encoding::Json, &page);
-            }
-            let automatic = request.query.flag("automatic")?;
-            let query = CommandsQuery { namespace: query.namespace, limit: query.limit, automatic };
-            respond_value(StatusCode::OK, Encoding::Json, &commands::list(&request, &view, &authorized, &query)?)
-        });
-        response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
-    };
-    let response = response.await.unwrap_or_else(|problem| problem.response());
-    Ok(permit.finish(response, api.replica.wall_ms()))
+pub(crate) async fn serve(request: ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
+    let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+    let query = parse_query(&request.query)?;
+    let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
+    let response = place.run(async move {
+        if !matches!(target, Target::Commands) {
+            let page = page::read(&request, &view, &authorized, &query).await?;
+            return respond_value(StatusCode::OK, Encoding::Json, &page);
+        }
+        let automatic = request.query.flag("automatic")?;
+        let query = CommandsQuery { namespace: query.namespace, limit: query.limit, automatic };
+        respond_value(StatusCode::OK, Encoding::Json, &commands::list(&request, &view, &authorized, &query)?)
+    });
+    response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
 
 fn parse_query(query: &Query) -> Result<HistoryQuery, Problem> {

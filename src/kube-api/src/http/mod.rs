@@ -4,7 +4,6 @@ pub(crate) mod compress;
 pub mod headers;
 pub mod negotiate;
 pub(crate) mod observed_body;
-pub mod offload;
 pub mod problem;
 pub mod query;
 pub mod request_body;

@@ -1,7 +1,5 @@
-//! Receives request bodies within a time limit, a size limit, and one memory budget for all requests of a replica. The
+//! Receives request bodies within a time limit, a size limit, and the share of their tenant. The
 //! part that a handler does not read is discarded.
-//!
-//! Handlers authenticate a request before they read its body, so only clients with a valid credential use the budget.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -13,7 +11,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use quilt_raft::Stage;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size, Unit};
 use tokio::time::Instant;
 
 use crate::http::observed_body::{ObservedBody, Observer, Polled};
@@ -22,23 +20,31 @@ use crate::http::observed_body::{ObservedBody, Observer, Polled};
 /// sent the whole body, and closing the connection earlier would reset it before they see the response.
 const DISCARDED_BYTES_MAX: u64 = 64 << 20;
 
-/// The memory budget is a semaphore, which counts in 32 bits: one permit is this many bytes.
-const BUDGET_UNIT: usize = 1 << 10;
+/// A body gets a second more for so many bytes that have arrived, so that a large one can cross a slow link.
+const BYTES_PER_SECOND: usize = 128 << 10;
+
+pub(crate) const BODIES: PoolSpec = PoolSpec {
+    name: "bodies",
+    holds: "the bytes of request bodies that have arrived, and headers above 16 KiB",
+    unit: Unit::Bytes,
+    size: Size { total: 136 << 20, share: 8 << 20, common: 64 << 20, reserve: 8 << 20 },
+    beyond: "429",
+};
 
 #[derive(Clone, Copy, Debug)]
 pub struct BodyLimits {
     /// Longest time between two parts of a body.
     pub pause: Duration,
-    /// Longest time for the whole body.
+    /// Longest time for the whole of a short body.
     pub whole: Duration,
-    /// Memory for the bodies of all requests of this replica.
+    /// The common part of the pool of bodies. The other parts grow with it.
     pub total_bytes: usize,
 }
 
 impl Default for BodyLimits {
     fn default() -> Self {
         // kube-apiserver also gives a request 60 s.
-        Self { pause: Duration::from_secs(10), whole: Duration::from_secs(60), total_bytes: 64 << 20 }
+        Self { pause: Duration::from_secs(10), whole: Duration::from_secs(60), total_bytes: BODIES.size.common }
     }
 }
 
@@ -46,12 +52,10 @@ impl Default for BodyLimits {
 pub enum BodyError {
     #[error("the request body is larger than the limit of {bytes_max} bytes")]
     TooLarge { bytes_max: usize },
-    #[error("the request body did not arrive in time: at most {} s between its parts and {} s for all of it", .0.pause.as_secs(), .0.whole.as_secs())]
+    #[error("the request body did not arrive in time: at most {} s between its parts and {} s for all of it, with a second more for each 128 KiB", .0.pause.as_secs(), .0.whole.as_secs())]
     TimedOut(BodyLimits),
-    #[error(
-        "the requests being served use all {total_bytes} bytes for request bodies: limit BODY_BYTES_TOTAL is reached"
-    )]
-    Busy { total_bytes: usize },
+    #[error(transparent)]
+    Busy(#[from] Full),
     /// The connection failed, or the body is malformed.
     #[error("the request body was not received: {0}")]
     Broken(String),
@@ -59,25 +63,29 @@ pub enum BodyError {
 
 pub(crate) struct BodyReader {
     limits: BodyLimits,
-    budget: Arc<Semaphore>,
+    pub(crate) pool: Arc<Pool>,
 }
 
 impl BodyReader {
-    pub(crate) fn new(limits: BodyLimits) -> Self {
-        Self { limits, budget: Arc::new(Semaphore::new(limits.total_bytes / BUDGET_UNIT)) }
+    pub(crate) fn new(limits: BodyLimits, pools: &Pools) -> Self {
+        let size = BODIES.size.scale(limits.total_bytes, BODIES.size.common);
+        Self { limits, pool: pools.open(PoolSpec { size, ..BODIES }) }
     }
 
-    /// Receives a body of at most `bytes_max`. It uses the budget until its last clone is dropped.
-    pub(crate) async fn read(&self, mut body: Body, bytes_max: usize) -> Result<Bytes, BodyError> {
+    /// Receives a body of at most `bytes_max`. It counts against `holder` until its last clone is dropped.
+    pub(crate) async fn read(&self, mut body: Body, bytes_max: usize, holder: &Holder) -> Result<Bytes, BodyError> {
         let _stage = Stage::Receive.enter();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         if announced > bytes_max {
             return Err(BodyError::TooLarge { bytes_max });
         }
-        // An announced length is reserved first, so that a body is not refused halfway.
-        let mut received = Received { bytes: Vec::with_capacity(announced), reserved: self.reserve(announced)? };
-        let until = Instant::now() + self.limits.whole;
+
+        let expected = if announced > 0 { announced } else { bytes_max };
+        let mut received = Received { bytes: Vec::new(), claim: self.pool.begin_claim(holder) };
+        let began = Instant::now();
         loop {
+            let until =
+                began + self.limits.whole + Duration::from_secs((received.bytes.len() / BYTES_PER_SECOND) as u64);
             let next = until.min(Instant::now() + self.limits.pause);
             let frame = tokio::time::timeout_at(next, body.frame()).await;
             let Some(frame) = frame.map_err(|_| BodyError::TimedOut(self.limits))? else { break };
@@ -88,27 +96,20 @@ impl BodyReader {
                 return Err(BodyError::TooLarge { bytes_max });
             }
             if length > received.bytes.capacity() {
-                // Grow as the vector would by itself, but reserve that much of the budget first.
-                let grown = length.max(2 * received.bytes.capacity()).min(bytes_max);
-                received.reserved.merge(self.reserve(grown - received.bytes.capacity())?);
+                // The announced length costs a client nothing, so only what has arrived is a reason to grow.
+                let grown = length.max(expected.min(length + length / 2));
+                received.claim.grow(grown - received.claim.amount())?;
                 received.bytes.reserve_exact(grown - received.bytes.len());
             }
             received.bytes.extend_from_slice(&data);
         }
         Ok(Bytes::from_owner(received))
     }
-
-    /// Takes a part of the budget, which is returned when the result is dropped.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BodyError> {
-        let busy = BodyError::Busy { total_bytes: self.limits.total_bytes };
-        let Ok(units) = u32::try_from(bytes.div_ceil(BUDGET_UNIT)) else { return Err(busy) };
-        Arc::clone(&self.budget).try_acquire_many_owned(units).map_err(|_| busy)
-    }
 }
 
 struct Received {
     bytes: Vec<u8>,
-    reserved: OwnedSemaphorePermit,
+    claim: Claim,
 }
 
 impl AsRef<[u8]> for Received {
@@ -200,7 +201,11 @@ mod tests {
 
     fn reader(total_bytes: usize) -> BodyReader {
         let pause = Duration::from_millis(20);
-        BodyReader::new(BodyLimits { pause, whole: 5 * pause, total_bytes })
+        BodyReader::new(BodyLimits { pause, whole: 5 * pause, total_bytes }, &Pools::default())
+    }
+
+    fn rude() -> Holder {
+        Holder::tenant("rude")
     }
 
     fn part(bytes: usize) -> Result<Bytes, std::io::Error> {
@@ -212,32 +217,58 @@ mod tests {
     #[tokio::test]
     async fn slow_bodies_time_out() {
         let stalled = Body::from_stream(stream::iter([part(100)]).chain(stream::pending()));
-        assert!(matches!(reader(1 << 20).read(stalled, 1000).await, Err(BodyError::TimedOut(_))));
+        assert!(matches!(reader(1 << 20).read(stalled, 1000, &rude()).await, Err(BodyError::TimedOut(_))));
         let trickle = stream::unfold((), |()| async {
             tokio::time::sleep(Duration::from_millis(2)).await;
             Some((part(1), ()))
         });
-        let refusal = reader(1 << 20).read(Body::from_stream(trickle), 1 << 20).await.expect_err("too slow");
+        let refusal = reader(1 << 20).read(Body::from_stream(trickle), 1 << 20, &rude()).await.expect_err("too slow");
         assert!(matches!(refusal, BodyError::TimedOut(_)), "{refusal}");
     }
 
-    /// All bodies in memory count against the budget until they are dropped, whether their length was announced or not.
+    /// All bodies in memory count against the pool until they are dropped, whether their length was announced or not.
     #[tokio::test]
-    async fn bodies_share_a_budget() {
+    async fn bodies_share_a_pool() {
         let reader = reader(10 << 10);
-        let held = reader.read(Body::from(vec![0; 6 << 10]), 8 << 10).await.expect("room");
+        let held = reader.read(Body::from(vec![0; 6 << 10]), 8 << 10, &rude()).await.expect("room");
         let unannounced = || Body::from_stream(stream::iter((0..6).map(|_| part(1 << 10))));
         for second in [Body::from(vec![0; 6 << 10]), unannounced()] {
-            let refusal = reader.read(second, 8 << 10).await.expect_err("no room");
-            assert!(refusal.to_string().contains("BODY_BYTES_TOTAL"), "{refusal}");
+            let refusal = reader.read(second, 8 << 10, &rude()).await.expect_err("no room");
+            assert!(refusal.to_string().contains("the pool 'bodies'"), "{refusal}");
         }
-        let small = reader.read(Body::from("small"), 8 << 10).await.expect("room");
+        let small = reader.read(Body::from("small"), 8 << 10, &rude()).await.expect("room");
         assert_eq!(small, "small");
         drop(held);
-        assert_eq!(reader.read(unannounced(), 8 << 10).await.expect("room again").len(), 6 << 10);
-        let refusal = reader.read(unannounced(), 5 << 10).await.expect_err("over its own limit");
+        assert_eq!(reader.read(unannounced(), 8 << 10, &rude()).await.expect("room again").len(), 6 << 10);
+        let refusal = reader.read(unannounced(), 5 << 10, &rude()).await.expect_err("over its own limit");
         assert!(matches!(refusal, BodyError::TooLarge { bytes_max: 5120 }));
         drop(small);
-        assert_eq!(reader.budget.available_permits(), 10, "refused bodies use no budget");
+        assert_eq!(reader.pool.measure().used, 0, "refused bodies hold nothing");
+    }
+
+    /// A body that announces the whole common part, and sends one byte.
+    struct Announced(Option<Bytes>);
+
+    impl http_body::Body for Announced {
+        type Data = Bytes;
+        type Error = axum::Error;
+
+        fn poll_frame(mut self: std::pin::Pin<&mut Self>, _: &mut std::task::Context<'_>) -> Polled {
+            self.0.take().map_or(Poll::Pending, |bytes| Poll::Ready(Some(Ok(http_body::Frame::data(bytes)))))
+        }
+
+        fn size_hint(&self) -> http_body::SizeHint {
+            http_body::SizeHint::with_exact(BODIES.size.common as u64)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_slow_client_holds_only_what_it_has_sent() {
+        let reader = BodyReader::new(BodyLimits::default(), &Pools::default());
+        let holder = rude();
+        let mut reading = Box::pin(reader.read(Body::new(Announced(Some("{".into()))), usize::MAX, &holder));
+
+        assert!(futures::poll!(&mut reading).is_pending());
+        assert_eq!(reader.pool.held_by(&holder), 1);
     }
 }

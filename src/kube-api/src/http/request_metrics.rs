@@ -166,7 +166,8 @@ impl Drop for Open {
 
 /// A request under way. It is counted when this is dropped, so also if its client leaves.
 pub(crate) struct MeasuredRequest {
-    pub(crate) labels: RequestLabels,
+    /// The request completes them, on any thread.
+    pub(crate) labels: Arc<Mutex<RequestLabels>>,
     pub(crate) stopwatch: Stopwatch,
     pub(crate) code: u16,
     metrics: Arc<RequestMetrics>,
@@ -191,7 +192,7 @@ impl MeasuredRequest {
         }
         let in_flight = if request.method().is_safe() { &metrics.read_only } else { &metrics.mutating };
         Self {
-            labels,
+            labels: Arc::new(Mutex::new(labels)),
             stopwatch: Stopwatch::start(),
             code: CLIENT_LEFT,
             metrics: Arc::clone(metrics),
@@ -209,8 +210,9 @@ impl MeasuredRequest {
         if !response.status().is_success() || response.body().size_hint().exact().is_some() {
             return response;
         }
-        if self.labels.is_long_running() && self.labels.routes.is_none() {
-            self.open = Some(Open::count_in(self.metrics.long_running.get_or_create_owned(&self.labels.pairs())));
+        let labels = *self.labels.lock();
+        if labels.is_long_running() && labels.routes.is_none() {
+            self.open = Some(Open::count_in(self.metrics.long_running.get_or_create_owned(&labels.pairs())));
             // They would keep the buffer of the connection that they were read into.
             (self.uri, self.audit_id) = (Uri::default(), None);
         }
@@ -222,7 +224,7 @@ impl MeasuredRequest {
         let spent = |stage| Some(millis(self.stopwatch.spent(stage))).filter(|ms| *ms > 0);
         tracing::info!(
             audit_id = clip(self.audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default()),
-            verb = self.labels.verb,
+            verb = self.labels.lock().verb,
             path = clip(self.uri.path()),
             code = self.code,
             total_ms = millis(took),
@@ -259,7 +261,8 @@ impl Observer for MeasuredRequest {
 impl Drop for MeasuredRequest {
     fn drop(&mut self) {
         let (took, metrics) = (self.stopwatch.stop(), &self.metrics);
-        let labels = if StatusCode::UNAUTHORIZED == self.code { self.labels.without_resource() } else { self.labels };
+        let labels = *self.labels.lock();
+        let labels = if StatusCode::UNAUTHORIZED == self.code { labels.without_resource() } else { labels };
         let api = if labels.routes.is_some() { &metrics.quilt } else { &metrics.kubernetes };
         api.count(&labels, self.code, took);
         let is_observer =

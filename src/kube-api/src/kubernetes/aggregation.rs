@@ -100,7 +100,7 @@ async fn pass_on(
         }
         forward.respond(answer)
     };
-    forward::serve(request, None, method, body, answer).await
+    forward::serve(request, method, body, answer).await
 }
 
 impl Api {

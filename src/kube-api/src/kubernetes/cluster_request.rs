@@ -1,6 +1,5 @@
 //! [`ClusterRequest`]: one request on a Kubernetes path, whatever it is about, with the ways it reads state.
 
-use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use quilt_values::status::Status;
 use super::request::KubeRequest;
 use crate::access::authz::{self, Attributes};
 use crate::access::earlier_namespace::find_later_creation;
-use crate::access::identity::{Identity, IdentityKind};
+use crate::access::identity::Identity;
 use crate::access::{Authorized, ClusterPath, Credentials, authorize};
 use crate::http::negotiate::{PatchType, patch_type};
 use crate::http::problem::{Problem, Refusal};
@@ -160,43 +159,13 @@ impl ClusterRequest {
         Ok((view.at(version.into())?, authorized))
     }
 
-    /// Who sends the request, for what does not depend on permissions. `None` if this replica does not know the
-    /// credential. A write needs its authorization anyway, so that is kept.
-    ///
-    /// Whoever acts as another user is still the sender, so that nobody gets the limits of others. Only operators count as
-    /// that user: they have no limits themselves.
-    pub(crate) async fn sender(&mut self, writes: bool) -> Result<Option<Cow<'_, Identity>>, Problem> {
-        if self.credentials.is_impersonating() {
-            let client = self.credentials.identify(&self.stale_view().await?)?;
-            if client.as_ref().is_none_or(|client| client.kind != IdentityKind::Admin) {
-                return Ok(client.map(Cow::Owned));
-            }
-        }
-        if self.authorized.is_none() && (writes || self.credentials.is_impersonating()) {
-            match self.authorized_view(ReadAt::Any).await {
-                Ok((_, authorized)) => self.authorized = Some(Arc::new(authorized)),
-                Err(refusal) if refusal.code() == 403 => {}
-                Err(refusal) => return Err(refusal),
-            }
-        }
-        match &self.authorized {
-            Some(known) => Ok(Some(Cow::Borrowed(&known.identity))),
-            None => Ok(self.credentials.identify(&self.stale_view().await?)?.map(Cow::Owned)),
-        }
-    }
-
     /// Refuses the request with `problem`, unless it is unauthorized: then that is the error.
     pub(crate) async fn refuse<T>(&self, problem: Problem) -> Result<T, Problem> {
         self.view(ReadAt::Any).await?;
         Err(problem)
     }
 
-    /// Receives the body. Only an authorized client can make the replica spend memory on one.
-    pub(crate) async fn read_body(&mut self, body: Body) -> Result<Bytes, Problem> {
-        // The lookup of a custom kind has authorized the client already.
-        if self.authorized.is_none() {
-            self.authorized = Some(Arc::new(self.authorized_view(ReadAt::Any).await?.1));
-        }
+    pub(crate) async fn read_body(&self, body: Body) -> Result<Bytes, Problem> {
         Ok(self.api.read_body(body, BODY_BYTES_MAX).await?)
     }
 

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quilt_objects::admission::review::Reviewer;
 use quilt_raft::Replica;
+use quilt_shares::Pool;
 use rustls::client::ResolvesClientCert;
 use rustls::server::danger::ClientCertVerifier;
 use tokio::runtime::Handle;
@@ -16,20 +17,22 @@ use tokio::sync::watch;
 
 use crate::access::audit::Audit;
 use crate::access::authn::external::ExternalLogins;
-use crate::access::authn::logins::Logins;
-use crate::access::limits::{Limits, Watches};
-use crate::http::offload::Parsers;
+use crate::access::authn::logins::{CONSOLE_LOGINS, Logins};
+use crate::access::limits::Limits;
+use crate::gate::{self, Gate, Parsers, Resources};
 use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
 use crate::http::request_metrics::RequestMetrics;
 use crate::kubernetes::documents::Documents;
+use crate::kubernetes::forward::PROXIED;
 use crate::kubernetes::health::HealthMetrics;
 use crate::kubernetes::metrics::MetricSource;
+use crate::kubernetes::streaming::STREAMS;
 use crate::kubernetes::verbs::watch::Feeds;
 use crate::outbound::{Reach, WebhookAllow};
-use crate::store::Store;
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
+use crate::store::{Store, directory};
 use crate::write::{ServingCa, Writer};
 
 #[derive(Debug)]
@@ -50,7 +53,8 @@ pub struct ApiOptions {
     /// The address of this replica's API, for the Endpoints of the Service `kubernetes`.
     pub advertise: Option<std::net::SocketAddr>,
     pub bodies: BodyLimits,
-    /// Where large bodies are parsed. Without it the threads that serve connections do that.
+    pub resources: Resources,
+    /// Its blocking threads do long work. Without it the threads that serve connections do that.
     pub parsers: Option<Handle>,
     /// Where webhooks may be, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
@@ -79,6 +83,7 @@ impl ApiOptions {
             serving_ca: ServingCa::default(),
             advertise: None,
             bodies: BodyLimits::default(),
+            resources: Resources::default(),
             parsers: None,
             webhook_allow: Vec::new(),
             node_allow: Vec::new(),
@@ -94,6 +99,7 @@ pub struct Api {
     pub options: ApiOptions,
     pub store: Arc<Store>,
     pub writer: Arc<Writer>,
+    pub gate: Arc<Gate>,
     pub limits: Arc<Limits>,
     pub budgets: Arc<Budgets>,
     pub(crate) bodies: BodyReader,
@@ -103,17 +109,24 @@ pub struct Api {
     pub(crate) requests: Arc<RequestMetrics>,
     pub(super) health: HealthMetrics,
     pub(super) metric_sources: RwLock<Vec<MetricSource>>,
-    /// Open connections to Pods, by tenant.
-    pub(crate) streams: Arc<Watches>,
+    pub(super) streams: Arc<Pool>,
+    pub(super) proxied: Arc<Pool>,
+    pub(crate) console_logins: Arc<Pool>,
     /// Large restores and exports in progress: by tenant, and all of them under the empty name.
-    pub(crate) large_restores: Arc<Watches>,
+    pub(crate) large_restores: Arc<Pool>,
     draining: watch::Sender<bool>,
 }
 
 impl Api {
     #[must_use]
     pub fn new(options: ApiOptions, replica: Replica) -> Arc<Self> {
-        let parsers = Parsers::new(options.parsers.clone());
+        let pools = replica.pools().clone();
+        let bodies = BodyReader::new(options.bodies, &pools);
+        let gate = Gate::new(&pools, Arc::clone(&bodies.pool), options.parsers.clone(), options.resources);
+
+        let own = replica.clone();
+        let find_tenant = move |cluster: &str| Some(directory::find(&own.own_view(), cluster).ok()??.cluster.tenant_id);
+        let parsers = Parsers::new(Arc::clone(&gate), find_tenant);
         let mut store = Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers);
         store.api_only.clone_from(&options.api_only);
         let store = Arc::new(store);
@@ -131,31 +144,34 @@ impl Api {
             options.reviewer.clone(),
         );
         Arc::new(Self {
-            limits: Arc::new(Limits::new(replica.clone())),
+            limits: Arc::new(Limits::new(replica.clone(), Arc::clone(&gate))),
+            gate,
             budgets: replica.meter(),
-            bodies: BodyReader::new(options.bodies),
+            bodies,
             replica,
             options,
             store,
             writer,
-            documents: Documents::default(),
+            documents: Documents::new(&pools),
             feeds: Feeds::default(),
             logins: Logins::default(),
             requests: Arc::default(),
             health: HealthMetrics::default(),
             metric_sources: RwLock::default(),
-            streams: Arc::default(),
-            large_restores: Arc::default(),
+            streams: pools.open(STREAMS),
+            proxied: pools.open(PROXIED),
+            console_logins: pools.open(CONSOLE_LOGINS),
+            large_restores: Pool::new(STREAMS),
             draining: watch::Sender::new(false),
         })
     }
 
-    /// Receives the body of an authenticated request.
+    /// Receives the body of the current request.
     ///
     /// # Errors
     /// See [`BodyError`].
     pub async fn read_body(&self, body: Body, bytes_max: usize) -> Result<Bytes, BodyError> {
-        self.bodies.read(body, bytes_max).await
+        self.bodies.read(body, gate::limit_body(bytes_max), &gate::holder()).await
     }
 
     /// Starts a graceful shutdown: `/readyz` fails, and open watches end. Other requests are still served.

@@ -10,8 +10,8 @@ use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use quilt_objects::kinds::Kind;
 use quilt_proto::Revision;
+use quilt_shares::{Claim, PoolSpec, Size, Unit};
 use quilt_streams::{IDLE_TIMEOUT, relay};
 use quilt_values::status::{Reason, Status};
 use tokio::time::timeout;
@@ -19,18 +19,23 @@ use tokio::time::timeout;
 use crate::access::Authorized;
 use crate::access::authn::credential::{ADMIN_KEY_HEADER, API_KEY_HEADER};
 use crate::access::authz::IMPERSONATE;
-use crate::access::limits::{OpenWatch, Permit};
+use crate::gate;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::kubernetes::permission;
 use crate::kubernetes::streaming::without_token;
-use crate::kubernetes::{limited, permission};
 use crate::outbound::aggregation::REMOTE_PREFIX;
 use crate::outbound::unreachable;
 
-/// Requests under way for one tenant, and for all of them, on this replica.
-const OF_TENANT_MAX: u32 = 256;
-const OF_ALL_MAX: u32 = 4_096;
+pub(crate) const PROXIED: PoolSpec = PoolSpec {
+    name: "proxied_requests",
+    holds: "requests to servers in a cluster: `proxy` and aggregated APIs",
+    unit: Unit::Count,
+    size: Size { total: 4_608, share: 256, common: 256, reserve: 256 },
+    beyond: "429",
+};
+
 /// How long a server may take to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,28 +53,22 @@ pub(crate) struct Forward {
     at: Revision,
     method: Method,
     body: Bytes,
-    open: (OpenWatch, OpenWatch),
+    open: Claim,
 }
 
-/// Counts a request against the limits of its sender, and passes it to `answer`. It takes no seat in the replica's queue:
-/// a slow server would keep other clusters waiting.
+/// Receives the body of a request, and passes the request to `answer`. It takes no seat in the replica's queue:
+/// a slow server would keep other requests of its tenant waiting.
 pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
-    mut request: ClusterRequest,
-    kind: Option<&Kind>,
+    request: ClusterRequest,
     method: &Method,
-    mut body: Body,
+    body: Body,
     answer: impl FnOnce(Forward) -> F,
 ) -> Result<Response<Body>, Problem> {
-    let replica = request.api.replica.clone();
-    let permit: Permit = match Box::pin(limited::admit(&mut request, kind, &mut body)).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(replica.wall_ms())),
-    };
-    let response = match Box::pin(Forward::accept(request, method, body)).await {
-        Ok(forward) => Box::pin(answer(forward)).await,
-        Err(problem) => Err(problem),
-    };
-    Ok(permit.finish(response.unwrap_or_else(|problem| problem.response()), replica.wall_ms()))
+    let forward = Box::pin(Forward::accept(request, method, body)).await?;
+    if !method.is_safe() {
+        gate::note_effect();
+    }
+    Box::pin(answer(forward)).await
 }
 
 /// What follows the first `count` segments of a path in its cluster, as the client has written it, with the query.
@@ -82,16 +81,11 @@ pub(crate) fn rest_of(request: &ClusterRequest, uri: &Uri, count: usize) -> Stri
 }
 
 impl Forward {
-    async fn accept(mut request: ClusterRequest, method: &Method, body: Body) -> Result<Self, Problem> {
+    async fn accept(request: ClusterRequest, method: &Method, body: Body) -> Result<Self, Problem> {
         let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
         let at = view.revision();
         drop(view);
-        let streams = &request.api.streams;
-        let own = streams.open(&format!("forward {}", authorized.cluster.tenant_id).into(), OF_TENANT_MAX);
-        let open = own.zip(streams.open(&"forward".into(), OF_ALL_MAX)).ok_or_else(|| {
-            let message = "too many requests to servers in the cluster are open on this replica";
-            Problem::from(Status::too_many_requests(message, 1))
-        })?;
+        let open = request.api.proxied.try_take(&gate::holder(), 1)?;
         let body = request.read_body(body).await?;
         Ok(Self { request, authorized, at, method: method.clone(), body, open })
     }

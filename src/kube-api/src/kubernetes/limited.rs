@@ -1,6 +1,7 @@
-//! Counts a request of the Kubernetes API against the limits of its sender.
+//! Finds the sender of a request of the Kubernetes API, and counts the request against the limits of that sender.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
@@ -11,10 +12,10 @@ use super::cluster_request::ClusterRequest;
 use super::subresources::{eviction, review, token_review};
 use super::verbs::delete;
 use crate::access::authz::{self, Attributes};
-use crate::access::identity::Identity;
-use crate::access::limits::{Class, Demand, Permit, Refused, Settings, of_resource};
+use crate::access::identity::{Identity, IdentityKind, NODES};
+use crate::access::limits::{Class, Demand, Permit, Purpose, Refused, Settings, of_resource};
 use crate::http::problem::Problem;
-use crate::http::query::DryRun;
+use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
 
 const COORDINATION: &str = "coordination.k8s.io";
@@ -23,9 +24,58 @@ const FORMERLY_FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization
 /// The largest Lease that is free, and the largest body that is read before it is counted.
 const SMALL_BYTES: usize = 4 << 10;
 
-/// Counts a request of the Kubernetes API. `kind` is `None` if an aggregated API serves it. The error is the whole response.
+/// An authenticated client.
+pub(crate) struct Sender {
+    /// Whose limits apply. Whoever acts as another user is still the sender, so that nobody gets the limits of others. Only
+    /// operators count as that user: they have no limits themselves.
+    pub(crate) identity: Identity,
+    /// The response, if the sender may not make the request.
+    pub(crate) forbidden: Option<Problem>,
+}
+
+/// Authenticates and authorizes a request, and names its sender to the gate. A success may rest on an old state, so a route
+/// checks again in the state that it reads or changes.
+pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Problem> {
+    // The roles of a cluster can be large, so the tenant pays for the authorization too.
+    let mut client = identify_client(request).await?;
+    let mut authorized = request.authorize(&request.api.replica.own_view());
+    if authorized.is_err() || client.is_none() {
+        authorized = Box::pin(request.authorized_view(ReadAt::Any)).await.map(|(_, authorized)| authorized);
+        client = identify_client(request).await?;
+    }
+
+    let (authorized, client) = match (authorized, client) {
+        (Ok(authorized), Some(client)) => (authorized, client),
+        (Err(refusal), Some(identity)) if matches!(refusal.code(), 403 | 404) => {
+            return Ok(Sender { identity, forbidden: Some(refusal) });
+        }
+        (Err(refusal), _) => return Err(refusal),
+        (Ok(_), None) => return Err(Problem::unauthorized()),
+    };
+
+    let is_operator_as_user = request.credentials.is_impersonating() && client.kind == IdentityKind::Admin;
+    let identity = if is_operator_as_user { authorized.identity.clone() } else { client };
+    request.authorized = Some(Arc::new(authorized));
+    Ok(Sender { identity, forbidden: None })
+}
+
+/// Returns `None` if this replica does not know the credential.
+async fn identify_client(request: &ClusterRequest) -> Result<Option<Identity>, Problem> {
+    let Some(client) = request.credentials.identify(&request.api.replica.own_view())? else { return Ok(None) };
+
+    let Attributes { resource, subresource, verb, .. } = &*request.attributes;
+    let is_sign_of_life = matches!((resource.as_str(), subresource.as_str()), ("leases", "") | ("nodes", "status"));
+    let is_heartbeat = is_sign_of_life && verb != "watch" && client.is_in(NODES);
+    let purpose = if is_heartbeat { Purpose::Heartbeat } else { Purpose::Other };
+
+    request.api.limits.identify(&client, request.cluster.id.as_str(), purpose).await?;
+    Ok(Some(client))
+}
+
+/// Counts a request for objects. `kind` is `None` if an aggregated API serves it. The error is the whole response.
 pub(crate) async fn admit(
-    request: &mut ClusterRequest,
+    request: &ClusterRequest,
+    identity: &Identity,
     kind: Option<&Kind>,
     body: &mut Body,
 ) -> Result<Permit, Refused> {
@@ -48,17 +98,15 @@ pub(crate) async fn admit(
     let leases = kind.filter(|kind| kind.group == COORDINATION && kind.kind == "Lease" && kind.custom.is_none());
     let may_be_free = leases.is_some() && matches!(class, Class::Get | Class::Write);
     let writes = matches!(class, Class::Write | Class::Delete);
-    // A credential that this replica does not know is checked on a newer state, and mostly refused.
-    let Some(identity) = request.sender(writes || may_be_free).await?.map(Cow::into_owned) else { return free };
     if writes && Box::pin(is_dry_run(request, kind, class, body)).await? {
         class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
     }
     let limits = &request.api.limits;
     let small = leases.filter(|_| may_be_free).and_then(|leases| small_lease(request, leases, body));
-    if small.is_some_and(|bytes| !writes || limits.is_free(&identity, bytes)) {
+    if small.is_some_and(|bytes| !writes || limits.is_free(identity, bytes)) {
         return free;
     }
-    count(request, &identity, class, is_watch).await
+    count(request, identity, class, is_watch).await
 }
 
 async fn count(request: &ClusterRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
@@ -67,11 +115,14 @@ async fn count(request: &ClusterRequest, identity: &Identity, class: Class, is_w
     request.api.limits.admit(identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
 }
 
-/// Counts a request that is about many kinds, such as that for the history.
-pub(crate) async fn admit_as(request: &mut ClusterRequest, class: Class) -> Result<Permit, Refused> {
-    let is_limited = request.api.limits.apply_to(Some(request.cluster.id.as_str()));
-    match request.sender(false).await?.filter(|_| is_limited).map(Cow::into_owned) {
-        Some(identity) => count(request, &identity, class, false).await,
+/// Counts a request for another path, if it has a class.
+pub(crate) async fn admit_as(
+    request: &ClusterRequest,
+    identity: &Identity,
+    class: Option<Class>,
+) -> Result<Permit, Refused> {
+    match class.filter(|_| request.api.limits.apply_to(Some(request.cluster.id.as_str()))) {
+        Some(class) => count(request, identity, class, false).await,
         None => Ok(Permit::default()),
     }
 }
@@ -84,7 +135,7 @@ fn small_length(request: &ClusterRequest, body: &Body) -> Option<usize> {
 
 /// Clients send the options of deletions and evictions in the body, which is put back.
 async fn is_dry_run(
-    request: &mut ClusterRequest,
+    request: &ClusterRequest,
     kind: Option<&Kind>,
     class: Class,
     body: &mut Body,

@@ -37,8 +37,10 @@ use http::header::ACCEPT;
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, Method, Response};
+use parking_lot::Mutex;
 use quilt_objects::kinds::{Kind, Verb};
 
+pub(crate) use self::forward::PROXIED;
 use crate::access::authz::{self, Attributes};
 use crate::access::limits::Permit;
 use crate::http::problem::{Problem, Refusal};
@@ -48,8 +50,10 @@ use crate::http::route::{ResourcePath, Target};
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::warn;
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::streaming::feed::Feed;
 use crate::kubernetes::subresources::{binding, eviction, finalize, log, review, scale, token, token_review};
 use crate::kubernetes::verbs::{create, delete, get, list, patch, update, watch};
+use crate::outbound::aggregation::ApiService;
 use crate::store::cluster_kinds;
 use crate::write::admission::Part;
 use crate::write::admission::reviews::InProgress;
@@ -88,39 +92,77 @@ pub(crate) async fn serve_document(
     if !matches!(*method, Method::GET | Method::HEAD) {
         return request.refuse(Problem::method_not_allowed(None, method.as_str())).await;
     }
-    // Clients of aggregated discovery only show the message of an error that is plain text.
-    match document(request, target).await {
-        Err(problem) if accepts_aggregated_discovery(&request.headers) => Ok(problem.as_text()),
-        other => other,
-    }
+    document(request, target).await.or_else(|problem| refuse_document(request, problem))
 }
 
-/// Serves a request for objects.
-pub(crate) async fn serve_resource(
-    mut request: ClusterRequest,
-    resource: ResourcePath,
-    parts: &Parts,
-    body: Body,
+/// Clients of aggregated discovery only show the message of an error that is plain text.
+pub(crate) fn refuse_document(request: &ClusterRequest, problem: Problem) -> Result<Response<Body>, Problem> {
+    if accepts_aggregated_discovery(&request.headers) { Ok(problem.as_text()) } else { Err(problem) }
+}
+
+/// Completes the labels of a request for objects.
+pub(crate) fn describe_request(
+    request: &ClusterRequest,
+    path: &ResourcePath,
+    method: &Method,
     labels: &mut RequestLabels,
-) -> Result<Response<Body>, Problem> {
-    // Whoever has no access to a resource does not find out whether it exists.
-    request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
-    labels.name_resource(&resource, if request.is_apply() { "apply" } else { &request.attributes.verb });
-    labels.is_dry_run = !parts.method.is_safe() && request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All);
-    let find_service = |request: &ClusterRequest| aggregation::find(request, &resource.group, &resource.version);
-    let service = match find_service(&request) {
-        Some(service) => service,
-        None => match request.find_kind(&resource).await {
-            Ok(kind) if proxy::is_asked(&kind, &resource) => {
-                return Box::pin(proxy::serve(request.with_kind(kind), resource, &parts.method, &parts.uri, body))
-                    .await;
-            }
-            Ok(kind) => return Box::pin(dispatch(request.with_kind(kind), resource, &parts.method, body)).await,
+) {
+    labels.name_resource(path, if request.is_apply() { "apply" } else { &request.attributes.verb });
+    labels.is_dry_run = !method.is_safe() && request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All);
+}
+
+/// What a request for objects is about.
+pub(crate) enum Objects {
+    Own(Arc<Kind>, ResourcePath),
+    Aggregated(Box<ApiService>),
+}
+
+impl Objects {
+    pub(crate) async fn find(request: &mut ClusterRequest, mut path: ResourcePath) -> Result<Self, Problem> {
+        let find_service = |request: &ClusterRequest| {
+            aggregation::find(request, &path.group, &path.version).map(|service| Self::Aggregated(service.into()))
+        };
+        if let Some(aggregated) = find_service(request) {
+            return Ok(aggregated);
+        }
+        let kind = match request.find_kind(&path).await {
+            Ok(kind) => kind,
             // This replica has caught up in search of the kind.
-            Err(unknown) => find_service(&request).ok_or(unknown)?,
-        },
-    };
-    Box::pin(aggregation::serve(request, &service, &parts.method, &parts.uri, body)).await
+            Err(unknown) => return find_service(request).ok_or(unknown),
+        };
+
+        request.credentials.audit_event().about(request.cluster.id.as_str(), &kind);
+        request.namespace = path.namespace.take().unwrap_or_default();
+        request.name = path.name.clone().unwrap_or_default();
+        Ok(Self::Own(kind, path))
+    }
+
+    pub(crate) fn kind(&self) -> Option<&Kind> {
+        match self {
+            Self::Own(kind, _) => Some(kind),
+            Self::Aggregated(_) => None,
+        }
+    }
+
+    /// `feed` is set if the response has to be sent over a WebSocket.
+    pub(crate) async fn serve(
+        self,
+        request: ClusterRequest,
+        Parts { method, uri, .. }: &Parts,
+        body: Body,
+        permit: &Permit,
+        feed: &mut Option<Box<Feed>>,
+    ) -> Result<Response<Body>, Problem> {
+        match self {
+            Self::Aggregated(service) => Box::pin(aggregation::serve(request, &service, method, uri, body)).await,
+            Self::Own(kind, path) if proxy::is_asked(&kind, &path) => {
+                Box::pin(proxy::serve(request.with_kind(kind), method, uri, body)).await
+            }
+            Self::Own(kind, path) => {
+                Box::pin(dispatch(request.with_kind(kind), path, method, body, permit, feed)).await
+            }
+        }
+    }
 }
 
 /// Serves what [`anonymous::may_ask`] allows without a credential.
@@ -128,11 +170,11 @@ pub(crate) async fn serve_anonymous(
     mut request: ClusterRequest,
     target: Target,
     address: Option<Authority>,
-    labels: &mut RequestLabels,
+    labels: &Mutex<RequestLabels>,
 ) -> Result<Response<Body>, Problem> {
     let Target::Resource(resource) = target else { return document(&request, target).await.map_err(anonymous::hide) };
     request.attributes = Arc::new(Attributes::of(&Method::GET, &resource, &request.query));
-    labels.name_resource(&resource, &request.attributes.verb);
+    labels.lock().name_resource(&resource, &request.attributes.verb);
     let kind = request.find_kind(&resource).await?;
     request.namespace = resource.namespace.unwrap_or_default();
     anonymous::cluster_info(&request.with_kind(kind), address).await.map_err(anonymous::hide)
@@ -174,34 +216,24 @@ async fn dispatch(
     mut request: KubeRequest,
     mut path: ResourcePath,
     method: &Method,
-    mut body: Body,
+    body: Body,
+    permit: &Permit,
+    feed: &mut Option<Box<Feed>>,
 ) -> Result<Response<Body>, Problem> {
     let watches = authz::watches(method, &path, &request.query)?;
-    request.credentials.audit_event().about(request.cluster.id.as_str(), &request.kind);
-    request.namespace = path.namespace.take().unwrap_or_default();
-    request.name = path.name.take().unwrap_or_default();
     let subresource = path.subresource.take().unwrap_or_default();
     let verb = authz::verb(method, !request.name.is_empty(), watches)
         .ok_or_else(|| Problem::method_not_allowed(Some(&request.kind), method.as_str()))?;
-    let api = Arc::clone(&request.api);
-    let permit = match limited::admit(&mut request.common, Some(&request.kind), &mut body).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
-    };
     let in_progress = Arc::<InProgress>::default();
     request.in_progress = Arc::downgrade(&in_progress);
-    let feed = streaming::feed::Feed::requested(&mut request, method, verb, &subresource);
+    *feed = Feed::requested(&mut request, method, verb, &subresource);
     // That of a custom kind can change while the request is served.
     let deprecation = request.kind.deprecation().filter(|_| request.kind.custom.is_none()).map(str::to_owned);
-    let response = Box::pin(admitted(request, &path, subresource, verb, method, body, &permit)).await;
+    let response = Box::pin(admitted(request, &path, subresource, verb, method, body, permit)).await;
     let mut response = response.unwrap_or_else(|problem| problem.response());
     warn(&mut response, deprecation.as_slice());
     warn(&mut response, &in_progress.warnings.lock());
-    let response = permit.finish(response, api.replica.wall_ms());
-    Ok(match feed {
-        Some(feed) => feed.switch(response),
-        None => response,
-    })
+    Ok(response)
 }
 
 /// Serves a request that is within the limits of its user.

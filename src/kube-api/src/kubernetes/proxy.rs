@@ -50,14 +50,11 @@ impl<'a> Named<'a> {
 
 pub(crate) async fn serve(
     mut request: KubeRequest,
-    path: ResourcePath,
     method: &Method,
     uri: &Uri,
     body: Body,
 ) -> Result<Response<Body>, Problem> {
-    request.credentials.audit_event().about(request.cluster.id.as_str(), &request.kind);
-    request.namespace = path.namespace.unwrap_or_default();
-    let text = path.name.unwrap_or_default();
+    let text = std::mem::take(&mut request.name);
     let rest = rest_of(&request, uri, if request.namespace.is_empty() { 5 } else { 7 });
     // The path up to `proxy`, as the client has written it.
     let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
@@ -72,7 +69,7 @@ pub(crate) async fn serve(
         }
         Ok(links::rewrite(response, prefix).await)
     };
-    forward::serve(request.common, Some(kind), method, body, answer).await
+    forward::serve(request.common, method, body, answer).await
 }
 
 async fn pass_on(

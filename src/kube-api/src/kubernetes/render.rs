@@ -348,13 +348,16 @@ fn append(out: &mut BytesMut, value: &Value) {
 
 /// A response with this JSON, converted if the client negotiated YAML.
 pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Result<Response<Body>, Problem> {
+    quilt_shares::allowance::charge()?;
+
     let body = match encoding {
         Encoding::Json => Body::from(json),
         Encoding::Protobuf => {
             Body::from(protobuf::encode(&json).ok_or_else(|| Problem::internal("the answer has no protobuf form"))?)
         }
         Encoding::Yaml => {
-            let value: Value = serde_json::from_slice(&json).map_err(|error| Problem::internal(&error.to_string()))?;
+            let value: Value =
+                quilt_values::stored_json::parse(&json).map_err(|error| Problem::internal(&error.to_string()))?;
             Body::from(quilt_values::manifest::yaml::document(&value))
         }
     };

@@ -1,36 +1,22 @@
 //! `GET /quilt/scheduling?namespace=N&pod=NAME`: why each node does not take a pending Pod. The Pod's condition only counts
 //! the reasons. The answer names nodes, so it needs the rights to get the Pod and to list Nodes.
 
-use std::sync::Arc;
-
 use axum::body::Body;
 use http::{Response, StatusCode};
 use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest};
 use quilt_raft::AskError;
 
 use super::cluster_request::ClusterRequest;
-use super::limited;
 use super::render::respond_value;
 use crate::access::authz::{self, Attributes};
-use crate::access::limits::Class;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::store::leader::{leader_failed, request_leader};
-use crate::store::{NODES, PODS, parse};
+use crate::store::{PODS, parse};
 
-pub(crate) async fn serve(mut request: ClusterRequest) -> Result<Response<Body>, Problem> {
-    request.attributes = Arc::new(Attributes::object("list", NODES.kind(), "", ""));
-    let permit = match limited::admit_as(&mut request, Class::List).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(request.api.replica.wall_ms())),
-    };
-    let response = async {
-        let _seat = permit.begin().await?;
-        respond_value(StatusCode::OK, Encoding::Json, &ask_scheduler(&request).await?)
-    };
-    let response = response.await.unwrap_or_else(|problem| problem.response());
-    Ok(permit.finish(response, request.api.replica.wall_ms()))
+pub(crate) async fn serve(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
+    respond_value(StatusCode::OK, Encoding::Json, &ask_scheduler(request).await?)
 }
 
 async fn ask_scheduler(request: &ClusterRequest) -> Result<RejectionsReply, Problem> {

@@ -95,7 +95,7 @@ impl Selection {
         if let Some(matches) = self.matches_stored(key, &record.value) {
             return Ok(matches);
         }
-        let mut object: Value = serde_json::from_slice(&record.value)
+        let mut object: Value = quilt_values::stored_json::parse(&record.value)
             .map_err(|error| Problem::internal(&format!("stored object {key:?} is corrupt: {error}")))?;
         convert::to_served(&self.kind, &mut object)?;
         Ok(self.labels.matches_object(&object) && self.fields.matches(&object))

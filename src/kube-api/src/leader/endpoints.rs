@@ -276,7 +276,7 @@ mod tests {
     use super::*;
     use crate::access::authn::Digest;
     use crate::access::limits::Settings;
-    use crate::http::offload::Parsers;
+    use crate::gate::{Gate, Parsers};
     use crate::store::api_addresses::SKIP_MIRROR;
     use crate::store::api_addresses::add_replicas_header;
     use crate::store::seal::RootKey;
@@ -297,7 +297,7 @@ mod tests {
             limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("bootstrap");
-        let store = Store::new(replica, RootKey::new([7; 32]), DEADLINE, Parsers::new(None));
+        let store = Store::new(replica, RootKey::new([7; 32]), DEADLINE, Parsers::new(Gate::for_test(None), |_| None));
         writer_at(Arc::new(store), address)
     }
 

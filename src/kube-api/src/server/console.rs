@@ -21,7 +21,7 @@ use crate::access::authn::console_token::{self, Parent};
 use crate::access::authn::credential::{TenantRecord, bearer};
 use crate::access::authn::{Authenticated, PresentedKeys, Principal, Role};
 use crate::access::identity::{Identity, KEY_NAME};
-use crate::access::limits::{Class, Demand, Permit};
+use crate::access::limits::{Class, Demand, Permit, Purpose};
 use crate::access::{identity, unless_starting};
 use crate::http::problem::{Abandon, Code, Envelope, Problem};
 use crate::http::query::DryRun;
@@ -33,8 +33,6 @@ const CLUSTERS_PATH: &str = "/api/console/clusters";
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 /// How long to wait for a leader before a credential is checked against this replica's own state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Anybody can make a replica ask an issuer about a code.
-const REDEEMING_MAX: u32 = 16;
 /// Also without a change on the leader: another replica may still have had the old configuration.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -158,6 +156,7 @@ impl Call<'_> {
     }
 
     async fn count(&self, identity: &Identity, class: Class) -> Result<Permit, Problem> {
+        self.api.limits.identify(identity, "", Purpose::Other).await?;
         self.api.limits.admit(identity, Demand::new("", class)).await.map_err(|refused| refused.problem)
     }
 
@@ -178,8 +177,8 @@ impl Call<'_> {
             return Err(unauthorized("only quiltd ui knows this code", "open the URL that it has printed"));
         }
         if let Some(code) = oidc {
-            let redeeming = self.api.streams.open(&"console logins".into(), REDEEMING_MAX);
-            let _redeeming = redeeming.ok_or_else(|| Problem::unavailable("too many logins are under way"))?;
+            let redeeming = self.api.console_logins.try_take(&crate::gate::holder(), 1);
+            let _redeeming = redeeming.map_err(|_| Problem::unavailable("too many logins are under way"))?;
             let refused = || unauthorized("the login was refused", "try again; the log of the replica has the reason");
             let external = self.api.options.external.as_ref().ok_or_else(refused)?;
             let parent = external.redeem(&self.api.store, &code).await.ok_or_else(refused)?;

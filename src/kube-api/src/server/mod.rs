@@ -1,7 +1,8 @@
-//! [`Server`]: serves the requests of all listeners. It passes them to a mounted router or the Kubernetes API, adds the audit
-//! id, and closes the connection where a response could be wrong.
+//! [`Server`]: serves the requests of all listeners. It passes them through the gate to a mounted router or the Kubernetes
+//! API, adds the audit id, and closes the connection where a response could be wrong.
 
 mod console;
+mod entrance;
 mod refused_headers;
 mod request_span;
 mod routing;
@@ -19,9 +20,9 @@ use http::header::{CONNECTION, EXPECT};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use quilt_raft::{Stopwatch, TraceId};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::OwnedSemaphorePermit;
 use tower::{Service, ServiceExt};
 use tracing::Instrument;
 
@@ -40,8 +41,6 @@ use crate::kubernetes::context::Api;
 /// name, its value and 32 bytes more.
 pub const HEADER_BYTES_MAX: usize = 1 << 20;
 const FIELD_OVERHEAD_BYTES: usize = 32;
-/// Larger headers count against the memory budget for bodies.
-const SMALL_HEADER_BYTES: usize = 16 << 10;
 
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
@@ -94,9 +93,7 @@ impl Server {
         let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
         let mut measured =
             MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone(), span.clone());
-        let stopwatch = Some(measured.stopwatch.clone());
-        let responding = Stopwatch::scope(stopwatch, self.respond(request, mount, &mut measured.labels));
-        let response = TraceId::scope(Some(trace_id.clone()), responding).instrument(span).await;
+        let response = self.pass_gate(request, mount, &trace_id, &measured).instrument(span).await;
         if response.extensions().get::<Abandon>().is_some() {
             measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
             return Err(Abandoned);
@@ -126,13 +123,44 @@ impl Server {
         Ok(audit_event.answer(response))
     }
 
-    async fn respond(
+    /// Serves a request under its allowance, which may move it to other threads.
+    async fn pass_gate(
         &self,
         request: Request<Body>,
         mount: Option<&Mount>,
-        labels: &mut RequestLabels,
+        trace_id: &TraceId,
+        measured: &MeasuredRequest,
     ) -> Response<Body> {
-        let is_kubernetes = mount.is_none();
+        let refuse = |problem: Problem| match mount {
+            Some(_) if problem.is_answerable() => problem.envelope().into_response(trace_id.as_str()),
+            _ => problem.response(),
+        };
+
+        let bytes = header_bytes(&request);
+        if bytes > HEADER_BYTES_MAX {
+            return refuse(Problem::header_too_large(HEADER_BYTES_MAX));
+        }
+        let arrival = match self.api.gate.receive(bytes, request.extensions()) {
+            Ok(arrival) => arrival,
+            Err(full) => return refuse(full.into()),
+        };
+
+        let server = self.clone();
+        let router = mount.map(|mount| mount.router.clone());
+        let labels = Arc::clone(&measured.labels);
+        let work = async move { server.respond(request, router, &labels).await };
+        let work = Stopwatch::scope(Some(measured.stopwatch.clone()), work);
+        let work = TraceId::scope(Some(trace_id.clone()), work).in_current_span();
+        arrival.serve(Box::pin(work)).await.unwrap_or_else(refuse)
+    }
+
+    async fn respond(
+        &self,
+        request: Request<Body>,
+        router: Option<Router>,
+        labels: &Mutex<RequestLabels>,
+    ) -> Response<Body> {
+        let is_kubernetes = router.is_none();
         if let Some(refusal) = refused_headers::refusal(&request, is_kubernetes) {
             return refusal;
         }
@@ -141,14 +169,9 @@ impl Server {
         {
             return if is_kubernetes { problem.response() } else { refusal_of(&problem, request.headers()) };
         }
-        let _memory = match self.api.reserve_header(header_bytes(&request)) {
-            Ok(memory) => memory,
-            Err(problem) if is_kubernetes => return problem.response(),
-            Err(problem) => return refusal_of(&problem, request.headers()),
-        };
-        let Some(mount) = mount else { return routing::serve(&self.api, request, labels).await };
+        let Some(router) = router else { return routing::serve(&self.api, request, labels).await };
         let login = Login::of_quilt(request.headers());
-        let result: Result<Response<Body>, Infallible> = mount.router.clone().oneshot(request).await;
+        let result: Result<Response<Body>, Infallible> = router.oneshot(request).await;
         let Ok(response) = result;
         self.api.logins.note(login, response.status());
         response
@@ -191,16 +214,6 @@ fn is_always_served(path: &str) -> bool {
         "/api/agent/",
     ];
     ALWAYS.iter().any(|prefix| path.starts_with(prefix))
-}
-
-impl Api {
-    /// Reserves memory for a large header while its request is served.
-    fn reserve_header(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Problem> {
-        if bytes > HEADER_BYTES_MAX {
-            return Err(Problem::header_too_large(HEADER_BYTES_MAX));
-        }
-        if bytes <= SMALL_HEADER_BYTES { Ok(None) } else { Ok(Some(self.bodies.reserve(bytes)?)) }
-    }
 }
 
 fn header_bytes(request: &Request<Body>) -> usize {

@@ -5,15 +5,16 @@ use std::sync::{Arc, Weak};
 use axum::body::Body;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{Method, Request, Response};
+use http::{Request, Response};
+use parking_lot::Mutex;
 use quilt_raft::Stage;
 
+use super::entrance;
 use super::request_span::record_cluster;
 use crate::access::audit::PendingEvent;
 use crate::access::authn::logins::Method as Login;
 use crate::access::authz::{Attributes, Impersonation};
 use crate::access::{ClusterPath, Credentials};
-use crate::history::{self, restore};
 use crate::http::compress::{accepts_gzip, compress};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -21,10 +22,10 @@ use crate::http::request_labels::RequestLabels;
 use crate::http::route::{self, Target};
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::context::Api;
-use crate::kubernetes::{self, anonymous, documents, health, metrics, protobuf, scheduling, streaming};
+use crate::kubernetes::{self, anonymous, documents, health, protobuf, streaming};
 
 /// Completes `labels` as soon as it is known what the request is about.
-pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &mut RequestLabels) -> Response<Body> {
+pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &Mutex<RequestLabels>) -> Response<Body> {
     let wants_protobuf = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
     let audit_event = PendingEvent::of(request.extensions());
@@ -47,7 +48,7 @@ async fn route_request(
     api: &Arc<Api>,
     request: Request<Body>,
     login: &mut Option<Login>,
-    labels: &mut RequestLabels,
+    labels: &Mutex<RequestLabels>,
 ) -> Result<Response<Body>, Problem> {
     let (mut parts, body) = request.into_parts();
     if let Some(token) = streaming::token_of_protocol(&parts.headers) {
@@ -58,7 +59,7 @@ async fn route_request(
     // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
     // out which clusters exist.
     if let Ok(route::Route { cluster: None, target }) = &parsed {
-        labels.name_document(target);
+        labels.lock().name_document(target);
         match target {
             Target::Health { endpoint, check } => return health::serve(api, *endpoint, check.as_deref(), &query).await,
             Target::Version => return documents::version(api),
@@ -77,15 +78,8 @@ async fn route_request(
     }
     let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
     let request = begin(api, &mut parts, query, named, credentials)?;
-    let is_get = parts.method == Method::GET;
-    match parsed.map(|route| route.target) {
-        Ok(Target::Resource(resource)) => kubernetes::serve_resource(request, resource, &parts, body, labels).await,
-        Ok(target @ (Target::Metrics | Target::HealthMetrics)) if is_get => metrics::serve(&request, &target).await,
-        Ok(target @ (Target::History | Target::Commands)) if is_get => Box::pin(history::serve(request, target)).await,
-        Ok(Target::Export) if is_get => Box::pin(restore::export(request)).await,
-        Ok(Target::Scheduling) if is_get => Box::pin(scheduling::serve(request)).await,
-        Ok(Target::Restore) => Box::pin(restore::serve(request, &parts.method, body)).await,
-        Ok(target) => kubernetes::serve_document(&request, &parts.method, target).await,
+    match parsed {
+        Ok(route) => entrance::serve(request, route.target, &parts, body, labels).await,
         // Even an invalid path gets its 404 only after authentication.
         Err(error) => request.refuse(error.into()).await,
     }

@@ -12,6 +12,8 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::custom;
 use quilt_proto::{Compare, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{EventStream, Replica, View};
+use quilt_shares::allowance;
+use quilt_values::document::parsed_bytes;
 use quilt_values::field;
 use serde_json::Value;
 use tokio::sync::OnceCell;
@@ -92,6 +94,12 @@ struct SpecVersion {
 }
 
 impl Parsed {
+    /// The request pays for parsing, but not for what the cache keeps.
+    fn for_cache(record: &Record, before: Option<SpecVersion>) -> Result<Arc<Self>, Problem> {
+        allowance::charge_ahead(parsed_bytes(&record.value))?;
+        Ok(allowance::exempt(|| Arc::new(Self::new(record, before))))
+    }
+
     /// `before` is the spec of the version that was parsed before this one.
     fn new(record: &Record, before: Option<SpecVersion>) -> Self {
         // A definition that cannot be read serves nothing. Reading it as an object reports the corruption.
@@ -172,9 +180,9 @@ impl ParsedDefinitions {
             let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
             let (bytes, memory) = (record.value.len(), memory(&record.value));
             let before = self.before(key, &cell);
-            let parse = async move { Arc::new(Parsed::new(&record, before)) };
+            let parse = async move { Parsed::for_cache(&record, before) };
             let parsed = store.parsers.place(Some(key.cluster()), bytes).run(parse);
-            let parsed = parsed.await.ok_or_else(|| Problem::internal("a definition could not be parsed"))?;
+            let parsed = parsed.await.ok_or_else(|| Problem::internal("a definition could not be parsed"))??;
             self.account(key, &cell, memory);
             Ok::<_, Problem>(parsed)
         };
@@ -188,7 +196,7 @@ impl ParsedDefinitions {
             return Ok(Arc::clone(parsed));
         }
         let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
-        let parsed = Arc::new(Parsed::new(&record, self.before(key, &cell)));
+        let parsed = Parsed::for_cache(&record, self.before(key, &cell))?;
         // Another request may have been faster.
         if cell.set(Arc::clone(&parsed)).is_ok() {
             self.account(key, &cell, memory(&record.value));

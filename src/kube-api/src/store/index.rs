@@ -12,15 +12,18 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::{ReadError, View};
+use quilt_shares::allowance;
 use tokio::time::Instant;
 
-use crate::http::offload::Place;
+use crate::gate::Place;
 use crate::store::visit;
 
 /// Changes that are read at a time.
 const CHANGES: usize = 4096;
 /// Indexes that have not been used for this long are deleted when another one is created, as are those of dropped clusters.
 const KEPT_FOR: Duration = Duration::from_secs(600);
+/// How long a request waits for an index between two charges.
+const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 /// What one index knows of the records of a cluster.
 pub trait Index: Default {
@@ -34,14 +37,19 @@ pub trait Index: Default {
 /// The indexes of all clusters that are used on this replica.
 #[derive(Debug)]
 pub struct Indexes<I> {
-    clusters: Mutex<HashMap<String, Arc<Mutex<Followed<I>>>>>,
-    /// Held while an index is built for requests that wait for it.
+    clusters: Mutex<HashMap<String, Arc<OfCluster<I>>>>,
+}
+
+#[derive(Debug)]
+struct OfCluster<I> {
+    followed: Mutex<Followed<I>>,
+    /// Held while the index is built for requests that wait for it.
     building: tokio::sync::Mutex<()>,
 }
 
 impl<I> Default for Indexes<I> {
     fn default() -> Self {
-        Self { clusters: Mutex::default(), building: tokio::sync::Mutex::default() }
+        Self { clusters: Mutex::default() }
     }
 }
 
@@ -57,7 +65,8 @@ impl<I: Index + Send + 'static> Indexes<I> {
     /// Builds the index of `cluster` at `place`, unless it is built. In a large cluster that takes a second or more,
     /// in which a thread that serves connections would answer nothing else. An error is returned by the next read.
     pub async fn build(self: &Arc<Self>, place: Place, view: &View, cluster: &str) {
-        let _building = self.building.lock().await;
+        let index = self.of(view, cluster);
+        let _building = index.building.lock().await;
         if !self.is_built(cluster) {
             let (own, view, cluster) = (Arc::clone(self), view.clone(), cluster.to_owned());
             let build = async move { own.newest(&view, &cluster, |_| ()).is_ok() };
@@ -70,21 +79,20 @@ impl<I: Index> Indexes<I> {
     /// Creates nothing, so it may be called for a cluster that a request only names.
     pub fn is_built(&self, cluster: &str) -> bool {
         let index = self.clusters.lock().get(cluster).map(Arc::clone);
-        index.is_some_and(|index| match index.try_lock() {
+        index.is_some_and(|index| match index.followed.try_lock() {
             Some(index) => index.reached.is_some(),
             // It is being read, or just being built.
-            None => self.building.try_lock().is_ok(),
+            None => index.building.try_lock().is_ok(),
         })
     }
 
     /// Reads the index of `cluster`. Also returns the view that it matches: `view`, or a newer one if the index is
     /// already ahead of it.
     pub fn read<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<(View, T), ReadError> {
-        let index = self.of(view, cluster);
-        let mut index = index.lock();
-        index.last_used = Instant::now();
-        let view = index.reach(view, cluster)?;
-        Ok((view, read(&index.index)))
+        self.of(view, cluster).visit(|followed| {
+            let view = followed.reach(view, cluster)?;
+            Ok((view, read(&followed.index)))
+        })
     }
 
     /// As [`Indexes::read`], for readers that need nothing else of the state: the index may be newer than `view`.
@@ -94,24 +102,39 @@ impl<I: Index> Indexes<I> {
 
     /// As [`Indexes::newest`], for an index that computes some of its parts only when they are read.
     pub fn update<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&mut I) -> T) -> Result<T, ReadError> {
-        let index = self.of(view, cluster);
-        let mut index = index.lock();
-        index.last_used = Instant::now();
-        index.catch_up(view, cluster)?;
-        Ok(read(&mut index.index))
+        self.of(view, cluster).visit(|followed| {
+            followed.catch_up(view, cluster)?;
+            Ok(read(&mut followed.index))
+        })
     }
 
-    fn of(&self, view: &View, cluster: &str) -> Arc<Mutex<Followed<I>>> {
+    fn of(&self, view: &View, cluster: &str) -> Arc<OfCluster<I>> {
         let mut clusters = self.clusters.lock();
         if let Some(index) = clusters.get(cluster) {
             return Arc::clone(index);
         }
-        clusters.retain(|id, _| view.check_readable(id) != Err(ReadError::Dropped));
-        clusters.retain(|_, index| index.try_lock().is_none_or(|index| index.last_used.elapsed() < KEPT_FOR));
+        allowance::exempt(|| clusters.retain(|id, _| view.check_readable(id) != Err(ReadError::Dropped)));
+        clusters.retain(|_, index| index.followed.try_lock().is_none_or(|index| index.last_used.elapsed() < KEPT_FOR));
         let index = Followed { reached: None, last_used: Instant::now(), index: I::default() };
-        let index = Arc::new(Mutex::new(index));
+        let index = Arc::new(OfCluster { followed: Mutex::new(index), building: tokio::sync::Mutex::default() });
         clusters.insert(cluster.to_owned(), Arc::clone(&index));
         index
+    }
+}
+
+impl<I> OfCluster<I> {
+    /// The index serves all requests of its cluster, so the allowance of one of them does not interrupt `work`.
+    fn visit<T>(&self, work: impl FnOnce(&mut Followed<I>) -> Result<T, ReadError>) -> Result<T, ReadError> {
+        let mut followed = loop {
+            match self.followed.try_lock_for(LOCK_WAIT) {
+                Some(followed) => break followed,
+                // This gives the other requests of the thread to another one.
+                None => allowance::charge()?,
+            }
+        };
+
+        followed.last_used = Instant::now();
+        allowance::exempt(|| work(&mut followed))
     }
 }
 
@@ -181,7 +204,7 @@ mod tests {
     use tokio::runtime::Handle;
 
     use super::*;
-    use crate::http::offload::Parsers;
+    use crate::gate::{Gate, Parsers};
     use crate::store::PODS;
     use crate::store::pods_by_node::PodsByNode;
     use crate::store::put;
@@ -225,10 +248,10 @@ mod tests {
             let (later, pods) = bound.read(&before, &cluster, |pods| pods.on(&node)).expect("read");
             assert_eq!(later.revision(), view.revision(), "an index does not go back");
             let index = bound.of(&replica.own_view(), &cluster);
-            let followed = everything(&index.lock());
+            let followed = everything(&index.followed.lock());
             assert_eq!(followed.get(&node).cloned().unwrap_or_default(), pods);
-            index.lock().start_over(&view, &cluster).expect("read");
-            assert_eq!(everything(&index.lock()), followed);
+            index.followed.lock().start_over(&view, &cluster).expect("read");
+            assert_eq!(everything(&index.followed.lock()), followed);
             let mut expected = Everything::new();
             for pod in PODS.list(&view, &cluster, |_| true).expect("read") {
                 let slot = pod.annotation("quilt.sh/placement-id").unwrap_or_else(|| pod.uid()).to_owned();
@@ -254,7 +277,7 @@ mod tests {
         let bound = Arc::new(Indexes::<PodsByNode>::default());
         assert!(!bound.is_built(&cluster) && bound.clusters.lock().is_empty());
         crate::store::parsed_objects::take();
-        let parsers = Parsers::new(Some(Handle::current()));
+        let parsers = Parsers::new(Gate::for_test(Some(Handle::current())), |_| None);
         let place = || parsers.place(None, usize::MAX);
         tokio::join!(bound.build(place(), &view, &cluster), bound.build(place(), &view, &cluster));
         assert!(bound.is_built(&cluster));

@@ -35,7 +35,7 @@ pub use self::objects::*;
 use self::seal::RootKey;
 use self::subnets::Subnets;
 use self::uids::ByUid;
-use crate::http::offload::Parsers;
+use crate::gate::Parsers;
 
 /// How long a request waits for a feature: the feature level rises about a second after the first start.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);

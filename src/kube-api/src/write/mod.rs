@@ -28,6 +28,7 @@ use quilt_objects::admission::review::Reviewer;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key};
 use quilt_raft::View;
+use quilt_shares::Pool;
 use serde_json::Value;
 
 use self::admission::configured::Configured;
@@ -37,7 +38,6 @@ use self::conversion::ConversionCache;
 pub use self::serving_ca::ServingCa;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::identity::Identity;
-use crate::access::limits::Watches;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::outbound::{Outbound, Reach};
@@ -61,7 +61,7 @@ pub struct Writer {
     pub(crate) conversions: ConversionCache,
     configured: Indexes<Configured>,
     /// Requests that wait for admission webhooks, by cluster.
-    in_review: Arc<Watches>,
+    in_review: Arc<Pool>,
     pub(crate) turns: Turns,
     unchanged_applies: apply::UnchangedApplies,
 }
@@ -76,6 +76,7 @@ impl Writer {
     ) -> Arc<Self> {
         Arc::new(Self {
             outbound: Outbound::new(Arc::clone(&store), reach),
+            in_review: store.replica.pools().open(admission::reviews::REVIEWS),
             store,
             authorizer: Authorizer::default(),
             serving_ca,
@@ -83,7 +84,6 @@ impl Writer {
             reviewer,
             conversions: ConversionCache::default(),
             configured: Indexes::default(),
-            in_review: Arc::default(),
             turns: Turns::default(),
             unchanged_applies: apply::UnchangedApplies::default(),
         })

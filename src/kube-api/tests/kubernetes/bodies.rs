@@ -121,10 +121,10 @@ async fn responses_do_not_wait_for_the_whole_body() {
 /// While all threads that parse large bodies are busy, other requests are served.
 #[tokio::test]
 async fn large_bodies_do_not_delay_other_requests() {
-    let parsers = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("threads");
+    let parsers = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("threads");
     let plane = Plane::start_with(ApiOptions { parsers: Some(parsers.handle().clone()), ..options() }).await;
     let (go_on, wait) = mpsc::channel::<()>();
-    parsers.spawn(async move { wait.recv().is_ok() });
+    parsers.spawn_blocking(move || wait.recv().is_ok());
     let mut large = config_map("large");
     large["data"]["a"] = json!("x".repeat(100 << 10));
     let posted = plane.post(CONFIG_MAPS, &large);

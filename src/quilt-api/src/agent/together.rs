@@ -12,6 +12,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use quilt_api_types::agents::Registered;
+use quilt_kube_api::gate;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::http::query::DryRun;
 use quilt_kube_api::store::commit::{Compares, WritePlan, op_bytes, plan_and_commit};
@@ -61,7 +62,8 @@ impl Registrations {
         registration: &Arc<Registration>,
     ) -> Result<Option<Registered>, Problem> {
         let (place, committed) = self.add(cluster, registration);
-        Ok(committed.await.0?.get(place).cloned().flatten())
+        gate::note_effect();
+        Ok(gate::exempt(committed).await.0?.get(place).cloned().flatten())
     }
 
     pub(super) fn lowest_free(&self, view: &View, cluster: &str) -> Result<u64, ReadError> {

@@ -145,7 +145,11 @@ async fn known_lists_are_not_built_again() {
 /// While the threads for long work are busy, a poll for a new list waits, but heartbeats and other polls do not.
 #[tokio::test]
 async fn heartbeats_do_not_wait_for_lists_to_be_built() {
-    let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a thread");
+    let threads = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .max_blocking_threads(1)
+        .build()
+        .expect("a thread");
     let plane = Plane::start().await.with_parsers(threads.handle().clone());
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let (node, _) = busy_node(&plane, &cluster).await;
@@ -153,7 +157,7 @@ async fn heartbeats_do_not_wait_for_lists_to_be_built() {
     let tag = list.headers["etag"].to_str().expect("a tag");
 
     let (go_on, wait) = std::sync::mpsc::channel::<()>();
-    threads.spawn(async move { wait.recv().is_ok() });
+    threads.spawn_blocking(move || wait.recv().is_ok());
     let mut building = Box::pin(plane.agent(&node, "GET", "placements", Value::Null));
     let others = async {
         plane.agent(&node, "POST", "heartbeat", json!({"state": "ready"})).await.expect(200);

@@ -47,6 +47,7 @@ pub(super) async fn run(
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
             memory_alarms: memory.alarms(),
             stall_alarms: databases.alarms(),
+            pool_alarms: quilt_kube_api::gate::list_alarms(api.replica.pools(), Instant::now()),
             backups: Some(workers.backups.status()),
             root_key_alarm: workers.root_rotation.alarm(),
             address_alarm: workers.floating.alarm(),

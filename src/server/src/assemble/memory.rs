@@ -3,10 +3,21 @@
 use std::path::Path;
 
 use quilt_host::options::Options;
+use quilt_kube_api::gate::Resources;
 
 /// The configured limit. Without one the host's memory, or less if the cgroup of this process or one above it has a limit.
 pub(super) fn limit_bytes(options: &Options) -> Option<u64> {
     options.memory_limit_bytes.or_else(|| limit_below(Path::new("/")))
+}
+
+pub(super) fn describe_resources(options: &Options) -> Resources {
+    let usual = Resources::default();
+    Resources {
+        memory_bytes: limit_bytes(options).unwrap_or(usual.memory_bytes),
+        configured_memory_bytes: options.memory_limit_bytes,
+        thread_memory: quilt_host::allocator::read_thread_bytes,
+        ..usual
+    }
 }
 
 fn limit_below(root: &Path) -> Option<u64> {

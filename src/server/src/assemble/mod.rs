@@ -40,8 +40,9 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
-    // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
-    let (parsers, controllers) = (threads("parse")?, threads("controllers")?);
+    // The gate starts the blocking threads of this runtime for long requests. The objects that controllers read can be as large.
+    let parsers = tokio::runtime::Builder::new_current_thread().thread_name("parse").build()?;
+    let controllers = threads("controllers")?;
     let mut repairs = 0;
     let mut restarted: Option<std::time::Instant> = None;
     loop {

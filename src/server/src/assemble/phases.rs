@@ -181,6 +181,7 @@ fn start_audit(tasks: &mut Tasks, log: AuditLog) -> Arc<Audit> {
 
 fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Option<Arc<Audit>>) -> ApiOptions {
     ApiOptions {
+        resources: memory::describe_resources(options),
         parsers: Some(parsers.clone()),
         agent_credential: Some(Arc::clone(&renewal.serving) as Arc<dyn ResolvesClientCert>),
         audit,
@@ -386,6 +387,7 @@ async fn shut_down(api: &Api, tasks: Tasks, home: Home, result: anyhow::Result<(
     }
     api.drain();
     tasks.stop().await;
+    api.gate.stop().await;
     api.replica.shutdown().await;
     drop(home);
     result.inspect(|()| tracing::info!(replica = api.replica.id().0, "replica has stopped"))

@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
+use axum::extract::{Request, State};
 use axum::http::HeaderMap;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
 use quilt_api_types::admin_keys::AdminRole;
 use quilt_host::secret;
 use quilt_kube_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
 use quilt_kube_api::authn::{AdminKey, PresentedKeys};
 use quilt_kube_api::directory;
+use quilt_kube_api::gate::{self, TenantState};
 use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, ReadError, View};
+use quilt_shares::Holder;
 
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
@@ -17,6 +22,18 @@ use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 /// How long to wait for the leader to check a key that this replica does not know. It is short because the status is
 /// needed most when there is no leader.
 const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Gives a request with a known admin key the pools of operators. Any other stays anonymous to the gate. That decides nothing
+/// about its rights, which each route checks in the state that it needs.
+pub(super) async fn identify_operator(State(operator): State<Operator>, request: Request, next: Next) -> Response {
+    let key = operator.presented_keys(request.headers()).authenticate_admin(&operator.api.replica.own_view());
+    if matches!(key, Ok(Some(_)))
+        && let Err(full) = gate::identify(&Holder::operators(), TenantState::Active).await
+    {
+        return Refusal::from(ReadError::Exceeded(full.into())).into_response();
+    }
+    next.run(request).await
+}
 
 impl Operator {
     pub(super) fn presented_keys(&self, headers: &HeaderMap) -> PresentedKeys {

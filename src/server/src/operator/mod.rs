@@ -79,5 +79,6 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, worker
         roster,
         admin_key_sha256: admin_key_sha256.to_owned(),
     };
-    routes::bind_all().router.with_state(state)
+    let identify = axum::middleware::from_fn_with_state(state.clone(), auth::identify_operator);
+    routes::bind_all().router.route_layer(identify).with_state(state)
 }

@@ -98,7 +98,7 @@ impl From<BodyError> for Refusal {
         let (status, code, hint) = match error {
             BodyError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "PAYLOAD_TOO_LARGE", "send a smaller body"),
             BodyError::TimedOut(_) => (StatusCode::REQUEST_TIMEOUT, "BODY_TIMEOUT", "retry the request"),
-            BodyError::Busy { .. } => (StatusCode::TOO_MANY_REQUESTS, "RATE_LIMITED", "retry the request"),
+            BodyError::Busy(_) => (StatusCode::TOO_MANY_REQUESTS, "RATE_LIMITED", "retry the request"),
             BodyError::Broken(_) => (StatusCode::BAD_REQUEST, "INVALID_REQUEST", "send the whole body"),
         };
         Self::new(status, code, error.to_string(), hint)

@@ -156,6 +156,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         ("address", of_members(|about| about.address_alarm.as_slice())),
         ("memory", of_members(|about| &about.memory_alarms)),
         ("write_stall", of_members(|about| &about.stall_alarms)),
+        ("pool", of_members(|about| &about.pool_alarms)),
     ]
 }
 

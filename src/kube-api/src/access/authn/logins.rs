@@ -4,10 +4,19 @@ use http::{HeaderMap, StatusCode};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use quilt_shares::{PoolSpec, Size, Unit};
 
 use super::credential::{ADMIN_KEY_HEADER, API_KEY_HEADER, bearer, header};
 use super::secret::SecretKind;
 use super::token::{JOIN_TOKEN_HEADER, NODE_TOKEN_HEADER};
+
+pub(crate) const CONSOLE_LOGINS: PoolSpec = PoolSpec {
+    name: "console_logins",
+    holds: "logins to the console that wait for an OIDC issuer. Their senders are not known yet",
+    unit: Unit::Count,
+    size: Size { total: 16, share: 0, common: 16, reserve: 0 },
+    beyond: "503",
+};
 
 /// The kind of a credential, valid or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

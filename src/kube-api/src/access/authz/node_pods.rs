@@ -80,7 +80,7 @@ impl Index for NodePods {
             }
         }
         let Some(record) = record else { return Ok(()) };
-        let pod: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(&key, &error))?;
+        let pod: Value = quilt_values::stored_json::parse(&record.value).map_err(|error| corrupt(&key, &error))?;
         let node = field::text_or_empty(&pod, &["spec", "nodeName"]);
         if !node.is_empty() {
             let found: Sorted = references(&pod).into_iter().collect();

@@ -1,7 +1,7 @@
 //! [`Limits`]: how much each user may ask of the control plane. A budget of requests for each minute is shared by all
 //! replicas, as is one for each tenant as a whole, and each replica bounds what it works on at once.
 //!
-//! The order of a request is: authenticate, count, receive the body, wait for a seat, work. Operators and the control
+//! The order of a request is: authenticate, authorize, count, receive the body, wait for a seat, work. Operators and the control
 //! plane itself have no limits.
 
 mod budgets;
@@ -13,13 +13,11 @@ mod owners;
 mod permit;
 mod queue;
 mod refusals;
-mod seats;
 mod settings;
 mod share;
 #[cfg(test)]
 mod simulation;
 mod standing;
-mod watches;
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -30,11 +28,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quilt_raft::{Feature, Replica};
+use quilt_shares::{Pool, PoolSpec, Size, Unit};
 
 pub use self::change::{ChangeError, change};
 pub use self::class::Class;
 pub(crate) use self::class::of_resource;
-pub use self::permit::{Demand, Permit};
+pub use self::permit::{Demand, Permit, Purpose};
+pub(crate) use self::queue::SEATS;
 pub use self::queue::Working;
 pub use self::settings::{Rule, Settings};
 pub use self::standing::{Refused, Standing};
@@ -45,12 +45,18 @@ use self::owners::Owners;
 use self::queue::SeatQueue;
 use self::refusals::Refusals;
 use self::share::Limit;
-pub(crate) use self::watches::{OpenWatch, Watches};
+use crate::gate::Gate;
 
 /// How often the stored settings are read.
 const READ_EVERY_MS: u64 = 500;
-/// Seats of a tenant for each CPU. A write takes one, because it mostly waits for other replicas.
-const SEATS: u32 = 32;
+/// It only counts, because the limit depends on the user. The pool of requests bounds the watches of a tenant.
+const WATCHES: PoolSpec = PoolSpec {
+    name: "watches",
+    holds: "open watches, by user",
+    unit: Unit::Count,
+    size: Size { total: usize::MAX, share: usize::MAX, common: 0, reserve: 0 },
+    beyond: "",
+};
 
 /// The limits of one replica.
 pub struct Limits {
@@ -60,7 +66,7 @@ pub struct Limits {
     read_at_ms: AtomicU64,
     budgets: Budgets,
     queue: Arc<SeatQueue>,
-    watches: Arc<Watches>,
+    watches: Arc<Pool>,
     owners: Owners,
     free_writes: FreeWrites,
     refusals: Refusals,
@@ -73,15 +79,17 @@ type ByClass = Family<[(&'static str, &'static str); 1], Counter>;
 
 impl Limits {
     /// Also registers the leader's part, so it must be called once per replica.
-    pub fn new(replica: Replica) -> Self {
+    pub fn new(replica: Replica, gate: Arc<Gate>) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let seats = replica.pools().open(PoolSpec { size: SEATS.size.scale(cpus, 2), ..SEATS });
+
         Self {
             budgets: Budgets::new(replica.clone()),
             replica,
             settings: RwLock::default(),
             read_at_ms: AtomicU64::new(0),
-            queue: Arc::new(SeatQueue::new(u32::try_from(cpus).unwrap_or(1).saturating_mul(SEATS))),
-            watches: Arc::default(),
+            queue: Arc::new(SeatQueue::new(gate, seats)),
+            watches: Pool::new(WATCHES),
             owners: Owners::default(),
             free_writes: FreeWrites::default(),
             refusals: Refusals::new(),

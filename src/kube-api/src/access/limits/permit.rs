@@ -6,19 +6,21 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures::StreamExt;
 use http::Response;
+use http_body::Body as _;
 use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_raft::Stage;
+use quilt_shares::{Claim, Holder};
 use quilt_values::status::Status;
 
 use super::Limits;
 use super::class::Class;
 use super::queue::{SeatQueue, Waiting, Working};
-use super::seats::Full;
 use super::settings::Settings;
-use super::standing::{Holder, Refused, Standing};
-use super::watches::OpenWatch;
+use super::standing::{LimitOwner, Refused, Standing};
 use crate::access::authn::console_token;
+use crate::access::authn::credential::active_tenant;
 use crate::access::identity::{Identity, IdentityKind, NODES, Scope};
+use crate::gate::{self, TenantState};
 use crate::http::problem::Problem;
 use crate::store::directory;
 
@@ -45,13 +47,30 @@ impl<'a> Demand<'a> {
     }
 }
 
+/// What a request is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// A node shows that it is alive. It may use the reserve of the pools.
+    Heartbeat,
+    Other,
+}
+
+impl Purpose {
+    fn choose_holder(self, tenant: Arc<str>) -> Holder {
+        match self {
+            Self::Heartbeat => Holder::heartbeats_of(tenant),
+            Self::Other => Holder::tenant(tenant),
+        }
+    }
+}
+
 /// A request that may be served.
 #[derive(Default)]
 pub struct Permit {
     standing: Standing,
     /// `None` for requests that never wait.
     place: Option<Place>,
-    watch: Option<OpenWatch>,
+    watch: Option<Claim>,
 }
 
 /// Where a request waits for its turn.
@@ -61,6 +80,25 @@ struct Place {
 }
 
 impl Limits {
+    /// Tells the gate who sends the current request. A sender without a tenant stays anonymous there.
+    pub async fn identify(&self, identity: &Identity, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
+        let holder = match identity.kind {
+            IdentityKind::Admin | IdentityKind::ControlPlane => Some(Holder::operators()),
+            _ => self.tenant(identity, cluster).map(|tenant| purpose.choose_holder(tenant)),
+        };
+        let Some(holder) = holder else { return Ok(()) };
+        Ok(gate::identify(&holder, TenantState::Active).await?)
+    }
+
+    /// The same for an agent of `cluster`, whose token stays valid while its tenant is disabled.
+    pub async fn identify_agent(&self, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
+        let view = self.replica.own_view();
+        let Some(tenant) = self.owners.of(cluster, || view.clone()) else { return Ok(()) };
+
+        let state = if active_tenant(&view, &tenant)?.is_some() { TenantState::Active } else { TenantState::Disabled };
+        Ok(gate::identify(&purpose.choose_holder(tenant), state).await?)
+    }
+
     /// Counts a request of `identity`.
     pub async fn admit(self: &Arc<Self>, identity: &Identity, demand: Demand<'_>) -> Result<Permit, Refused> {
         if matches!(identity.kind, IdentityKind::Admin | IdentityKind::ControlPlane) {
@@ -72,7 +110,9 @@ impl Limits {
         let Some(settings) = settings else { return Ok(permit) };
         if demand.is_watch {
             let limit = settings.watches_of(identity);
-            let Some(watch) = self.watches.open(&user, limit) else {
+            let mut watch = self.watches.begin_claim(&Holder::tenant(user));
+            watch.overdraw(1);
+            if self.watches.held_by(watch.holder()) > limit as usize {
                 let message = format!(
                     "{} has {limit} open watches, which is the limit. \
                      An operator can raise it: quiltd operator limits set --watches N",
@@ -82,14 +122,14 @@ impl Limits {
                     problem: Status::too_many_requests(message, 1).into(),
                     standing: permit.standing,
                 });
-            };
+            }
             permit.watch = Some(watch);
         } else {
             let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
             let waiting = Waiting {
                 // More clusters or users give a tenant no larger share of a replica.
-                group: tenant.unwrap_or_else(|| ["user ", &user].concat().into()),
-                user: (!goes_first).then_some(user),
+                tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
+                user: (!goes_first).then(|| Holder::tenant(user)),
                 seats: seats(demand.class),
                 queue: settings.queue,
                 is_list: demand.class == Class::List,
@@ -128,7 +168,7 @@ impl Limits {
             // Nodes count apart, so that no user keeps them from reporting. Only the budgets of users have a space.
             let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
             let (prefix, holder) =
-                if is_node { ("nodes/", Holder::NodesOf(tenant)) } else { ("tenant/", Holder::Tenant(tenant)) };
+                if is_node { ("nodes/", LimitOwner::NodesOf(tenant)) } else { ("tenant/", LimitOwner::Tenant(tenant)) };
             Some(([prefix, tenant].concat(), holder, limit))
         });
         let mut standing = Standing::default();
@@ -159,7 +199,7 @@ impl Limits {
 
 /// Reads use a CPU all the time, and lists for long. The lists of one tenant must never use all CPUs: other
 /// requests would wait for each of their parts.
-const fn seats(class: Class) -> u32 {
+const fn seats(class: Class) -> usize {
     match class {
         Class::List => 64,
         Class::Get => 4,
@@ -191,12 +231,14 @@ impl Permit {
 
     /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
-        let Some(place) = &self.place else { return Ok(None) };
         let _stage = Stage::Queue.enter();
-        let working = place.queue.begin(&place.waiting).await;
-        working
-            .map(Some)
-            .map_err(|Full| Status::too_many_requests("too many of your requests are in progress", 1).into())
+        let working = match &self.place {
+            Some(place) => Some(place.queue.begin(&place.waiting).await?),
+            None => None,
+        };
+
+        gate::wait_for_readers().await?;
+        Ok(working)
     }
 
     /// Adds the headers to the response, and lets its body count for as long as it is sent.
@@ -213,7 +255,7 @@ impl Permit {
                 }))
             });
         }
-        match self.place.filter(|place| place.waiting.is_list) {
+        match self.place.filter(|place| place.waiting.is_list && response.body().size_hint().exact().is_none()) {
             Some(place) => response.map(|body| in_turn(body, place)),
             None => response,
         }

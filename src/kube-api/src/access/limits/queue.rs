@@ -1,50 +1,48 @@
-//! [`SeatQueue`]: shares a replica between tenants, and the part of each tenant between its users. So a tenant gets no more by
-//! having more users.
+//! [`SeatQueue`]: how much is worked on at once. Tenants share the seats of a replica, and users those of their tenant. So a
+//! tenant gets no more by having more users.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use quilt_shares::{Claim, Holder, Pool, PoolSpec, Size, Unit};
+use quilt_values::status::Status;
 
-use super::seats::{Bounds, Full, Seat, Seats};
+use crate::gate::{Gate, WAIT_MAX};
+use crate::http::problem::Problem;
 
-/// Groups of users that are remembered before those without requests are removed.
-const GROUPS_KEPT: usize = 1_000;
+pub(crate) const SEATS: PoolSpec = PoolSpec {
+    name: "seats",
+    holds: "requests of users that are worked on, for every two cores. A write takes 1, a read 4, and a list 48",
+    unit: Unit::Count,
+    size: Size { total: 1_024, share: 64, common: 0, reserve: 0 },
+    beyond: "requests wait for 10 s, then 429",
+};
+
+/// Tenants that are remembered before those without requests are removed.
+const TENANTS_KEPT: usize = 1_000;
 
 /// A user with this many waiting requests floods the replica.
 const FLOOD: usize = 16;
-/// The pause before each part of a list of such a user, while another group uses the replica. A thread that never pauses
+/// The pause before each part of a list of such a user, while another tenant uses the replica. A thread that never pauses
 /// keeps its CPU for milliseconds at a time, and everything that is scheduled there waits.
 const PAUSE: Duration = Duration::from_millis(1);
-/// For how long after its last request a group counts as using the replica.
-const RECENTLY: Duration = Duration::from_secs(1);
 
 pub(super) struct SeatQueue {
-    /// Seats that the users of one group can take. All groups together get twice as many.
-    seats_of_group: u32,
-    groups: Arc<Seats>,
-    users: Mutex<HashMap<Arc<str>, Weak<Seats>>>,
-    recent: Mutex<Recent>,
-}
-
-#[derive(Default)]
-struct Recent {
-    /// The group of the last request, and when that came.
-    last: Option<(Arc<str>, Instant)>,
-    /// When the last request of any other group came.
-    other: Option<Instant>,
+    gate: Arc<Gate>,
+    seats: Arc<Pool>,
+    /// The share of each tenant, as a pool for its users.
+    users: Mutex<HashMap<Arc<str>, Weak<Pool>>>,
 }
 
 /// Who waits for a turn.
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
-    /// The users of a tenant, or of a cluster.
-    pub(super) group: Arc<str>,
-    /// `None` for system identities, which do not wait for other users of their group: the cluster would stop working.
-    pub(super) user: Option<Arc<str>>,
-    pub(super) seats: u32,
+    pub(super) tenant: Holder,
+    /// `None` for system identities, which do not wait for other users of their tenant: the cluster would stop working.
+    pub(super) user: Option<Holder>,
+    pub(super) seats: usize,
     /// Requests of a user that may wait.
     pub(super) queue: u32,
     /// Whether the response is made while it is sent, each part in a turn of its own.
@@ -54,59 +52,64 @@ pub(super) struct Waiting {
 /// A request that is worked on, until this is dropped.
 #[derive(Debug)]
 pub struct Working {
-    _user: Option<Seat>,
-    _group: Seat,
+    _user: Option<Claim>,
+    _tenant: Claim,
 }
 
 impl SeatQueue {
-    pub(super) fn new(seats_of_group: u32) -> Self {
-        Self { seats_of_group, groups: Arc::default(), users: Mutex::default(), recent: Mutex::default() }
+    pub(super) fn new(gate: Arc<Gate>, seats: Arc<Pool>) -> Self {
+        Self { gate, seats, users: Mutex::default() }
     }
 
-    pub(super) async fn begin(&self, waiting: &Waiting) -> Result<Working, Full> {
-        let Waiting { group, user, seats, queue, .. } = waiting;
-        let is_shared = self.note_request(group, Instant::now());
-        let all = self.seats_of_group;
-        // Some are left for the small requests of other users.
-        let most = all - all / 4;
-        let seats = most.min(*seats);
-        let user = match user {
-            Some(user) => {
-                let bounds = Bounds { user: most, all, queue: *queue };
-                let users = self.users_of(group);
-                let seat = users.enter(user, seats, bounds).await?;
-                if is_shared && waiting.is_list && users.waiting(user) >= FLOOD {
-                    tokio::time::sleep(PAUSE).await;
-                }
-                Some(seat)
-            }
+    pub(super) async fn begin(&self, waiting: &Waiting) -> Result<Working, Problem> {
+        let seats = waiting.seats.min(self.count_seats_of_user());
+        let user = match &waiting.user {
+            Some(user) => Some(self.wait_among_users(waiting, user, seats).await?),
             None => None,
         };
-        // What has got here is bounded already, except for system identities.
-        let bounds = Bounds { user: all, all: all.saturating_mul(2), queue: u32::MAX };
-        Ok(Working { _user: user, _group: self.groups.enter(group, seats, bounds).await? })
+
+        let tenant = self.seats.take_until(&waiting.tenant, seats, tokio::time::sleep(WAIT_MAX)).await?;
+        Ok(Working { _user: user, _tenant: tenant })
     }
 
-    /// Returns whether another group has sent a request recently.
-    fn note_request(&self, group: &Arc<str>, now: Instant) -> bool {
-        let mut recent = self.recent.lock();
-        if let Some((_, at)) = recent.last.replace((Arc::clone(group), now)).filter(|(last, _)| last != group) {
-            recent.other = Some(at);
+    /// Some seats are left for the small requests of other users.
+    fn count_seats_of_user(&self) -> usize {
+        let share = self.seats.spec().size.share;
+        share - share / 4
+    }
+
+    async fn wait_among_users(&self, waiting: &Waiting, user: &Holder, seats: usize) -> Result<Claim, Problem> {
+        let users = self.find_pool_of_users(&waiting.tenant);
+        let has_full_queue = users.count_waiting(user) >= waiting.queue as usize;
+        let timeout = async {
+            if !has_full_queue {
+                tokio::time::sleep(WAIT_MAX).await;
+            }
+        };
+        let Ok(seat) = users.take_until(user, seats, timeout).await else {
+            return Err(Status::too_many_requests("too many of your requests are in progress", 1).into());
+        };
+
+        if waiting.is_list && users.count_waiting(user) >= FLOOD && self.gate.is_shared(&waiting.tenant) {
+            tokio::time::sleep(PAUSE).await;
         }
-        recent.other.is_some_and(|at| now.duration_since(at) < RECENTLY)
+        Ok(seat)
     }
 
-    fn users_of(&self, group: &Arc<str>) -> Arc<Seats> {
+    fn find_pool_of_users(&self, tenant: &Holder) -> Arc<Pool> {
         let mut users = self.users.lock();
-        if let Some(seats) = users.get(group).and_then(Weak::upgrade) {
-            return seats;
+        if let Some(pool) = users.get(tenant.name()).and_then(Weak::upgrade) {
+            return pool;
         }
-        if users.len() >= GROUPS_KEPT {
-            users.retain(|_, seats| seats.strong_count() > 0);
+        if users.len() >= TENANTS_KEPT {
+            users.retain(|_, pool| pool.strong_count() > 0);
         }
-        let seats = Arc::default();
-        users.insert(Arc::clone(group), Arc::downgrade(&seats));
-        seats
+
+        let size =
+            Size { total: self.seats.spec().size.share, share: self.count_seats_of_user(), common: 0, reserve: 0 };
+        let pool = Pool::new(PoolSpec { size, ..SEATS });
+        users.insert(Arc::clone(tenant.name()), Arc::downgrade(&pool));
+        pool
     }
 }
 
@@ -116,39 +119,51 @@ mod tests {
 
     use super::*;
 
-    /// However many users of a tenant flood a replica, another tenant's request begins at once. So does a request of a
-    /// node of the same tenant, as long as the tenant has seats.
+    /// A tenant has eight seats.
+    fn open() -> SeatQueue {
+        SeatQueue::new(Gate::for_test(None), Pool::new(PoolSpec { size: SEATS.size.scale(1, 8), ..SEATS }))
+    }
+
+    fn waiting(tenant: &str, user: Option<u32>) -> Waiting {
+        let user = user.map(|user| Holder::tenant(user.to_string()));
+        Waiting { tenant: Holder::tenant(tenant), user, seats: 1, queue: 100, is_list: false }
+    }
+
+    /// However many users of four tenants flood a replica, another tenant's request begins at once. So does a request of a
+    /// node of such a tenant, as long as the tenant has seats.
     #[tokio::test]
-    async fn a_tenant_does_not_delay_others() {
-        let turns = SeatQueue::new(8);
-        let waiting = |group: &str, user: Option<u32>| Waiting {
-            group: group.into(),
-            user: user.map(|user| user.to_string().into()),
-            seats: 1,
-            queue: 100,
-            is_list: false,
-        };
-        let flood: Vec<Waiting> = (0..200).map(|number| waiting("flood", Some(number % 50))).collect();
-        let mut flood: Vec<_> = flood.iter().map(|waiting| Box::pin(turns.begin(waiting))).collect();
-        let working: Vec<_> = flood.iter_mut().filter_map(|request| request.now_or_never()).collect();
-        assert_eq!(working.len(), 8);
-        let other = waiting("other", Some(1));
-        assert!(turns.begin(&other).now_or_never().is_some_and(|turn| turn.is_ok()));
-        let node = waiting("flood", None);
+    async fn tenants_do_not_delay_others() {
+        let turns = open();
+        let flood = Vec::from_iter((0..800).map(|number| waiting(&(number / 200).to_string(), Some(number % 50))));
+        let mut flood = Vec::from_iter(flood.iter().map(|waiting| Box::pin(turns.begin(waiting))));
+        let working = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
+        assert_eq!(working.len(), 4 * 8);
+
+        assert!(turns.begin(&waiting("other", Some(1))).now_or_never().is_some_and(|turn| turn.is_ok()));
+
+        let node = waiting("0", None);
         let mut node = Box::pin(turns.begin(&node));
         assert!((&mut node).now_or_never().is_none());
         drop(working);
         assert!(node.now_or_never().is_some_and(|turn| turn.is_ok()), "it does not wait for the users of its cluster");
     }
 
-    /// Floods are slowed down only for the sake of another tenant.
-    #[test]
-    fn a_replica_is_shared_for_a_while_after_the_request_of_another_group() {
-        let (turns, start) = (SeatQueue::new(8), Instant::now());
-        let (flood, other) = (Arc::from("flood"), Arc::from("other"));
-        assert!(!turns.note_request(&flood, start) && !turns.note_request(&flood, start));
-        assert!(turns.note_request(&other, start));
-        assert!(turns.note_request(&flood, start) && turns.note_request(&flood, start + RECENTLY / 2));
-        assert!(!turns.note_request(&flood, start + RECENTLY));
+    /// A full queue refuses only its user, and requests whose clients have gone make room.
+    #[tokio::test]
+    async fn the_queue_of_a_user_is_bounded() {
+        let turns = open();
+        let list = Waiting { seats: 64, queue: 1, ..waiting("t", Some(1)) };
+        let first = turns.begin(&list).await.expect("a seat, however large the request is");
+        let mut second = Box::pin(turns.begin(&list));
+        assert!((&mut second).now_or_never().is_none());
+
+        assert_eq!(turns.begin(&list).await.expect_err("the queue is full").code(), 429);
+        assert!(turns.begin(&waiting("t", Some(2))).now_or_never().is_some_and(|turn| turn.is_ok()));
+
+        drop(second);
+        let mut third = Box::pin(turns.begin(&list));
+        assert!((&mut third).now_or_never().is_none());
+        drop(first);
+        assert!(third.await.is_ok());
     }
 }

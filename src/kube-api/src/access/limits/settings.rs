@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::class::Class;
 use super::permit::Demand;
 use super::share::Limit;
-use super::standing::Holder;
+use super::standing::LimitOwner;
 use crate::access::identity::{Identity, IdentityKind, MASTERS, NODES, SERVICE_ACCOUNTS_GROUP};
 use crate::store::tenant_range;
 
@@ -111,11 +111,11 @@ pub(super) struct Budget<'a> {
 }
 
 impl<'a> Budget<'a> {
-    pub(super) fn holder(&self, user: &'a str) -> Holder<'a> {
+    pub(super) fn holder(&self, user: &'a str) -> LimitOwner<'a> {
         if BUDGETS.contains(&self.name) {
-            Holder::User { user, number: self.name }
+            LimitOwner::User { user, number: self.name }
         } else {
-            Holder::Rule { user, rule: self.name }
+            LimitOwner::Rule { user, rule: self.name }
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct Refused {
 
 /// Whose limit it is.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Holder<'a> {
+pub(super) enum LimitOwner<'a> {
     /// With the name of a number in the settings.
     User {
         user: &'a str,
@@ -44,7 +44,7 @@ pub(super) enum Holder<'a> {
     NodesOf(&'a str),
 }
 
-impl Holder<'_> {
+impl LimitOwner<'_> {
     /// Says that the holder has `done` something to the limit, and who can raise it.
     fn describe(self, limit: Limit, done: &str, effect: &str) -> String {
         let budget = |tenant| format!("tenant budget set {tenant} --requests N");
@@ -66,7 +66,7 @@ impl Standing {
     /// Adds the result of counting a request against a limit.
     pub(super) fn add(
         &mut self,
-        holder: Holder<'_>,
+        holder: LimitOwner<'_>,
         limit: Limit,
         spent: Result<Balance, Balance>,
     ) -> Result<(), Refused> {
@@ -79,7 +79,7 @@ impl Standing {
         if balance.has_become_low {
             self.warnings.push(holder.describe(limit, "nearly used up", "requests beyond it have to wait"));
         }
-        if matches!(holder, Holder::User { .. } | Holder::Rule { .. }) {
+        if matches!(holder, LimitOwner::User { .. } | LimitOwner::Rule { .. }) {
             self.balance = Some(balance);
         }
         Ok(())

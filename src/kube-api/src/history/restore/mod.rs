@@ -34,12 +34,11 @@ use self::source::Source;
 use self::staged::Receipt;
 use super::revision_at;
 use crate::access::authz::{self, Attributes};
-use crate::access::limits::{Class, Permit};
+use crate::access::limits::Permit;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
-use crate::http::query::{DryRun, ReadAt};
+use crate::http::query::{DryRun, Query, ReadAt};
 use crate::kubernetes::cluster_request::ClusterRequest;
-use crate::kubernetes::limited;
 use crate::kubernetes::render::{self, respond_value};
 use crate::store::directory::{self, Cluster};
 use crate::store::seal::RootKey;
@@ -48,21 +47,17 @@ use crate::write::admission::reviews::InProgress;
 /// Of a request without objects.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) async fn serve(mut request: ClusterRequest, method: &Method, body: Body) -> Result<Response<Body>, Problem> {
-    // Any user of the cluster may ask. What the body selects is authorized once it is known.
-    request.attributes = Arc::new(Attributes::path("get", "/apis"));
-    let class = match *method {
-        Method::GET => Class::Get,
-        Method::POST => Class::Write,
-        _ => return request.refuse(Problem::method_not_allowed(None, method.as_str())).await,
-    };
-    let replica = request.api.replica.clone();
-    let permit = match limited::admit_as(&mut request, class).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(replica.wall_ms())),
-    };
-    let response = if class == Class::Get { show(&request).await } else { restore(request, body, &permit).await };
-    Ok(permit.finish(response.unwrap_or_else(|problem| problem.response()), replica.wall_ms()))
+pub(crate) async fn serve(
+    request: ClusterRequest,
+    method: &Method,
+    body: Body,
+    permit: &Permit,
+) -> Result<Response<Body>, Problem> {
+    match *method {
+        Method::GET => show(&request).await,
+        Method::POST => restore(request, body, permit).await,
+        _ => request.refuse(Problem::method_not_allowed(None, method.as_str())).await,
+    }
 }
 
 async fn show(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
@@ -114,33 +109,30 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
     response.await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
 }
 
-pub(crate) async fn export(mut request: ClusterRequest) -> Result<Response<Body>, Problem> {
-    let scope = Scope { namespace: request.query.get("namespace").map(str::to_owned), ..Scope::default() };
-    request.attributes = Arc::new(scope.permission());
-    let api = Arc::clone(&request.api);
-    let permit = match limited::admit_as(&mut request, Class::List).await {
-        Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
-    };
-    let response = async {
-        let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
-        let _seat = permit.begin().await?;
-        let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
-        let response = place.run(async move {
-            let (api, cluster) = (&request.api, &authorized.cluster);
-            let at = request.query.get("at").map(|at| revision_at(&view, &cluster.id, at, api.replica.wall_ms()));
-            let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
-            let slot = Slot::new(api, &cluster.tenant_id);
-            let reader =
-                Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
-            let export = read_export(&past, &api.store.root_key, cluster, &scope, Some(reader))?;
-            let body = serde_json::to_vec(&export).map_err(|error| Problem::internal(&error.to_string()))?;
-            render::respond(StatusCode::OK, Encoding::Json, slot.hold_with(body))
-        });
-        response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
-    };
-    let response = response.await.unwrap_or_else(|problem| problem.response());
-    Ok(permit.finish(response, api.replica.wall_ms()))
+pub(crate) fn find_export_permission(query: &Query) -> Attributes {
+    read_export_scope(query).permission()
+}
+
+fn read_export_scope(query: &Query) -> Scope {
+    Scope { namespace: query.get("namespace").map(str::to_owned), ..Scope::default() }
+}
+
+pub(crate) async fn export(request: ClusterRequest) -> Result<Response<Body>, Problem> {
+    let scope = read_export_scope(&request.query);
+    let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+
+    let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
+    let response = place.run(async move {
+        let (api, cluster) = (&request.api, &authorized.cluster);
+        let at = request.query.get("at").map(|at| revision_at(&view, &cluster.id, at, api.replica.wall_ms()));
+        let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
+        let slot = Slot::new(api, &cluster.tenant_id);
+        let reader = Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
+        let export = read_export(&past, &api.store.root_key, cluster, &scope, Some(reader))?;
+        let body = serde_json::to_vec(&export).map_err(|error| Problem::internal(&error.to_string()))?;
+        render::respond(StatusCode::OK, Encoding::Json, slot.hold_with(body))
+    });
+    response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
 
 /// Exports a cluster from any view, such as that of a backup. It blocks, and authorizes nothing.

@@ -6,14 +6,12 @@ use bytes::Bytes;
 use quilt_values::document::parsed_bytes_max;
 use quilt_values::status::Status;
 
-use crate::access::limits::{OpenWatch, Watches};
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
+use quilt_shares::{Claim, Holder, Pool};
 
 /// As much as the body of any other request. The limits on requests bound how many of these there are.
 const FREE_BYTES: usize = 3 << 20;
-const PER_TENANT: u32 = 2;
-const PER_REPLICA: u32 = 3;
 /// Ordinary objects take about 16 times their text once they are parsed.
 const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
 /// Of the objects of one restore or export, which are all in memory.
@@ -50,9 +48,9 @@ impl Size {
 
 /// Taken when a request turns out to be large, and held until it is dropped.
 pub(super) struct Slot {
-    all: Arc<Watches>,
+    all: Arc<Pool>,
     tenant: Arc<str>,
-    taken: OnceLock<(OpenWatch, OpenWatch)>,
+    taken: OnceLock<Claim>,
 }
 
 impl Slot {
@@ -66,8 +64,7 @@ impl Slot {
         if size.stored + size.sent <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
             return Ok(());
         }
-        let Some(taken) = self.all.open(&self.tenant, PER_TENANT).zip(self.all.open(&Arc::from(""), PER_REPLICA))
-        else {
+        let Some(taken) = self.all.take_if_free(&Holder::tenant(Arc::clone(&self.tenant)), 1) else {
             return Err(
                 Status::too_many_requests("this replica is busy with other large restores or exports", 2).into()
             );

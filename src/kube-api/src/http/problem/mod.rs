@@ -294,6 +294,11 @@ fn log_shown_cause(status: &Status) {
 
 /// Logs why a request gets a 500. The span of the request adds its id.
 fn log_cause(status: &Status) {
+    // The error follows from the refusal of the request, which the client gets instead.
+    if quilt_shares::allowance::charge().is_err() {
+        return;
+    }
+
     if status.reason == Some(Reason::WebhookFailed) {
         // The first part names the webhook. The rest has its URL and its response, which may quote a Secret.
         let cause = status.message.trim_start_matches("Internal error occurred: ");
@@ -355,7 +360,7 @@ impl From<BodyError> for Problem {
         match error {
             BodyError::TooLarge { .. } => Status::too_large(&text),
             BodyError::TimedOut(_) => Status::new(Reason::BodyTimeout, text),
-            BodyError::Busy { .. } => Status::too_many_requests(text, 1),
+            BodyError::Busy(_) => Status::too_many_requests(text, 1),
             BodyError::Broken(_) => Status::bad_request(text),
         }
         .into()

@@ -2,11 +2,21 @@
 
 use std::sync::Arc;
 
+use quilt_shares::{Pool, PoolSpec, Size, Unit};
+
 use crate::http::problem::Problem;
 use crate::store::cache;
 
 /// The memory of an entry besides its value.
 const ENTRY_BYTES: usize = 512;
+
+pub(crate) const DOCUMENTS: PoolSpec = PoolSpec {
+    name: "documents",
+    holds: "threads that generate parts of discovery and OpenAPI documents",
+    unit: Unit::Count,
+    size: Size { total: 2, share: 1, common: 0, reserve: 0 },
+    beyond: "requests wait",
+};
 
 /// A cluster and a name. The cluster is empty for values that all clusters share.
 type Name = (String, String);
@@ -16,14 +26,14 @@ pub(super) struct Cache<V> {
     values: cache::Cache<Name, (u64, V, usize)>,
     /// The size of a value.
     bytes: fn(&V) -> usize,
-    /// Only one value is made at a time, which limits the use of CPUs and memory.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// A tenant makes one value at a time, which limits the use of CPUs and memory.
+    turns: Arc<Pool>,
 }
 
 impl<V: Clone + Send + Sync + 'static> Cache<V> {
-    pub(super) fn new(bytes_max: usize, bytes: fn(&V) -> usize) -> Arc<Self> {
+    pub(super) fn new(turns: &Arc<Pool>, bytes_max: usize, bytes: fn(&V) -> usize) -> Arc<Self> {
         let values = cache::Cache::of_bytes(bytes_max, |_, (_, _, bytes)| bytes + ENTRY_BYTES);
-        Arc::new(Self { values, bytes, turn: Arc::default() })
+        Arc::new(Self { values, bytes, turns: Arc::clone(turns) })
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -46,7 +56,7 @@ impl<V: Clone + Send + Sync + 'static> Cache<V> {
         if let Some(value) = self.find(&name, stamp) {
             return Ok(value);
         }
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let turn = self.turns.take(&crate::gate::holder(), 1).await;
         // Another request may have made it in the meantime.
         if let Some(value) = self.find(&name, stamp) {
             return Ok(value);
@@ -71,7 +81,7 @@ mod tests {
     /// A value is made once for each stamp, even if many requests need it at the same time.
     #[tokio::test]
     async fn values_are_made_once() {
-        let cache = Cache::new(1 << 20, |_: &u64| 8);
+        let cache = Cache::new(&Pool::new(DOCUMENTS), 1 << 20, |_: &u64| 8);
         let made = Arc::new(AtomicUsize::new(0));
         let ask = |stamp: u64| {
             let made = Arc::clone(&made);
@@ -94,7 +104,7 @@ mod tests {
     /// All values share a limit. Recently used ones are kept.
     #[tokio::test]
     async fn memory_is_bounded() {
-        let cache = Cache::new(10 * (1000 + ENTRY_BYTES), |_: &&str| 1000);
+        let cache = Cache::new(&Pool::new(DOCUMENTS), 10 * (1000 + ENTRY_BYTES), |_: &&str| 1000);
         for at in 0..50 {
             cache.get("c", &at.to_string(), 1, || Ok("other")).await.expect("made");
             assert_eq!(cache.get("c", "used", 1, || Ok("used")).await.expect("made"), "used");

@@ -21,10 +21,12 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Kind, api_version};
 use quilt_objects::views::discovery::{self, Catalogue};
 use quilt_objects::views::openapi::{self, Format};
+use quilt_shares::Pools;
 use quilt_values::well_known::KUBERNETES_VERSION;
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 
+pub(crate) use self::cache::DOCUMENTS;
 use crate::http::compress::accepts_gzip;
 use crate::http::negotiate::{DiscoveryForm, Encoding, Shapes, accept, accept_discovery, accept_open_api};
 use crate::http::problem::Problem;
@@ -57,17 +59,18 @@ pub(crate) struct Documents {
     parts: Arc<Cache<OpenApiPart>>,
 }
 
-impl Default for Documents {
-    fn default() -> Self {
+impl Documents {
+    pub(super) fn new(pools: &Pools) -> Self {
+        let turns = pools.open(DOCUMENTS);
         Self {
-            kinds: Cache::new(KINDS_BYTES_MAX, |kinds| kinds.len() * KIND_BYTES),
-            discovery: Cache::new(DOCUMENTS_BYTES_MAX, Document::packed_length),
-            parts: Cache::new(PARTS_BYTES_MAX, |part| part.paths.packed_length() + part.definitions.packed_length()),
+            kinds: Cache::new(&turns, KINDS_BYTES_MAX, |kinds| kinds.len() * KIND_BYTES),
+            discovery: Cache::new(&turns, DOCUMENTS_BYTES_MAX, Document::packed_length),
+            parts: Cache::new(&turns, PARTS_BYTES_MAX, |part| {
+                part.paths.packed_length() + part.definitions.packed_length()
+            }),
         }
     }
-}
 
-impl Documents {
     pub(super) fn used_bytes(&self) -> u64 {
         self.kinds.used_bytes() + self.discovery.used_bytes() + self.parts.used_bytes()
     }

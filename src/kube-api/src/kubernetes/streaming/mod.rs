@@ -14,6 +14,7 @@ use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quilt_objects::admission::review::Operation;
+use quilt_shares::{PoolSpec, Size, Unit};
 use quilt_streams::{Wanted, spdy, websocket};
 use quilt_values::field;
 use quilt_values::status::Status;
@@ -21,7 +22,7 @@ use reqwest::Url;
 use serde_json::{Value, json};
 
 use crate::access::authz::Attributes;
-use crate::access::limits::OpenWatch;
+use crate::gate;
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
 use crate::kubernetes::request::KubeRequest;
@@ -29,9 +30,14 @@ use crate::kubernetes::streaming::bridge::Bridge;
 use crate::kubernetes::{permission, pod_location};
 use crate::outbound::KubeletEndpoint;
 
-/// Open connections of one tenant, and of all of them, on this replica.
-const OF_TENANT_MAX: u32 = 256;
-const OF_ALL_MAX: u32 = 1_024;
+pub(crate) const STREAMS: PoolSpec = PoolSpec {
+    name: "streams",
+    holds: "connections to containers: `exec`, `attach` and port forwarding",
+    unit: Unit::Count,
+    size: Size { total: 1_920, share: 64, common: 768, reserve: 128 },
+    beyond: "429",
+};
+
 /// Longest text of a refusal by a node.
 const REFUSAL_BYTES_MAX: usize = 64 << 10;
 /// How long the client and the node may take to switch to their protocol.
@@ -79,7 +85,8 @@ pub(crate) async fn connect(
     let Some(client) = request.upgrade.take() else {
         return Err(Problem::bad_request("Upgrade request required"));
     };
-    let open = count_connection(&request, &authorized.cluster.tenant_id)?;
+    let refuse = |full| Status::too_many_requests(format!("{full}: close some connections to Pods"), 10);
+    let open = request.api.streams.try_take(&gate::holder(), 1).map_err(refuse)?;
     let bridge = if node.is_kubelet() { Bridge::to_kubelet(&request.headers, wanted) } else { Bridge::Bytes };
     let mut ask = Request::builder().uri(target).header(CONNECTION, "Upgrade");
     let mut own_answer = None;
@@ -136,15 +143,6 @@ fn options(request: &KubeRequest, subresource: &str) -> Result<Value, Problem> {
         field::set(&mut options, &["command"], request.query.all("command").collect::<Vec<_>>());
     }
     Ok(options)
-}
-
-/// Counts a connection for its tenant and for all, until the result is dropped.
-fn count_connection(request: &KubeRequest, tenant: &str) -> Result<(OpenWatch, OpenWatch), Problem> {
-    let streams = &request.api.streams;
-    streams.open(&tenant.into(), OF_TENANT_MAX).zip(streams.open(&"".into(), OF_ALL_MAX)).ok_or_else(|| {
-        let message = "too many connections to Pods are open on this replica: close some, or use another replica";
-        Status::too_many_requests(message, 10).into()
-    })
 }
 
 /// The response for a client whose protocol the node has accepted with these headers.

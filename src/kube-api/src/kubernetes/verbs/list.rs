@@ -142,7 +142,7 @@ pub(super) async fn respond_with_list(
     let mut pages =
         Pages { view, prefix, candidates, selection, renderer, hook, after, remaining, left, begun, state, until };
     if encoding == Encoding::Protobuf {
-        return Box::pin(protobuf::respond(pages)).await;
+        return Box::pin(protobuf::respond(pages, &request.api.gate)).await;
     }
     // Once the response has begun its status is sent, so errors of the first read are found before.
     let mut first = BytesMut::from(pages.step(FIRST_PAGE).await?);
@@ -215,6 +215,7 @@ impl Pages {
         // Growing step by step would copy the page several times.
         let mut out = BytesMut::with_capacity(page.records.iter().map(|(_, record)| record.value.len() + 1).sum());
         for (at, (key, record)) in page.records.iter().enumerate() {
+            quilt_shares::allowance::charge_step()?;
             if self.selection.matches(key, record)? {
                 self.write(record, &mut out)?;
                 self.left = self.left.map(|left| left - 1);

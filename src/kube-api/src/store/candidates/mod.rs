@@ -163,12 +163,17 @@ impl Candidates {
         self.run_apart(async move { index.refresh(&view).await }).await.map(drop)
     }
 
-    /// Runs long work away from the threads that serve connections. `None` if the process is stopping.
+    /// Runs long work on an index, which other requests use too, on a worker. `None` if the process is stopping.
     async fn run_apart<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ReadError>> + Send + 'static,
     ) -> Result<Option<T>, ReadError> {
-        self.store.parsers.place(Some(self.prefix.cluster_part()), usize::MAX).run(work).await.transpose()
+        self.store
+            .parsers
+            .place(Some(self.prefix.cluster_part()), usize::MAX)
+            .run(crate::gate::exempt(work))
+            .await
+            .transpose()
     }
 }
 

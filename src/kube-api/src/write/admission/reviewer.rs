@@ -133,7 +133,7 @@ impl ClusterReviewer {
         }
     }
 
-    /// Expressions may take long, so they run where clusters take turns.
+    /// Expressions may take long, so they run on the workers of the tenant.
     fn answer_apart(&self, question: Question) -> BoxFuture<'static, Answer> {
         let (own, place) = (self.clone(), self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX));
         let answer: BoxFuture<'static, Answer> = Box::pin(async move { own.answer(question).await });

@@ -8,7 +8,7 @@ use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Sub
 use quilt_objects::admission::warning::Topic;
 use quilt_proto::Compare;
 use quilt_raft::View;
-use quilt_values::status::Status;
+use quilt_shares::{PoolSpec, Size, Unit};
 use serde_json::{Value, json};
 
 use super::configured;
@@ -25,8 +25,13 @@ const REVIEWED_BY_BODY: [&str; 3] = ["binding", "eviction", "token"];
 /// How often the configuration may change during a request.
 const CONFIGURATIONS_MAX: usize = 16;
 
-/// Requests of one cluster that may wait for a review on this replica.
-const WAITING_MAX: u32 = 512;
+pub(crate) const REVIEWS: PoolSpec = PoolSpec {
+    name: "admission_reviews",
+    holds: "requests that wait for admission webhooks and policies",
+    unit: Unit::Count,
+    size: Size { total: 9_728, share: 512, common: 1_024, reserve: 512 },
+    beyond: "429",
+};
 
 /// What a request has until it is answered.
 #[derive(Debug, Default)]
@@ -56,7 +61,6 @@ pub(crate) struct RequestReviews {
 /// The answers of one version of a configuration to one user.
 struct Consulted {
     configuration: Arc<Configuration>,
-    cluster: String,
     user: String,
     reviews: Arc<Reviews>,
 }
@@ -75,11 +79,11 @@ impl RequestReviews {
         Self { sent: Some(sent), consulted: Mutex::default() }
     }
 
-    /// The cluster and the reviews for which the last plan lacked an answer.
-    fn incomplete(&self) -> Option<(String, Arc<Reviews>)> {
+    /// The reviews for which the last plan lacked an answer.
+    fn incomplete(&self) -> Option<Arc<Reviews>> {
         let consulted = self.consulted.lock();
         let found = consulted.iter().find(|one| one.reviews.are_incomplete())?;
-        Some((found.cluster.clone(), Arc::clone(&found.reviews)))
+        Some(Arc::clone(&found.reviews))
     }
 
     pub(crate) fn are_incomplete(&self) -> bool {
@@ -88,11 +92,8 @@ impl RequestReviews {
 
     /// Gets answers that the last plan lacked.
     pub(crate) async fn fetch(&self, writer: &Writer) -> Result<(), Problem> {
-        let Some((cluster, reviews)) = self.incomplete() else { return Ok(()) };
-        let Some(_waiting) = writer.in_review.open(&cluster.into(), WAITING_MAX) else {
-            let message = "too many requests of this cluster wait for its admission webhooks";
-            return Err(Status::too_many_requests(message, 1).into());
-        };
+        let Some(reviews) = self.incomplete() else { return Ok(()) };
+        let _waiting = writer.in_review.try_take(&crate::gate::holder(), 1)?;
         if let Some(request) = self.in_progress() {
             *request.seat.lock() = None;
         }
@@ -129,8 +130,7 @@ impl RequestReviews {
             Arc::new(ClusterReviewer::of_client(write, Arc::clone(&configuration), options)) as Arc<dyn Reviewer>
         });
         let reviews = Arc::new(Reviews::new(Some(reviewer)).through(&sent.subresource));
-        let (cluster, user) = (cluster.clone(), user.clone());
-        consulted.push(Consulted { configuration, cluster, user, reviews: Arc::clone(&reviews) });
+        consulted.push(Consulted { configuration, user: user.clone(), reviews: Arc::clone(&reviews) });
         Ok(Scrutiny { reviews: Some(reviews), guard: Some(guard) })
     }
 }

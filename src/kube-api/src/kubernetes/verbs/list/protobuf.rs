@@ -7,36 +7,32 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
-use tokio::sync::Semaphore;
 
 use super::{PAGE, Pages, Reading};
+use crate::gate::Gate;
 use crate::http::compress::{LARGE_BYTES, Large};
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 
 /// What each list may keep: enough for the pages of 500 objects that client-go asks for.
 const OWN_BYTES_MAX: u64 = 4 << 20;
+/// What it may keep while the replica has memory to spare.
+const SPARE_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes that all lists of the process may keep beyond that.
-static SHARED_BYTES: Semaphore = Semaphore::const_new(32 << 20);
-
-pub(super) async fn respond(mut pages: Pages) -> Result<Response<Body>, Problem> {
+pub(super) async fn respond(mut pages: Pages, gate: &Gate) -> Result<Response<Body>, Problem> {
     let (mut kept, mut kept_bytes, mut has_room) = (Vec::new(), 0, true);
     while pages.state == Reading::More && has_room {
         let chunk = render_next(&mut pages).await?;
         kept_bytes += chunk.len() as u64;
-        let bytes = if kept_bytes > OWN_BYTES_MAX { u32::try_from(chunk.len()).unwrap_or(u32::MAX) } else { 0 };
-        let permit = SHARED_BYTES.try_acquire_many(bytes).ok();
-        has_room = permit.is_some();
-        kept.extend((!chunk.is_empty()).then_some((chunk, permit)));
+        has_room = kept_bytes <= OWN_BYTES_MAX || kept_bytes <= SPARE_BYTES_MAX && gate.has_spare_memory();
+        kept.extend((!chunk.is_empty()).then_some(chunk));
     }
     let (rest, mut rest_bytes) = (Box::new(pages.clone()), 0);
     while pages.state == Reading::More {
         rest_bytes += render_next(&mut pages).await?.len() as u64;
     }
     let head = pages.renderer.protobuf_list_head(&pages.metadata()?, kept_bytes + rest_bytes)?;
-    // The room of a chunk is released when it is sent.
-    let first = stream::iter(std::iter::once((head, None)).chain(kept)).map(|(chunk, _permit)| Ok(chunk));
+    let first = stream::iter(std::iter::once(head).chain(kept)).map(Ok);
     let mut response = Response::new(Body::from_stream(first.chain(render_again(rest, rest_bytes))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(Encoding::Protobuf.media_type()));
     if kept_bytes > LARGE_BYTES as u64 {

@@ -97,7 +97,7 @@ impl Delivery {
         if let Some((.., bytes)) = known {
             return Ok(bytes.clone());
         }
-        let bytes = encode(&self.change.event, self.event_type)?;
+        let bytes = quilt_shares::allowance::exempt(|| encode(&self.change.event, self.event_type))?;
         // A watcher that stalls keeps what others have encoded, and its mailbox counts only the records.
         if bytes.len() <= KEPT_MULTIPLE_MAX * weigh(&self.change.event) {
             encoded.push((style.clone(), self.event_type, bytes.clone()));

@@ -1,0 +1,100 @@
+//! Polls the future of a request under its [`Allowance`]. Each poll runs either on the thread that serves the connection or on
+//! a worker, so a request can move between the two at any `await`.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::FutureExt;
+use quilt_raft::Stage;
+use quilt_shares::allowance::Meter;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::meter::Allowance;
+use super::turn::Turn;
+
+/// Runs `work` to its end. Returns `None` if it was refused while it waited, or if the process is stopping.
+pub(super) async fn drive<F>(allowance: &Arc<Allowance>, mut work: F) -> Option<F::Output>
+where
+    F: Future<Output: Send> + Send + Unpin + 'static,
+{
+    loop {
+        let woken = allowance.needs_worker().then(Arc::<Woken>::default);
+        let polled = if let Some(woken) = &woken {
+            let (returned, polled) = Box::pin(poll_on_worker(allowance, work, Arc::clone(woken).into())).await?;
+            work = returned;
+            polled
+        } else {
+            poll_fn(|context| Poll::Ready(allowance.measure(Turn::default(), || work.poll_unpin(context)))).await
+        };
+        if let Poll::Ready(output) = polled {
+            return Some(output);
+        }
+
+        allowance.settle().ok()?;
+        match woken {
+            Some(woken) => woken.0.notified().await,
+            None => futures::pending!(),
+        }
+    }
+}
+
+async fn poll_on_worker<F>(allowance: &Arc<Allowance>, mut work: F, waker: Waker) -> Option<(F, Poll<F::Output>)>
+where
+    F: Future<Output: Send> + Send + Unpin + 'static,
+{
+    let gate = &allowance.gate;
+    let worker = gate.workers.take(&allowance.holder(), 1).await;
+
+    let own = Arc::clone(allowance);
+    let serving = Handle::current();
+    let polling = gate.threads.as_ref()?.spawn_blocking(move || {
+        if own.is_abandoned() {
+            return None;
+        }
+        // The tasks and timers that the request creates belong to the runtime of its connection.
+        let _entered = serving.enter();
+        let polled = own.measure(Turn::of_worker(worker), || work.poll_unpin(&mut Context::from_waker(&waker)));
+        Some((work, polled))
+    });
+
+    let mut departure = Departure(Some(allowance));
+    let polled = polling.await;
+    departure.0 = None;
+    polled.ok()?
+}
+
+/// Continues on a worker if the request needs one now.
+pub(super) async fn move_if_needed(allowance: &Allowance) {
+    if !allowance.needs_worker() || allowance.is_on_worker() {
+        return;
+    }
+
+    let _stage = Stage::Queue.enter();
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    waker.wake();
+    futures::pending!();
+}
+
+/// Tells the worker that nobody waits for its result any more.
+struct Departure<'a>(Option<&'a Allowance>);
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        if let Some(allowance) = self.0 {
+            allowance.has_client_left.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Keeps a wake-up that comes while the worker still has the future.
+#[derive(Default)]
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}

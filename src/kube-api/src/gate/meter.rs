@@ -1,0 +1,285 @@
+//! [`Allowance`]: what one request has used, and whether it may go on. The shared primitives reach it through
+//! [`quilt_shares::allowance`].
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quilt_shares::allowance::{self, Event, Exceeded, Meter};
+use quilt_shares::{Claim, Holder};
+use quilt_values::status::Status;
+
+use super::counters::{CPU_RESOLUTION, CpuSpan};
+use super::turn::Turn;
+use super::{Entry, Gate};
+use crate::http::problem::Problem;
+
+/// So much memory comes with a place in the pool of requests.
+const FREE_BYTES: usize = 64 << 10;
+/// A claim grows by multiples of this, so that most charges need not ask the pool.
+const STEP_BYTES: usize = 128 << 10;
+/// After so much time, work lets other work have its thread.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<Allowance>>> = const { RefCell::new(None) };
+}
+
+/// How much work may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bounds {
+    /// The sender is unknown, or its tenant is disabled. It gets no more than a share.
+    Small,
+    Usual,
+    /// The control plane's own work takes turns, but is never refused.
+    None,
+}
+
+/// How far a request has got with changing something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Effect {
+    None,
+    Proposed,
+    Applied,
+}
+
+pub(super) struct Allowance {
+    pub(super) gate: Arc<Gate>,
+    pub(super) has_client_left: AtomicBool,
+    /// How many parts of the request have asked for a worker and have not ended.
+    pub(super) long_parts: AtomicUsize,
+    pub(super) usage: Mutex<Usage>,
+}
+
+pub(super) struct Usage {
+    /// Its holder is that of the request.
+    pub(super) memory: Claim,
+    pub(super) entry: Entry,
+    pub(super) bounds: Bounds,
+    /// A watch or a poll lasts for long, so each of its steps has the whole allowance.
+    pub(super) is_long_lived: bool,
+    pub(super) effect: Effect,
+    pub(super) refusal: Option<Exceeded>,
+    /// What the request has allocated and not freed.
+    pub(super) bytes: usize,
+    peak_bytes: usize,
+    cpu: Duration,
+    exemptions: u32,
+    step: Option<Step>,
+}
+
+/// One poll of the request's future.
+struct Step {
+    turn: Turn,
+    span: CpuSpan,
+    /// The last reading of the thread's memory.
+    thread_bytes: u64,
+}
+
+impl Allowance {
+    pub(super) fn new(gate: &Arc<Gate>, holder: &Holder, bounds: Bounds) -> Arc<Self> {
+        let usage = Usage {
+            memory: gate.memory.begin_claim(holder),
+            entry: Entry::default(),
+            bounds,
+            is_long_lived: false,
+            effect: Effect::None,
+            refusal: None,
+            bytes: 0,
+            peak_bytes: 0,
+            cpu: Duration::ZERO,
+            exemptions: 0,
+            step: None,
+        };
+        Arc::new(Self {
+            gate: Arc::clone(gate),
+            has_client_left: AtomicBool::new(false),
+            long_parts: AtomicUsize::new(0),
+            usage: Mutex::new(usage),
+        })
+    }
+
+    /// That of the request which this thread works for.
+    pub(super) fn current() -> Option<Arc<Self>> {
+        CURRENT.with_borrow(Clone::clone)
+    }
+
+    /// Runs one step of the request on this thread.
+    pub(super) fn measure<T>(self: &Arc<Self>, turn: Turn, step: impl FnOnce() -> T) -> T {
+        let thread_bytes = (self.gate.resources.thread_memory)();
+        self.usage.lock().step = Some(Step { turn, span: CpuSpan::begin(), thread_bytes });
+
+        let outer = CURRENT.replace(Some(Arc::clone(self)));
+        let output = allowance::enter(Arc::clone(self) as Arc<dyn Meter>, step);
+        CURRENT.set(outer);
+
+        let mut usage = self.usage.lock();
+        usage.count_memory(&self.gate);
+        usage.count_cpu(&self.gate);
+        usage.step = None;
+        output
+    }
+
+    /// Charges what the request keeps while it waits. That stops a route even if it calls no shared primitive.
+    ///
+    /// # Errors
+    /// The request can be dropped. One that has proposed a write goes on, because it has to learn the outcome.
+    pub(super) fn settle(&self) -> Result<(), Exceeded> {
+        let mut usage = self.usage.lock();
+        if usage.is_long_lived {
+            usage.bytes = 0;
+            usage.cpu = Duration::ZERO;
+        }
+
+        let kept = usage.bytes.saturating_sub(FREE_BYTES);
+        usage.memory.shrink_to(kept);
+
+        if usage.effect == Effect::None {
+            return self.check(&mut usage, 0);
+        }
+        let lacking = kept - usage.memory.amount();
+        if lacking > 0 {
+            usage.memory.overdraw(lacking);
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_on_worker(&self) -> bool {
+        self.usage.lock().step.as_ref().is_some_and(|step| step.turn.is_on_worker())
+    }
+
+    pub(super) fn needs_worker(&self) -> bool {
+        self.gate.threads.is_some()
+            && (self.long_parts.load(Ordering::Relaxed) > 0 || self.gate.is_heavy(&self.holder()))
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.has_client_left.load(Ordering::Relaxed) || self.gate.is_stopped.load(Ordering::SeqCst)
+    }
+
+    /// The response to a request that was stopped.
+    pub(super) fn describe_refusal(&self) -> Option<Problem> {
+        let usage = self.usage.lock();
+        let exceeded = usage.refusal?;
+        if usage.effect < Effect::Applied {
+            return Some(exceeded.into());
+        }
+        // A client repeats a request after a 429, and takes a 413 to mean that nothing has happened.
+        Some(
+            Status::timeout(&format!("the request may have taken effect, but could not be finished: {exceeded}"))
+                .into(),
+        )
+    }
+
+    fn check(&self, usage: &mut Usage, bytes_ahead: usize) -> Result<(), Exceeded> {
+        if usage.bounds == Bounds::None || usage.exemptions > 0 {
+            return Ok(());
+        }
+        if usage.refusal.is_none() {
+            usage.refusal = if self.is_abandoned() {
+                Some(Exceeded::ClientLeft)
+            } else {
+                usage.cover(&self.gate, bytes_ahead).err()
+            };
+        }
+        usage.refusal.map_or(Ok(()), Err)
+    }
+}
+
+impl Usage {
+    fn count_memory(&mut self, gate: &Gate) {
+        let Some(step) = &mut self.step else { return };
+        let before = std::mem::replace(&mut step.thread_bytes, (gate.resources.thread_memory)());
+
+        if self.exemptions == 0 {
+            let change = step.thread_bytes.wrapping_sub(before).cast_signed();
+            self.bytes = self.bytes.saturating_add_signed(isize::try_from(change).unwrap_or_default());
+        }
+    }
+
+    fn count_cpu(&mut self, gate: &Gate) {
+        let Some(step) = &self.step else { return };
+        let cpu = step.span.measure();
+
+        if self.exemptions == 0 {
+            self.cpu += cpu;
+        }
+        let holder = self.memory.holder();
+        if cpu >= CPU_RESOLUTION && holder.is_tenant() {
+            gate.load.lock().note_long_work(holder.name(), cpu, Instant::now());
+        }
+    }
+
+    /// Checks the limits, and makes the claim as large as the memory.
+    fn cover(&mut self, gate: &Gate, bytes_ahead: usize) -> Result<(), Exceeded> {
+        if self.cpu > gate.resources.cpu_time_max {
+            return Err(Exceeded::Time { seconds_max: gate.resources.cpu_time_max.as_secs() });
+        }
+
+        let needed = self.bytes.saturating_add(bytes_ahead).saturating_sub(FREE_BYTES);
+        if needed <= self.memory.amount() {
+            return Ok(());
+        }
+        let size = gate.memory.spec().size;
+        let bytes_max = if self.bounds == Bounds::Small { size.share } else { size.most() };
+        if needed > bytes_max {
+            return Err(Exceeded::Memory { bytes_max });
+        }
+
+        let wanted = needed.next_multiple_of(STEP_BYTES).min(bytes_max);
+        let lacking = wanted - self.memory.amount();
+        if self.effect == Effect::Applied && wanted <= self.peak_bytes + STEP_BYTES {
+            // A write that has taken effect should get its response, which takes no more than its plan did.
+            self.memory.overdraw(lacking);
+        } else {
+            self.memory.grow(lacking)?;
+            self.peak_bytes = self.peak_bytes.max(wanted);
+        }
+        Ok(())
+    }
+
+    fn end_time_slice(&mut self, gate: &Gate) {
+        self.count_cpu(gate);
+        let Some(step) = &mut self.step else { return };
+
+        // Exempt work has locks that others wait for. And paused work keeps its memory, which the next request would lack.
+        let holder = self.memory.holder();
+        let can_pause = self.exemptions == 0 && gate.memory.held_by(holder) < gate.memory.spec().size.most() / 2;
+        step.turn.free_serving_thread(gate, holder);
+        if can_pause {
+            step.turn.let_others_go_first(gate, holder);
+        }
+        step.span = CpuSpan::begin();
+    }
+}
+
+impl Meter for Allowance {
+    fn holder(&self) -> Holder {
+        self.usage.lock().memory.holder().clone()
+    }
+
+    fn charge(&self, bytes_ahead: usize) -> Result<(), Exceeded> {
+        let mut usage = self.usage.lock();
+        usage.count_memory(&self.gate);
+        self.check(&mut usage, bytes_ahead)?;
+
+        if usage.step.as_ref().is_some_and(|step| step.span.elapsed() >= TIME_SLICE) {
+            usage.end_time_slice(&self.gate);
+        }
+        Ok(())
+    }
+
+    fn note(&self, event: Event) {
+        let mut usage = self.usage.lock();
+        usage.count_memory(&self.gate);
+
+        match event {
+            Event::ExemptionBegan => usage.exemptions += 1,
+            Event::ExemptionEnded => usage.exemptions -= 1,
+            Event::WriteBegan => usage.effect = usage.effect.max(Effect::Proposed),
+            Event::WriteApplied => usage.effect = Effect::Applied,
+        }
+    }
+}

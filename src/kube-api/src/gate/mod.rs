@@ -1,0 +1,298 @@
+//! [`Gate`]: every request of both APIs runs here, under an allowance of memory and CPU time (decision 80).
+//!
+//! A request begins as that of an anonymous client, with a small allowance. Once its sender is known, [`identify`] counts it
+//! against the pools of its tenant, and gives it the usual allowance. So a route that skips that step gets less, never more.
+//!
+//! Read `meter` for what is measured, `drive` and `turn` for where work runs, and `response` for what outlasts a request.
+
+mod counters;
+mod drive;
+mod load;
+mod meter;
+mod metrics;
+mod place;
+pub(crate) mod pools;
+mod response;
+#[cfg(test)]
+mod tests;
+mod turn;
+mod unread;
+
+use std::future::poll_fn;
+use std::num::NonZero;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use futures::future::BoxFuture;
+use http::{Extensions, Response};
+use parking_lot::Mutex;
+use quilt_shares::allowance::{self, Meter};
+use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size};
+use tokio::runtime::Handle;
+
+pub use self::counters::ThreadMemory;
+use self::load::Load;
+use self::meter::{Allowance, Bounds, Effect};
+pub use self::metrics::list_alarms;
+pub(crate) use self::metrics::register_metrics;
+pub use self::place::{Parsers, Place};
+use self::pools::{MEMORY, PAUSED, REQUESTS, RESPONSES, WORKERS};
+pub use self::unread::Disconnect;
+use self::unread::UnreadChunks;
+use crate::http::problem::{Abandon, Problem};
+
+/// The memory of the replica for which the sizes in `pools` are given.
+const USUAL_MEMORY_MIB: usize = 2 << 10;
+/// The longest that a request waits for a pool.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The largest body of a request with a small allowance.
+const SMALL_BODY_BYTES: usize = 256 << 10;
+/// Larger headers count against the pool of bodies.
+const SMALL_HEADER_BYTES: usize = 16 << 10;
+
+/// What the gate has to know of its process.
+#[derive(Clone, Copy, Debug)]
+pub struct Resources {
+    /// The memory of the host or the cgroup.
+    pub memory_bytes: u64,
+    /// The memory that the operator has given the replica.
+    pub configured_memory_bytes: Option<u64>,
+    pub thread_memory: ThreadMemory,
+    /// The most CPU time of one request.
+    pub cpu_time_max: Duration,
+}
+
+impl Default for Resources {
+    /// Without the counters of an allocator, only what work announces in advance is charged as memory.
+    fn default() -> Self {
+        Self {
+            memory_bytes: (USUAL_MEMORY_MIB as u64) << 20,
+            configured_memory_bytes: None,
+            thread_memory: || 0,
+            cpu_time_max: Duration::from_secs(30),
+        }
+    }
+}
+
+pub struct Gate {
+    resources: Resources,
+    /// The workers are the blocking threads of this runtime. Without it, all work stays where it is.
+    threads: Option<Handle>,
+    requests: Arc<Pool>,
+    bodies: Arc<Pool>,
+    memory: Arc<Pool>,
+    responses: Arc<Pool>,
+    workers: Arc<Pool>,
+    paused: Arc<Pool>,
+    load: Mutex<Load>,
+    unread: Arc<Mutex<UnreadChunks>>,
+    is_stopped: AtomicBool,
+}
+
+/// What a request has until its response is sent.
+#[derive(Default)]
+struct Entry {
+    /// Its place in the pool of requests, once its sender is known.
+    open: Option<Claim>,
+    header: Option<Claim>,
+    connection: Option<Disconnect>,
+}
+
+/// A request that has not begun yet.
+pub(crate) struct Arrival(Arc<Allowance>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TenantState {
+    Active,
+    /// Only its nodes are still authenticated. Their Pods go on, but they keep the small allowance.
+    Disabled,
+}
+
+impl Gate {
+    pub(crate) fn new(pools: &Pools, bodies: Arc<Pool>, threads: Option<Handle>, resources: Resources) -> Arc<Self> {
+        let open = |spec: PoolSpec, size: Size| pools.open(PoolSpec { size, ..spec });
+        let to_mib = |bytes: u64| usize::try_from(bytes >> 20).unwrap_or(USUAL_MEMORY_MIB);
+
+        // A large host is often shared with other programs, so requests get more of it only if the operator says so.
+        let host_mib = to_mib(resources.memory_bytes);
+        let own_mib = resources.configured_memory_bytes.map_or_else(|| host_mib.min(USUAL_MEMORY_MIB), to_mib);
+        let scale = |size: Size| size.scale(own_mib.max(USUAL_MEMORY_MIB / 2), USUAL_MEMORY_MIB);
+
+        // One tenant leaves half of the cores to connections.
+        let common = std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2) - 1;
+
+        Arc::new(Self {
+            resources,
+            threads,
+            requests: open(REQUESTS, REQUESTS.size.scale(host_mib.max(USUAL_MEMORY_MIB), USUAL_MEMORY_MIB)),
+            bodies,
+            memory: open(MEMORY, scale(MEMORY.size)),
+            responses: open(RESPONSES, scale(RESPONSES.size)),
+            workers: open(WORKERS, Size { total: WORKERS.size.total + common, common, ..WORKERS.size }),
+            paused: pools.open(PAUSED),
+            load: Mutex::default(),
+            unread: Arc::default(),
+            is_stopped: AtomicBool::new(false),
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test(threads: Option<Handle>) -> Arc<Self> {
+        Self::new(&Pools::default(), Pool::new(crate::http::request_body::BODIES), threads, Resources::default())
+    }
+
+    /// Takes in a request whose header has so many bytes.
+    pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Result<Arrival, Full> {
+        let holder = Holder::anonymous();
+        let header = (header_bytes > SMALL_HEADER_BYTES).then(|| self.bodies.try_take(&holder, header_bytes));
+        let entry = Entry { open: None, header: header.transpose()?, connection: extensions.get().cloned() };
+
+        let allowance = Allowance::new(self, &holder, Bounds::Small);
+        allowance.usage.lock().entry = entry;
+        Ok(Arrival(allowance))
+    }
+
+    /// Ends the work on the workers, which must not outlive the runtime of its timers.
+    pub async fn stop(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+
+        let until = Instant::now() + WAIT_MAX;
+        while self.workers.measure().used + self.paused.measure().used > 0 && Instant::now() < until {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Whether so little memory is in use that a request may keep some only to save time.
+    pub(crate) fn has_spare_memory(&self) -> bool {
+        self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
+    }
+
+    pub(crate) fn is_shared(&self, tenant: &Holder) -> bool {
+        self.load.lock().is_shared(tenant.name(), Instant::now())
+    }
+
+    fn is_heavy(&self, holder: &Holder) -> bool {
+        holder.is_tenant() && self.load.lock().is_heavy(holder.name(), Instant::now())
+    }
+
+    fn has_room_for_responses(&self, holder: &Holder) -> bool {
+        self.responses.held_by(holder) < self.responses.spec().size.share / 2
+    }
+
+    async fn wait_for_room(&self, holder: &Holder, bytes: usize) -> Result<Claim, Full> {
+        let timeout = async {
+            self.close_stalled_connections();
+            tokio::time::sleep(WAIT_MAX).await;
+        };
+        self.responses.take_until(holder, bytes, timeout).await
+    }
+
+    fn close_stalled_connections(&self) {
+        self.unread.lock().close_stalled(&self.responses, Instant::now());
+    }
+}
+
+impl Arrival {
+    /// Runs all that is done for the request.
+    ///
+    /// # Errors
+    /// The request has exceeded its allowance. Whatever `work` has made of that is dropped.
+    pub(crate) async fn serve(self, work: BoxFuture<'static, Response<Body>>) -> Result<Response<Body>, Problem> {
+        let Self(allowance) = self;
+        let response = drive::drive(&allowance, work).await;
+
+        let is_abandoned = response.as_ref().is_some_and(|response| response.extensions().get::<Abandon>().is_some());
+        if is_abandoned || allowance.is_abandoned() {
+            return Err(Problem::unknown_outcome());
+        }
+        if let Some(refusal) = allowance.describe_refusal() {
+            return Err(refusal);
+        }
+        let response = response.ok_or_else(Problem::unknown_outcome)?;
+        Ok(response::count(&allowance, response)?)
+    }
+}
+
+/// Counts the current request against `holder` from now on. Only the first call of a request has an effect.
+///
+/// # Errors
+/// The holder has too many open requests.
+pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
+    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let gate = &allowance.gate;
+
+    {
+        let mut usage = allowance.usage.lock();
+        if usage.entry.open.is_some() {
+            return Ok(());
+        }
+        usage.entry.open = Some(gate.requests.try_take(holder, 1)?);
+        if let Some(bytes) = usage.entry.header.take().map(|header| header.amount()) {
+            usage.entry.header = Some(gate.bodies.try_take(holder, bytes)?);
+        }
+
+        usage.memory = gate.memory.begin_claim(holder);
+        if state == TenantState::Active {
+            usage.bounds = Bounds::Usual;
+        }
+    }
+
+    if holder.is_tenant() {
+        gate.load.lock().note_request(holder.name(), Instant::now());
+    }
+    drive::move_if_needed(&allowance).await;
+    Ok(())
+}
+
+/// Whom the current work counts against. Outside of a request, that is the control plane itself.
+pub fn holder() -> Holder {
+    allowance::holder().unwrap_or_else(Holder::operators)
+}
+
+/// Lets the current request, which waits for changes for minutes, begin a new allowance after each wait.
+pub fn mark_long_lived() {
+    if let Some(allowance) = Allowance::current() {
+        allowance.usage.lock().is_long_lived = true;
+    }
+}
+
+/// Notes that the current request may take effect without a transaction of its own, so that no refusal denies it.
+pub fn note_effect() {
+    if let Some(allowance) = Allowance::current() {
+        allowance.usage.lock().effect = Effect::Applied;
+    }
+}
+
+/// As [`allowance::exempt`], for work that waits in between.
+pub async fn exempt<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    poll_fn(|context| allowance::exempt(|| work.as_mut().poll(context))).await
+}
+
+/// The largest body that the current request may have, on a route that takes `bytes_max`.
+pub(crate) fn limit_body(bytes_max: usize) -> usize {
+    let is_small = Allowance::current().is_some_and(|allowance| allowance.usage.lock().bounds == Bounds::Small);
+    if is_small { bytes_max.min(SMALL_BODY_BYTES) } else { bytes_max }
+}
+
+/// Waits while the clients of the current request's tenant have too much to read. The response to a write cannot be refused
+/// afterwards.
+pub(crate) async fn wait_for_readers() -> Result<(), Full> {
+    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let holder = allowance.holder();
+    if allowance.gate.has_room_for_responses(&holder) {
+        return Ok(());
+    }
+    Box::pin(allowance.gate.wait_for_room(&holder, 1)).await.map(drop)
+}
+
+/// Counts a response that the current request sends on a connection of another protocol.
+pub(crate) fn count_response(response: Response<Body>) -> Result<Response<Body>, Full> {
+    match Allowance::current() {
+        Some(allowance) => response::count(&allowance, response),
+        None => Ok(response),
+    }
+}

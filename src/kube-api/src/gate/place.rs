@@ -1,0 +1,81 @@
+//! [`Parsers`]: work that is known to be long, such as parsing a large body, goes to a worker before it delays the other
+//! requests of a thread that serves connections.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quilt_shares::Holder;
+use tracing::Instrument;
+
+use super::Gate;
+use super::drive::{drive, move_if_needed};
+use super::meter::{Allowance, Bounds};
+
+/// Parsing smaller bodies takes less time than moving them to another thread.
+const INLINE_BYTES_MAX: usize = 8 << 10;
+
+type FindTenant = dyn Fn(&str) -> Option<String> + Send + Sync;
+
+pub struct Parsers {
+    gate: Arc<Gate>,
+    find_tenant: Box<FindTenant>,
+}
+
+/// Where work runs.
+pub enum Place {
+    /// On the thread of its caller.
+    Here,
+    /// On a worker, in the turns of `holder`.
+    Apart { gate: Arc<Gate>, holder: Holder },
+}
+
+impl Parsers {
+    /// `find_tenant` returns the tenant of a cluster.
+    pub(crate) fn new(gate: Arc<Gate>, find_tenant: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> Self {
+        Self { gate, find_tenant: Box::new(find_tenant) }
+    }
+
+    /// The place for work that takes about as long as parsing `bytes`. It counts against the sender of the current request,
+    /// or else against the tenant of `cluster`.
+    pub fn place(&self, cluster: Option<&str>, bytes: usize) -> Place {
+        if bytes <= INLINE_BYTES_MAX || self.gate.threads.is_none() {
+            return Place::Here;
+        }
+
+        let holder = quilt_shares::allowance::holder().or_else(|| (self.find_tenant)(cluster?).map(Holder::tenant));
+        Place::Apart { gate: Arc::clone(&self.gate), holder: holder.unwrap_or_else(Holder::operators) }
+    }
+}
+
+impl Place {
+    /// Runs `work` there. Returns `None` when the process is stopping. Dropping the future cancels it.
+    pub async fn run<T: Send + 'static>(self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        let Self::Apart { gate, holder } = self else { return Some(work.await) };
+
+        if let Some(allowance) = Allowance::current() {
+            let part = LongPart::begin(allowance);
+            move_if_needed(&part.0).await;
+            return Some(work.await);
+        }
+
+        let part = LongPart::begin(Allowance::new(&gate, &holder, Bounds::None));
+        let work: futures::future::BoxFuture<'static, T> = Box::pin(work.in_current_span());
+        drive(&part.0, work).await
+    }
+}
+
+/// Keeps a request on workers until it is dropped.
+struct LongPart(Arc<Allowance>);
+
+impl LongPart {
+    fn begin(allowance: Arc<Allowance>) -> Self {
+        allowance.long_parts.fetch_add(1, Ordering::Relaxed);
+        Self(allowance)
+    }
+}
+
+impl Drop for LongPart {
+    fn drop(&mut self) {
+        self.0.long_parts.fetch_sub(1, Ordering::Relaxed);
+    }
+}

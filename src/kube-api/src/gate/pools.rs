@@ -1,0 +1,46 @@
+//! The pools that any request can use. Their sizes are those of a replica with two cores and 2 GiB.
+
+use quilt_shares::{PoolSpec, Size, Unit};
+
+const MIB: usize = 1 << 20;
+
+pub(crate) const REQUESTS: PoolSpec = PoolSpec {
+    name: "requests",
+    holds: "open requests, watches and polls included, for every 2 GiB of memory",
+    unit: Unit::Count,
+    size: Size { total: 36_864, share: 1_024, common: 16_384, reserve: 4_096 },
+    beyond: "429",
+};
+
+pub(crate) const MEMORY: PoolSpec = PoolSpec {
+    name: "memory",
+    holds: "what requests allocate while they are worked on",
+    unit: Unit::Bytes,
+    size: Size { total: 1_024 * MIB, share: 32 * MIB, common: 704 * MIB, reserve: 64 * MIB },
+    beyond: "429; 413 if one request alone needs more",
+};
+
+pub(crate) const RESPONSES: PoolSpec = PoolSpec {
+    name: "responses",
+    holds: "responses that their clients have not read yet",
+    unit: Unit::Bytes,
+    size: Size { total: 272 * MIB, share: 16 * MIB, common: 128 * MIB, reserve: 16 * MIB },
+    beyond: "lists and watches pause; other requests wait for 10 s, then 429",
+};
+
+pub(crate) const WORKERS: PoolSpec = PoolSpec {
+    name: "workers",
+    holds: "threads for long work; every two further cores add one to the common part",
+    unit: Unit::Count,
+    size: Size { total: 20, share: 1, common: 0, reserve: 4 },
+    beyond: "the requests of the tenant take turns",
+};
+
+/// With [`WORKERS`] it has to stay far below the 512 blocking threads of a runtime.
+pub(crate) const PAUSED: PoolSpec = PoolSpec {
+    name: "paused_work",
+    holds: "threads of long work that lets other work go first",
+    unit: Unit::Count,
+    size: Size { total: 128, share: 8, common: 0, reserve: 0 },
+    beyond: "further long work keeps its turn until it ends",
+};

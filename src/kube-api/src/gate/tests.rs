@@ -1,0 +1,228 @@
+use std::cell::Cell;
+use std::sync::mpsc;
+
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
+use quilt_shares::allowance::{Event, Exceeded};
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::http::request_body::BODIES;
+
+const MIB: usize = 1 << 20;
+
+thread_local! {
+    /// Stands in for the counters of the allocator.
+    static ALLOCATED: Cell<u64> = const { Cell::new(0) };
+}
+
+fn allocate(bytes: usize) {
+    ALLOCATED.set(ALLOCATED.get() + bytes as u64);
+}
+
+fn open_with(pools: &Pools, resources: Resources) -> Arc<Gate> {
+    let resources = Resources { thread_memory: || ALLOCATED.get(), ..resources };
+    Gate::new(pools, pools.open(BODIES), Some(Handle::current()), resources)
+}
+
+fn open() -> Arc<Gate> {
+    open_with(&Pools::default(), Resources::default())
+}
+
+/// Serves a request of `tenant`. An empty name stands for a route that does not identify its sender.
+fn serve<B: Into<Body>>(
+    gate: &Arc<Gate>,
+    tenant: &'static str,
+    work: impl Future<Output = B> + Send + 'static,
+) -> BoxFuture<'static, Result<Response<Body>, Problem>> {
+    let work = async move {
+        if !tenant.is_empty() {
+            identify(&Holder::tenant(tenant), TenantState::Active).await.expect("room");
+        }
+        Response::new(work.await.into())
+    };
+    gate.receive(0, &Extensions::new()).expect("room").serve(work.boxed()).boxed()
+}
+
+fn code(served: Result<Response<Body>, Problem>) -> u16 {
+    served.map_or_else(|problem| problem.code(), |response| response.status().as_u16())
+}
+
+/// The route ignores the error, as careless code would.
+async fn use_memory(bytes: usize) {
+    allocate(bytes);
+    let _ignored = allowance::charge();
+}
+
+fn on_worker(gate: &Arc<Gate>, work: impl FnOnce() + Send + 'static) -> BoxFuture<'static, ()> {
+    let place = Parsers::new(Arc::clone(gate), |_| None).place(None, usize::MAX);
+    place.run(async move { work() }).map(drop).boxed()
+}
+
+/// Works without an `await` until it is refused.
+fn spin() -> Exceeded {
+    loop {
+        if let Err(exceeded) = allowance::charge() {
+            return exceeded;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_replaces_the_response() {
+    let gate = open();
+
+    assert_eq!(code(serve(&gate, "a", use_memory(700 * MIB)).await), 200);
+    assert_eq!(code(serve(&gate, "a", use_memory(800 * MIB)).await), 413);
+    assert_eq!(gate.memory.measure().used, 0);
+}
+
+#[tokio::test]
+async fn a_route_that_identifies_nobody_gets_less() {
+    assert_eq!(code(serve(&open(), "", use_memory(33 * MIB)).await), 413);
+}
+
+#[tokio::test]
+async fn a_route_that_charges_nothing_is_stopped_when_it_waits() {
+    let work = async {
+        allocate(800 * MIB);
+        std::future::pending::<()>().await;
+    };
+
+    assert_eq!(code(serve(&open(), "a", work).await), 413);
+}
+
+#[tokio::test]
+async fn exempt_work_is_not_charged() {
+    let work = async {
+        exempt(use_memory(800 * MIB)).await;
+        use_memory(1).await;
+    };
+
+    assert_eq!(code(serve(&open(), "a", work).await), 200);
+}
+
+#[tokio::test]
+async fn a_refusal_does_not_deny_a_write() {
+    let work = async {
+        allowance::note(Event::WriteApplied);
+        use_memory(800 * MIB).await;
+    };
+
+    assert_eq!(code(serve(&open(), "a", work).await), 504);
+}
+
+#[tokio::test]
+async fn a_tenant_keeps_its_share_and_the_alarm_names_the_other() {
+    let pools = Pools::default();
+    let gate = open_with(&pools, Resources::default());
+    let mut rude = serve(&gate, "rude", use_memory(736 * MIB).then(|()| std::future::pending::<()>()));
+    assert!((&mut rude).now_or_never().is_none());
+
+    assert_eq!(code(serve(&gate, "quiet", use_memory(32 * MIB)).await), 200);
+    assert_eq!(code(serve(&gate, "quiet", use_memory(64 * MIB)).await), 429);
+
+    let alarm = "the pool 'memory' is full: tenant rude held 735 MiB of it, and a share is 32 MiB";
+    assert_eq!(list_alarms(&pools, Instant::now()), [alarm]);
+    assert!(list_alarms(&pools, Instant::now() + Duration::from_secs(60)).is_empty());
+}
+
+#[tokio::test]
+async fn endless_work_is_refused() {
+    let gate = open_with(&Pools::default(), Resources { cpu_time_max: Duration::ZERO, ..Resources::default() });
+
+    let refusal = serve(&gate, "a", async { _ = spin() }).await.expect_err("refused");
+
+    assert!(refusal.to_string().contains("of CPU time"), "{refusal}");
+}
+
+/// The work takes all workers of its tenant, and would never end.
+#[tokio::test]
+async fn long_work_yields_and_stops_when_its_client_leaves() {
+    let gate = open();
+    let _others = gate.workers.take(&Holder::tenant("a"), gate.workers.spec().size.common).await;
+    let (begin, begun) = oneshot::channel();
+    let (end, ended) = oneshot::channel();
+    let work = on_worker(&gate, move || {
+        begin.send(()).expect("awaited");
+        end.send(spin()).expect("awaited");
+    });
+    let long = tokio::spawn(serve(&gate, "a", work));
+    begun.await.expect("begun");
+
+    assert_eq!(code(serve(&gate, "a", on_worker(&gate, || ())).await), 200);
+
+    long.abort();
+    assert_eq!(ended.await, Ok(Exceeded::ClientLeft));
+}
+
+#[tokio::test]
+async fn work_that_never_yields_delays_no_other_tenant() {
+    let gate = open();
+    let mut releases = Vec::new();
+    for _ in 0..200 {
+        let (release, released) = mpsc::channel::<()>();
+        releases.push(release);
+        tokio::spawn(serve(&gate, "rude", on_worker(&gate, move || _ = released.recv())));
+    }
+    while !gate.workers.is_awaited() {
+        tokio::task::yield_now().await;
+    }
+
+    assert_eq!(code(serve(&gate, "quiet", on_worker(&gate, || ())).await), 200);
+}
+
+/// The route does not ask for a worker, and the runtime has one thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn unexpected_long_work_frees_the_serving_thread() {
+    let gate = open();
+    let (begin, begun) = oneshot::channel();
+    let (end, ended) = oneshot::channel();
+    tokio::spawn(serve(&gate, "rude", async move {
+        begin.send(()).expect("awaited");
+        end.send(spin()).expect("awaited");
+    }));
+    begun.await.expect("begun");
+
+    tokio::spawn(async move { gate.stop().await }).await.expect("another task runs");
+
+    assert_eq!(ended.await, Ok(Exceeded::ClientLeft));
+}
+
+#[tokio::test]
+async fn unread_responses_stop_only_their_tenant() {
+    let gate = open();
+    let page = Bytes::from(vec![0; MIB]);
+    let pages = futures::stream::repeat(Ok::<_, Problem>(page.clone()));
+    let list = serve(&gate, "rude", async { Body::from_stream(pages) }).await.expect("served");
+    let mut chunks = list.into_body().into_data_stream();
+
+    let mut unread = Vec::from_iter(std::iter::from_fn(|| chunks.next().now_or_never()).take(1_000));
+    assert_eq!(unread.len() * MIB, RESPONSES.size.most());
+    assert_eq!(code(serve(&gate, "rude", std::future::ready(page.clone())).await), 429);
+    assert_eq!(code(serve(&gate, "quiet", std::future::ready(page)).await), 200);
+
+    unread.pop();
+    assert!(chunks.next().await.is_some());
+}
+
+#[tokio::test]
+async fn only_overdue_connections_of_large_holders_are_closed() {
+    let gate = open();
+    let closed = Arc::new(Mutex::new(Vec::new()));
+    let send = |tenant: &'static str, bytes| {
+        let closed = Arc::clone(&closed);
+        let connection = Disconnect(Arc::new(move || closed.lock().push(tenant)));
+        let claim = gate.responses.try_take(&Holder::tenant(tenant), bytes).expect("room");
+        UnreadChunks::follow(&gate.unread, Bytes::from("chunk"), claim, Some(connection))
+    };
+    let start = Instant::now();
+    let _unread = [send("rude", 100 * MIB), send("quiet", MIB)];
+    drop(send("rude", MIB));
+
+    gate.unread.lock().close_stalled(&gate.responses, start);
+    assert!(closed.lock().is_empty());
+
+    gate.unread.lock().close_stalled(&gate.responses, Instant::now() + Duration::from_secs(31));
+    assert_eq!(*closed.lock(), ["rude"]);
+}

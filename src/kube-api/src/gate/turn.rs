@@ -1,0 +1,98 @@
+//! [`Turn`]: the right of a step to use its thread. Long work yields here, although it is not asynchronous: its thread sleeps
+//! while another one has the turn.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use quilt_shares::{Claim, Holder};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+
+use super::Gate;
+
+/// Paused work goes on after this time even without a turn. It may have a lock that the work with the turn waits for.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The runtime gives a thread its tasks back unless another thread has taken them by then.
+const HANDOVER: Duration = Duration::from_micros(500);
+
+/// The default is that of a step on a thread that serves connections.
+#[derive(Default)]
+pub(super) struct Turn {
+    worker: Option<Claim>,
+    began_on_worker: bool,
+    /// Lets the step keep a thread while another one does the work of that thread.
+    spare_thread: Option<Claim>,
+}
+
+impl Turn {
+    pub(super) const fn of_worker(worker: Claim) -> Self {
+        Self { worker: Some(worker), began_on_worker: true, spare_thread: None }
+    }
+
+    pub(super) const fn is_on_worker(&self) -> bool {
+        self.began_on_worker
+    }
+
+    /// Gives the other tasks of a thread that serves connections to a new thread. This one then counts as a worker.
+    pub(super) fn free_serving_thread(&mut self, gate: &Gate, holder: &Holder) {
+        if self.began_on_worker || gate.threads.is_none() {
+            return;
+        }
+        let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+        if !matches!(flavor, Ok(RuntimeFlavor::MultiThread)) || !self.take_spare_thread(gate, holder) {
+            return;
+        }
+
+        block_in_place(|| std::thread::sleep(HANDOVER));
+        self.worker.get_or_insert_with(|| overdraw_worker(gate, holder));
+    }
+
+    /// Goes to the end of the queue for workers, if other work waits there.
+    pub(super) fn let_others_go_first(&mut self, gate: &Gate, holder: &Holder) {
+        if self.worker.is_none() || !gate.workers.is_awaited() || !self.take_spare_thread(gate, holder) {
+            return;
+        }
+
+        self.worker = None;
+        let worker = block_in_place(|| block_on(gate.workers.take(holder, 1), PAUSE_MAX));
+        self.worker = Some(worker.unwrap_or_else(|| overdraw_worker(gate, holder)));
+    }
+
+    fn take_spare_thread(&mut self, gate: &Gate, holder: &Holder) -> bool {
+        if self.spare_thread.is_none() {
+            self.spare_thread = gate.paused.take_if_free(holder, 1);
+        }
+        self.spare_thread.is_some()
+    }
+}
+
+fn overdraw_worker(gate: &Gate, holder: &Holder) -> Claim {
+    let mut worker = gate.workers.begin_claim(holder);
+    worker.overdraw(1);
+    worker
+}
+
+/// Waits for a future that needs no runtime.
+fn block_on<T>(future: impl Future<Output = T>, timeout: Duration) -> Option<T> {
+    let until = Instant::now() + timeout;
+    let waker = Waker::from(Arc::new(Unparker(std::thread::current())));
+    let mut future = pin!(future);
+
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        std::thread::park_timeout(until.checked_duration_since(Instant::now())?);
+    }
+}
+
+struct Unparker(Thread);
+
+impl Wake for Unparker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,69 @@
+//! [`UnreadChunks`]: the parts of responses that connections still have. Only closing a connection frees them, so that is what
+//! happens to a client which has stopped reading while others lack the room.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quilt_shares::{Claim, Holder, Pool};
+
+/// A client has this long for a chunk, and a second more for each [`BYTES_PER_SECOND`].
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const BYTES_PER_SECOND: u64 = 128 << 10;
+
+/// A request extension that closes the connection of the request at once.
+#[derive(Clone)]
+pub struct Disconnect(pub Arc<dyn Fn() + Send + Sync>);
+
+/// When a chunk should have been read, and a number that makes the key unique.
+type Due = (Instant, u64);
+
+#[derive(Default)]
+pub(super) struct UnreadChunks {
+    chunks: BTreeMap<Due, (Holder, Disconnect)>,
+    count: u64,
+}
+
+impl UnreadChunks {
+    /// Returns the same bytes, which keep `claim` until the connection has dropped the last of them.
+    pub(super) fn follow(all: &Arc<Mutex<Self>>, bytes: Bytes, claim: Claim, connection: Option<Disconnect>) -> Bytes {
+        let time = READ_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND);
+
+        let mut unread = all.lock();
+        unread.count += 1;
+        let due = (Instant::now() + time, unread.count);
+        if let Some(connection) = connection {
+            unread.chunks.insert(due, (claim.holder().clone(), connection));
+        }
+        Bytes::from_owner(Chunk { bytes, all: Arc::clone(all), due, _claim: claim })
+    }
+
+    /// Closes the connections with overdue chunks, of the tenants that hold more than half of their share of `pool`.
+    pub(super) fn close_stalled(&mut self, pool: &Pool, now: Instant) {
+        let is_large = |holder: &Holder| pool.held_by(holder) > pool.spec().size.share / 2;
+        for (_, (_, connection)) in self.chunks.extract_if(..(now, 0), |_, (holder, _)| is_large(holder)) {
+            connection.0();
+        }
+    }
+}
+
+struct Chunk {
+    bytes: Bytes,
+    all: Arc<Mutex<UnreadChunks>>,
+    due: Due,
+    _claim: Claim,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.all.lock().chunks.remove(&self.due);
+    }
+}

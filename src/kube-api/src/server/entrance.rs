@@ -1,0 +1,134 @@
+//! The steps before the work of any request on a Kubernetes path: authenticate, authorize, count, wait for a seat. A new
+//! [`Target`] does not compile until [`find_rule`] says who may ask for it, and how it counts.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::request::Parts;
+use http::{Method, Response};
+use parking_lot::Mutex;
+
+use crate::access::authz::Attributes;
+use crate::access::limits::{Class, Permit};
+use crate::history::{self, restore};
+use crate::http::problem::Problem;
+use crate::http::request_labels::RequestLabels;
+use crate::http::route::Target;
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::kubernetes::{self, Objects, limited, metrics, scheduling};
+use crate::store::NODES;
+
+/// What a request needs before its work begins.
+#[derive(Default)]
+struct Rule {
+    /// Without it, a role has to allow the path itself.
+    permission: Option<Attributes>,
+    /// Without it, the request counts against no rate. Requests for objects have the class of their verb.
+    class: Option<Class>,
+}
+
+enum Work {
+    Objects(Objects),
+    Path(Target),
+}
+
+pub(super) async fn serve(
+    mut request: ClusterRequest,
+    target: Target,
+    parts: &Parts,
+    mut body: Body,
+    labels: &Mutex<RequestLabels>,
+) -> Result<Response<Body>, Problem> {
+    let Rule { permission, class } = find_rule(&request, &parts.method, &target);
+    if let Some(permission) = permission {
+        request.attributes = Arc::new(permission);
+    }
+    if let Target::Resource(path) = &target {
+        kubernetes::describe_request(&request, path, &parts.method, &mut labels.lock());
+    }
+
+    let sender = match limited::identify(&mut request).await {
+        Ok(sender) => sender,
+        Err(refusal) => return kubernetes::refuse_document(&request, refusal),
+    };
+    let work = match target {
+        Target::Resource(path) => Work::Objects(Objects::find(&mut request, path).await?),
+        other => Work::Path(other),
+    };
+
+    // A request that no role allows counts too.
+    let counted = match &work {
+        Work::Objects(objects) => limited::admit(&request, &sender.identity, objects.kind(), &mut body).await,
+        Work::Path(_) => limited::admit_as(&request, &sender.identity, class).await,
+    };
+    let replica = request.api.replica.clone();
+    let permit = match counted {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(replica.wall_ms())),
+    };
+
+    let mut feed = None;
+    let response = match (sender.forbidden, work) {
+        (Some(forbidden), _) => kubernetes::refuse_document(&request, forbidden),
+        (None, Work::Objects(objects)) => objects.serve(request, parts, body, &permit, &mut feed).await,
+        (None, Work::Path(target)) => Box::pin(serve_path(request, target, &parts.method, body, &permit)).await,
+    };
+
+    let response = permit.finish(response.unwrap_or_else(|problem| problem.response()), replica.wall_ms());
+    match feed {
+        Some(feed) if response.status().is_success() => Ok(feed.switch(crate::gate::count_response(response)?)),
+        _ => Ok(response),
+    }
+}
+
+fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> Rule {
+    let rule = |permission, class| Rule { permission: Some(permission), class: Some(class) };
+    // Any user of the cluster has this. The route authorizes each object before it reads it.
+    let discovery = || Attributes::path("get", "/apis");
+
+    match target {
+        // Whoever has no access to a resource does not find out whether it exists.
+        Target::Resource(path) => Rule { permission: Some(Attributes::of(method, path, &request.query)), class: None },
+        Target::Restore if method == Method::POST => rule(discovery(), Class::Write),
+        Target::Restore => rule(discovery(), Class::Get),
+        Target::History | Target::Commands => rule(discovery(), Class::List),
+        Target::Export => rule(restore::find_export_permission(&request.query), Class::List),
+        Target::Scheduling => rule(Attributes::object("list", NODES.kind(), "", ""), Class::List),
+        Target::Paths
+        | Target::Health { .. }
+        | Target::Metrics
+        | Target::HealthMetrics
+        | Target::Version
+        | Target::CoreVersions
+        | Target::Groups
+        | Target::Group(_)
+        | Target::Resources { .. }
+        | Target::OpenApiV2
+        | Target::OpenApiIndex
+        | Target::OpenApiDocument(_)
+        | Target::OpenIdConfiguration
+        | Target::OpenIdKeys => Rule::default(),
+    }
+}
+
+async fn serve_path(
+    request: ClusterRequest,
+    target: Target,
+    method: &Method,
+    body: Body,
+    permit: &Permit,
+) -> Result<Response<Body>, Problem> {
+    // It takes its seat once its body has arrived.
+    if target == Target::Restore {
+        return Box::pin(restore::serve(request, method, body, permit)).await;
+    }
+
+    let _seat = permit.begin().await?;
+    match (target, method == Method::GET) {
+        (target @ (Target::Metrics | Target::HealthMetrics), true) => metrics::serve(&request, &target).await,
+        (target @ (Target::History | Target::Commands), true) => Box::pin(history::serve(request, target)).await,
+        (Target::Export, true) => Box::pin(restore::export(request)).await,
+        (Target::Scheduling, true) => Box::pin(scheduling::serve(&request)).await,
+        (target, _) => kubernetes::serve_document(&request, method, target).await,
+    }
+}
