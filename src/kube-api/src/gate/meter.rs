@@ -159,6 +159,20 @@ impl Allowance {
         self.has_client_left.load(Ordering::Relaxed) || self.gate.is_stopped.load(Ordering::SeqCst)
     }
 
+    /// Stops the request if its tenant `is_disabled`. Polls and heartbeats go on, as they do for such a tenant.
+    pub(super) fn stop_if(&self, is_disabled: impl Fn(&str) -> bool) -> bool {
+        // A step that runs on a worker now may be about to write.
+        let Some(mut usage) = self.usage.try_lock().filter(|usage| usage.step.is_none()) else { return false };
+        let holder = usage.memory.holder();
+        let is_ordinary = usage.bounds == Bounds::Usual && !usage.is_long_lived && !holder.has_reserve();
+        if !is_ordinary || usage.effect != Effect::None || !is_disabled(holder.name()) {
+            return false;
+        }
+
+        usage.refusal = Some(Exceeded::ClientLeft);
+        true
+    }
+
     /// The response to a request that was stopped.
     pub(super) fn describe_refusal(&self) -> Option<Problem> {
         let usage = self.usage.lock();

@@ -23,6 +23,7 @@ use std::num::NonZero;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -31,6 +32,7 @@ use http::{Extensions, Response};
 use parking_lot::Mutex;
 use quilt_shares::allowance::{self, Meter};
 use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size};
+use quilt_values::status::{Reason, Status};
 use tokio::runtime::Handle;
 
 pub use self::counters::ThreadMemory;
@@ -48,6 +50,7 @@ use crate::http::problem::{Abandon, Problem};
 const USUAL_MEMORY_MIB: usize = 2 << 10;
 /// The longest that a request waits for a pool.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
+const CHECK_TENANT_EVERY: Duration = Duration::from_secs(1);
 /// The largest body of a request with a small allowance.
 const SMALL_BODY_BYTES: usize = 256 << 10;
 /// Larger headers count against the pool of bodies.
@@ -199,10 +202,18 @@ impl Arrival {
     /// Runs all that is done for the request.
     ///
     /// # Errors
-    /// The request has exceeded its allowance. Whatever `work` has made of that is dropped.
-    pub(crate) async fn serve(self, work: BoxFuture<'static, Response<Body>>) -> Result<Response<Body>, Problem> {
+    /// The request has exceeded its allowance, or its tenant was disabled. Whatever `work` has made of that is dropped.
+    pub(crate) async fn serve(
+        self,
+        work: BoxFuture<'static, Response<Body>>,
+        is_disabled: impl Fn(&str) -> bool,
+    ) -> Result<Response<Body>, Problem> {
         let Self(allowance) = self;
-        let response = drive::drive(&allowance, work).await;
+        let response = tokio::select! {
+            biased;
+            refusal = notice_disabling(&allowance, is_disabled) => return Err(refusal),
+            response = drive::drive(&allowance, work) => response,
+        };
 
         let is_abandoned = response.as_ref().is_some_and(|response| response.extensions().get::<Abandon>().is_some());
         if is_abandoned || allowance.is_abandoned() {
@@ -214,6 +225,24 @@ impl Arrival {
         let response = response.ok_or_else(Problem::unknown_outcome)?;
         Ok(response::count(&allowance, response)?)
     }
+}
+
+/// Completes when the tenant of a request that has changed nothing was disabled meanwhile. It has no timer, but looks when the
+/// request wakes up: one that makes no progress ends by itself.
+fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -> impl Future<Output = Problem> {
+    let mut checked = Instant::now();
+    poll_fn(move |_| {
+        if checked.elapsed() < CHECK_TENANT_EVERY {
+            return Poll::Pending;
+        }
+        checked = Instant::now();
+
+        if !allowance.stop_if(&is_disabled) {
+            return Poll::Pending;
+        }
+        // An agent of release 0.4.0 would take a 401 for its removal.
+        Poll::Ready(Status::new(Reason::Forbidden, "the tenant was disabled while the request was served").into())
+    })
 }
 
 /// Counts the current request against `holder` from now on. Only the first call of a request has an effect.

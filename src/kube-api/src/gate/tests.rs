@@ -41,7 +41,7 @@ fn serve<B: Into<Body>>(
         }
         Response::new(work.await.into())
     };
-    gate.receive(0, &Extensions::new()).expect("room").serve(work.boxed()).boxed()
+    gate.receive(0, &Extensions::new()).expect("room").serve(work.boxed(), |_| false).boxed()
 }
 
 fn code(served: Result<Response<Body>, Problem>) -> u16 {

@@ -28,6 +28,7 @@ use tracing::Instrument;
 
 use self::refused_headers::refusal_of;
 use crate::access::audit::PendingEvent;
+use crate::access::authn::credential::active_tenant;
 use crate::access::authn::logins::Method as Login;
 use crate::access::identity::PeerCertificate;
 use crate::http::headers::{REQUEST_ID, mark_unique};
@@ -151,7 +152,8 @@ impl Server {
         let work = async move { server.respond(request, router, &labels).await };
         let work = Stopwatch::scope(Some(measured.stopwatch.clone()), work);
         let work = TraceId::scope(Some(trace_id.clone()), work).in_current_span();
-        arrival.serve(Box::pin(work)).await.unwrap_or_else(refuse)
+        let is_disabled = |tenant: &str| matches!(active_tenant(&self.api.replica.own_view(), tenant), Ok(None));
+        arrival.serve(Box::pin(work), is_disabled).await.unwrap_or_else(refuse)
     }
 
     async fn respond(
