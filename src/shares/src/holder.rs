@@ -12,6 +12,8 @@ pub struct Holder {
     pub(crate) name: Arc<str>,
     /// The half of the reserve that the holder may use when it gets nothing else.
     pub(crate) reserve: Option<Reserve>,
+    /// Whether the holder may use the common part.
+    pub(crate) may_borrow: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,22 +25,22 @@ pub(crate) enum Reserve {
 impl Holder {
     /// A tenant with all of its clusters, users and nodes.
     pub fn tenant(id: impl Into<Arc<str>>) -> Self {
-        Self { name: id.into(), reserve: None }
+        Self { name: id.into(), reserve: None, may_borrow: true }
     }
 
     /// A tenant while one of its nodes shows that it is alive.
     pub fn heartbeats_of(tenant: impl Into<Arc<str>>) -> Self {
-        Self { name: tenant.into(), reserve: Some(Reserve::Heartbeats) }
+        Self { name: tenant.into(), reserve: Some(Reserve::Heartbeats), may_borrow: true }
     }
 
     /// The operators, and the control plane when it works for no tenant.
     pub fn operators() -> Self {
-        Self { name: Arc::clone(&OPERATORS), reserve: Some(Reserve::Operators) }
+        Self { name: Arc::clone(&OPERATORS), reserve: Some(Reserve::Operators), may_borrow: true }
     }
 
-    /// All clients that are not authenticated. Together they count as one tenant.
+    /// All clients that are not authenticated. Together they have one share, and nothing of the common part.
     pub fn anonymous() -> Self {
-        Self { name: Arc::clone(&ANONYMOUS), reserve: None }
+        Self { name: Arc::clone(&ANONYMOUS), reserve: None, may_borrow: false }
     }
 
     /// The id of the tenant, or a word in parentheses.

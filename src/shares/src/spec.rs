@@ -1,5 +1,7 @@
 //! [`PoolSpec`]: the name, the size and the description of a pool. The table in the manual is generated from these.
 
+use crate::holder::Holder;
+
 /// So many tenants can use the reserve for their heartbeats at once, if it has that many units.
 const HEARTBEAT_SHARES: usize = 16;
 
@@ -41,6 +43,10 @@ impl Size {
     /// The most that one tenant can hold.
     pub const fn most(&self) -> usize {
         self.share + self.common
+    }
+
+    pub(crate) const fn most_for(&self, holder: &Holder) -> usize {
+        if holder.may_borrow { self.most() } else { self.share }
     }
 
     /// How many tenants can hold their whole share while the common part is taken. It is `None` without shares.

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::meter::Allowance;
-use super::turn::Turn;
+use super::turn::{Lane, Turn};
 
 /// Runs `work` to its end. Returns `None` if it was refused while it waited, or if the process is stopping.
 pub(super) async fn drive<F>(allowance: &Arc<Allowance>, mut work: F) -> Option<F::Output>
@@ -21,9 +21,10 @@ where
     F: Future<Output: Send> + Send + Unpin + 'static,
 {
     loop {
-        let woken = allowance.needs_worker().then(Arc::<Woken>::default);
+        let lane = allowance.choose_lane();
+        let woken = (lane != Lane::Serving).then(Arc::<Woken>::default);
         let polled = if let Some(woken) = &woken {
-            let (returned, polled) = Box::pin(poll_on_worker(allowance, work, Arc::clone(woken).into())).await?;
+            let (returned, polled) = Box::pin(poll_on_worker(allowance, lane, work, Arc::clone(woken).into())).await?;
             work = returned;
             polled
         } else {
@@ -41,12 +42,18 @@ where
     }
 }
 
-async fn poll_on_worker<F>(allowance: &Arc<Allowance>, mut work: F, waker: Waker) -> Option<(F, Poll<F::Output>)>
+async fn poll_on_worker<F>(
+    allowance: &Arc<Allowance>,
+    lane: Lane,
+    mut work: F,
+    waker: Waker,
+) -> Option<(F, Poll<F::Output>)>
 where
     F: Future<Output: Send> + Send + Unpin + 'static,
 {
     let gate = &allowance.gate;
-    let worker = gate.workers.take(&allowance.holder(), 1).await;
+    let workers = if lane == Lane::Quick { &gate.quick_workers } else { &gate.workers };
+    let worker = workers.take(&allowance.holder(), 1).await;
 
     let own = Arc::clone(allowance);
     let serving = Handle::current();
@@ -56,7 +63,7 @@ where
         }
         // The tasks and timers that the request creates belong to the runtime of its connection.
         let _entered = serving.enter();
-        let polled = own.measure(Turn::of_worker(worker), || work.poll_unpin(&mut Context::from_waker(&waker)));
+        let polled = own.measure(Turn::of_worker(worker, lane), || work.poll_unpin(&mut Context::from_waker(&waker)));
         Some((work, polled))
     });
 
@@ -68,7 +75,7 @@ where
 
 /// Continues on a worker if the request needs one now.
 pub(super) async fn move_if_needed(allowance: &Allowance) {
-    if !allowance.needs_worker() || allowance.is_on_worker() {
+    if allowance.choose_lane() <= allowance.find_lane() {
         return;
     }
 

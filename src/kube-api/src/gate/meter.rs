@@ -12,7 +12,7 @@ use quilt_shares::{Claim, Holder};
 use quilt_values::status::Status;
 
 use super::counters::{CPU_RESOLUTION, CpuSpan};
-use super::turn::Turn;
+use super::turn::{Lane, Turn};
 use super::{Entry, Gate};
 use crate::http::problem::Problem;
 
@@ -22,6 +22,8 @@ const FREE_BYTES: usize = 64 << 10;
 const STEP_BYTES: usize = 128 << 10;
 /// After so much time, work lets other work have its thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
+/// A request that has used more CPU time counts as long work.
+const QUICK_CPU_MAX: Duration = Duration::from_millis(50);
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<Allowance>>> = const { RefCell::new(None) };
@@ -133,6 +135,11 @@ impl Allowance {
             usage.cpu = Duration::ZERO;
         }
 
+        let Usage { entry, memory, refusal, .. } = &mut *usage;
+        if let Err(full) = entry.count_header(&self.gate, memory.holder()) {
+            *refusal = Some(full.into());
+        }
+
         let kept = usage.bytes.saturating_sub(FREE_BYTES);
         usage.memory.shrink_to(kept);
 
@@ -146,13 +153,25 @@ impl Allowance {
         Ok(())
     }
 
-    pub(super) fn is_on_worker(&self) -> bool {
-        self.usage.lock().step.as_ref().is_some_and(|step| step.turn.is_on_worker())
+    /// Where the current step began.
+    pub(super) fn find_lane(&self) -> Lane {
+        self.usage.lock().step.as_ref().map_or(Lane::Serving, |step| step.turn.lane)
     }
 
-    pub(super) fn needs_worker(&self) -> bool {
-        self.gate.threads.is_some()
-            && (self.long_parts.load(Ordering::Relaxed) > 0 || self.gate.is_heavy(&self.holder()))
+    /// Where the next step belongs.
+    pub(super) fn choose_lane(&self) -> Lane {
+        if self.gate.threads.is_none() {
+            return Lane::Serving;
+        }
+        if self.long_parts.load(Ordering::Relaxed) > 0 {
+            return Lane::Long;
+        }
+
+        let usage = self.usage.lock();
+        if !self.gate.is_heavy(usage.memory.holder()) {
+            return Lane::Serving;
+        }
+        if usage.cpu > QUICK_CPU_MAX { Lane::Long } else { Lane::Quick }
     }
 
     pub(super) fn is_abandoned(&self) -> bool {
@@ -258,11 +277,12 @@ impl Usage {
         self.count_cpu(gate);
         let Some(step) = &mut self.step else { return };
 
-        // Exempt work has locks that others wait for. And paused work keeps its memory, which the next request would lack.
+        // Exempt work has locks that others wait for. And large requests that all grew in turns would run out of memory.
         let holder = self.memory.holder();
-        let can_pause = self.exemptions == 0 && gate.memory.held_by(holder) < gate.memory.spec().size.most() / 2;
+        let held_by_others = gate.memory.held_by(holder) - self.memory.amount();
+        let can_pause = self.exemptions == 0 && held_by_others < gate.memory.spec().size.most() / 8;
         step.turn.free_serving_thread(gate, holder);
-        if can_pause {
+        if can_pause && (step.turn.lane == Lane::Long || self.cpu >= TIME_SLICE) {
             step.turn.let_others_go_first(gate, holder);
         }
         step.span = CpuSpan::begin();

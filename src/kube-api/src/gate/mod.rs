@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{Extensions, Response};
-use parking_lot::Mutex;
-use quilt_shares::allowance::{self, Meter};
+use parking_lot::{Mutex, MutexGuard};
+use quilt_shares::allowance::{self, Exceeded, Meter};
 use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size};
 use quilt_values::status::{Reason, Status};
 use tokio::runtime::Handle;
@@ -41,7 +41,7 @@ use self::meter::{Allowance, Bounds, Effect};
 pub use self::metrics::list_alarms;
 pub(crate) use self::metrics::register_metrics;
 pub use self::place::{Parsers, Place};
-use self::pools::{MEMORY, PAUSED, REQUESTS, RESPONSES, WORKERS};
+use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WORKERS};
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
 use crate::http::problem::{Abandon, Problem};
@@ -89,6 +89,7 @@ pub struct Gate {
     memory: Arc<Pool>,
     responses: Arc<Pool>,
     workers: Arc<Pool>,
+    quick_workers: Arc<Pool>,
     paused: Arc<Pool>,
     load: Mutex<Load>,
     unread: Arc<Mutex<UnreadChunks>>,
@@ -100,9 +101,27 @@ pub struct Gate {
 struct Entry {
     /// Its place in the pool of requests, once its sender is known.
     open: Option<Claim>,
+    header_bytes: usize,
     header: Option<Claim>,
+    /// What a [`Lasting`] response keeps.
+    memory: Option<Claim>,
     connection: Option<Disconnect>,
 }
+
+impl Entry {
+    /// Counts a large header against `holder`. That happens only when the sender is known or the request waits, so that
+    /// anonymous clients cannot get others refused.
+    fn count_header(&mut self, gate: &Gate, holder: &Holder) -> Result<(), Full> {
+        if self.header_bytes > SMALL_HEADER_BYTES && self.header.as_ref().map(Claim::holder) != Some(holder) {
+            self.header = Some(gate.bodies.try_take(holder, self.header_bytes)?);
+        }
+        Ok(())
+    }
+}
+
+/// Marks a response, such as a watch, that keeps the memory of its request however much its client reads.
+#[derive(Clone, Copy)]
+pub(crate) struct Lasting;
 
 /// A request that has not begun yet.
 pub(crate) struct Arrival(Arc<Allowance>);
@@ -126,6 +145,7 @@ impl Gate {
 
         // One tenant leaves half of the cores to connections.
         let common = std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2) - 1;
+        let workers = Size { total: WORKERS.size.total + common, common, ..WORKERS.size };
 
         Arc::new(Self {
             resources,
@@ -134,7 +154,8 @@ impl Gate {
             bodies,
             memory: open(MEMORY, scale(MEMORY.size)),
             responses: open(RESPONSES, scale(RESPONSES.size)),
-            workers: open(WORKERS, Size { total: WORKERS.size.total + common, common, ..WORKERS.size }),
+            workers: open(WORKERS, workers),
+            quick_workers: open(QUICK_WORKERS, workers),
             paused: pools.open(PAUSED),
             load: Mutex::default(),
             unread: Arc::default(),
@@ -148,14 +169,18 @@ impl Gate {
     }
 
     /// Takes in a request whose header has so many bytes.
-    pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Result<Arrival, Full> {
-        let holder = Holder::anonymous();
-        let header = (header_bytes > SMALL_HEADER_BYTES).then(|| self.bodies.try_take(&holder, header_bytes));
-        let entry = Entry { open: None, header: header.transpose()?, connection: extensions.get().cloned() };
+    pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Arrival {
+        let allowance = Allowance::new(self, &Holder::anonymous(), Bounds::Small);
+        allowance.usage.lock().entry =
+            Entry { header_bytes, connection: extensions.get().cloned(), ..Entry::default() };
+        Arrival(allowance)
+    }
 
-        let allowance = Allowance::new(self, &holder, Bounds::Small);
-        allowance.usage.lock().entry = entry;
-        Ok(Arrival(allowance))
+    /// Starts a task that serves several requests of `holder`. It takes turns as they do, but is never refused.
+    pub(crate) fn spawn(self: &Arc<Self>, holder: &Holder, work: BoxFuture<'static, ()>) {
+        let allowance = Allowance::new(self, holder, Bounds::None);
+        allowance.usage.lock().is_long_lived = true;
+        tokio::spawn(async move { drive::drive(&allowance, work).await });
     }
 
     /// Ends the work on the workers, which must not outlive the runtime of its timers.
@@ -163,7 +188,8 @@ impl Gate {
         self.is_stopped.store(true, Ordering::SeqCst);
 
         let until = Instant::now() + WAIT_MAX;
-        while self.workers.measure().used + self.paused.measure().used > 0 && Instant::now() < until {
+        let threads = [&self.workers, &self.quick_workers, &self.paused];
+        while threads.iter().any(|pool| pool.measure().used > 0) && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -259,9 +285,7 @@ pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
             return Ok(());
         }
         usage.entry.open = Some(gate.requests.try_take(holder, 1)?);
-        if let Some(bytes) = usage.entry.header.take().map(|header| header.amount()) {
-            usage.entry.header = Some(gate.bodies.try_take(holder, bytes)?);
-        }
+        usage.entry.count_header(gate, holder)?;
 
         usage.memory = gate.memory.begin_claim(holder);
         if state == TenantState::Active {
@@ -301,6 +325,16 @@ pub async fn exempt<T>(work: impl Future<Output = T>) -> T {
     poll_fn(|context| allowance::exempt(|| work.as_mut().poll(context))).await
 }
 
+/// Waits for a lock that exempt work may hold for long. Meanwhile another thread takes the other requests of this one.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Exceeded> {
+    loop {
+        match mutex.try_lock_for(Duration::from_millis(5)) {
+            Some(guard) => return Ok(guard),
+            None => allowance::charge()?,
+        }
+    }
+}
+
 /// The largest body that the current request may have, on a route that takes `bytes_max`.
 pub(crate) fn limit_body(bytes_max: usize) -> usize {
     let is_small = Allowance::current().is_some_and(|allowance| allowance.usage.lock().bounds == Bounds::Small);
@@ -312,7 +346,8 @@ pub(crate) fn limit_body(bytes_max: usize) -> usize {
 pub(crate) async fn wait_for_readers() -> Result<(), Full> {
     let Some(allowance) = Allowance::current() else { return Ok(()) };
     let holder = allowance.holder();
-    if allowance.gate.has_room_for_responses(&holder) {
+    // Paused streams wait for much room, and a request need not queue behind them.
+    if allowance.gate.has_room_for_responses(&holder) || allowance.gate.responses.take_if_free(&holder, 1).is_some() {
         return Ok(());
     }
     Box::pin(allowance.gate.wait_for_room(&holder, 1)).await.map(drop)

@@ -3,16 +3,18 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use quilt_shares::Holder;
 use tracing::Instrument;
 
-use super::Gate;
 use super::drive::{drive, move_if_needed};
 use super::meter::{Allowance, Bounds};
+use super::{Gate, WAIT_MAX};
 
 /// Parsing smaller bodies takes less time than moving them to another thread.
 const INLINE_BYTES_MAX: usize = 8 << 10;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 type FindTenant = dyn Fn(&str) -> Option<String> + Send + Sync;
 
@@ -55,12 +57,25 @@ impl Place {
         if let Some(allowance) = Allowance::current() {
             let part = LongPart::begin(allowance);
             move_if_needed(&part.0).await;
+            Box::pin(wait_for_memory(&part.0, &holder)).await;
             return Some(work.await);
         }
 
         let part = LongPart::begin(Allowance::new(&gate, &holder, Bounds::None));
         let work: futures::future::BoxFuture<'static, T> = Box::pin(work.in_current_span());
         drive(&part.0, work).await
+    }
+}
+
+/// Lets the requests that have begun finish first. If a burst of large ones all began, they would get each other refused.
+async fn wait_for_memory(allowance: &Allowance, holder: &Holder) {
+    let memory = &allowance.gate.memory;
+    let size = memory.spec().size;
+    let has_begun = allowance.usage.lock().bytes > size.share / 4;
+
+    let until = Instant::now() + WAIT_MAX / 2;
+    while !has_begun && memory.held_by(holder) > size.most() / 2 && Instant::now() < until {
+        tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
     }
 }
 

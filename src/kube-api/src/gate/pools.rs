@@ -25,7 +25,7 @@ pub(crate) const RESPONSES: PoolSpec = PoolSpec {
     holds: "responses that their clients have not read yet",
     unit: Unit::Bytes,
     size: Size { total: 272 * MIB, share: 16 * MIB, common: 128 * MIB, reserve: 16 * MIB },
-    beyond: "lists and watches pause; other requests wait for 10 s, then 429",
+    beyond: "lists and watches pause, and end after a minute; other requests wait for 10 s, then 429",
 };
 
 pub(crate) const WORKERS: PoolSpec = PoolSpec {
@@ -36,7 +36,13 @@ pub(crate) const WORKERS: PoolSpec = PoolSpec {
     beyond: "the requests of the tenant take turns",
 };
 
-/// With [`WORKERS`] it has to stay far below the 512 blocking threads of a runtime.
+pub(crate) const QUICK_WORKERS: PoolSpec = PoolSpec {
+    name: "quick_workers",
+    holds: "threads for the other requests of a tenant with much long work; the common part grows likewise",
+    ..WORKERS
+};
+
+/// With the workers it has to stay far below the 512 blocking threads of a runtime.
 pub(crate) const PAUSED: PoolSpec = PoolSpec {
     name: "paused_work",
     holds: "threads of long work that lets other work go first",

@@ -16,14 +16,16 @@ use quilt_shares::{Claim, Full};
 use super::drive::drive;
 use super::meter::{Allowance, Effect};
 use super::unread::UnreadChunks;
-use super::{Entry, Gate};
+use super::{Entry, Gate, Lasting};
 use crate::http::observed_body::Polled;
 use crate::http::problem::Problem;
 
 /// A shorter chunk takes less memory than its stream, and is not counted.
 const SHORT_BYTES: usize = 4 << 10;
-/// The room that a paused stream waits for. If it were less, all paused streams would go on at once.
-const PAGE_BYTES: usize = 1 << 20;
+/// The room that a stream needs for its next chunk. It is more than a page, so that streams leave some to other requests.
+const ROOM_BYTES: usize = 4 << 20;
+/// A paused stream notices neither its timeout nor a revocation, so it ends after so many waits of [`super::WAIT_MAX`].
+const WAITS_MAX: usize = 6;
 /// An allocator's counters cannot tell so little from what the request has left in caches.
 const KEPT_BYTES_MIN: usize = 64 << 10;
 
@@ -33,8 +35,24 @@ const KEPT_BYTES_MIN: usize = 64 << 10;
 /// The tenant has no room for it, and the request has changed nothing.
 pub(super) fn count(request: &Allowance, response: Response<Body>) -> Result<Response<Body>, Full> {
     let (parts, body) = response.into_parts();
+    if parts.extensions.get::<Lasting>().is_some() {
+        keep_memory(request)?;
+    }
+
     let body = count_body(request, body).inspect_err(|_| request.gate.close_stalled_connections())?;
     Ok(Response::from_parts(parts, body))
+}
+
+/// Lets the memory of a request count until its response ends.
+fn keep_memory(request: &Allowance) -> Result<(), Full> {
+    let mut usage = request.usage.lock();
+    let bytes = std::mem::take(&mut usage.bytes).saturating_sub(KEPT_BYTES_MIN);
+    usage.memory.shrink_to(0);
+
+    if bytes > 0 {
+        usage.entry.memory = Some(request.gate.memory.try_take(usage.memory.holder(), bytes)?);
+    }
+    Ok(())
 }
 
 fn count_body(request: &Allowance, body: Body) -> Result<Body, Full> {
@@ -80,38 +98,38 @@ struct CountedBody {
     /// What the body had in memory when its request ended, and has not passed on yet.
     kept: Claim,
     /// Set while the body is paused.
-    room: Option<BoxFuture<'static, Claim>>,
+    room: Option<BoxFuture<'static, Result<Claim, Full>>>,
     entry: Entry,
 }
 
 impl CountedBody {
     /// Waits until the tenant has room for another chunk.
-    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Option<Claim>> {
+    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Claim>, Full>> {
         if self.room.is_none() && (self.kept.amount() > 0 || self.gate.has_room_for_responses(self.kept.holder())) {
-            return Poll::Ready(None);
+            return Poll::Ready(Ok(None));
         }
 
         let room = self.room.get_or_insert_with(|| {
             let gate = Arc::clone(&self.gate);
             let holder = self.kept.holder().clone();
             Box::pin(async move {
-                loop {
-                    if let Ok(room) = gate.wait_for_room(&holder, PAGE_BYTES).await {
-                        return room;
+                for _ in 1..WAITS_MAX {
+                    if let Ok(room) = gate.wait_for_room(&holder, ROOM_BYTES).await {
+                        return Ok(room);
                     }
                 }
+                gate.wait_for_room(&holder, ROOM_BYTES).await
             })
         });
         let room = ready!(room.poll_unpin(context));
         self.room = None;
-        Poll::Ready(Some(room))
+        Poll::Ready(room.map(Some))
     }
 
     fn count_chunk(&mut self, chunk: Bytes) -> Bytes {
         let left = self.kept.amount().saturating_sub(chunk.len());
         let counted = if chunk.len() > SHORT_BYTES {
-            let mut claim = self.gate.responses.begin_claim(self.kept.holder());
-            claim.overdraw(chunk.len());
+            let claim = self.gate.responses.begin_claim(self.kept.holder());
             UnreadChunks::follow(&self.gate.unread, chunk, claim, self.entry.connection.clone())
         } else {
             chunk
@@ -130,7 +148,7 @@ impl http_body::Body for CountedBody {
         if self.body.is_end_stream() {
             return Poll::Ready(None);
         }
-        let _room = ready!(self.poll_room(context));
+        let _room = ready!(self.poll_room(context)).map_err(axum::Error::new)?;
 
         let polled = Pin::new(&mut self.body).poll_frame(context);
         polled.map_ok(|frame: Frame<Bytes>| frame.map_data(|chunk| self.count_chunk(chunk)))

@@ -3,7 +3,7 @@ use std::sync::mpsc;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use quilt_shares::allowance::{Event, Exceeded};
+use quilt_shares::allowance::Event;
 use tokio::sync::oneshot;
 
 use super::*;
@@ -41,7 +41,7 @@ fn serve<B: Into<Body>>(
         }
         Response::new(work.await.into())
     };
-    gate.receive(0, &Extensions::new()).expect("room").serve(work.boxed(), |_| false).boxed()
+    gate.receive(0, &Extensions::new()).serve(work.boxed(), |_| false).boxed()
 }
 
 fn code(served: Result<Response<Body>, Problem>) -> u16 {
@@ -192,15 +192,19 @@ async fn unexpected_long_work_frees_the_serving_thread() {
 #[tokio::test]
 async fn unread_responses_stop_only_their_tenant() {
     let gate = open();
-    let page = Bytes::from(vec![0; MIB]);
-    let pages = futures::stream::repeat(Ok::<_, Problem>(page.clone()));
+    let pages = futures::stream::repeat_with(|| Ok::<_, Problem>(vec![0; MIB]));
     let list = serve(&gate, "rude", async { Body::from_stream(pages) }).await.expect("served");
     let mut chunks = list.into_body().into_data_stream();
 
     let mut unread = Vec::from_iter(std::iter::from_fn(|| chunks.next().now_or_never()).take(1_000));
-    assert_eq!(unread.len() * MIB, RESPONSES.size.most());
-    assert_eq!(code(serve(&gate, "rude", std::future::ready(page.clone())).await), 429);
-    assert_eq!(code(serve(&gate, "quiet", std::future::ready(page)).await), 200);
+    assert_eq!(unread.len() * MIB, RESPONSES.size.most() - 3 * MIB);
+    for (tenant, bytes, expected) in [("rude", MIB, 200), ("rude", 8 * MIB, 429), ("quiet", 8 * MIB, 200)] {
+        assert_eq!(
+            code(serve(&gate, tenant, std::future::ready(vec![0_u8; bytes])).await),
+            expected,
+            "{tenant} {bytes}"
+        );
+    }
 
     unread.pop();
     assert!(chunks.next().await.is_some());
@@ -213,16 +217,46 @@ async fn only_overdue_connections_of_large_holders_are_closed() {
     let send = |tenant: &'static str, bytes| {
         let closed = Arc::clone(&closed);
         let connection = Disconnect(Arc::new(move || closed.lock().push(tenant)));
-        let claim = gate.responses.try_take(&Holder::tenant(tenant), bytes).expect("room");
-        UnreadChunks::follow(&gate.unread, Bytes::from("chunk"), claim, Some(connection))
+        let claim = gate.responses.begin_claim(&Holder::tenant(tenant));
+        UnreadChunks::follow(&gate.unread, vec![0; bytes].into(), claim, Some(connection))
     };
     let start = Instant::now();
-    let _unread = [send("rude", 100 * MIB), send("quiet", MIB)];
+    let _unread = [send("rude", 10 * MIB), send("quiet", MIB)];
     drop(send("rude", MIB));
 
     gate.unread.lock().close_stalled(&gate.responses, start);
     assert!(closed.lock().is_empty());
 
-    gate.unread.lock().close_stalled(&gate.responses, Instant::now() + Duration::from_secs(31));
+    gate.unread.lock().close_stalled(&gate.responses, Instant::now() + Duration::from_secs(111));
     assert_eq!(*closed.lock(), ["rude"]);
+}
+
+#[tokio::test]
+async fn a_chunk_for_many_clients_counts_once() {
+    let gate = open();
+    let event = Bytes::from(vec![0; MIB]);
+    let send =
+        |_| UnreadChunks::follow(&gate.unread, event.clone(), gate.responses.begin_claim(&Holder::tenant("a")), None);
+
+    let unread = Vec::from_iter((0..200).map(send));
+    assert_eq!(gate.responses.measure().used, MIB);
+
+    drop(unread);
+    assert_eq!(gate.responses.measure().used, 0);
+}
+
+#[tokio::test]
+async fn anonymous_clients_with_large_headers_get_only_each_other_refused() {
+    let gate = open();
+    let send = |work| gate.receive(MIB, &Extensions::new()).serve(work, |_| false).boxed();
+    let mut waiting = Vec::from_iter((0..100).map(|_| send(std::future::pending().boxed())));
+
+    let refused = waiting.iter_mut().filter_map(FutureExt::now_or_never).count();
+    assert_eq!(refused, 100 - BODIES.size.share / MIB);
+
+    let of_tenant = async {
+        identify(&Holder::tenant("a"), TenantState::Active).await.expect("room");
+        Response::default()
+    };
+    assert_eq!(code(send(of_tenant.boxed()).await), 200);
 }

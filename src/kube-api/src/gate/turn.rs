@@ -18,27 +18,35 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The runtime gives a thread its tasks back unless another thread has taken them by then.
 const HANDOVER: Duration = Duration::from_micros(500);
 
+/// The kinds of threads that a step can run on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lane {
+    /// The thread that serves its connection.
+    #[default]
+    Serving,
+    /// A worker for the requests of a heavy tenant that may well be short. They do not wait for its long work.
+    Quick,
+    Long,
+}
+
 /// The default is that of a step on a thread that serves connections.
 #[derive(Default)]
 pub(super) struct Turn {
     worker: Option<Claim>,
-    began_on_worker: bool,
+    /// Where the step began.
+    pub(super) lane: Lane,
     /// Lets the step keep a thread while another one does the work of that thread.
     spare_thread: Option<Claim>,
 }
 
 impl Turn {
-    pub(super) const fn of_worker(worker: Claim) -> Self {
-        Self { worker: Some(worker), began_on_worker: true, spare_thread: None }
-    }
-
-    pub(super) const fn is_on_worker(&self) -> bool {
-        self.began_on_worker
+    pub(super) const fn of_worker(worker: Claim, lane: Lane) -> Self {
+        Self { worker: Some(worker), lane, spare_thread: None }
     }
 
     /// Gives the other tasks of a thread that serves connections to a new thread. This one then counts as a worker.
     pub(super) fn free_serving_thread(&mut self, gate: &Gate, holder: &Holder) {
-        if self.began_on_worker || gate.threads.is_none() {
+        if self.lane != Lane::Serving || gate.threads.is_none() {
             return;
         }
         let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
@@ -50,9 +58,10 @@ impl Turn {
         self.worker.get_or_insert_with(|| overdraw_worker(gate, holder));
     }
 
-    /// Goes to the end of the queue for workers, if other work waits there.
+    /// Goes to the end of the queue for long work, if other work may need the turn.
     pub(super) fn let_others_go_first(&mut self, gate: &Gate, holder: &Holder) {
-        if self.worker.is_none() || !gate.workers.is_awaited() || !self.take_spare_thread(gate, holder) {
+        let is_awaited = gate.workers.is_awaited() || self.lane == Lane::Quick;
+        if self.worker.is_none() || !is_awaited || !self.take_spare_thread(gate, holder) {
             return;
         }
 

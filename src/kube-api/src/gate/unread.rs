@@ -20,14 +20,19 @@ pub struct Disconnect(pub Arc<dyn Fn() + Send + Sync>);
 /// When a chunk should have been read, and a number that makes the key unique.
 type Due = (Instant, u64);
 
+/// Whom bytes count against, their address and their length.
+type Buffer = (Holder, usize, usize);
+
 #[derive(Default)]
 pub(super) struct UnreadChunks {
     chunks: BTreeMap<Due, (Holder, Disconnect)>,
     count: u64,
+    /// The claim for each buffer, and how many connections have it. An event is in memory once for all its watchers.
+    buffers: BTreeMap<Buffer, (Claim, usize)>,
 }
 
 impl UnreadChunks {
-    /// Returns the same bytes, which keep `claim` until the connection has dropped the last of them.
+    /// Returns the same bytes, which count in the empty `claim` until the connection has dropped the last of them.
     pub(super) fn follow(all: &Arc<Mutex<Self>>, bytes: Bytes, claim: Claim, connection: Option<Disconnect>) -> Bytes {
         let time = READ_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND);
 
@@ -37,7 +42,14 @@ impl UnreadChunks {
         if let Some(connection) = connection {
             unread.chunks.insert(due, (claim.holder().clone(), connection));
         }
-        Bytes::from_owner(Chunk { bytes, all: Arc::clone(all), due, _claim: claim })
+
+        let buffer = (claim.holder().clone(), bytes.as_ptr().addr(), bytes.len());
+        let (claim, connections) = unread.buffers.entry(buffer.clone()).or_insert((claim, 0));
+        if *connections == 0 {
+            claim.overdraw(bytes.len());
+        }
+        *connections += 1;
+        Bytes::from_owner(Chunk { bytes, all: Arc::clone(all), due, buffer })
     }
 
     /// Closes the connections with overdue chunks, of the tenants that hold more than half of their share of `pool`.
@@ -53,7 +65,7 @@ struct Chunk {
     bytes: Bytes,
     all: Arc<Mutex<UnreadChunks>>,
     due: Due,
-    _claim: Claim,
+    buffer: Buffer,
 }
 
 impl AsRef<[u8]> for Chunk {
@@ -64,6 +76,13 @@ impl AsRef<[u8]> for Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        self.all.lock().chunks.remove(&self.due);
+        let mut unread = self.all.lock();
+        unread.chunks.remove(&self.due);
+
+        let Some((_, connections)) = unread.buffers.get_mut(&self.buffer) else { return };
+        *connections -= 1;
+        if *connections == 0 {
+            unread.buffers.remove(&self.buffer);
+        }
     }
 }

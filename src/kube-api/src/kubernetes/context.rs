@@ -27,7 +27,7 @@ use crate::kubernetes::forward::PROXIED;
 use crate::kubernetes::health::HealthMetrics;
 use crate::kubernetes::metrics::MetricSource;
 use crate::kubernetes::streaming::STREAMS;
-use crate::kubernetes::verbs::watch::Feeds;
+use crate::kubernetes::verbs::watch::{Feeds, WATCH_EVENTS};
 use crate::outbound::{Reach, WebhookAllow};
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
@@ -145,6 +145,7 @@ impl Api {
         );
         Arc::new(Self {
             limits: Arc::new(Limits::new(replica.clone(), Arc::clone(&gate))),
+            feeds: Feeds::new(Arc::clone(&gate), pools.open(WATCH_EVENTS)),
             gate,
             budgets: replica.meter(),
             bodies,
@@ -153,7 +154,6 @@ impl Api {
             store,
             writer,
             documents: Documents::new(&pools),
-            feeds: Feeds::default(),
             logins: Logins::default(),
             requests: Arc::default(),
             health: HealthMetrics::default(),

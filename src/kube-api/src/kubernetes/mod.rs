@@ -41,6 +41,7 @@ use parking_lot::Mutex;
 use quilt_objects::kinds::{Kind, Verb};
 
 pub(crate) use self::forward::PROXIED;
+pub(crate) use self::verbs::watch::WATCH_EVENTS;
 use crate::access::authz::{self, Attributes};
 use crate::access::limits::Permit;
 use crate::http::problem::{Problem, Refusal};

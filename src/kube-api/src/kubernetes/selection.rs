@@ -10,6 +10,7 @@ use quilt_objects::views::select::field_selector::Operator;
 use quilt_objects::views::select::stored::{Attribute, Found, Term, has_labels};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::View;
+use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
@@ -92,6 +93,7 @@ impl Selection {
 
     /// Whether the selectors match a record. One that is not an object is an error, so that it is not silently left out.
     pub(crate) fn matches(&self, key: &Key, record: &Record) -> Result<bool, Problem> {
+        charge_scan(&record.value)?;
         if let Some(matches) = self.matches_stored(key, &record.value) {
             return Ok(matches);
         }
@@ -107,6 +109,7 @@ impl Selection {
             return Some(false);
         }
         for (term, attribute) in self.fields.terms().iter().zip(&self.attributes) {
+            charge_scan(stored).ok()?;
             let is_equal = match term.field.as_str() {
                 NAME => key.parts().name == term.value,
                 NAMESPACE => key.parts().namespace == term.value,
@@ -121,4 +124,10 @@ impl Selection {
         }
         Some(true)
     }
+}
+
+/// Each term of a selector may scan the whole object.
+fn charge_scan(stored: &[u8]) -> Result<(), Exceeded> {
+    const LARGE_BYTES: usize = 16 << 10;
+    if stored.len() > LARGE_BYTES { allowance::charge() } else { allowance::charge_step() }
 }

@@ -141,10 +141,8 @@ impl Server {
         if bytes > HEADER_BYTES_MAX {
             return refuse(Problem::header_too_large(HEADER_BYTES_MAX));
         }
-        let arrival = match self.api.gate.receive(bytes, request.extensions()) {
-            Ok(arrival) => arrival,
-            Err(full) => return refuse(full.into()),
-        };
+        let arrival = self.api.gate.receive(bytes, request.extensions());
+        let audit_event = PendingEvent::of(request.extensions());
 
         let server = self.clone();
         let router = mount.map(|mount| mount.router.clone());
@@ -153,7 +151,7 @@ impl Server {
         let work = Stopwatch::scope(Some(measured.stopwatch.clone()), work);
         let work = TraceId::scope(Some(trace_id.clone()), work).in_current_span();
         let is_disabled = |tenant: &str| matches!(active_tenant(&self.api.replica.own_view(), tenant), Ok(None));
-        arrival.serve(Box::pin(work), is_disabled).await.unwrap_or_else(refuse)
+        arrival.serve(Box::pin(work), is_disabled).await.unwrap_or_else(|problem| audit_event.keep(refuse(problem)))
     }
 
     async fn respond(

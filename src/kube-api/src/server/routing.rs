@@ -22,7 +22,7 @@ use crate::http::request_labels::RequestLabels;
 use crate::http::route::{self, Target};
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::context::Api;
-use crate::kubernetes::{self, anonymous, documents, health, protobuf, streaming};
+use crate::kubernetes::{self, anonymous, documents, health, limited, protobuf, streaming};
 
 /// Completes `labels` as soon as it is known what the request is about.
 pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &Mutex<RequestLabels>) -> Response<Body> {
@@ -77,11 +77,11 @@ async fn route_request(
         return Box::pin(kubernetes::serve_anonymous(request, route.target, address, labels)).await;
     }
     let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
-    let request = begin(api, &mut parts, query, named, credentials)?;
+    let mut request = begin(api, &mut parts, query, named, credentials)?;
     match parsed {
         Ok(route) => entrance::serve(request, route.target, &parts, body, labels).await,
         // Even an invalid path gets its 404 only after authentication.
-        Err(error) => request.refuse(error.into()).await,
+        Err(error) => Err(limited::identify(&mut request).await?.forbidden.unwrap_or_else(|| error.into())),
     }
 }
 

@@ -22,8 +22,6 @@ use crate::store::visit;
 const CHANGES: usize = 4096;
 /// Indexes that have not been used for this long are deleted when another one is created, as are those of dropped clusters.
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// How long a request waits for an index between two charges.
-const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 /// What one index knows of the records of a cluster.
 pub trait Index: Default {
@@ -125,14 +123,7 @@ impl<I: Index> Indexes<I> {
 impl<I> OfCluster<I> {
     /// The index serves all requests of its cluster, so the allowance of one of them does not interrupt `work`.
     fn visit<T>(&self, work: impl FnOnce(&mut Followed<I>) -> Result<T, ReadError>) -> Result<T, ReadError> {
-        let mut followed = loop {
-            match self.followed.try_lock_for(LOCK_WAIT) {
-                Some(followed) => break followed,
-                // This gives the other requests of the thread to another one.
-                None => allowance::charge()?,
-            }
-        };
-
+        let mut followed = crate::gate::lock(&self.followed)?;
         followed.last_used = Instant::now();
         allowance::exempt(|| work(&mut followed))
     }

@@ -218,3 +218,37 @@ async fn watches_of_future_revisions_are_refused() {
     let ahead = plane.get(&format!("{CONFIG_MAPS}?watch=1&resourceVersion=999999&timeoutSeconds=1")).await;
     ahead.refusal(504, "Timeout");
 }
+
+/// Together the watches select twice as much as their tenant may keep.
+#[tokio::test]
+async fn watches_that_are_not_read_keep_little_and_lose_nothing() {
+    let plane = Plane::start().await;
+    let mut large = config_map("a");
+    large["data"]["large"] = json!("x".repeat(900_000));
+    let created = plane.post(CONFIG_MAPS, &large).await.expect(201);
+    let mut versions = Vec::new();
+    for number in 0..8 {
+        let patch = json!({"data": {"a": number.to_string()}});
+        let patched = plane.patch(&format!("{CONFIG_MAPS}/a"), MERGE, &patch).await.expect(200);
+        versions.push(patched["metadata"]["resourceVersion"].clone());
+    }
+
+    let from = created["metadata"]["resourceVersion"].as_str().expect("a version");
+    let mut watches = Vec::new();
+    for _ in 0..12 {
+        let mut watch = plane.watch(&format!("{CONFIG_MAPS}?watch=1&resourceVersion={from}")).await;
+        watch.next().await.expect("the first event");
+        watches.push(watch);
+    }
+
+    let pools = plane.replica.pools().measure();
+    let kept = pools.iter().find(|pool| pool.spec.name == "watch_events").expect("a pool");
+    let most = kept.spec.size.most();
+    assert!((most - (2 << 20)..=most).contains(&kept.used), "{kept:?}");
+
+    for watch in watches.iter_mut().rev() {
+        for version in &versions[1..] {
+            assert_eq!(watch.next().await.expect("an event")["object"]["metadata"]["resourceVersion"], *version);
+        }
+    }
+}

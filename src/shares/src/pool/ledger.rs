@@ -71,7 +71,7 @@ impl Ledger {
     /// Finds the part from which `holder` can have `amount` more. `awaited` is what an earlier request waits for.
     pub(super) fn find_room(&self, holder: &Holder, amount: usize, awaited: Option<Lack>) -> Result<Units, Lack> {
         let held = self.held_by(holder);
-        let Some(lack) = self.find_lack(held.ordinary, amount, awaited) else {
+        let Some(lack) = self.find_lack(holder, held.ordinary, amount, awaited) else {
             return Ok(Units { ordinary: amount, reserved: 0 });
         };
 
@@ -87,9 +87,9 @@ impl Ledger {
         Ok(Units { ordinary: 0, reserved: amount })
     }
 
-    fn find_lack(&self, held: usize, amount: usize, awaited: Option<Lack>) -> Option<Lack> {
+    fn find_lack(&self, holder: &Holder, held: usize, amount: usize, awaited: Option<Lack>) -> Option<Lack> {
         let Size { total, share, common, reserve } = self.size;
-        if held.saturating_add(amount) > self.size.most() {
+        if held.saturating_add(amount) > self.size.most_for(holder) {
             return Some(Lack::Own);
         }
 

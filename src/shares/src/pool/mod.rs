@@ -132,7 +132,7 @@ impl Pool {
     /// Waits for `amount`, or for the most that a holder can have if that is less. The caller must not wait while it has a
     /// claim of the same pool, because all holders could then wait for each other.
     pub async fn take(self: &Arc<Self>, holder: &Holder, amount: usize) -> Claim {
-        let amount = amount.min(self.spec.size.most());
+        let amount = amount.min(self.spec.size.most_for(holder));
         let mut claim = self.begin_claim(holder);
 
         let ticket = {

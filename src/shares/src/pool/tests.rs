@@ -50,6 +50,13 @@ fn the_reserve_outlasts_any_number_of_tenants() {
 }
 
 #[test]
+fn anonymous_clients_get_only_a_share() {
+    let mut claim = open(SIZE).try_take(&Holder::anonymous(), SIZE.share).expect("room");
+
+    assert!(claim.grow(1).is_err());
+}
+
+#[test]
 fn an_overdraft_stops_only_those_beyond_their_share() {
     let pool = open(SIZE);
     let mut claim = take(&pool, "rude", 1);

@@ -14,7 +14,7 @@ pub(crate) const CONSOLE_LOGINS: PoolSpec = PoolSpec {
     name: "console_logins",
     holds: "logins to the console that wait for an OIDC issuer. Their senders are not known yet",
     unit: Unit::Count,
-    size: Size { total: 16, share: 0, common: 16, reserve: 0 },
+    size: Size { total: 16, share: 16, common: 0, reserve: 0 },
     beyond: "503",
 };
 

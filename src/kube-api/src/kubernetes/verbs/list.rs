@@ -215,7 +215,6 @@ impl Pages {
         // Growing step by step would copy the page several times.
         let mut out = BytesMut::with_capacity(page.records.iter().map(|(_, record)| record.value.len() + 1).sum());
         for (at, (key, record)) in page.records.iter().enumerate() {
-            quilt_shares::allowance::charge_step()?;
             if self.selection.matches(key, record)? {
                 self.write(record, &mut out)?;
                 self.left = self.left.map(|left| left - 1);

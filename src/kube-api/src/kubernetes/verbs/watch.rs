@@ -5,6 +5,7 @@
 //! and encodes each event once. Nothing can be dropped: a slow watcher reads on with its cursor, from history if need be,
 //! and gets a 410 in the stream once that was compacted.
 
+mod backlog;
 mod change;
 mod feed;
 mod mailbox;
@@ -32,6 +33,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep};
 
+pub(crate) use self::backlog::WATCH_EVENTS;
 use self::change::{Change, Delivery, EventType, Style};
 pub(crate) use self::feed::Feeds;
 use self::routes::Interest;
@@ -92,7 +94,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
     let replica = &request.api.replica;
-    let feed = request.api.feeds.open(replica, &prefix, &request.kind);
+    let feed = request.api.feeds.open(replica, &prefix, &request.kind, &authorized.cluster.tenant_id);
     let candidates = initial.then(|| interest.selection.candidates(request, view, prefix));
     let mut source = Source::new(feed, interest, from);
     let hook = request.conversion_hook();
@@ -122,6 +124,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     };
     let mut response = Response::new(Body::from_stream(watcher.stream()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response.extensions_mut().insert(crate::gate::Lasting);
     Ok(response)
 }
 
@@ -350,11 +353,20 @@ impl Watcher {
         };
         // Defaults can make an object far larger than its record, so a batch is not encoded at once.
         for event in events {
-            if let Some(event_type) = EventType::of(&event, &self.source.interest.selection)? {
-                self.ready.push_back(Delivery { change: Change::new(event), event_type });
+            let Some(event_type) = EventType::of(&event, &self.source.interest.selection)? else { continue };
+            if out.bytes < CHUNK_BYTES {
+                self.ready.push_back(Delivery { change: Change::new(event, None), event_type });
+                self.send_ready(CHUNK_BYTES, out)?;
+                continue;
             }
+
+            let Some(change) = self.source.feed.backlog.keep(&event) else {
+                self.source.rewind_to(&event);
+                break;
+            };
+            self.ready.push_back(Delivery { change, event_type });
         }
-        self.send_ready(CHUNK_BYTES, out)
+        Ok(())
     }
 
     /// The events in the version of the request. `None` if the watch ends before the webhook has answered.

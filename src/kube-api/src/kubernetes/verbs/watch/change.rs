@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use quilt_objects::kinds::Kind;
 use quilt_objects::views::table::{Definitions, IncludeObject};
 use quilt_proto::{Event, Record};
+use quilt_shares::Claim;
 
 use super::mailbox::weigh;
 use crate::http::negotiate::Form;
@@ -71,11 +72,13 @@ impl PartialEq for Style {
 pub(super) struct Change {
     pub(super) event: Arc<Event>,
     encoded: Mutex<Vec<(Style, EventType, Bytes)>>,
+    /// A change that is sent at once needs none.
+    _claim: Option<Claim>,
 }
 
 impl Change {
-    pub(super) fn new(event: Arc<Event>) -> Arc<Self> {
-        Arc::new(Self { event, encoded: Mutex::default() })
+    pub(super) fn new(event: Arc<Event>, claim: Option<Claim>) -> Arc<Self> {
+        Arc::new(Self { event, encoded: Mutex::default(), _claim: claim })
     }
 }
 
@@ -92,7 +95,7 @@ impl Delivery {
         style: &Style,
         encode: impl FnOnce(&Event, EventType) -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
-        let mut encoded = self.change.encoded.lock();
+        let mut encoded = crate::gate::lock(&self.change.encoded)?;
         let known = encoded.iter().find(|(other, event_type, _)| *event_type == self.event_type && other == style);
         if let Some((.., bytes)) = known {
             return Ok(bytes.clone());

@@ -8,11 +8,14 @@ use parking_lot::Mutex;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Event, KeyPrefix, Revision};
 use quilt_raft::{EventStream, Replica};
+use quilt_shares::{Holder, Pool};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
+use super::backlog::Backlog;
 use super::mailbox::{Mailbox, Member};
 use super::routes::{Interest, Routes};
+use crate::gate::Gate;
 
 /// After so many events and comparisons, the watchers are woken and other tasks run.
 const STEPS_PER_TURN: usize = 64;
@@ -28,18 +31,27 @@ const PAUSE_MAX: Duration = Duration::from_millis(25);
 type FeedKey = (KeyPrefix, usize);
 
 /// The feeds of a replica. Each exists as long as it has a watcher.
-#[derive(Clone, Default)]
-pub(crate) struct Feeds(Arc<Mutex<HashMap<FeedKey, Weak<Feed>>>>);
+#[derive(Clone)]
+pub(crate) struct Feeds {
+    open: Arc<Mutex<HashMap<FeedKey, Weak<Feed>>>>,
+    gate: Arc<Gate>,
+    events: Arc<Pool>,
+}
 
 impl Feeds {
-    pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, kind: &Arc<Kind>) -> Arc<Feed> {
-        let mut feeds = self.0.lock();
+    pub(crate) fn new(gate: Arc<Gate>, events: Arc<Pool>) -> Self {
+        Self { open: Arc::default(), gate, events }
+    }
+
+    pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, kind: &Arc<Kind>, tenant: &str) -> Arc<Feed> {
+        let mut feeds = self.open.lock();
         let entry = feeds.entry(key_of(prefix, kind)).or_default();
         if let Some(feed) = entry.upgrade() {
             return feed;
         }
         let feed = Arc::new(Feed {
             feeds: self.clone(),
+            backlog: Backlog { pool: Arc::clone(&self.events), tenant: Holder::tenant(tenant) },
             replica: replica.clone(),
             prefix: prefix.clone(),
             kind: Arc::clone(kind),
@@ -51,7 +63,7 @@ impl Feeds {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        self.open.lock().is_empty()
     }
 }
 
@@ -61,6 +73,7 @@ fn key_of(prefix: &KeyPrefix, kind: &Arc<Kind>) -> FeedKey {
 
 pub(super) struct Feed {
     feeds: Feeds,
+    pub(super) backlog: Backlog,
     replica: Replica,
     prefix: KeyPrefix,
     /// Kept, so that no other kind gets its address.
@@ -80,7 +93,8 @@ impl Feed {
         let mut task = self.task.lock();
         let commands = task.take().filter(|commands| !commands.is_closed()).unwrap_or_else(|| {
             let (commands, received) = unbounded_channel();
-            tokio::spawn(run(self.read(after), after, received));
+            let running = run(self.read(after), after, received, self.backlog.clone());
+            self.feeds.gate.spawn(&self.backlog.tenant, Box::pin(running));
             commands
         });
         let mailbox = Arc::new(Mailbox::new(interest, after));
@@ -93,7 +107,7 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        let (mut feeds, key) = (self.feeds.0.lock(), key_of(&self.prefix, &self.kind));
+        let (mut feeds, key) = (self.feeds.open.lock(), key_of(&self.prefix, &self.kind));
         // A new watcher may have replaced this feed already.
         if feeds.get(&key).is_some_and(|feed| feed.strong_count() == 0) {
             feeds.remove(&key);
@@ -137,7 +151,12 @@ impl Drop for Subscription {
 
 /// Runs until there is no watcher, or the events end. Then each watcher learns the reason from a cursor of its own.
 /// `passed` is the revision of the last event that a new member cannot get any more.
-async fn run(mut events: EventStream, mut passed: Revision, mut commands: UnboundedReceiver<Command>) {
+async fn run(
+    mut events: EventStream,
+    mut passed: Revision,
+    mut commands: UnboundedReceiver<Command>,
+    backlog: Backlog,
+) {
     let mut routes = Routes::default();
     loop {
         tokio::select! {
@@ -163,7 +182,7 @@ async fn run(mut events: EventStream, mut passed: Revision, mut commands: Unboun
                 let Ok(batch) = batch else { break };
                 passed = batch.upto;
                 let is_current = events.position() >= events.head();
-                let woken = u32::try_from(deliver(&routes, batch.events).await).unwrap_or(u32::MAX);
+                let woken = u32::try_from(deliver(&routes, &backlog, batch.events).await).unwrap_or(u32::MAX);
                 let pause = PAUSE_PER_WATCHER.saturating_mul(woken).min(PAUSE_MAX);
                 // A feed that is behind has its batches already.
                 if pause >= PAUSE_MIN && is_current {
@@ -177,14 +196,14 @@ async fn run(mut events: EventStream, mut passed: Revision, mut commands: Unboun
 }
 
 /// Returns the number of wake-ups.
-async fn deliver(routes: &Routes, events: Vec<Arc<Event>>) -> usize {
+async fn deliver(routes: &Routes, backlog: &Backlog, events: Vec<Arc<Event>>) -> usize {
     let (mut filled, mut steps, mut woken) = (Vec::new(), 0, 0);
     let mut wake = |filled: &mut Vec<Arc<Mailbox>>| {
         woken += filled.len();
         filled.drain(..).for_each(|mailbox| mailbox.wake());
     };
     for event in events {
-        steps += 1 + routes.deliver(event, &mut filled);
+        steps += 1 + routes.deliver(&event, backlog, &mut filled);
         if steps >= STEPS_PER_TURN {
             steps = 0;
             wake(&mut filled);

@@ -97,7 +97,7 @@ impl Mailbox {
     }
 }
 
-fn before(revision: Revision) -> Revision {
+pub(super) fn before(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 

@@ -13,7 +13,8 @@ use quilt_proto::{Event, Revision};
 use quilt_values::label_selector::{LabelSelector, Test};
 use quilt_values::scan;
 
-use super::change::{Change, Delivery, EventType};
+use super::backlog::Backlog;
+use super::change::{Delivery, EventType};
 use super::mailbox::{Mailbox, Member};
 use crate::http::problem::Problem;
 use crate::http::query::ListOptions;
@@ -170,22 +171,22 @@ impl Routes {
 
     /// Puts an event into the mailboxes that want it, and adds those that have to be woken to `filled`. Returns with how
     /// many selectors it was compared.
-    pub(super) fn deliver(&self, event: Arc<Event>, filled: &mut Vec<Arc<Mailbox>>) -> usize {
-        let candidates = self.find_candidates(&event);
-        let change = Change::new(event);
+    pub(super) fn deliver(&self, event: &Arc<Event>, backlog: &Backlog, filled: &mut Vec<Arc<Mailbox>>) -> usize {
+        let candidates = self.find_candidates(event);
+        let change = backlog.keep(event);
         for group in candidates.iter().filter_map(|id| self.groups.get(id)) {
             let mailboxes = group.members.values().map(|member| &member.0);
-            match EventType::of(&change.event, &group.interest.selection) {
-                Ok(None) => {}
-                Ok(Some(event_type)) => {
+            match (EventType::of(event, &group.interest.selection), &change) {
+                (Ok(None), _) => {}
+                (Ok(Some(event_type)), Some(change)) => {
                     for mailbox in mailboxes {
-                        if mailbox.push(Delivery { change: Arc::clone(&change), event_type }) {
+                        if mailbox.push(Delivery { change: Arc::clone(change), event_type }) {
                             filled.push(Arc::clone(mailbox));
                         }
                     }
                 }
-                // Each watcher meets the error itself, after the events before it.
-                Err(_) => mailboxes.for_each(|mailbox| mailbox.close_before(&change.event)),
+                // Each watcher reads the event or meets the error itself, after the events before it.
+                (Err(_), _) | (_, None) => mailboxes.for_each(|mailbox| mailbox.close_before(event)),
             }
         }
         candidates.len()

@@ -10,6 +10,7 @@ use quilt_raft::{EventStream, WatchError};
 
 use super::change::Delivery;
 use super::feed::{Feed, Subscription};
+use super::mailbox::before;
 use super::routes::Interest;
 
 pub(super) enum Found {
@@ -23,7 +24,7 @@ pub(super) struct Source {
     pub(super) interest: Arc<Interest>,
     /// It rests during a subscription. It is kept, so that the hub remembers for it that the cluster was deleted.
     cursor: EventStream,
-    feed: Arc<Feed>,
+    pub(super) feed: Arc<Feed>,
     subscription: Option<Subscription>,
     may_subscribe: bool,
     /// How far subscriptions have brought it.
@@ -48,6 +49,13 @@ impl Source {
         if let Some(subscription) = &self.subscription {
             subscription.cancel();
         }
+    }
+
+    /// Goes back, so that `event` is the next change again.
+    pub(super) fn rewind_to(&mut self, event: &Event) {
+        self.subscription = None;
+        self.reached = before(event.revision);
+        self.cursor = self.feed.read(self.reached);
     }
 
     /// The next changes. Cancel-safe.

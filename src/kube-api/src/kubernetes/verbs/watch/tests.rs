@@ -13,14 +13,17 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::views::select::FieldSelector;
 use quilt_proto::{ClusterId, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{Options, Parts, Replica, WatchError};
+use quilt_shares::Pool;
 use quilt_values::label_selector::LabelSelector;
 use serde_json::{Value, json};
 
+use super::WATCH_EVENTS;
 use super::change::EventType;
 use super::feed::Feeds;
 use super::mailbox::{BYTES_MAX, Mailbox, Member};
 use super::routes::{Interest, Routes};
 use super::source::{Found, Source};
+use crate::gate::Gate;
 use crate::http::query::{Query, WatchOptions};
 
 thread_local!(static MATCHES: Cell<usize> = const { Cell::new(0) });
@@ -71,7 +74,12 @@ impl World {
         let options = Options { event_ring_bytes: 4 << 10, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
         replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-        let mut world = Self { replica, feeds: Feeds::default(), objects: HashMap::new(), history: Vec::new() };
+        let mut world = Self {
+            replica,
+            feeds: Feeds::new(Gate::for_test(None), Pool::new(WATCH_EVENTS)),
+            objects: HashMap::new(),
+            history: Vec::new(),
+        };
         world.write("n0", "first", Some(pod("n0", "first", &json!({}), None))).await;
         world
     }
@@ -99,7 +107,7 @@ impl World {
             Some(namespace) => KeyPrefix::namespace("default", "", "pods", namespace),
             None => KeyPrefix::resource("default", "", "pods"),
         };
-        let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &pods());
+        let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &pods(), "t");
         let in_namespace = namespace.map(|namespace| format!(",metadata.namespace={namespace}")).unwrap_or_default();
         Client {
             source: Source::new(feed, interest(labels, fields), from),
