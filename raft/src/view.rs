@@ -21,6 +21,9 @@ use pending::Pending;
 
 /// Changes that [`View::written_keys`] reads at a time.
 const CHANGES_PER_READ: usize = 256;
+/// [`View::changes`] reads so many changes with their records at a time, until the records have so many bytes.
+const EVENTS_PER_READ: usize = 8;
+const EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,12 +247,26 @@ impl View {
     }
 
     /// Changes of a cluster after revision `after` up to this view: whole transactions, about `limit` changes, and the
-    /// revision up to which they are complete.
+    /// revision up to which they are complete. There are fewer if their records are large.
     ///
     /// # Errors
     /// See [`ReadError`].
     pub fn changes(&self, cluster: &str, after: Revision, limit: usize) -> Result<(Vec<Event>, Revision), ReadError> {
-        self.read(cluster, after, |view| view.changes(cluster, after, limit))
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut reached = after;
+        loop {
+            let count = EVENTS_PER_READ.min(limit - events.len());
+            let (next, upto) = self.read(cluster, reached, |view| view.changes(cluster, reached, count))?;
+
+            let records = next.iter().flat_map(|event| event.record.iter().chain(&event.previous));
+            bytes += records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>();
+            events.extend(next);
+            if upto >= self.revision || events.len() >= limit || bytes >= EVENT_BYTES_MAX {
+                return Ok((events, upto));
+            }
+            reached = upto;
+        }
     }
 
     /// As [`View::changes`], but with user and time instead of the records.
