@@ -51,6 +51,7 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     kubernetes::WATCH_EVENTS,
     kubernetes::documents::DOCUMENTS,
     kubernetes::streaming::STREAMS,
+    kubernetes::context::RESTORES,
     kubernetes::PROXIED,
     write::admission::reviews::REVIEWS,
     authn::logins::CONSOLE_LOGINS,

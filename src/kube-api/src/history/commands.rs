@@ -7,9 +7,10 @@ use quilt_api_types::history::{Action, Command, Commands, CommandsQuery, History
 use quilt_proto::state::Change;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
+use quilt_shares::allowance;
 use quilt_values::status::{Reason, Status};
 
-use super::page::{Reader, name_user};
+use super::page::{Reader, WORK_MAX, name_user};
 use super::point::{above_floor, format_time};
 use super::restore::{is_side_effect, namespace_of};
 use super::runs::{self, Write};
@@ -23,6 +24,9 @@ const COMMANDS_DEFAULT: usize = 20;
 const CHANGES_MAX: usize = 10;
 /// A list is made of so many of the newest writes, and no larger command is undone.
 const WRITES_MAX: usize = 50_000;
+/// A list has no next page, so large objects must not hide the commands before them. After the work of one page they are no
+/// longer compared, and the list ends only after this much.
+const LIST_WORK_MAX: usize = 4 * WORK_MAX;
 
 fn describe(id: Revision, change: &Change) -> Command {
     Command {
@@ -40,6 +44,12 @@ pub(super) fn list(
     authorized: &Authorized,
     query: &CommandsQuery,
 ) -> Result<Commands, Problem> {
+    let everything = HistoryQuery::default();
+    let mut reader = Reader::new(request, view, authorized, &everything)?;
+    if !reader.may_read_objects {
+        return Ok(Commands::default());
+    }
+
     let (cluster, caller) = (request.cluster.id.as_str(), authorized.identity.author());
     let is_wanted = |stored: &str| {
         let author = Author::parse(stored);
@@ -60,10 +70,9 @@ pub(super) fn list(
     for write in newest {
         by_command.entry(write.command).or_default().push(write);
     }
-    let everything = HistoryQuery::default();
-    let (mut reader, mut commands) = (Reader::new(request, view, authorized, &everything)?, Vec::new());
+    let mut commands = Vec::new();
     for (id, writes) in by_command.into_iter().rev() {
-        if commands.len() >= query.limit.unwrap_or(COMMANDS_DEFAULT) || reader.is_exhausted() {
+        if commands.len() >= query.limit.unwrap_or(COMMANDS_DEFAULT) || reader.work > LIST_WORK_MAX {
             return Ok(Commands { commands, has_more: true });
         }
         if query.namespace.as_ref().is_some_and(|wanted| writes.iter().all(|it| namespace_of(&it.key) != wanted)) {
@@ -72,7 +81,7 @@ pub(super) fn list(
         match summarize(&mut reader, id, writes) {
             Ok(command) => commands.extend(command),
             // The rest has just left the history.
-            Err(_) if id <= view.floor(cluster) => break,
+            Err(_) if id <= view.floor(cluster) && allowance::charge().is_ok() => break,
             Err(problem) => return Err(problem),
         }
     }
@@ -83,11 +92,14 @@ pub(super) fn list(
 fn summarize(reader: &mut Reader<'_>, id: Revision, writes: Vec<Write>) -> Result<Option<Command>, Problem> {
     let Some(mut command) = writes.first().map(|first| describe(id, &first.change)) else { return Ok(None) };
     let mut positions = BTreeMap::<Key, usize>::new();
+    let work_max = reader.work + WORK_MAX;
     for Write { revision, key, change, .. } in writes {
-        if reader.is_exhausted() || positions.len() == CHANGES_MAX && !positions.contains_key(&key) {
+        if reader.work > work_max || positions.len() == CHANGES_MAX && !positions.contains_key(&key) {
             command.has_more = true;
             break;
         }
+        // Of an object that is listed already, only a deletion matters.
+        reader.compares_large_objects = reader.work <= WORK_MAX && !positions.contains_key(&key);
         let Some(change) = reader.describe(revision, &change)? else { continue };
         match positions.get(&key) {
             Some(at) if change.action == Action::Delete => command.changes[*at] = change,

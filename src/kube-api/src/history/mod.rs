@@ -7,6 +7,7 @@ mod page;
 mod point;
 pub mod restore;
 mod runs;
+mod unparsed;
 
 use axum::body::Body;
 use http::{Response, StatusCode};

@@ -5,17 +5,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_api_types::history::{Action, History, HistoryQuery, ObjectChange};
+use quilt_api_types::manifests::FieldChange;
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
 use quilt_proto::state::{Change, ChangeKind};
-use quilt_proto::{Key, Revision};
+use quilt_proto::{Key, Record, Revision};
 use quilt_raft::{HistoryRows, ReadError, View};
-use quilt_values::field;
+use quilt_shares::allowance;
+use quilt_values::document::parsed_bytes;
 use quilt_values::well_known::INTERNAL_GROUP;
+use quilt_values::{field, stored_json};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::kinds::find_former_kind;
+use super::kinds::{find_former_kind, find_kind};
 use super::point::{above_floor, find_revision, format_time, oldest_time_ms};
+use super::unparsed::{CommonParts, LARGE_BYTES, read_outline, report_corruption};
 use crate::access::Authorized;
 use crate::access::author::Author;
 use crate::access::authz::{self, Attributes};
@@ -24,15 +29,20 @@ use crate::history::restore::{is_restorable, namespace_of, qualify};
 use crate::http::problem::Problem;
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::store::{self, cluster_kinds, records};
-use crate::write::field_changes::between_masking;
+use crate::write::field_changes::{between_masking, mark_omission};
 
 const CHANGES_DEFAULT: usize = 100;
 /// Revisions of one read. All clusters draw from the same revisions, so it may find few changes.
 const REVISIONS_PER_READ: u64 = 2_048;
-/// A page ends after this much work, counted as bytes of objects.
-const WORK_MAX: usize = 16 << 20;
+/// A page ends after this much work, counted as bytes of ordinary objects that are parsed.
+pub(super) const WORK_MAX: usize = 16 << 20;
 const WORK_OF_ROW: usize = 128;
 const WORK_OF_READ: usize = 2_048;
+/// One unit of work is so many bytes of a record that is only read, or so many bytes of memory for parsed values.
+const READ_BYTES_PER_WORK: usize = 4;
+const PARSED_BYTES_PER_WORK: usize = 16;
+/// Two versions are not compared if they take more memory than this without their common parts.
+const COMPARED_BYTES_MAX: usize = 64 << 20;
 
 /// Shown for changes without a user, such as expiry.
 const CONTROL_PLANE: &str = "system:control-plane";
@@ -58,7 +68,7 @@ pub(super) async fn read(
     };
     let since = since.unwrap_or(Revision::ZERO);
     let mut upto = previous(query.before.unwrap_or(u64::MAX).into()).min(view.revision());
-    while upto > since.max(view.floor(cluster)) {
+    while reader.may_read_objects && upto > since.max(view.floor(cluster)) {
         let (rows, rest) = above_floor(view, cluster, |floor| reader.read_rows(since.max(floor), upto))?;
         for (revision, change) in rows.into_iter().rev() {
             if page.changes.len() >= query.limit.unwrap_or(CHANGES_DEFAULT) || reader.is_exhausted() {
@@ -67,7 +77,7 @@ pub(super) async fn read(
             match reader.describe(revision, &change) {
                 Ok(shown) => page.changes.extend(shown),
                 // The rest has just left the history.
-                Err(_) if revision <= view.floor(cluster) => return Ok(page),
+                Err(_) if revision <= view.floor(cluster) && allowance::charge().is_ok() => return Ok(page),
                 Err(problem) => return Err(problem),
             }
         }
@@ -75,6 +85,11 @@ pub(super) async fn read(
         tokio::task::yield_now().await;
     }
     Ok(page)
+}
+
+/// False if the caller has no right to any object, so that the history need not be searched.
+pub(super) fn may_read_objects(request: &ClusterRequest, view: &View, caller: &Authorized) -> Result<bool, ReadError> {
+    authz::may_read_objects(&request.api.writer.authorizer, view, &caller.cluster, &caller.identity)
 }
 
 fn previous(revision: Revision) -> Revision {
@@ -97,9 +112,42 @@ pub(super) struct Reader<'a> {
     namespace: Option<&'a str>,
     /// Set if the query selects one object.
     key: Option<Key>,
+    /// False if the user may see no change at all.
+    pub(super) may_read_objects: bool,
+    pub(super) compares_large_objects: bool,
     /// By the revision of their definition.
-    custom_kinds: BTreeMap<Revision, String>,
-    work: usize,
+    custom_kinds: BTreeMap<Revision, DefinedKind>,
+    pub(super) work: usize,
+}
+
+/// What one version of a definition says.
+struct DefinedKind {
+    name: String,
+    is_deleting: bool,
+}
+
+#[derive(Deserialize)]
+struct NamedDefinition {
+    metadata: store::Head,
+    spec: NamedSpec,
+}
+
+#[derive(Deserialize)]
+struct NamedSpec {
+    names: KindName,
+}
+
+#[derive(Deserialize)]
+struct KindName {
+    kind: String,
+}
+
+/// An object before and after a change.
+struct ChangedObject {
+    old: Option<Value>,
+    new: Option<Value>,
+    /// If false, both are only outlines.
+    is_comparable: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -110,7 +158,9 @@ impl<'a> Reader<'a> {
         authorized: &'a Authorized,
         query: &'a HistoryQuery,
     ) -> Result<Self, Problem> {
-        let kind = query.resource.as_deref().map(|typed| find_former_kind(request, view, typed)).transpose()?;
+        let may_read_objects = may_read_objects(request, view, authorized)?;
+        let find = if may_read_objects { find_former_kind } else { find_kind };
+        let kind = query.resource.as_deref().map(|typed| find(request, view, typed)).transpose()?;
         let is_namespaced = kind.as_ref().is_none_or(|kind| kind.is_namespaced());
         let namespace = query.namespace.as_deref().filter(|_| is_namespaced);
         let mut key = None;
@@ -124,11 +174,23 @@ impl<'a> Reader<'a> {
                 key = Some(request.key_of(kind, within, name)?);
             }
         }
-        Ok(Self { request, view, authorized, query, kind, namespace, key, custom_kinds: BTreeMap::new(), work: 0 })
+        Ok(Self {
+            request,
+            view,
+            authorized,
+            query,
+            kind,
+            namespace,
+            key,
+            may_read_objects,
+            compares_large_objects: true,
+            custom_kinds: BTreeMap::new(),
+            work: 0,
+        })
     }
 
-    /// Whether one request has done as much work as it may.
-    pub(super) const fn is_exhausted(&self) -> bool {
+    /// Whether the work for one page is done.
+    const fn is_exhausted(&self) -> bool {
         self.work > WORK_MAX
     }
 
@@ -157,7 +219,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the query asks for a change, and the user may see it.
-    fn selects(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
+    fn selects(&mut self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let resource = (parts.group, parts.resource);
         let namespace = namespace_of(key);
@@ -171,49 +233,52 @@ impl<'a> Reader<'a> {
             return Ok(false);
         }
         let is_by_system = change.wall_ms != 0 && Author::parse(&change.user).is_system();
-        if is_by_system
-            && !self.query.system
-            && self.query.name.is_none()
-            && !self.goes_with_definition(key, revision, change)?
-        {
-            return Ok(false);
+        if !is_by_system || self.query.system || self.query.name.is_some() {
+            return self.may_list(key, revision, change);
         }
-        // The deletion of a Namespace belongs to it, although it is gone at that revision.
-        let at =
-            if resource == ("", "namespaces") && change.previous_revision != 0 { previous(revision) } else { revision };
-        let scope = choose_scope(self.view, self.request.cluster.id.as_str(), namespace, at)?;
-        // The query for a kind was authorized as a whole.
-        if self.kind.is_some() && scope == namespace {
-            return Ok(true);
-        }
-        let listing = Attributes {
-            verb: "list".into(),
-            group: parts.group.into(),
-            resource: parts.resource.into(),
-            namespace: scope.into(),
-            name: parts.name.into(),
-            ..Attributes::default()
-        };
-        let Authorized { identity, cluster } = self.authorized;
-        Ok(authz::allows(&self.request.api.writer.authorizer, self.view, cluster, identity, &listing)?.is_some())
+
+        // Nothing else in a namespace would show that its custom resources were deleted with their definition.
+        Ok(change.kind() == ChangeKind::Delete
+            && registry().stored(parts.group, parts.resource).is_none()
+            && self.may_list(key, revision, change)?
+            && self.find_custom_kind(&qualify(resource), previous(revision))?.is_some_and(|kind| kind.is_deleting))
     }
 
-    /// Whether it deletes a custom resource whose definition is being deleted. Nothing else in a namespace would show that.
-    fn goes_with_definition(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
+    /// Whether the user may see a change. The Namespace is read only if the roles leave that open.
+    fn may_list(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
-        if change.kind() != ChangeKind::Delete || registry().stored(parts.group, parts.resource).is_some() {
+        let namespace = namespace_of(key);
+        let Authorized { identity, cluster } = self.authorized;
+        let may_list_in = |namespace: &str| {
+            let listing = Attributes {
+                verb: "list".into(),
+                group: parts.group.into(),
+                resource: parts.resource.into(),
+                namespace: namespace.into(),
+                name: parts.name.into(),
+                ..Attributes::default()
+            };
+            let grant = authz::allows(&self.request.api.writer.authorizer, self.view, cluster, identity, &listing);
+            grant.map(|grant| grant.is_some())
+        };
+
+        if may_list_in("")? {
+            return Ok(true);
+        }
+        // The query for a kind was authorized as a whole.
+        if self.kind.is_none() && !may_list_in(namespace)? {
             return Ok(false);
         }
-        let name = qualify((parts.group, parts.resource));
-        let Ok(key) = Key::new(key.cluster(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", &name) else {
-            return Ok(false);
-        };
-        let definition = self.view.at(previous(revision))?.get(&key)?;
-        Ok(definition.is_some_and(|record| store::contains(&record.value, br#""deletionTimestamp":""#)))
+
+        // The deletion of a Namespace belongs to it, although it is gone at that revision.
+        let is_namespace = (parts.group, parts.resource) == ("", "namespaces");
+        let at = if is_namespace && change.previous_revision != 0 { previous(revision) } else { revision };
+        Ok(choose_scope(self.view, &cluster.id, namespace, at)? == namespace)
     }
 
     /// `None` if the change is not selected, or has changed no field that is shown.
     pub(super) fn describe(&mut self, revision: Revision, change: &Change) -> Result<Option<ObjectChange>, Problem> {
+        allowance::charge_step()?;
         self.work += WORK_OF_ROW;
         let key = Key::from_bytes(change.key.clone()).map_err(|error| Problem::internal(&error.to_string()))?;
         if !self.selects(&key, revision, change)? {
@@ -224,23 +289,29 @@ impl<'a> Reader<'a> {
         let built_in = registry().stored(parts.group, parts.resource);
         let kind = match built_in {
             Some(kind) => Some(kind.kind.to_string()),
-            None => self.find_custom_kind(&resource, previous(revision))?,
+            None => self.find_custom_kind(&resource, previous(revision))?.map(|kind| kind.name.clone()),
         };
         let Some(kind) = kind else { return Ok(None) };
-        let (old, new) =
-            (self.read_object(built_in, &key, previous(revision))?, self.read_object(built_in, &key, revision)?);
+        let ChangedObject { old, new, is_comparable } = self.read_versions(built_in, &key, revision)?;
         let is_marked = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
-        let sensitive = built_in.map(records::sensitive).unwrap_or_default();
+        let shows_creation = self.query.created;
+        let mut compare = |old: &Value, new: &Value| {
+            if is_comparable {
+                self.compare_versions(built_in, old, new)
+            } else {
+                Ok(vec![mark_omission("too large to compare")])
+            }
+        };
         let (action, object, fields) = match (&old, &new) {
             (None, None) => return Ok(None),
-            (None, Some(new)) if self.query.created => {
+            (None, Some(new)) if shows_creation => {
                 let named = json!({"metadata": {"name": parts.name, "namespace": new["metadata"]["namespace"]}});
-                (Action::Create, new, between_masking(&sensitive, &named, new, self.query.status))
+                (Action::Create, new, compare(&named, new)?)
             }
             (None, Some(new)) => (Action::Create, new, Vec::new()),
             (Some(old), None) => (if is_marked(old) { Action::Finalize } else { Action::Delete }, old, Vec::new()),
             (Some(old), Some(new)) if is_marked(new) && !is_marked(old) => (Action::Delete, new, Vec::new()),
-            (Some(old), Some(new)) => (Action::Update, new, between_masking(&sensitive, old, new, self.query.status)),
+            (Some(old), Some(new)) => (Action::Update, new, compare(old, new)?),
         };
         let is_known = change.wall_ms != 0;
         Ok((action != Action::Update || !fields.is_empty()).then(|| ObjectChange {
@@ -252,7 +323,8 @@ impl<'a> Reader<'a> {
             automatic: is_known && Author::parse(&change.user).is_automatic(),
             was_deleting: old.as_ref().is_some_and(is_marked),
             action,
-            api_version: field::text_or_empty(object, &["apiVersion"]).to_owned(),
+            api_version: built_in
+                .map_or_else(|| field::text_or_empty(object, &["apiVersion"]).to_owned(), Kind::api_version),
             kind,
             resource,
             namespace: parts.namespace.to_owned(),
@@ -261,26 +333,75 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// The name of the kind, if `resource` was a custom one. Other records are not objects.
-    fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<String>, Problem> {
+    /// The kind, if `resource` was a custom one. Other records are not objects.
+    fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<&DefinedKind>, ReadError> {
         let key =
             Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource);
         let Ok(key) = key else { return Ok(None) };
         let Some(defined) = self.view.at(at)?.revision_of(&key)? else { return Ok(None) };
         if !self.custom_kinds.contains_key(&defined) {
-            let definition = self.read_object(None, &key, at)?.unwrap_or_default();
-            self.custom_kinds.insert(defined, field::text_or_empty(&definition, &["spec", "names", "kind"]).to_owned());
+            let Some(record) = self.read_record(&key, at)? else { return Ok(None) };
+            let (NamedDefinition { metadata, spec }, _) = store::parse_record(&key, &record)?;
+            let kind = DefinedKind { name: spec.names.kind, is_deleting: metadata.deletion_timestamp.is_some() };
+            self.custom_kinds.insert(defined, kind);
         }
-        Ok(self.custom_kinds.get(&defined).cloned())
+        Ok(self.custom_kinds.get(&defined))
     }
 
-    /// Custom resources are read as they were stored: their definition may have changed since.
-    fn read_object(&mut self, built_in: Option<&Kind>, key: &Key, at: Revision) -> Result<Option<Value>, Problem> {
-        let Some(record) = self.view.at(at)?.get(key)? else { return Ok(None) };
-        self.work += record.value.len() + record.sealed.len();
-        match built_in {
-            Some(kind) => records::parse(&self.request.api.store.root_key, kind, &record).map(Some),
-            None => serde_json::from_slice(&record.value).map_err(|error| Problem::internal(&error.to_string())),
-        }
+    fn read_record(&mut self, key: &Key, at: Revision) -> Result<Option<Record>, ReadError> {
+        let record = self.view.at(at)?.get(key)?;
+        self.work += record.as_ref().map_or(0, measure_record) / READ_BYTES_PER_WORK;
+        Ok(record)
     }
+
+    /// Parses as little of an object as is needed to describe its change at `revision`.
+    fn read_versions(
+        &mut self,
+        built_in: Option<&Kind>,
+        key: &Key,
+        revision: Revision,
+    ) -> Result<ChangedObject, Problem> {
+        let mut versions = [self.read_record(key, previous(revision))?, self.read_record(key, revision)?];
+        if let [Some(old), Some(new)] = &versions {
+            let mut common = CommonParts::new(old)?;
+            common.narrow_to(new)?;
+            versions = [Some(common.omit_from(old)?), Some(common.omit_from(new)?)];
+        }
+
+        let bytes: usize = versions.iter().flatten().map(measure_record).sum();
+        let parsed: usize = versions.iter().flatten().map(|record| parsed_bytes(&record.value)).sum();
+        let has_fields = versions[1].is_some() && (versions[0].is_some() || self.query.created);
+        let is_affordable = parsed <= COMPARED_BYTES_MAX && self.compares_large_objects;
+        let is_comparable = bytes < 2 * LARGE_BYTES || has_fields && is_affordable;
+        if is_comparable {
+            self.work += bytes.max(parsed / PARSED_BYTES_PER_WORK);
+        }
+
+        let parse = |record: Record| match built_in {
+            _ if !is_comparable => read_outline(&record),
+            Some(kind) => records::parse(&self.request.api.store.root_key, kind, &record),
+            // Custom resources are read as they were stored: their definition may have changed since.
+            None => stored_json::parse(&record.value).map_err(report_corruption),
+        };
+        let [old, new] = versions.map(|record| record.map(parse).transpose());
+        Ok(ChangedObject { old: old?, new: new?, is_comparable })
+    }
+
+    fn compare_versions(
+        &mut self,
+        built_in: Option<&Kind>,
+        old: &Value,
+        new: &Value,
+    ) -> Result<Vec<FieldChange>, Problem> {
+        let sensitive = built_in.map(records::sensitive).unwrap_or_default();
+        let found = between_masking(&sensitive, old, new, self.query.status);
+        allowance::charge()?;
+
+        self.work += found.bytes + found.list_work;
+        Ok(found.changes)
+    }
+}
+
+fn measure_record(record: &Record) -> usize {
+    record.value.len() + record.sealed.len()
 }

@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use quilt_proto::state::Change;
 use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
-use quilt_values::field;
-use serde_json::Value;
+use quilt_shares::allowance;
+use serde::Deserialize;
 
 use super::restore::is_side_effect;
 use crate::access::author::Author;
@@ -47,6 +47,7 @@ pub(super) fn visit(
         let now_ms = newest.wall_ms;
         after = *last;
         for (revision, change) in rows {
+            allowance::charge_step()?;
             if Author::parse(&change.user).is_system() || !is_wanted(&change.user) {
                 continue;
             }
@@ -69,6 +70,22 @@ pub(super) fn visit(
         }
         runs.retain(|_, run| now_ms <= run.last_ms + PAUSE_MAX_MS);
     }
+}
+
+/// The one label that is needed of a record of Helm. The rest is skipped.
+#[derive(Deserialize)]
+struct HelmRecord {
+    metadata: HelmMetadata,
+}
+
+#[derive(Deserialize)]
+struct HelmMetadata {
+    labels: HelmLabels,
+}
+
+#[derive(Deserialize)]
+struct HelmLabels {
+    status: String,
 }
 
 /// What a write says about a release of Helm, which waits for minutes in the middle of a command.
@@ -95,11 +112,14 @@ impl Release {
         let Some((name, _)) = parts.name.strip_prefix(HELM_RECORD).and_then(|rest| rest.rsplit_once(".v")) else {
             return Ok(None);
         };
+        if !matches!((parts.group, parts.resource), ("", "secrets" | "configmaps")) {
+            return Ok(None);
+        }
+
         let read_status = |at: u64| {
             let record = view.at(at.into())?.get(key)?;
-            let object: Value =
-                record.and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default();
-            Ok::<_, ReadError>(field::text_or_empty(&object, &["metadata", "labels", "status"]).to_owned())
+            let object = record.and_then(|record| serde_json::from_slice::<HelmRecord>(&record.value).ok());
+            Ok::<_, ReadError>(object.map(|object| object.metadata.labels.status).unwrap_or_default())
         };
         let (old, new) = (read_status(revision.get() - 1)?, read_status(revision.get())?);
         let [was_open, is_open] = [&old, &new].map(|status| status.starts_with("pending-") || status == "uninstalling");

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quilt_objects::admission::review::Reviewer;
 use quilt_raft::Replica;
-use quilt_shares::Pool;
+use quilt_shares::{Pool, PoolSpec, Size, Unit};
 use rustls::client::ResolvesClientCert;
 use rustls::server::danger::ClientCertVerifier;
 use tokio::runtime::Handle;
@@ -34,6 +34,14 @@ use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
 use crate::store::{Store, directory};
 use crate::write::{ServingCa, Writer};
+
+pub(crate) const RESTORES: PoolSpec = PoolSpec {
+    name: "restores",
+    holds: "restores, undos and exports above 3 MiB",
+    unit: Unit::Count,
+    size: Size { total: 9, share: 1, common: 1, reserve: 0 },
+    beyond: "429",
+};
 
 #[derive(Debug)]
 pub struct ApiOptions {
@@ -112,8 +120,7 @@ pub struct Api {
     pub(super) streams: Arc<Pool>,
     pub(super) proxied: Arc<Pool>,
     pub(crate) console_logins: Arc<Pool>,
-    /// Large restores and exports in progress: by tenant, and all of them under the empty name.
-    pub(crate) large_restores: Arc<Pool>,
+    pub(crate) restores: Arc<Pool>,
     draining: watch::Sender<bool>,
 }
 
@@ -161,7 +168,7 @@ impl Api {
             streams: pools.open(STREAMS),
             proxied: pools.open(PROXIED),
             console_logins: pools.open(CONSOLE_LOGINS),
-            large_restores: Pool::new(STREAMS),
+            restores: pools.open(RESTORES),
             draining: watch::Sender::new(false),
         })
     }

@@ -1,11 +1,15 @@
 //! The changes of an update, field by field, as people read them.
 //!
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
+//!
+//! A comparison ends early if its request has to stop. The caller learns that from its next charge of the allowance.
 
 mod lines;
 
 use quilt_api_types::manifests::FieldChange;
 use quilt_objects::kinds::Kind;
+use quilt_shares::allowance;
+use quilt_values::document::parsed_bytes;
 use quilt_values::field;
 use quilt_values::well_known::{LAST_APPLIED, UPDATED_AT};
 use serde_json::{Map, Value};
@@ -22,6 +26,14 @@ const WHOLE_BYTES_MAX: usize = 200;
 const PLACES_MAX: usize = 100;
 /// Longer lists are compared without keys: finding the items of two lists takes time for each pair of them.
 const ITEMS_MAX: usize = 500;
+/// A text with more lines is compared as one line.
+const LINES_MAX: usize = 100_000;
+/// The changes of one object beyond this number, or beyond this much memory, are only counted.
+const CHANGES_MAX: usize = 1_000;
+const CHANGES_BYTES_MAX: usize = 1 << 20;
+/// After this much work on the lists of one object, further lists are shown as a whole. Each level of nested lists repeats the
+/// work for all that is below it. Work is counted in bytes that could be parsed in the same time.
+const LIST_WORK_MAX: usize = 8 << 20;
 
 /// Metadata that the control plane writes with each change.
 const OWN_METADATA: [&str; 6] =
@@ -33,25 +45,40 @@ const IDENTITIES: [&[&str]; 6] =
 
 /// The changes between two versions of an object. `sent` is what the manifest says.
 pub fn changes(kind: &Kind, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
-    compare(&records::sensitive(kind), kind.subresource("status").is_none(), old, new, sent)
+    compare(&records::sensitive(kind), kind.subresource("status").is_none(), old, new, sent).changes
 }
 
 /// All changes between two stored versions of an object.
 pub fn between(kind: &Kind, old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
-    between_masking(&records::sensitive(kind), old, new, with_status)
+    between_masking(&records::sensitive(kind), old, new, with_status).changes
+}
+
+/// The changes of one object, with their cost.
+#[derive(Default)]
+pub(crate) struct Comparison {
+    pub(crate) changes: Vec<FieldChange>,
+    /// About the memory that the changes take.
+    pub(crate) bytes: usize,
+    /// See [`LIST_WORK_MAX`].
+    pub(crate) list_work: usize,
 }
 
 /// As [`between`], where only the sensitive fields of the kind are known.
-pub(crate) fn between_masking(sensitive: &[&str], old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
-    let mut changes = compare(sensitive, with_status, old, new, new);
+pub(crate) fn between_masking(sensitive: &[&str], old: &Value, new: &Value, with_status: bool) -> Comparison {
+    let mut found = compare(sensitive, with_status, old, new, new);
     // It repeats the other changes.
     let last_applied = format!("metadata.annotations{}", step(LAST_APPLIED));
-    changes.retain(|change| change.path != last_applied);
-    changes
+    found.changes.retain(|change| change.path != last_applied);
+    found
 }
 
-fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
-    let mut walk = Walk { path: String::new(), is_masked: false, changes: Vec::new() };
+/// Returns the entry that stands for changes which are not shown.
+pub(crate) fn mark_omission(remark: &str) -> FieldChange {
+    FieldChange { path: "…".into(), from: "…".into(), to: format!("… ({remark})").into() }
+}
+
+fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent: &Value) -> Comparison {
+    let mut walk = Walk::default();
     for field in keys(Some(old), Some(new)) {
         if matches!(field, "apiVersion" | "kind") || (field == "status" && !with_status) {
             continue;
@@ -66,7 +93,11 @@ fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent
             walk.below(&format!(".{field}"), members);
         }
     }
-    walk.changes
+
+    if walk.omitted > 0 {
+        walk.found.changes.push(mark_omission(&format!("{} more changes", walk.omitted)));
+    }
+    walk.found
 }
 
 /// The value at one place. Null counts as absent.
@@ -84,10 +115,12 @@ impl<'a> Versions<'a> {
     }
 }
 
+#[derive(Default)]
 struct Walk {
     path: String,
     is_masked: bool,
-    changes: Vec<FieldChange>,
+    found: Comparison,
+    omitted: usize,
 }
 
 impl Walk {
@@ -114,9 +147,15 @@ impl Walk {
     }
 
     fn visit(&mut self, versions: Versions<'_>) {
+        if allowance::charge_step().is_err() {
+            return;
+        }
+
         match (known(versions.old), known(versions.new)) {
             (None, None) => {}
             (Some(old), Some(new)) if old == new => {}
+            // That comparison may have read most of the object.
+            (Some(Value::Object(_) | Value::Array(_)), _) if allowance::charge().is_err() => {}
             (Some(Value::Object(_)), Some(Value::Object(_))) => {
                 for key in keys(versions.old, versions.new) {
                     self.below(&step(key), versions.member(key));
@@ -137,7 +176,8 @@ impl Walk {
 
     fn items(&mut self, old: &[Value], new: &[Value], sent: &[Value], versions: Versions<'_>) {
         let is_short = [old, new, sent].into_iter().all(|list| list.len() <= ITEMS_MAX);
-        let Some(identity) = is_short.then(|| find_identity(&[old, new])).flatten() else {
+        let identity = is_short.then(|| find_identity(&[old, new])).flatten();
+        let Some(identity) = identity.filter(|keys| self.afford_work(estimate_matching(keys, [old, new, sent]))) else {
             return self.items_without_keys(old, new, versions);
         };
         let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
@@ -159,24 +199,41 @@ impl Walk {
         }
     }
 
+    /// Counts work on a list, unless it is more than is left.
+    const fn afford_work(&mut self, work: usize) -> bool {
+        let is_left = self.found.list_work + work <= LIST_WORK_MAX;
+        if is_left {
+            self.found.list_work += work;
+        }
+        is_left
+    }
+
     /// The places of a change would tell something about a secret value.
     const fn is_long(&self, bytes: usize) -> bool {
         bytes > WHOLE_BYTES_MAX && !self.is_masked
     }
 
     fn items_without_keys(&mut self, old: &[Value], new: &[Value], versions: Versions<'_>) {
+        if !self.afford_work(old.iter().chain(new).map(field::size).sum()) {
+            return self.note(versions);
+        }
+
         let texts = [old, new].map(|list| Vec::from_iter(list.iter().map(Value::to_string)));
         if !texts.iter().any(|texts| self.is_long(texts.iter().map(String::len).sum())) {
             return self.note(versions);
         }
-        self.visit_places(&lines::compare(&texts[0], &texts[1]), |walk, from, to| {
+        let places = lines::compare(&texts[0], &texts[1]);
+        drop(texts);
+
+        self.visit_places(&places, |walk, from, to| {
             let (old, new) = (from.map(|at| &old[at]), to.map(|at| &new[at]));
             walk.below(&format!("[{}]", to.or(from).unwrap_or_default()), Versions { old, new, sent: new });
         });
     }
 
     fn lines(&mut self, old: &str, new: &str) {
-        let [old, new] = [old, new].map(|text| Vec::from_iter(text.split('\n')));
+        let is_split = [old, new].iter().all(|text| text.split('\n').nth(LINES_MAX).is_none());
+        let [old, new] = [old, new].map(|text| if is_split { text.split('\n').collect() } else { vec![text] });
         self.visit_places(&lines::compare(&old, &new), |walk, from, to| {
             let [from_text, to_text] = match (from.map(|at| old[at]), to.map(|at| new[at])) {
                 (Some(old), Some(new)) if walk.is_long(old.len().max(new.len())) => {
@@ -206,6 +263,11 @@ impl Walk {
     }
 
     fn note(&mut self, Versions { old, new, sent }: Versions<'_>) {
+        if self.found.changes.len() >= CHANGES_MAX || self.found.bytes >= CHANGES_BYTES_MAX {
+            self.omitted += 1;
+            return;
+        }
+
         // A new object or list is shown without the defaults that it gets.
         let is_nested = new.is_some_and(|new| new.is_object() || new.is_array());
         let to = known(sent).filter(|_| is_nested).or(new);
@@ -217,8 +279,22 @@ impl Walk {
         // Each change repeats the keys above it.
         let path = self.path.trim_start_matches('.');
         let path = path[..path.floor_char_boundary(CHARACTERS_MAX)].to_owned();
-        self.changes.push(FieldChange { path, from: shown(old), to: shown(to) });
+        let change = FieldChange { path, from: shown(old), to: shown(to) };
+
+        let measure = |value: &Value| parsed_bytes(value.to_string().as_bytes());
+        self.found.bytes += size_of::<FieldChange>() + change.path.len() + measure(&change.from) + measure(&change.to);
+        self.found.changes.push(change);
     }
+}
+
+/// Returns the work of comparing the `keys` of each item with those of all items of another list.
+fn estimate_matching(keys: &[&str], lists: [&[Value]; 3]) -> usize {
+    /// Comparing so many bytes takes about as long as parsing one.
+    const BYTES_PER_WORK: usize = 8;
+
+    let longest = lists.iter().map(|list| list.len()).max().unwrap_or_default();
+    let values = lists.into_iter().flatten().flat_map(|item| keys.iter().filter_map(|key| item.get(*key)));
+    longest * values.map(|value| 1 + field::size(value) / BYTES_PER_WORK).sum::<usize>()
 }
 
 fn known(value: Option<&Value>) -> Option<&Value> {
@@ -414,6 +490,27 @@ mod tests {
         let (old, new) = (pod(["a", "b"]), pod(["b", "a"]));
         let expected = ("spec.initContainers".to_owned(), json!(["a", "b"]), json!(["b", "a"]));
         assert_eq!(shown("", "Pod", &old, &new, &new), [expected]);
+    }
+
+    #[test]
+    fn many_changes_are_only_counted() {
+        let build_members = |value| Value::from_iter((0..1_500).map(|at| (at.to_string(), value)));
+        let [old, new] = [1, 2].map(|value| json!({"spec": build_members(value)}));
+        let changes = between_masking(&[], &old, &new, true).changes;
+        assert_eq!(changes[CHANGES_MAX..], [mark_omission("500 more changes")]);
+    }
+
+    #[test]
+    fn deep_lists_of_a_long_text_are_not_followed_to_the_end() {
+        let nest = |text: &str| (0..60).fold(json!(text.repeat(1_000_000)), |inner, _| Value::Array(vec![inner]));
+        let [old, new] = ["a", "b"].map(|text| json!({"spec": nest(text)}));
+        assert_eq!(between_masking(&[], &old, &new, true).changes[0].path, "spec[0][0][0][0]");
+    }
+
+    #[test]
+    fn a_text_of_very_many_lines_is_one_change() {
+        let [old, new] = ["a\n", "b\n"].map(|line| json!({"spec": line.repeat(LINES_MAX)}));
+        assert_eq!(between_masking(&[], &old, &new, true).changes.len(), 1);
     }
 
     #[test]

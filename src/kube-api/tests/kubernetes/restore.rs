@@ -2,6 +2,7 @@
 
 mod access;
 mod commands;
+mod costs;
 mod kinds;
 mod large;
 mod property;

@@ -189,6 +189,23 @@ pub(crate) fn allows(
     read_roles(authorizer, view, cluster, |roles| roles.grant(identity, attributes))
 }
 
+/// False if `identity` may neither get nor list any object of `cluster`, so that nothing has to be searched for it.
+pub(crate) fn may_read_objects(
+    authorizer: &Authorizer,
+    view: &View,
+    cluster: &Cluster,
+    identity: &Identity,
+) -> Result<bool, ReadError> {
+    if is_unlimited(identity, cluster) || identity.kind == IdentityKind::Admin || node::node_of(identity).is_some() {
+        return Ok(true);
+    }
+
+    let reads = |rule: &Rule| {
+        !rule.resources.is_empty() && rule.verbs.iter().any(|verb| matches!(verb.as_str(), "get" | "list" | "*"))
+    };
+    read_roles(authorizer, view, cluster, |roles| roles.has_rule(identity, reads))
+}
+
 /// As [`allows`], with the refusal that upstream gives.
 pub fn check(
     authorizer: &Authorizer,

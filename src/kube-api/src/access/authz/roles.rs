@@ -230,6 +230,19 @@ impl Roles {
         Some(Grant { compares, binding: Some(Arc::clone(binding)) })
     }
 
+    /// Whether a rule of `identity` in any namespace `matches`.
+    pub(crate) fn has_rule(&self, identity: &Identity, matches: impl Fn(&Rule) -> bool) -> bool {
+        let bindings = self.by_namespace.values().flat_map(|known| {
+            let groups = identity.groups.iter().filter_map(|group| known.groups.get(group));
+            known.users.get(&identity.user).into_iter().chain(groups).flat_map(BTreeMap::values)
+        });
+
+        // Many small bindings may name one large role.
+        let mut seen = HashSet::new();
+        let keys = bindings.filter_map(|binding| binding.role.as_ref()).filter(|key| seen.insert(*key));
+        keys.filter_map(|key| self.roles.get(key)).any(|role| role.rules.iter().any(&matches))
+    }
+
     /// All rules that apply to `identity` in `namespace`.
     pub(crate) fn held(&self, identity: &Identity, namespace: &str) -> Vec<Held> {
         let held = self.of(identity, namespace).map(|(binding, key, role)| Held {

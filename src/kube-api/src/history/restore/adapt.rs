@@ -1,5 +1,6 @@
 //! What of an object does not come back as it was, because it belongs to the cluster as it is now.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use quilt_objects::codec::record::put_back;
@@ -11,10 +12,10 @@ use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
 use quilt_values::well_known::{APPLICATION, LOCAL_VOLUMES, PREFIX, UPDATED_AT};
 use quilt_values::{condition, field, phase};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::draft::Draft;
-use super::rules::{self, CLAIMS, JOBS, NAMESPACES, NODES, PODS, SERVICES, UID, VOLUMES, resource_of};
+use super::rules::{self, CLAIMS, FINALIZERS, JOBS, NAMESPACES, NODES, PODS, SERVICES, UID, VOLUMES, resource_of};
 use crate::access::authn::token::internal;
 use crate::access::authz::GROUP as RBAC;
 use crate::http::problem::Problem;
@@ -50,29 +51,56 @@ pub(super) fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// What users have written of an object.
-pub(super) fn content(kind: &Kind, object: &Value) -> Value {
-    without_bookkeeping(has_status(kind), object)
+/// Returns what users have written of an object, as JSON.
+pub(super) fn render_content(kind: &Kind, object: &Value) -> Vec<u8> {
+    let head = copy_content_metadata(object);
+    let members = [object, &head].into_iter().filter_map(Value::as_object).flatten();
+
+    let mut content = BTreeMap::new();
+    content.extend(members.filter(|(name, _)| *name != "status" || !has_status(kind)));
+    serde_json::to_vec(&content).expect("values always serialize into memory")
 }
 
-/// As [`content`], where the kind is not at hand.
-pub(super) fn without_bookkeeping(has_status: bool, object: &Value) -> Value {
-    let mut content = object.clone();
+/// Reduces an object to what users and controllers write, other than its status.
+pub(super) fn keep_written_part(has_status: bool, object: &mut Value) {
+    let mut head = copy_written_metadata(object);
+    field::set_or_remove(object, &["metadata"], field::remove(&mut head, &["metadata"]));
     if has_status {
-        field::remove(&mut content, &["status"]);
+        field::remove(object, &["status"]);
     }
-    for field in OWN_METADATA {
-        field::remove(&mut content, &["metadata", field]);
+}
+
+/// Whether two objects would be equal after [`keep_written_part`].
+pub(super) fn has_same_written_part(kind: &Kind, one: &Value, other: &Value) -> bool {
+    let ignored: &[&str] = if has_status(kind) { &["metadata", "status"] } else { &["metadata"] };
+    copy_written_metadata(one) == copy_written_metadata(other) && field::equal_except(one, other, ignored)
+}
+
+/// Returns an object that has only the metadata which users write.
+fn copy_content_metadata(object: &Value) -> Value {
+    let mut head = Value::Object(Map::new());
+    if let Some(metadata) = field::map(object, &["metadata"]) {
+        let written = metadata.iter().filter(|(name, _)| !OWN_METADATA.contains(&name.as_str()));
+        head["metadata"] = written.map(|(name, value)| (name.clone(), value.clone())).collect();
     }
-    keep_annotations(&mut content, &Value::Null, &COUNTERS);
-    content
+    keep_annotations(&mut head, &Value::Null, &COUNTERS);
+    head
+}
+
+/// As [`copy_content_metadata`], with the finalizers.
+fn copy_written_metadata(object: &Value) -> Value {
+    let mut head = copy_content_metadata(object);
+    if !field::items(object, &FINALIZERS).is_empty() {
+        field::keep(&mut head, object, &FINALIZERS);
+    }
+    head
 }
 
 fn keep_annotations(object: &mut Value, current: &Value, names: &[&str]) {
     for name in names {
         field::keep(object, current, &["metadata", "annotations", name]);
     }
-    if field::map(object, &["metadata", "annotations"]).is_some_and(serde_json::Map::is_empty) {
+    if field::map(object, &["metadata", "annotations"]).is_some_and(Map::is_empty) {
         field::remove(object, &["metadata", "annotations"]);
     }
 }

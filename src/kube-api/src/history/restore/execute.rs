@@ -5,15 +5,17 @@ use std::sync::Arc;
 use quilt_api_types::restore::{Restore, RestoreRequest, State};
 use quilt_proto::{Compare, Op, Revision, Txn};
 use quilt_raft::{Decision, Feature, Meter, ProposeError, View};
+use serde_json::value::RawValue;
 
 use super::plan::{Plan, Task, plan};
-use super::select::Scope;
+use super::select::{Reader, Scope};
 use super::slot::Slot;
 use super::source::Source;
 use super::staged::{Receipt, Running};
 use super::undo::Undo;
 use super::{conflict, rules};
-use crate::access::author;
+use crate::access::{Authorized, author};
+use crate::history::page::may_read_objects;
 use crate::history::{commands, find_kind, revision_at};
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
@@ -41,8 +43,9 @@ pub(super) async fn execute(
     mut body: RestoreRequest,
     slot: Slot,
 ) -> Result<Restore, Problem> {
-    let (view, _) = request.authorized_view(ReadAt::Latest).await?;
-    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    let (view, caller) = request.authorized_view(ReadAt::Latest).await?;
+    let api = Arc::clone(&request.api);
+    let cluster = caller.cluster.id.as_str();
     let shown = body.plan.as_deref().map(parse_id).transpose()?.map(|(source, _)| source);
     // The history may have lost the source since.
     if let Some(id) = &body.plan
@@ -50,12 +53,31 @@ pub(super) async fn execute(
     {
         return Ok(receipt.report);
     }
-    let (source, undo) = read_source(&request, &view, &mut body, shown)?;
-    let (scope, revision) = (read_scope(&request, &view, &source, &body)?, source.revision());
+
+    let origin = find_origin(&request, &view, &caller, &mut body, shown)?;
+    let find_former_kind = |typed: &str| {
+        if !matches!(origin, Origin::Sent(_)) && !may_read_objects(&request, &view, &caller)? {
+            return Ok(None);
+        }
+        Ok(origin.read_source(&request, &view)?.find_custom(typed))
+    };
+    let scope = read_scope(&request, &view, &body, find_former_kind)?;
+
     // Each object of a command is authorized by itself.
-    if undo.is_none() || scope.resource.is_some() || scope.namespace.is_some() {
+    if body.undo.is_none() || scope.resource.is_some() || scope.namespace.is_some() {
         request.attributes = Arc::new(scope.permission());
+        request.authorized_view(ReadAt::Latest).await?;
     }
+    if let Origin::Command(undo) = &origin {
+        undo.authorize(
+            &scope,
+            Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &caller, slot: &slot },
+        )?;
+    }
+
+    let source = origin.read_source(&request, &view)?;
+    let revision = source.revision();
+    let undo = origin.into_undo();
     let sent = Sent { in_progress: request.in_progress.clone(), ..Sent::default() };
     let task = Task {
         writer: Arc::clone(&api.writer),
@@ -76,13 +98,37 @@ pub(super) async fn execute(
     Err(conflict("others kept changing the same objects; nothing was changed: try again, or restore fewer at once"))
 }
 
+/// What a request names as its source. No object is parsed to find it.
+enum Origin {
+    Past(Revision),
+    Sent(Box<RawValue>),
+    Command(Box<Undo>),
+}
+
+impl Origin {
+    fn read_source(&self, request: &ClusterRequest, view: &View) -> Result<Source, Problem> {
+        let root = &request.api.store.root_key;
+        let cluster = request.cluster.id.as_str();
+        match self {
+            Self::Past(revision) => Source::stored(&view.at(*revision)?, root, cluster),
+            Self::Sent(objects) => Source::sent(view, cluster, objects),
+            Self::Command(undo) => Source::since(&view.at(undo.found.before)?, view, root, cluster),
+        }
+    }
+
+    fn into_undo(self) -> Option<Undo> {
+        if let Self::Command(undo) = self { Some(*undo) } else { None }
+    }
+}
+
 /// `shown` is the revision of the source in a dry run.
-fn read_source(
+fn find_origin(
     request: &ClusterRequest,
     view: &View,
+    caller: &Authorized,
     body: &mut RestoreRequest,
     shown: Option<u64>,
-) -> Result<(Source, Option<Undo>), Problem> {
+) -> Result<Origin, Problem> {
     let (api, cluster) = (&request.api, request.cluster.id.as_str());
     if body.force && body.undo.is_none() {
         return Err(Problem::bad_request("force is only for undo: other restores have no conflicts"));
@@ -90,14 +136,15 @@ fn read_source(
     match (&body.at, body.objects.take(), body.undo) {
         (Some(at), None, None) => {
             let at = shown.filter(|_| at.parse::<u64>().is_err()).map_or_else(|| at.clone(), |it| it.to_string());
-            let revision = revision_at(view, cluster, &at, api.replica.wall_ms())?;
-            Ok((Source::stored(&view.at(revision)?, &api.store.root_key, cluster)?, None))
+            Ok(Origin::Past(revision_at(view, cluster, &at, api.replica.wall_ms())?))
         }
-        (None, Some(objects), None) => Ok((Source::sent(view, cluster, &objects)?, None)),
+        (None, Some(objects), None) => Ok(Origin::Sent(objects)),
         (None, None, Some(asked)) => {
+            if !may_read_objects(request, view, caller)? {
+                return Err(commands::no_such_command(asked));
+            }
             let found = commands::find(view, cluster, asked)?;
-            let source = Source::since(&view.at(found.before)?, view, &api.store.root_key, cluster)?;
-            Ok((source, Some(Undo { found, asked, force: body.force })))
+            Ok(Origin::Command(Box::new(Undo { found, asked, force: body.force })))
         }
         _ => Err(Problem::bad_request(
             "expected either at, a point in the history, or objects, the items of an export, or undo, the revision of a change",
@@ -105,7 +152,13 @@ fn read_source(
     }
 }
 
-fn read_scope(request: &ClusterRequest, view: &View, source: &Source, body: &RestoreRequest) -> Result<Scope, Problem> {
+/// `find_former_kind` looks for a kind that only the source has, as [`Source::find_custom`] does.
+fn read_scope(
+    request: &ClusterRequest,
+    view: &View,
+    body: &RestoreRequest,
+    find_former_kind: impl FnOnce(&str) -> Result<Option<(String, String, bool)>, Problem>,
+) -> Result<Scope, Problem> {
     // An unset variable in a script must not select the whole cluster.
     let is_empty = |field: &Option<String>| field.as_deref() == Some("");
     if is_empty(&body.resource) || is_empty(&body.name) || is_empty(&body.namespace) && body.name.is_none() {
@@ -121,7 +174,7 @@ fn read_scope(request: &ClusterRequest, view: &View, source: &Source, body: &Res
     };
     let (group, plural, is_namespaced) = match find_kind(request, view, typed) {
         Ok(kind) => (kind.storage_group.to_string(), kind.plural.to_string(), kind.is_namespaced()),
-        Err(unknown) => source.find_custom(typed).ok_or(unknown)?,
+        Err(unknown) => find_former_kind(typed)?.ok_or(unknown)?,
     };
     if !rules::is_restored((&group, &plural)) && (&*group, &*plural) != rules::NODES {
         return Err(Problem::bad_request(format!(

@@ -6,16 +6,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use quilt_api_types::restore::{Action, State};
 use quilt_objects::admission::dynamic;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
 use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
 use quilt_values::field;
+use tokio::time::Instant;
 
 use super::draft::Draft;
 use super::rules::{self, CLAIMS, DEFINITIONS, FINALIZERS, SERVICES, UID, resource_of};
 use super::select::is_gone;
 use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
+use super::turns::BatchTurns;
 use super::{adapt, conflict, count_of};
 use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
@@ -27,18 +31,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Pieces of a restore that has not begun after this time are deleted.
 const STAGING_MS: u64 = 300_000;
 const NOTES_MAX: usize = 50;
+/// The planning of a batch lets other work have its thread after this time.
+const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// Runs whenever this replica leads, until `stop` completes.
 pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let (writer, replica) = (&writer, &writer.store.replica);
     let lead = |_| async move {
         replica.activation(Feature::Restores).await;
-        let mut finisher = Finisher::default();
-        loop {
-            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            while Box::pin(finisher.advance(writer, replica.cluster_time_ms())).await.unwrap_or(false) {}
-        }
+        Box::pin(Finisher::default().finish_restores(writer)).await;
     };
     replica.while_leading(stop, lead).await;
 }
@@ -55,11 +56,56 @@ pub struct Finisher {
 }
 
 impl Finisher {
+    /// Writes batches for ever. No tenant waits for the batch of another.
+    async fn finish_restores(&mut self, writer: &Arc<Writer>) {
+        let mut turns = BatchTurns::default();
+        let mut batches = FuturesUnordered::new();
+        // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+        let mut next_check = Instant::now() + CHECK_INTERVAL;
+
+        loop {
+            while let Some((tenant, id)) = turns.begin_turn() {
+                let Some(cluster) = self.clusters.iter().find(|cluster| cluster.id == id).cloned() else {
+                    turns.end_turn(&tenant);
+                    continue;
+                };
+                let now_ms = writer.store.replica.cluster_time_ms();
+                batches.push(async move { (tenant, id, write_batch(writer, cluster, now_ms).await) });
+            }
+
+            tokio::select! {
+                () = tokio::time::sleep_until(next_check) => {
+                    for cluster in self.find_staged_clusters(writer).await.unwrap_or_default() {
+                        turns.add_cluster(&cluster.tenant_id, &cluster.id);
+                    }
+                    next_check = Instant::now() + CHECK_INTERVAL;
+                }
+                Some((tenant, id, outcome)) = batches.next() => {
+                    turns.end_turn(&tenant);
+                    // After a failure, the cluster waits for the next check.
+                    if self.note_outcome(&id, outcome) {
+                        turns.add_cluster(&tenant, &id);
+                    }
+                }
+            }
+        }
+    }
+
     /// Proposes one transaction for each cluster that needs one, and returns whether any did. `now_ms` is cluster time.
     ///
     /// # Errors
     /// The state cannot be read.
     pub async fn advance(&mut self, writer: &Arc<Writer>, now_ms: u64) -> Result<bool, Problem> {
+        let mut has_proposed = false;
+        for cluster in self.find_staged_clusters(writer).await? {
+            let outcome = write_batch(writer, cluster.clone(), now_ms).await;
+            has_proposed |= self.note_outcome(&cluster.id, outcome);
+        }
+        Ok(has_proposed)
+    }
+
+    /// Returns the clusters that have pieces.
+    async fn find_staged_clusters(&mut self, writer: &Writer) -> Result<Vec<Cluster>, Problem> {
         let view = writer.store.replica.read(Consistency::Stale, writer.store.deadline).await?;
         if directory::prefix().zip(self.listed).is_none_or(|(prefix, since)| !view.is_unchanged(&prefix, since)) {
             self.clusters = directory::all(&view)?;
@@ -68,7 +114,7 @@ impl Finisher {
             self.idle = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
             self.errors.retain(|id, _| self.clusters.iter().any(|cluster| cluster.id == *id));
         }
-        let mut has_proposed = false;
+        let mut staged = Vec::new();
         for cluster in &self.clusters {
             let prefix = pieces_prefix(&cluster.id)?;
             if self.idle.get(&cluster.id).is_some_and(|since| view.is_unchanged(&prefix, *since)) {
@@ -79,24 +125,32 @@ impl Finisher {
                 self.errors.remove(&cluster.id);
                 continue;
             }
-            let place = writer.store.parsers.place(Some(&cluster.id), usize::MAX);
-            match place.run(advance_cluster(Arc::clone(writer), cluster.clone(), now_ms)).await {
-                Some(Ok(proposed)) => has_proposed |= proposed,
-                Some(Err(cause)) if self.errors.insert(cluster.id.clone(), cause.code()) != Some(cause.code()) => {
-                    tracing::warn!(cluster = cluster.id, %cause, "a restore cannot go on and is retried");
-                }
-                _ => {}
-            }
+            staged.push(cluster.clone());
         }
-        Ok(has_proposed)
+        Ok(staged)
     }
+
+    /// Logs a new error. Returns whether a transaction was proposed.
+    fn note_outcome(&mut self, cluster: &str, outcome: Result<bool, Problem>) -> bool {
+        outcome.unwrap_or_else(|cause| {
+            if self.errors.insert(cluster.to_owned(), cause.code()) != Some(cause.code()) {
+                tracing::warn!(cluster, %cause, "a restore cannot go on and is retried");
+            }
+            false
+        })
+    }
+}
+
+async fn write_batch(writer: &Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
+    let place = writer.store.parsers.place(Some(&cluster.id), usize::MAX);
+    place.run(Box::pin(advance_cluster(Arc::clone(writer), cluster, now_ms))).await.unwrap_or(Ok(false))
 }
 
 async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
     let (replica, deadline) = (&writer.store.replica, writer.store.deadline);
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     let txn = match Running::read(&view, &cluster.id)? {
-        Some(running) => plan_batch(&writer, &view, &cluster, running)?,
+        Some(running) => plan_batch(&writer, &view, &cluster, running).await?,
         None => {
             let pieces = view.revisions(&pieces_prefix(&cluster.id)?)?;
             let abandoned = pieces.iter().map(|(key, _)| key).filter(|key| staged_at_ms(key) + STAGING_MS <= now_ms);
@@ -114,12 +168,23 @@ async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> 
     Ok(true)
 }
 
-fn plan_batch(writer: &Arc<Writer>, view: &View, cluster: &Cluster, mut running: Running) -> Result<Txn, Problem> {
+async fn plan_batch(
+    writer: &Arc<Writer>,
+    view: &View,
+    cluster: &Cluster,
+    mut running: Running,
+) -> Result<Txn, Problem> {
     let (steps, pieces) = running.read_batch(view, &writer.store.root_key, &cluster.id)?;
     let (attempts, mut draft, count) = (Attempts::new(writer), Draft::new(&writer.store, view), steps.len());
     draft.rely_on(&Running::key(&cluster.id)?)?;
     let report = &mut running.receipt.report;
+    let mut slice_began = Instant::now();
     for step in steps.into_iter().skip(running.offset) {
+        if slice_began.elapsed() > TIME_SLICE {
+            tokio::task::yield_now().await;
+            slice_began = Instant::now();
+        }
+
         let (key, action, mut notes) = (step.key(&cluster.id)?, step.action, Vec::new());
         if let Err(problem) = plan_step(&mut draft, &attempts, cluster, step, &mut notes) {
             // Only what is wrong with this object lets the others go on without it.
@@ -162,7 +227,8 @@ fn plan_step(
     notes: &mut Vec<String>,
 ) -> Result<(), Problem> {
     let key = step.key(&cluster.id)?;
-    let Step { action, seen, mut object, is_endangered, sets_finalizers, .. } = step;
+    let mut object = step.parse_object()?;
+    let Step { action, seen, is_endangered, sets_finalizers, .. } = step;
     if action == Some(Action::Delete) && is_gone(&draft.view, &key)? {
         return Ok(());
     }

@@ -1,98 +1,197 @@
 //! Applies the difference between two versions of an object to a third.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 
+use quilt_shares::allowance::{self, Exceeded};
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Map, Value};
 
 use crate::write::field_changes::{find_identity, label, step};
-use quilt_values::well_known::LAST_APPLIED;
 
-/// The value at one place in the version that is changed, and before and after the change.
+/// Further conflicts are only counted, and longer paths are cut: each of them repeats the keys above it.
+const PATHS_MAX: usize = 10;
+const PATH_BYTES_MAX: usize = 2_000;
+
+/// The places at which both sides have changed.
+#[derive(Default)]
+pub(super) struct ConflictingFields {
+    pub(super) paths: Vec<String>,
+    /// How many there are besides `paths`.
+    pub(super) more: usize,
+}
+
+/// The value at one place before and after the change.
 #[derive(Clone, Copy)]
-struct Versions<'a> {
-    own: Option<&'a Value>,
+struct Edit<'a> {
     old: Option<&'a Value>,
     new: Option<&'a Value>,
 }
 
-impl<'a> Versions<'a> {
-    fn all(self) -> [Option<&'a Value>; 3] {
-        [self.own, self.old, self.new]
-    }
+/// Returns `own` with what has changed from `old` to `new`. Where both have changed, it stays as it is.
+pub(super) fn apply(own: Value, old: &Value, new: &Value) -> Result<(Value, ConflictingFields), Exceeded> {
+    let mut merger = Merger::default();
+    let merged = merger.merge_value(Some(own), Edit { old: Some(old), new: Some(new) })?;
+    Ok((merged.unwrap_or_default(), merger.conflicts))
 }
 
-/// `own` with what has changed from `old` to `new`, and the paths at which both have changed. There it stays as it is.
-pub(super) fn apply(own: &Value, old: &Value, new: &Value) -> (Value, Vec<String>) {
-    let mut conflicts = Vec::new();
-    let merged = merge("", Versions { own: Some(own), old: Some(old), new: Some(new) }, &mut conflicts);
-    (merged.unwrap_or_default(), conflicts)
+#[derive(Default)]
+struct Merger {
+    path: String,
+    conflicts: ConflictingFields,
 }
 
-fn merge(path: &str, versions: Versions<'_>, conflicts: &mut Vec<String>) -> Option<Value> {
-    let Versions { own, old, new } = versions;
-    if old == new || own == new {
-        return own.cloned();
-    }
-    // The annotation only repeats the other fields.
-    if own == old || path.ends_with(&step(LAST_APPLIED)) {
-        return new.cloned();
-    }
-    let is_all = |is_type: fn(&Value) -> bool| versions.all().into_iter().flatten().all(is_type);
-    let merged = if is_all(Value::is_object) {
-        Some(merge_members(path, versions, conflicts))
-    } else if is_all(Value::is_array) {
-        merge_items(path, versions, conflicts)
-    } else {
-        None
-    };
-    let Some(merged) = merged else {
-        conflicts.push(path.trim_start_matches('.').to_owned());
-        return own.cloned();
-    };
-    // An empty object or list is stored as an absent one.
-    let is_empty = merged.as_object().is_some_and(Map::is_empty) || merged.as_array().is_some_and(Vec::is_empty);
-    (!is_empty).then_some(merged)
-}
-
-fn merge_members<'a>(path: &str, versions: Versions<'a>, conflicts: &mut Vec<String>) -> Value {
-    let keys: BTreeSet<&String> =
-        versions.all().into_iter().flatten().filter_map(Value::as_object).flat_map(Map::keys).collect();
-    let members = keys.into_iter().filter_map(|key| {
-        let [own, old, new] = versions.all().map(|value: Option<&'a Value>| value?.get(key));
-        Some((key.clone(), merge(&format!("{path}{}", step(key)), Versions { own, old, new }, conflicts)?))
-    });
-    Value::Object(members.collect())
-}
-
-/// `None` if the items have no identity, or the change has put them in another order.
-fn merge_items(path: &str, versions: Versions<'_>, conflicts: &mut Vec<String>) -> Option<Value> {
-    let lists = versions.all().map(|list| list.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default());
-    let identity = if path == ".metadata.finalizers" { None } else { Some(find_identity(&lists)?) };
-    let name = |item: &Value| identity.map_or_else(|| item.to_string(), |keys| label(keys, item));
-    let names = lists.map(|list| Vec::from_iter(list.iter().map(name)));
-    let positions = names.each_ref().map(|names| names.iter().zip(0..).collect::<HashMap<&String, usize>>());
-    if !names[2].iter().filter_map(|name| positions[1].get(name)).is_sorted() {
-        return None;
-    }
-    let others = names[2].iter().filter(|name| !positions[0].contains_key(name));
-    let items = names[0].iter().chain(others).filter_map(|name| {
-        let [own, old, new] = [0, 1, 2].map(|list| lists[list].get(*positions[list].get(name)?));
-        let path = format!("{path}[{name}]");
-        // A part of an item that the other side has added or removed is no item.
-        if own.is_none() != new.is_none() && old.is_some() && own != old && new != old {
-            conflicts.push(path.trim_start_matches('.').to_owned());
-            return own.cloned();
+impl Merger {
+    fn merge_value(&mut self, own: Option<Value>, edit: Edit<'_>) -> Result<Option<Value>, Exceeded> {
+        allowance::charge_step()?;
+        let Edit { old, new } = edit;
+        if old == new || own.as_ref() == new {
+            return Ok(own);
         }
-        merge(&path, Versions { own, old, new }, conflicts)
-    });
-    Some(items.collect())
+        // The annotation only repeats the other fields.
+        if own.as_ref() == old || self.path.ends_with(&step(LAST_APPLIED)) {
+            return Ok(new.cloned());
+        }
+
+        let is_all = |is_type: fn(&Value) -> bool| [own.as_ref(), old, new].into_iter().flatten().all(is_type);
+        if is_all(Value::is_object) {
+            let members = if let Some(Value::Object(members)) = own { members } else { Map::new() };
+            let merged = self.merge_members(members, edit)?;
+            // An empty object or list is stored as an absent one.
+            return Ok((!merged.is_empty()).then(|| merged.into()));
+        }
+        if is_all(Value::is_array)
+            && let Some(names) = self.name_items([own.as_ref(), old, new].map(list_items))
+        {
+            let items = if let Some(Value::Array(items)) = own { items } else { Vec::new() };
+            let merged = self.merge_items(items, edit, &names)?;
+            return Ok((!merged.is_empty()).then(|| merged.into()));
+        }
+
+        self.note_conflict();
+        Ok(own)
+    }
+
+    fn merge_members(&mut self, mut own: Map<String, Value>, edit: Edit<'_>) -> Result<Map<String, Value>, Exceeded> {
+        allowance::charge()?;
+        let maps = [edit.old, edit.new].into_iter().flatten().filter_map(Value::as_object);
+        let mut keys = Vec::from_iter(maps.flat_map(Map::keys));
+        keys.sort();
+        keys.dedup();
+
+        let length = self.path.len();
+        for key in keys {
+            let [old, new] = [edit.old, edit.new].map(|value| value?.get(key));
+            self.path.push_str(&step(key));
+            if let Some(merged) = self.merge_value(own.remove(key), Edit { old, new })? {
+                own.insert(key.clone(), merged);
+            }
+            self.path.truncate(length);
+        }
+        Ok(own)
+    }
+
+    /// Names the items of the own, the old and the new list. `None` if they have no identity, or the change has put them in
+    /// another order.
+    fn name_items(&self, lists: [&[Value]; 3]) -> Option<[Vec<String>; 3]> {
+        let identity = if self.path == ".metadata.finalizers" { None } else { Some(find_identity(&lists)?) };
+        let name = |item: &Value| identity.map_or_else(|| item.to_string(), |keys| label(keys, item));
+        let names = lists.map(|list| Vec::from_iter(list.iter().map(name)));
+
+        let old_positions: HashMap<&String, usize> = names[1].iter().zip(0..).collect();
+        let keeps_order = names[2].iter().filter_map(|name| old_positions.get(name)).is_sorted();
+        keeps_order.then_some(names)
+    }
+
+    fn merge_items(
+        &mut self,
+        own: Vec<Value>,
+        edit: Edit<'_>,
+        names: &[Vec<String>; 3],
+    ) -> Result<Vec<Value>, Exceeded> {
+        allowance::charge()?;
+        let [own_names, old_names, new_names] = names;
+        let old_items: HashMap<&String, &Value> = old_names.iter().zip(list_items(edit.old)).collect();
+        let new_items: HashMap<&String, &Value> = new_names.iter().zip(list_items(edit.new)).collect();
+        let known: HashSet<&String> = own_names.iter().collect();
+        let others = new_names.iter().filter(|name| !known.contains(name)).map(|name| (name, None));
+
+        let length = self.path.len();
+        let mut merged = Vec::new();
+        for (name, own) in own_names.iter().zip(own.into_iter().map(Some)).chain(others) {
+            let [old, new] = [&old_items, &new_items].map(|items| items.get(name).copied());
+            self.path.extend(["[", name, "]"]);
+            // A part of an item that the other side has added or removed is no item.
+            if own.is_none() != new.is_none() && old.is_some() && own.as_ref() != old && new != old {
+                self.note_conflict();
+                merged.extend(own);
+            } else {
+                merged.extend(self.merge_value(own, Edit { old, new })?);
+            }
+            self.path.truncate(length);
+        }
+        Ok(merged)
+    }
+
+    fn note_conflict(&mut self) {
+        if self.conflicts.paths.len() == PATHS_MAX {
+            self.conflicts.more += 1;
+            return;
+        }
+
+        let path = self.path.trim_start_matches('.');
+        self.conflicts.paths.push(path[..path.floor_char_boundary(PATH_BYTES_MAX)].to_owned());
+    }
+}
+
+fn list_items(list: Option<&Value>) -> &[Value] {
+    list.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use quilt_shares::Holder;
     use serde_json::json;
 
     use super::*;
+    use crate::write::field_changes::between_masking;
+
+    struct Spent;
+
+    impl allowance::Meter for Spent {
+        fn holder(&self) -> Holder {
+            Holder::anonymous()
+        }
+
+        fn charge(&self, _: usize) -> Result<(), Exceeded> {
+            Err(Exceeded::ClientLeft)
+        }
+
+        fn note(&self, _: allowance::Event) {}
+    }
+
+    fn build_versions() -> [Value; 3] {
+        let build_members = |value| Value::from_iter((0..100).map(|at| (at.to_string(), value)));
+        [0, 1, 2].map(|value| json!({"k".repeat(10_000): build_members(value)}))
+    }
+
+    #[test]
+    fn only_a_few_short_paths_of_conflicts_are_kept() {
+        let [own, old, new] = build_versions();
+        let (_, conflicts) = apply(own, &old, &new).expect("there is no request");
+        assert_eq!(conflicts.paths, vec!["k".repeat(PATH_BYTES_MAX); PATHS_MAX]);
+        assert_eq!(conflicts.more, 90);
+    }
+
+    #[test]
+    fn merges_and_comparisons_stop_with_their_request() {
+        let [own, old, new] = build_versions();
+        allowance::enter(Arc::new(Spent), || {
+            assert_eq!(apply(own, &old, &new).err(), Some(Exceeded::ClientLeft));
+            assert_eq!(between_masking(&[], &old, &new, true).changes, []);
+        });
+    }
 
     #[test]
     fn changes_of_different_places_are_combined() {
@@ -109,8 +208,8 @@ mod tests {
             (finalizers(&["a"]), finalizers(&[]), finalizers(&["b"]), finalizers(&["a", "b"]), ""),
         ];
         for (own, old, new, merged, conflict) in cases {
-            let (found, conflicts) = apply(&own, &old, &new);
-            assert_eq!((found, conflicts.concat().as_str()), (merged, conflict), "{own}, {old}, {new}");
+            let (found, conflicts) = apply(own.clone(), &old, &new).expect("there is no request");
+            assert_eq!((found, conflicts.paths.concat().as_str()), (merged, conflict), "{own}, {old}, {new}");
         }
     }
 }

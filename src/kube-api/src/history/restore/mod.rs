@@ -4,6 +4,7 @@
 mod adapt;
 mod draft;
 mod execute;
+mod export;
 mod finish;
 mod merge;
 mod plan;
@@ -13,6 +14,7 @@ mod select;
 mod slot;
 mod source;
 mod staged;
+mod turns;
 mod undo;
 mod waiting;
 
@@ -20,17 +22,16 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Method, Response, StatusCode};
-use quilt_api_types::restore::{Action, Counts, Export, Restore, RestoreRequest, State};
-use quilt_raft::{Feature, View};
-use quilt_values::field;
+use quilt_api_types::restore::{Action, Counts, Restore, RestoreRequest, State};
+use quilt_raft::Feature;
 use quilt_values::status::{Reason, Status};
 use serde_json::json;
 
+pub use self::export::export_cluster;
 pub use self::finish::{Finisher, run};
 pub(super) use self::rules::{is_restorable, is_side_effect, namespace_of, qualify};
-use self::select::{Reader, Scope, Selection};
+use self::select::{Reader, Scope};
 use self::slot::{BYTES_MAX, Size, Slot};
-use self::source::Source;
 use self::staged::Receipt;
 use super::revision_at;
 use crate::access::authz::{self, Attributes};
@@ -40,8 +41,6 @@ use crate::http::problem::Problem;
 use crate::http::query::{DryRun, Query, ReadAt};
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::{self, respond_value};
-use crate::store::directory::{self, Cluster};
-use crate::store::seal::RootKey;
 use crate::write::admission::reviews::InProgress;
 
 /// Of a request without objects.
@@ -128,56 +127,10 @@ pub(crate) async fn export(request: ClusterRequest) -> Result<Response<Body>, Pr
         let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
         let slot = Slot::new(api, &cluster.tenant_id);
         let reader = Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
-        let export = read_export(&past, &api.store.root_key, cluster, &scope, Some(reader))?;
-        let body = serde_json::to_vec(&export).map_err(|error| Problem::internal(&error.to_string()))?;
+        let body = export::render_export(&past, &api.store.root_key, cluster, &scope, reader)?;
         render::respond(StatusCode::OK, Encoding::Json, slot.hold_with(body))
     });
     response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
-}
-
-/// Exports a cluster from any view, such as that of a backup. It blocks, and authorizes nothing.
-///
-/// # Errors
-/// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not open its Secrets.
-pub fn export_cluster(view: &View, root: &RootKey, cluster: &str, namespace: Option<&str>) -> Result<Export, Problem> {
-    let entry =
-        directory::find(view, cluster)?.ok_or_else(|| not_found(&format!("there is no cluster \"{cluster:.64}\"")))?;
-    read_export(
-        view,
-        root,
-        &entry.cluster,
-        &Scope { namespace: namespace.map(str::to_owned), ..Scope::default() },
-        None,
-    )
-}
-
-fn read_export(
-    view: &View,
-    root: &RootKey,
-    cluster: &Cluster,
-    scope: &Scope,
-    reader: Option<Reader<'_>>,
-) -> Result<Export, Problem> {
-    let source = Source::stored(view, root, &cluster.id)?;
-    let selection = Selection::read(&source, scope, reader, None)?;
-    if let Some(namespace) = scope.namespace.as_ref().filter(|_| selection.objects.is_empty()) {
-        return Err(Problem::not_found(crate::store::NAMESPACES.kind(), namespace));
-    }
-    let notes = selection.notes();
-    let items = selection.into_ordered().into_iter().map(|(_, mut object)| {
-        field::remove(&mut object, &["metadata", "resourceVersion"]);
-        object
-    });
-    Ok(Export {
-        api_version: "v1".into(),
-        kind: "List".into(),
-        // The record has the fields of the answer, and more.
-        cluster: Some(serde_json::from_value(json!(cluster)).map_err(|error| Problem::internal(&error.to_string()))?),
-        namespace: scope.namespace.clone(),
-        revision: view.revision().get(),
-        notes,
-        items: items.collect(),
-    })
 }
 
 const fn count_of(counts: &mut Counts, action: Action) -> &mut usize {

@@ -10,6 +10,7 @@ use quilt_objects::codec::decode::{self, FieldValidation};
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key, KeyPrefix};
 use quilt_raft::View;
+use quilt_shares::allowance;
 use quilt_values::document::Parsed;
 use quilt_values::field;
 use quilt_values::well_known::INTERNAL_GROUP;
@@ -18,7 +19,6 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::draft::Draft;
-use super::replay::written_part;
 use super::rules::{
     self, ACCOUNTS, CLAIMS, DEFINITIONS, FINALIZERS, JOBS, NODES, OWNERS, PODS, UID, VOLUMES, resource_of,
 };
@@ -36,7 +36,7 @@ use crate::http::query::DryRun;
 use crate::outbound::webhook;
 use crate::store::cluster_kinds::DefinitionVersion;
 use crate::store::commit::{Compares, WritePlan};
-use crate::store::{self, Head};
+use crate::store::{self, Head, records};
 use crate::write::admission::Part;
 use crate::write::admission::reviews::review_deletion;
 use crate::write::conversion::Hook;
@@ -44,7 +44,8 @@ use crate::write::{Attempts, ObjectWrite, Writer, create, definitions, field_cha
 
 const STORED_VERSIONS: [&str; 2] = ["status", "storedVersions"];
 const ERRORS_MAX: usize = 100;
-const CONFLICTS_MAX: usize = 1_000;
+/// Once the changed fields and the warnings of a plan take this much memory, those of further objects are left out.
+const DETAILS_BYTES_MAX: usize = 32 << 20;
 /// Of what a deleted Namespace or definition contains, in its note.
 const CONTENTS_MAX: usize = 20;
 const ERROR_CHARS_MAX: usize = 8_000;
@@ -89,6 +90,7 @@ pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<
         return Ok(first.plan);
     }
     // A refused object may have left a part of its writes in the first draft.
+    drop(first.plan);
     Ok(plan_without(task, view, authorized, first.waiting)?.plan)
 }
 
@@ -118,7 +120,7 @@ fn plan_without<'a>(
         grants: Compares::default(),
         digest: hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref())),
     };
-    let deleted = Vec::from_iter(surplus.iter().filter(|_| task.prune).map(|(key, _)| key.clone()));
+    let deleted = Vec::from_iter(surplus.iter().filter(|_| task.prune).cloned());
     let mut planner = Planner {
         dependents: map_dependents(&present, &deleted)?,
         task,
@@ -128,22 +130,24 @@ fn plan_without<'a>(
         findings,
         waiting,
         unplanned: selection.objects.keys().cloned().collect(),
-        surplus: surplus.iter().map(|(key, _)| key.clone()).collect(),
+        surplus: surplus.iter().cloned().collect(),
         created: HashSet::new(),
         refused: HashSet::new(),
         uids: if task.source.is_sent() { uids_in_use(view, cluster)? } else { HashSet::new() },
         notes: Vec::new(),
+        details_bytes: 0,
     };
     planner.plan.grants.add(view, authorized.identity.guards.clone());
     // Deletions come first: they free addresses and quota.
-    for (key, object) in surplus {
+    for key in surplus {
+        let (object, _) = planner.present.get(&key)?.unwrap_or_default();
         planner.visit(&key, object, Planner::prune)?;
     }
-    for (key, object) in selection.into_ordered() {
-        planner.visit(&key, object, Planner::restore)?;
+    for (key, content) in selection.into_ordered() {
+        planner.visit(&key, content.into_object(&task.source, &key)?, Planner::restore)?;
     }
     task.attempts.require_complete()?;
-    planner.complete_report();
+    planner.complete_report()?;
     Ok(planner)
 }
 
@@ -188,12 +192,13 @@ struct Planner<'a> {
     uids: HashSet<String>,
     /// About the object that is being planned.
     notes: Vec<String>,
+    details_bytes: usize,
 }
 
 type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Problem>;
 
 impl Planner<'_> {
-    fn complete_report(&mut self) {
+    fn complete_report(&mut self) -> Result<(), Problem> {
         let (report, findings) = (&mut self.plan.report, std::mem::take(&mut self.findings));
         let keeps_data = |change: &PlannedChange| change.notes.iter().any(|note| note == adapt::DATA_IS_KEPT);
         let is_new_storage = |change: &PlannedChange| {
@@ -210,7 +215,7 @@ impl Planner<'_> {
                     .into(),
             );
         }
-        if let count @ 1.. = self.task.source.count_left_out() {
+        if let count @ 1.. = self.task.source.count_left_out()? {
             report
                 .notes
                 .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
@@ -218,9 +223,9 @@ impl Planner<'_> {
         report.notes.extend(findings.notes);
         report.counts.unchanged += findings.unchanged;
         (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
-        report.conflicts.truncate(CONFLICTS_MAX);
         report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
         report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
+        Ok(())
     }
 
     /// Whether the command that is undone has written this very object.
@@ -285,6 +290,8 @@ impl Planner<'_> {
             };
             plan(self, &write, key, object)
         });
+        // The end of the allowance is not the refusal of one object.
+        allowance::charge()?;
         match planned {
             Ok(()) => {
                 self.unplanned.remove(key);
@@ -323,8 +330,24 @@ impl Planner<'_> {
 
     fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
         *super::count_of(&mut self.plan.report.counts, action) += 1;
-        self.notes.extend(self.task.attempts.take_warnings());
-        let fields = versions.map(|(old, new)| field_changes::between(kind, old, new, !adapt::has_status(kind)));
+        let has_room = self.details_bytes < DETAILS_BYTES_MAX;
+
+        let warnings = self.task.attempts.take_warnings();
+        if has_room {
+            self.details_bytes += warnings.iter().map(String::len).sum::<usize>();
+            self.notes.extend(warnings);
+        } else if !warnings.is_empty() {
+            self.notes.push("its warnings are not shown: the plan is too long".to_owned());
+        }
+
+        let fields = versions.map(|(old, new)| {
+            if !has_room {
+                return vec![field_changes::mark_omission("the plan is too long")];
+            }
+            let found = field_changes::between_masking(&records::sensitive(kind), old, new, !adapt::has_status(kind));
+            self.details_bytes += found.bytes;
+            found.changes
+        });
         self.plan.report.changes.push(PlannedChange {
             action,
             api_version: kind.api_version(),
@@ -350,7 +373,7 @@ impl Planner<'_> {
             let version = fingerprint(write.kind, &current);
             self.digest(key, "delete", &version);
             let object = json!({"apiVersion": current["apiVersion"]});
-            self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), object, false));
+            self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), &object, false));
         }
         self.report(if self.task.prune { Action::Delete } else { Action::Keep }, write.kind, key, None);
         Ok(())
@@ -379,7 +402,7 @@ impl Planner<'_> {
         if self.task.undo.is_some() {
             let conflict =
                 |name| format!("{name}: it was created since, and would be deleted with {}", rules::describe(key));
-            self.findings.conflicts.extend(names.iter().map(conflict));
+            self.findings.add_conflicts(names.iter().map(conflict));
         }
         if names.len() > CONTENTS_MAX {
             let rest = names.drain(CONTENTS_MAX..).count();
@@ -415,7 +438,7 @@ impl Planner<'_> {
             Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(&missing)))),
             None => self.write(write, key, object, current.as_ref())?,
         };
-        let Some(action) = action else { return self.leave(kind, key, current.unwrap_or_default(), is_endangered) };
+        let Some(action) = action else { return self.leave(kind, key, &current.unwrap_or_default(), is_endangered) };
         if action == Action::Skip {
             if self.is_undone(key) && self.notes != [adapt::HAS_ENDED] {
                 self.findings.miss(format!("{}: {}", rules::describe(key), self.notes.join("; ")));
@@ -439,7 +462,7 @@ impl Planner<'_> {
         self.report(action, kind, key, live.map(|live| (live, &new)));
         let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
         let sets_finalizers = live.is_some_and(|live| metadata::finalizers(live) != metadata::finalizers(&new));
-        let mut step = Step::new(key, Some(action), version, new, is_endangered || has_owners);
+        let mut step = Step::new(key, Some(action), version, &new, is_endangered || has_owners);
         step.sets_finalizers = sets_finalizers;
         self.plan.steps.push(step);
         Ok(())
@@ -451,13 +474,13 @@ impl Planner<'_> {
     }
 
     /// The object is as it should be.
-    fn leave(&mut self, kind: &Kind, key: &Key, current: Value, is_endangered: bool) -> Result<(), Problem> {
+    fn leave(&mut self, kind: &Kind, key: &Key, current: &Value, is_endangered: bool) -> Result<(), Problem> {
         self.plan.report.counts.unchanged += 1;
         if !is_endangered {
             return Ok(());
         }
-        let is_only_marked = !metadata::finalizers(&current).is_empty() || resource_of(key) == PODS;
-        self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, &current)), current, true));
+        let is_only_marked = !metadata::finalizers(current).is_empty() || resource_of(key) == PODS;
+        self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, current)), current, true));
         // Its status may change all the time.
         if is_only_marked {
             self.plan.draft.rely_on(key)
@@ -500,8 +523,8 @@ impl Planner<'_> {
         if rules::is_left_out(key, live) {
             return Ok(Some(self.skip("a credential or the object of a controller has its name now")));
         }
-        let content = |object: &Value| written_part(adapt::has_status(kind), object);
-        let (mut new, before) = (object.clone(), content(live));
+        let is_change = |object: &Value| !adapt::has_same_written_part(kind, object, live);
+        let mut new = object.clone();
         adapt::to_existing(key, &mut new, live);
         let is_same = field::get(&object, &UID) == field::get(live, &UID);
         if self.is_undone(key) && is_same {
@@ -512,15 +535,15 @@ impl Planner<'_> {
                 self.skip("another claim has its name now: to get its volume back, delete that one first"),
             ));
         }
-        if content(&new) == before {
-            let is_missed = self.is_undone(key) && is_same && content(&object) != before;
+        if !is_change(&new) {
+            let is_missed = self.is_undone(key) && is_same && is_change(&object);
             return Ok(is_missed.then(|| self.skip("controllers have acted on the change, so it cannot be taken back")));
         }
         self.allow("update", write)?;
         let mut new = self.decode(kind, new)?;
         let update = |new: &Value| update::plan(write, &self.plan.draft.view, Part::Main, &|_| Ok(new.clone()));
         match adapt::with_free_addresses(key, &mut new, &mut self.notes, update) {
-            Ok(WritePlan::Commit(change)) if content(&change.answer) != before => {
+            Ok(WritePlan::Commit(change)) if is_change(&change.answer) => {
                 self.plan.draft.add(change.compares, change.ops)?;
                 Ok(Some(Action::Update))
             }

@@ -1,27 +1,35 @@
 //! What an object would be without some of its writes: all others are applied again to the version before those.
 
+use std::rc::Rc;
+
 use quilt_proto::state::{Change, ChangeKind};
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
+use quilt_shares::allowance::Exceeded;
 use quilt_values::field;
 use serde_json::Value;
 
-use super::rules::{self, CLAIMS, FINALIZERS, PODS, UID, resource_of};
+use super::rules::{self, CLAIMS, PODS, UID, resource_of};
+use super::select::Content;
 use super::source::Source;
 use super::{adapt, merge};
 use crate::access::author::Author;
 use crate::history::page::name_user;
+use crate::history::unparsed::CommonParts;
 use crate::http::problem::Problem;
 use crate::write::metadata;
 
-const PATHS_MAX: usize = 10;
+/// Further conflicts of one object are not listed.
+const CONFLICTS_MAX: usize = 100;
 
 #[derive(Default)]
 pub(super) struct Replayed {
     /// `None` if it would be gone.
-    pub(super) object: Option<Value>,
-    /// `None` if it is gone, or is being deleted.
-    pub(super) current: Option<Value>,
+    pub(super) object: Option<Content>,
+    /// False if it is gone now, or is being deleted.
+    pub(super) exists: bool,
+    /// Whether it would be as it is now.
+    pub(super) is_unchanged: bool,
     /// Whether the writes that were left out had changed more than its status.
     pub(super) had_effect: bool,
     /// The last revision before they deleted it, and the one at which it was created again.
@@ -92,94 +100,157 @@ pub(super) fn replay(
     (key, after): (&Key, Revision),
     is_left_out: impl Fn(Revision, Author<'_>) -> bool,
 ) -> Result<Replayed, Problem> {
-    let read = |at: Revision| {
-        let object = source.at(at)?.get(key)?.map(|(object, _)| object);
-        Ok::<_, Problem>(object.filter(|object| !metadata::is_deleting(object)))
+    let changes = read_changes(view, key, after)?;
+    let steps = join(&changes, is_left_out);
+
+    let mut records = std::iter::once(after)
+        .chain(steps.iter().map(|step| step.last))
+        .filter_map(|at| view.at(at).and_then(|past| past.get(key)).transpose());
+    let first = records.next().transpose()?.unwrap_or_default();
+    let mut common = CommonParts::new(&first)?;
+    while !common.is_empty()
+        && let Some(record) = records.next()
+    {
+        common.narrow_to(&record?)?;
+    }
+
+    let versions = VersionReader { source, view, key, common, has_status: source.has_status(key) };
+    let mut replayed = replay_steps(&versions, after, &steps)?;
+
+    let is_return = |(revision, change): &&(Revision, Change)| {
+        change.kind() == ChangeKind::Create && replayed.deleted_after.is_some_and(|deleted| *revision > deleted)
     };
-    let (changes, has_status) = (read_changes(view, key, after)?, source.has_status(key));
-    let content = |object: &Option<Value>| object.as_ref().map(|object| written_part(has_status, object));
-    let mut old = read(after)?;
-    let mut replayed = Replayed { object: old.clone(), ..Replayed::default() };
+    replayed.returned_at = changes.iter().find(is_return).map(|(revision, _)| *revision);
+    Ok(replayed)
+}
+
+fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[Step]) -> Result<Replayed, Problem> {
+    let mut old = versions.read_version(after)?;
+    let mut own = old.clone();
+    let mut replayed = Replayed::default();
     let mut is_replaced = false;
-    for step in join(&changes, is_left_out) {
-        let new = read(step.last)?;
-        let is_changed = content(&old) != content(&new);
+
+    for step in steps {
+        let new = versions.read_version(step.last)?;
+        let is_changed = !has_same_part(old.as_ref(), new.as_ref());
         if step.role == Role::LeftOut {
             replayed.had_effect |= is_changed;
             if old.is_some() && new.is_none() {
                 replayed.deleted_after.get_or_insert_with(|| Revision::new(step.first.get() - 1));
             }
         } else if is_changed && !is_replaced {
-            let conflict = replayed.apply(key, has_status, &step, old.as_ref(), new.as_ref());
+            let conflict = apply_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())?;
             // What follows is about another object.
             is_replaced = conflict.is_some() && old.is_none();
             replayed.conflicts.extend(conflict.map(|what| format!("{} {what} (revision {})", step.user, step.last)));
+            replayed.conflicts.truncate(CONFLICTS_MAX);
         }
         // It is gone either way.
-        if replayed.object.is_none() && new.is_none() {
+        if own.is_none() && new.is_none() {
             replayed.conflicts.clear();
         }
         old = new;
     }
-    let is_return = |(revision, change): &&(Revision, Change)| {
-        change.kind() == ChangeKind::Create && replayed.deleted_after.is_some_and(|deleted| *revision > deleted)
-    };
-    replayed.returned_at = changes.iter().find(is_return).map(|(revision, _)| *revision);
-    Ok(Replayed { current: old, ..replayed })
+
+    replayed.exists = old.is_some();
+    replayed.is_unchanged = has_same_part(own.as_ref(), old.as_ref());
+    drop(old);
+
+    replayed.object = own.map(|own| versions.complete_version(own)).transpose()?;
+    Ok(replayed)
 }
 
-/// What users and controllers write of an object, other than its status.
-pub(super) fn written_part(has_status: bool, object: &Value) -> Value {
-    let mut part = adapt::without_bookkeeping(has_status, object);
-    if !field::items(object, &FINALIZERS).is_empty() {
-        field::keep(&mut part, object, &FINALIZERS);
+/// What a replay compares and merges of an object.
+#[derive(Clone)]
+struct ReducedVersion {
+    /// The rest of the object is as it was at this revision.
+    at: Revision,
+    uid: Option<Value>,
+    /// The written part, without what all versions have in common.
+    part: Rc<Value>,
+    /// Whether later writes were merged into `part`.
+    is_merged: bool,
+}
+
+fn has_same_part(one: Option<&ReducedVersion>, other: Option<&ReducedVersion>) -> bool {
+    one.map(|version| &version.part) == other.map(|version| &version.part)
+}
+
+struct VersionReader<'a> {
+    source: &'a Source,
+    view: &'a View,
+    key: &'a Key,
+    common: CommonParts<'a>,
+    has_status: bool,
+}
+
+impl VersionReader<'_> {
+    /// `None` if the object was gone, or was being deleted.
+    fn read_version(&self, at: Revision) -> Result<Option<ReducedVersion>, Problem> {
+        let Some(record) = self.view.at(at)?.get(self.key)? else { return Ok(None) };
+        let object = self.source.parse_record(self.key, &self.common.omit_from(&record)?)?;
+        let Some(mut object) = object.filter(|object| !metadata::is_deleting(object)) else { return Ok(None) };
+
+        let uid = field::remove(&mut object, &UID);
+        adapt::keep_written_part(self.has_status, &mut object);
+        Ok(Some(ReducedVersion { at, uid, part: Rc::new(object), is_merged: false }))
     }
-    part
-}
 
-impl Replayed {
-    /// Applies a write that stays. Returns what it did, if that does not fit.
-    fn apply(
-        &mut self,
-        key: &Key,
-        has_status: bool,
-        step: &Step,
-        old: Option<&Value>,
-        new: Option<&Value>,
-    ) -> Option<String> {
-        let part = |object: &Value| written_part(has_status, object);
-        let is_same = |one: &Value, other: &Value| field::get(one, &UID) == field::get(other, &UID);
-        let is_restore = step.role == Role::Restore;
-        match (&mut self.object, old, new) {
-            (Some(own), None, Some(new)) => {
-                // These get another uid from a restore.
-                let is_renewed = is_restore && (matches!(resource_of(key), PODS | CLAIMS) || part(own) == part(new));
-                if !is_same(own, new) && !is_renewed && !rules::is_default_account(key) {
-                    return Some("has created it again".into());
-                }
-            }
-            (_, Some(old), Some(new)) if !is_restore && !is_same(old, new) => {}
-            (None, Some(_), Some(_)) => return (step.role != Role::Automatic).then(|| "has changed it since".into()),
-            (Some(own), Some(old), Some(new)) if part(own) != part(old) => {
-                if [old, new].iter().any(|other| other["apiVersion"] != own["apiVersion"]) {
-                    return Some("has written it in another version of its kind".into());
-                }
-                let (mut merged, mut paths) = merge::apply(&part(own), &part(old), &part(new));
-                for path in [&UID[..], &["metadata", "managedFields"], &["status"]] {
-                    if has_status || path != ["status"] {
-                        field::keep(&mut merged, own, path);
-                    }
-                }
-                *own = merged;
-                if paths.len() > PATHS_MAX {
-                    let rest = paths.drain(PATHS_MAX..).count();
-                    paths.push(format!("{rest} more fields"));
-                }
-                return (!paths.is_empty()).then(|| format!("has changed {:.2000} since", paths.join(", ")));
-            }
-            _ => {}
+    fn complete_version(&self, version: ReducedVersion) -> Result<Content, Problem> {
+        let stored = Content::At(version.at);
+        if !version.is_merged {
+            return Ok(stored);
         }
-        self.object = new.cloned();
-        None
+
+        let mut whole = stored.into_object(self.source, self.key)?;
+        let mut object = Rc::unwrap_or_clone(version.part);
+        self.common.put_back(&mut object, &mut whole);
+        for path in [&UID[..], &["metadata", "managedFields"], &["status"]] {
+            if self.has_status || path != ["status"] {
+                field::set_or_remove(&mut object, path, field::remove(&mut whole, path));
+            }
+        }
+        Ok(Content::Merged(object))
     }
+}
+
+/// Applies a write that stays to `object`. Returns what it did, if that does not fit.
+fn apply_step(
+    object: &mut Option<ReducedVersion>,
+    key: &Key,
+    step: &Step,
+    old: Option<&ReducedVersion>,
+    new: Option<&ReducedVersion>,
+) -> Result<Option<String>, Exceeded> {
+    let is_restore = step.role == Role::Restore;
+    match (&mut *object, old, new) {
+        (Some(own), None, Some(new)) => {
+            // These get another uid from a restore.
+            let is_renewed = is_restore && (matches!(resource_of(key), PODS | CLAIMS) || own.part == new.part);
+            if own.uid != new.uid && !is_renewed && !rules::is_default_account(key) {
+                return Ok(Some("has created it again".into()));
+            }
+        }
+        (_, Some(old), Some(new)) if !is_restore && old.uid != new.uid => {}
+        (None, Some(_), Some(_)) => return Ok((step.role != Role::Automatic).then(|| "has changed it since".into())),
+        (Some(own), Some(old), Some(new)) if own.part != old.part => {
+            if [old, new].iter().any(|other| other.part["apiVersion"] != own.part["apiVersion"]) {
+                return Ok(Some("has written it in another version of its kind".into()));
+            }
+
+            let part = Rc::make_mut(&mut own.part);
+            let (merged, merge::ConflictingFields { mut paths, more }) =
+                merge::apply(part.take(), &old.part, &new.part)?;
+            *part = merged;
+            own.is_merged = true;
+
+            if more > 0 {
+                paths.push(format!("{more} more fields"));
+            }
+            return Ok((!paths.is_empty()).then(|| format!("has changed {:.2000} since", paths.join(", "))));
+        }
+        _ => {}
+    }
+    *object = new.cloned();
+    Ok(None)
 }

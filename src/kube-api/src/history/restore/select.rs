@@ -1,9 +1,11 @@
 //! Finds the objects that a request selects and its caller may read.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
+use quilt_shares::allowance;
 use quilt_values::field;
 use serde_json::Value;
 
@@ -55,6 +57,11 @@ impl Scope {
         self.name.is_some() && self.contains(key)
     }
 
+    /// Whether the caller knows the name of this object, so that `get` is enough to read it.
+    pub(super) fn knows(&self, key: &Key) -> bool {
+        self.names(key) || resource_of(key) == NAMESPACES
+    }
+
     /// What a caller needs to learn anything about it.
     pub(super) fn permission(&self) -> Attributes {
         let (group, resource) = self.resource.clone().unwrap_or_else(|| (String::new(), NAMESPACES.1.to_owned()));
@@ -87,7 +94,6 @@ impl Reader<'_> {
     /// Whether the caller may read an object as it was `at` a revision. `get` is enough if the caller knows its name.
     pub(super) fn may_read(&self, key: &Key, is_known: bool, at: Option<Revision>) -> Result<bool, Problem> {
         let (parts, own) = (key.parts(), namespace_of(key));
-        let scope = at.map_or(Ok(own), |at| choose_scope(self.view, &self.authorized.cluster.id, own, at))?;
         let attributes = |verb: &str, namespace: &str, name: &str| Attributes {
             verb: verb.into(),
             group: parts.group.into(),
@@ -96,8 +102,20 @@ impl Reader<'_> {
             name: name.into(),
             ..Attributes::default()
         };
-        Ok(self.may(&attributes("list", if parts.namespace.is_empty() { "" } else { scope }, ""))?
-            || is_known && self.may(&attributes("get", scope, parts.name))?)
+        let may_read_in = |scope: &str| {
+            let may_list = self.may(&attributes("list", if parts.namespace.is_empty() { "" } else { scope }, ""))?;
+            Ok::<_, Problem>(may_list || is_known && self.may(&attributes("get", scope, parts.name))?)
+        };
+
+        // The Namespace is read only if the roles leave the answer open.
+        allowance::charge_step()?;
+        if may_read_in("")? {
+            return Ok(true);
+        }
+        if !may_read_in(own)? {
+            return Ok(false);
+        }
+        Ok(at.map_or(Ok(own), |at| choose_scope(self.view, &self.authorized.cluster.id, own, at))? == own)
     }
 }
 
@@ -107,12 +125,63 @@ pub(super) fn is_gone(view: &View, key: &Key) -> Result<bool, Problem> {
     Ok(head.is_none_or(|head| head.deletion_timestamp.is_some()))
 }
 
+/// Where a selected object is. Parsed objects take many times their text, so each is parsed again when its turn comes.
+pub(super) enum Content {
+    InSource,
+    /// As it was stored at this revision.
+    At(Revision),
+    /// An undo has made it of several versions.
+    Merged(Value),
+}
+
+impl Content {
+    pub(super) fn read_object(&self, source: &Source, key: &Key) -> Result<Cow<'_, Value>, Problem> {
+        let found = match self {
+            Self::InSource => source.get(key)?,
+            Self::At(revision) => source.at(*revision)?.get(key)?,
+            Self::Merged(object) => return Ok(Cow::Borrowed(object)),
+        };
+        found.map(|(object, _)| Cow::Owned(object)).ok_or_else(|| Problem::internal("a selected object is missing"))
+    }
+
+    pub(super) fn into_object(self, source: &Source, key: &Key) -> Result<Value, Problem> {
+        match self {
+            Self::Merged(object) => Ok(object),
+            stored => stored.read_object(source, key).map(Cow::into_owned),
+        }
+    }
+}
+
+/// What an object needs besides its Namespace and its definition.
+pub(super) struct Needs {
+    /// The objects that are written before it.
+    earlier: Vec<Key>,
+    volume: Option<Key>,
+    follows_at_once: bool,
+}
+
+impl Needs {
+    pub(super) fn of(source: &Source, key: &Key, object: &Value) -> Self {
+        let owners = field::items(object, &OWNERS).iter().filter_map(|owner| source.owner_key(key, owner));
+        Self {
+            earlier: owners.chain(rules::prerequisite(key, object)).collect(),
+            volume: rules::volume_of(key, object),
+            follows_at_once: follows_at_once(key, object),
+        }
+    }
+}
+
+pub(super) struct Selected {
+    pub(super) content: Content,
+    pub(super) needs: Needs,
+}
+
 pub(super) struct Selection<'a> {
     pub(super) source: &'a Source,
     scope: &'a Scope,
     /// `None` reads everything.
     reader: Option<Reader<'a>>,
-    pub(super) objects: BTreeMap<Key, Value>,
+    pub(super) objects: BTreeMap<Key, Selected>,
     /// Whether a Namespace or a definition is being deleted in the source.
     ending: HashMap<Key, bool>,
     pub(super) unreadable: BTreeSet<String>,
@@ -160,40 +229,50 @@ impl<'a> Selection<'a> {
 
     /// The Namespaces, definitions and volumes of the selected objects.
     fn needed(&self) -> BTreeSet<Key> {
-        self.objects.iter().flat_map(|(key, object)| rules::parents(key).chain(rules::volume_of(key, object))).collect()
+        self.objects.iter().flat_map(|(key, object)| rules::parents(key).chain(object.needs.volume.clone())).collect()
     }
 
     /// Returns whether the object is new in the selection.
     fn add(&mut self, key: &Key) -> Result<bool, Problem> {
-        if self.objects.contains_key(key) || !self.scope.names(key) && self.has_ending_parent(key)? {
+        if self.objects.contains_key(key) || !self.authorize(self.source, key)? {
             return Ok(false);
         }
+        if !self.scope.names(key) && self.has_ending_parent(key)? {
+            return Ok(false);
+        }
+
         let Some(object) = self.load(self.source, key)? else { return Ok(false) };
-        self.objects.insert(key.clone(), object);
+        let needs = Needs::of(self.source, key, &object);
+        self.objects.insert(key.clone(), Selected { content: Content::InSource, needs });
         Ok(true)
+    }
+
+    /// Returns whether the caller may read an object. If not, its kind is noted.
+    fn authorize(&mut self, from: &Source, key: &Key) -> Result<bool, Problem> {
+        if self.may_read(from, key)? {
+            return Ok(true);
+        }
+
+        let resource = rules::qualify(resource_of(key));
+        if !self.unreadable.contains(&resource) && from.contains(key)? {
+            self.unreadable.insert(resource);
+        }
+        Ok(false)
     }
 
     fn load(&mut self, from: &Source, key: &Key) -> Result<Option<Value>, Problem> {
         let Some((object, size)) = from.restorable(key)? else { return Ok(None) };
-        Ok(self.admit(from, key, size)?.then_some(object))
+        self.count_size(size)?;
+        Ok(Some(object))
     }
 
-    /// Counts an object of this size, if the caller may read it.
-    pub(super) fn admit(&mut self, from: &Source, key: &Key, size: Size) -> Result<bool, Problem> {
-        if !self.may_read(from, key)? {
-            self.unreadable.insert(rules::qualify(resource_of(key)));
-            return Ok(false);
-        }
+    pub(super) fn count_size(&mut self, size: Size) -> Result<(), Problem> {
         self.size.add(size)?;
-        if let Some(reader) = self.reader {
-            reader.slot.cover(self.size)?;
-        }
-        Ok(true)
+        self.reader.map_or(Ok(()), |reader| reader.slot.cover(self.size))
     }
 
-    fn may_read(&self, from: &Source, key: &Key) -> Result<bool, Problem> {
-        let is_known = self.scope.names(key) || resource_of(key) == NAMESPACES;
-        self.reader.map_or(Ok(true), |reader| reader.may_read(key, is_known, from.revision()))
+    pub(super) fn may_read(&self, from: &Source, key: &Key) -> Result<bool, Problem> {
+        self.reader.map_or(Ok(true), |reader| reader.may_read(key, self.scope.knows(key), from.revision()))
     }
 
     fn has_ending_parent(&mut self, key: &Key) -> Result<bool, Problem> {
@@ -227,21 +306,22 @@ impl<'a> Selection<'a> {
     }
 
     /// The objects of `target` in the scope that the source does not have, in the order of their deletion.
-    pub(super) fn surplus(&mut self, target: &Source) -> Result<Vec<(Key, Value)>, Problem> {
+    pub(super) fn surplus(&mut self, target: &Source) -> Result<Vec<Key>, Problem> {
         let (needed, mut surplus) = (self.needed(), Vec::new());
         for key in self.scope.keys(target)? {
             if !self.objects.contains_key(&key)
                 && self.scope.is_among_only(&key)
                 && !needed.contains(&key)
                 && resource_of(&key) != NODES
+                && self.authorize(target, &key)?
                 && let Some(object) = self.load(target, &key)?
                 && self.may_read(self.source, &key)?
                 && (self.scope.names(&key) || rules::is_pruned(&key, &object))
             {
-                surplus.push((key, object));
+                surplus.push(key);
             }
         }
-        surplus.sort_by_cached_key(|(key, _)| std::cmp::Reverse(rules::rank(key)));
+        surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         Ok(surplus)
     }
 
@@ -252,26 +332,25 @@ impl<'a> Selection<'a> {
     }
 
     /// Each object after its definition, its Namespace and its owners, so that garbage collection never finds an owner missing.
-    pub(super) fn into_ordered(self) -> Vec<(Key, Value)> {
-        let mut objects: Vec<(Key, Value)> = self.objects.into_iter().collect();
+    pub(super) fn into_ordered(self) -> Vec<(Key, Content)> {
+        let mut objects: Vec<(Key, Selected)> = self.objects.into_iter().collect();
         objects.sort_by_cached_key(|(key, _)| rules::rank(key));
         let positions: HashMap<&Key, usize> = objects.iter().map(|(key, _)| key).zip(0..).collect();
         let (mut waits, mut followers) = (vec![0_usize; objects.len()], vec![Vec::new(); objects.len()]);
         for (at, (key, object)) in objects.iter().enumerate() {
-            let owners = field::items(object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
-            let earlier = owners.chain(rules::parents(key)).chain(rules::prerequisite(key, object));
+            let earlier = object.needs.earlier.iter().cloned().chain(rules::parents(key));
             for before in earlier.filter_map(|key| positions.get(&key).copied()) {
                 waits[at] += 1;
                 followers[before].push(at);
             }
         }
-        let urgency: Vec<_> = objects.iter().map(|(key, object)| !follows_at_once(key, object)).zip(0..).collect();
+        let urgency: Vec<_> = objects.iter().map(|(_, object)| !object.needs.follows_at_once).zip(0..).collect();
         let mut ready: BTreeSet<(bool, usize)> = urgency.iter().copied().filter(|(_, at)| waits[*at] == 0).collect();
-        let mut left: BTreeMap<usize, (Key, Value)> = objects.into_iter().enumerate().collect();
+        let mut left: BTreeMap<usize, (Key, Selected)> = objects.into_iter().enumerate().collect();
         let mut ordered = Vec::new();
         // None is ready if objects own each other.
         while let Some(at) = ready.pop_first().map(|(_, at)| at).or_else(|| left.keys().next().copied()) {
-            ordered.extend(left.remove(&at));
+            ordered.extend(left.remove(&at).map(|(key, object)| (key, object.content)));
             for follower in std::mem::take(&mut followers[at]) {
                 waits[follower] -= 1;
                 ready.extend((waits[follower] == 0).then_some(urgency[follower]));
@@ -309,6 +388,7 @@ pub(super) fn list_contents(
 ) -> Result<Vec<Key>, Problem> {
     let (mut reached, mut open) = (BTreeSet::from([root]), vec![root]);
     while let Some(owner) = open.pop() {
+        allowance::charge_step()?;
         open.extend(dependents.get(owner).into_iter().flatten().filter(|key| reached.insert(key)));
     }
     let is_contained = |key: &Key| rules::parents(key).any(|parent| reached.contains(&parent));

@@ -1,24 +1,25 @@
-//! [`Slot`]: a replica holds the objects of only a few large restores and exports at once.
+//! [`Slot`]: a replica works on only a few large restores and exports at once.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use quilt_values::document::parsed_bytes_max;
-use quilt_values::status::Status;
+use quilt_proto::Record;
+use quilt_shares::{Claim, Holder, Pool};
+use quilt_values::document::{parsed_bytes, parsed_bytes_max};
+use serde_json::Value;
 
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
-use quilt_shares::{Claim, Holder, Pool};
 
 /// As much as the body of any other request. The limits on requests bound how many of these there are.
 const FREE_BYTES: usize = 3 << 20;
 /// Ordinary objects take about 16 times their text once they are parsed.
 const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
-/// Of the objects of one restore or export, which are all in memory.
+/// Of the objects of one restore or export.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const PARSED_BYTES_MAX: usize = 512 << 20;
 
-/// The bytes of objects in the state or in the request, and in memory.
+/// The bytes of objects in the state or in the request, and when they are parsed.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Size {
     pub(super) stored: usize,
@@ -27,6 +28,16 @@ pub(super) struct Size {
 }
 
 impl Size {
+    pub(super) fn of_record(record: &Record) -> Self {
+        let sealed = record.sealed.len();
+        Self { stored: record.value.len() + sealed, sent: 0, parsed: parsed_bytes(&record.value) + sealed }
+    }
+
+    pub(super) fn of_object(object: &Value) -> Self {
+        let text = object.to_string();
+        Self { stored: text.len(), sent: 0, parsed: parsed_bytes(text.as_bytes()) }
+    }
+
     /// # Errors
     /// 413 if the sum is more than one request may hold.
     pub(super) fn add(&mut self, other: Self) -> Result<(), Problem> {
@@ -48,14 +59,14 @@ impl Size {
 
 /// Taken when a request turns out to be large, and held until it is dropped.
 pub(super) struct Slot {
-    all: Arc<Pool>,
-    tenant: Arc<str>,
+    pool: Arc<Pool>,
+    holder: Holder,
     taken: OnceLock<Claim>,
 }
 
 impl Slot {
     pub(super) fn new(api: &Api, tenant: &str) -> Self {
-        Self { all: Arc::clone(&api.large_restores), tenant: tenant.into(), taken: OnceLock::new() }
+        Self { pool: Arc::clone(&api.restores), holder: Holder::tenant(tenant), taken: OnceLock::new() }
     }
 
     /// # Errors
@@ -64,11 +75,7 @@ impl Slot {
         if size.stored + size.sent <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
             return Ok(());
         }
-        let Some(taken) = self.all.take_if_free(&Holder::tenant(Arc::clone(&self.tenant)), 1) else {
-            return Err(
-                Status::too_many_requests("this replica is busy with other large restores or exports", 2).into()
-            );
-        };
+        let taken = self.pool.try_take(&self.holder, 1)?;
         self.taken.get_or_init(|| taken);
         Ok(())
     }

@@ -8,6 +8,7 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Verb, split_api_version};
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::View;
+use quilt_shares::allowance;
 use quilt_values::{canonical, document, field};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -163,11 +164,14 @@ impl Source {
     }
 
     /// How many of the objects that were sent are never restored.
-    pub(super) fn count_left_out(&self) -> usize {
-        let Objects::Sent(objects) = &self.objects else { return 0 };
-        let is_restored =
-            |key: &Key| rules::is_restored(resource_of(key)) && matches!(self.restorable(key), Ok(Some(_)));
-        objects.keys().filter(|key| !is_restored(key)).count()
+    pub(super) fn count_left_out(&self) -> Result<usize, Problem> {
+        let Objects::Sent(objects) = &self.objects else { return Ok(0) };
+
+        let mut count = 0;
+        for key in objects.keys() {
+            count += usize::from(!rules::is_restored(resource_of(key)) || self.restorable(key)?.is_none());
+        }
+        Ok(count)
     }
 
     /// The key of an object with the `apiVersion` and `kind` of `typed`.
@@ -234,19 +238,30 @@ impl Source {
 
     /// The object at `key`, and its size.
     pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, Size)>, Problem> {
-        let (view, root) = match &self.objects {
+        let view = match &self.objects {
             Objects::Sent(objects) => return objects.get(key).map(|text| parse_sent(key, text)).transpose(),
-            Objects::Stored(view, root) => (view, root),
+            Objects::Stored(view, _) => view,
         };
         let Some(record) = view.get(key)? else { return Ok(None) };
+        Ok(self.parse_record(key, &record)?.map(|object| (object, Size::of_record(&record))))
+    }
+
+    pub(super) fn contains(&self, key: &Key) -> Result<bool, Problem> {
+        match &self.objects {
+            Objects::Sent(objects) => Ok(objects.contains_key(key)),
+            Objects::Stored(view, _) => Ok(view.revision_of(key)?.is_some()),
+        }
+    }
+
+    /// Parses any stored version of an object. `None` if its kind is unknown.
+    pub(super) fn parse_record(&self, key: &Key, record: &Record) -> Result<Option<Value>, Problem> {
+        let Objects::Stored(_, root) = &self.objects else { return Ok(None) };
         let (group, plural) = resource_of(key);
         let custom = || self.definitions.find(group, |names| names.plural == plural).map(|found| &*found.names.kind);
         let Some(kind) = registry().stored(group, plural).map(|kind| &*kind.kind).or_else(custom) else {
             return Ok(None);
         };
-        let (plain, sealed) = (&record.value, record.sealed.len());
-        let size = Size { stored: plain.len() + sealed, sent: 0, parsed: document::parsed_bytes(plain) + sealed };
-        Ok(Some((parse(root, key, kind, &record)?, size)))
+        parse(root, key, kind, record).map(Some)
     }
 
     /// As [`Self::get`], unless the object is left out or being deleted.
@@ -283,6 +298,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
         fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<(), A::Error> {
             for index in 0_usize.. {
                 let Some(text) = items.next_element::<&RawValue>()? else { break };
+                allowance::charge().map_err(A::Error::custom)?;
                 let parsed = if document::parsed_bytes(text.get().as_bytes()) > document::OBJECT_PARSED_BYTES_MAX {
                     Err("the object has too many values".to_owned())
                 } else {
@@ -298,7 +314,9 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
         }
     }
 
-    list.deserialize_seq(Items(each)).map_err(|error| {
+    let visited = list.deserialize_seq(Items(each));
+    allowance::charge()?;
+    visited.map_err(|error| {
         // The position counts from the start of the list, not of the body.
         let message = error.to_string();
         Problem::bad_request(format!(
@@ -310,6 +328,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
 
 /// An object that [`visit_sent`] has accepted, in the namespace of its key.
 fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
+    allowance::charge()?;
     let text = text.get().as_bytes();
     let mut object = document::parse_large(text).map_err(|error| error.status())?;
     let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
@@ -320,9 +339,13 @@ fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
 /// An object in the version in which it is stored, so that no webhook is needed.
 pub(super) fn parse(root: &RootKey, key: &Key, kind: &str, record: &Record) -> Result<Value, Problem> {
     let (group, plural) = resource_of(key);
-    match registry().stored(group, plural) {
+    let parsed = match registry().stored(group, plural) {
         Some(kind) => records::parse(root, kind, record),
         None => canonical::parse_as(group, kind, &record.value)
             .map_err(|error| Problem::internal(&format!("{} is corrupt: {error}", rules::describe(key)))),
-    }
+    };
+
+    // A parser also fails when its request has to stop.
+    allowance::charge()?;
+    parsed
 }

@@ -11,12 +11,13 @@ use flate2::read::{DeflateDecoder, DeflateEncoder};
 use quilt_api_types::restore::{Action, Restore};
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Txn};
-use quilt_raft::View;
-use quilt_values::field;
+use quilt_raft::{TXN_BYTES_MAX, View};
 use quilt_values::well_known::INTERNAL_GROUP;
+use quilt_values::{field, stored_json};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -32,7 +33,8 @@ const RUNNING: &str = "running";
 
 /// For how long a repeated request gets the answer of the first.
 const RECEIPT_TTL_MS: u64 = 3_600_000;
-/// A batch ends at the first owner or independent object after so many objects or bytes.
+/// A batch ends at the first owner or independent object after so many objects or bytes. Dependents follow only up
+/// to the size of a transaction.
 const BATCH_STEPS: usize = 250;
 const BATCH_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 512 << 10;
@@ -46,7 +48,11 @@ pub(super) struct Step {
     pub(super) action: Option<Action>,
     /// The fingerprint of the version that the plan has seen, unless the object was gone.
     pub(super) seen: Option<String>,
-    pub(super) object: Value,
+    /// As text, which takes a fraction of the memory.
+    object: Box<RawValue>,
+    /// Whether it belongs in the batch of the step before it.
+    #[serde(skip)]
+    follows_at_once: bool,
     /// Whether controllers may delete it before its turn, because its Namespace, definition or owner is deleted.
     pub(super) is_endangered: bool,
     /// Whether an update undoes a change of the finalizers. Otherwise they stay as they are.
@@ -59,12 +65,18 @@ impl Step {
         key: &Key,
         action: Option<Action>,
         seen: Option<String>,
-        object: Value,
+        object: &Value,
         is_endangered: bool,
     ) -> Self {
         let parts = key.parts();
         let place = [parts.group, parts.resource, parts.namespace, parts.name].map(str::to_owned);
-        Self { place, action, seen, object, is_endangered, sets_finalizers: false }
+        let follows_at_once = select::follows_at_once(key, object);
+        let object = to_raw_value(object).expect("values always serialize into memory");
+        Self { place, action, seen, object, follows_at_once, is_endangered, sets_finalizers: false }
+    }
+
+    pub(super) fn parse_object(&self) -> Result<Value, Problem> {
+        stored_json::parse(self.object.get().as_bytes()).map_err(broken)
     }
 
     pub(super) fn key(&self, cluster: &str) -> Result<Key, Problem> {
@@ -75,8 +87,8 @@ impl Step {
 
 /// Changes when a user changes the object, but not with its status.
 pub(super) fn fingerprint(kind: &Kind, object: &Value) -> String {
-    let text = format!("{}{}", field::text_or_empty(object, &UID), adapt::content(kind, object));
-    hex::encode(digest(&SHA256, text.as_bytes()))
+    let text = [field::text_or_empty(object, &UID).as_bytes(), &adapt::render_content(kind, object)].concat();
+    hex::encode(digest(&SHA256, &text))
 }
 
 /// What is kept of a restore.
@@ -168,17 +180,17 @@ impl Running {
             STANDARD.encode(seal::seal(&store.root_key, RUNNING.as_bytes(), &secret.bytes()).map_err(broken)?);
         let staging = format!("{}-{}", store.replica.cluster_time_ms(), Uuid::new_v4().simple());
         let (mut steps, mut keys, mut batches) = (steps.into_iter().peekable(), Vec::new(), 0);
-        let follows = |step: &Step| step.key(cluster).is_ok_and(|key| select::follows_at_once(&key, &step.object));
         while steps.peek().is_some() {
             let (mut text, mut count, mut packed) = (Vec::new(), 0, Vec::new());
-            while let Some(step) =
-                steps.next_if(|step| count < BATCH_STEPS && text.len() < BATCH_BYTES || follows(step))
-            {
+            while let Some(step) = steps.next_if(|step| {
+                count < BATCH_STEPS && text.len() < BATCH_BYTES || step.follows_at_once && text.len() < TXN_BYTES_MAX
+            }) {
+                let start = text.len();
                 serde_json::to_writer(&mut text, &step).map_err(broken)?;
+                // What the leader could not read would never be written.
+                stored_json::parse::<Value>(&text[start..]).map_err(broken)?;
                 count += 1;
             }
-            // What the leader could not read would never finish.
-            parse_steps(&text)?;
             DeflateEncoder::new(&text[..], Compression::fast()).read_to_end(&mut packed).map_err(broken)?;
             for (index, part) in packed.chunks(PIECE_BYTES).enumerate() {
                 let key =

@@ -5,15 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
-use serde_json::Value;
 
 use super::not_found;
-use super::replay::{Replayed, read_changes, replay, written_part};
-use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, resource_of};
-use super::select::{Reader, Scope, Selection, map_dependents};
+use super::replay::{Replayed, read_changes, replay};
+use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, Resource, resource_of};
+use super::select::{Content, Needs, Reader, Scope, Selected, Selection, map_dependents};
+use super::slot::Size;
 use super::source::Source;
 use crate::history::commands::{Found, no_such_command};
 use crate::http::problem::Problem;
+
+/// Further conflicts are not listed.
+const CONFLICTS_MAX: usize = 1_000;
+/// The write of another object changes the status of these, whatever rights its user has to them.
+const CHARGED: [Resource<'_>; 2] = [("", "resourcequotas"), ("policy", "poddisruptionbudgets")];
 
 pub(super) struct Undo {
     pub(super) found: Found,
@@ -27,7 +32,7 @@ pub(super) struct Undo {
 #[derive(Default)]
 pub(super) struct Findings {
     /// The objects that the command created.
-    pub(super) surplus: Vec<(Key, Value)>,
+    pub(super) surplus: Vec<Key>,
     pub(super) conflicts: Vec<String>,
     /// How many of the conflicts stay as they are even with force.
     pub(super) missed: usize,
@@ -45,6 +50,16 @@ struct Cascade {
 }
 
 impl Undo {
+    /// Refuses a caller who may read nothing that the command wrote, before any of its objects is read.
+    pub(super) fn authorize(&self, scope: &Scope, reader: Reader<'_>) -> Result<(), Problem> {
+        for key in self.found.writes.keys().filter(|key| scope.contains(key)) {
+            if reader.may_read(key, scope.knows(key), None)? {
+                return Ok(());
+            }
+        }
+        Err(no_such_command(self.asked))
+    }
+
     pub(super) fn select<'a>(
         &self,
         source: &'a Source,
@@ -63,32 +78,37 @@ impl Undo {
             objects.extend(self.replay(&mut selection, reader.view, &key, Some(cascade))?.map(|it| (key, it)));
         }
         let mut replaced_pods = 0;
-        for (key, Replayed { object, current, had_effect, deleted_after, conflicts, .. }) in objects {
+        for (key, Replayed { object, exists, is_unchanged, had_effect, deleted_after, conflicts, .. }) in objects {
             let is_own = self.found.writes.contains_key(&key);
             if is_own && !had_effect || !scope.is_among_only(&key) {
                 continue;
             }
-            let part = |object: &Option<Value>| object.as_ref().map(|it| written_part(source.has_status(&key), it));
-            let is_unchanged = part(&object) == part(&current);
             let name = rules::describe(&key);
-            match (object, current) {
-                (None, None) => findings.unchanged += usize::from(is_own),
-                (None, Some(current)) => findings.surplus.push((key, current)),
-                (Some(object), _) if rules::is_restorable(&key, &object) => drop(selection.objects.insert(key, object)),
-                (Some(_), _) if is_unchanged => findings.unchanged += 1,
-                (Some(pod), _)
-                    if resource_of(&key) == PODS && deleted_after.is_some() && rules::controller(&pod).is_some() =>
-                {
-                    replaced_pods += 1;
-                    continue;
-                }
-                (Some(_), _) => {
-                    findings
-                        .miss(format!("{name}: it is a credential, or is made by the cluster, and is never restored"));
-                    continue;
+            match object {
+                None if exists => findings.surplus.push(key),
+                None => findings.unchanged += usize::from(is_own),
+                Some(content) => {
+                    let object = content.read_object(source, &key)?;
+                    if rules::is_restorable(&key, &object) {
+                        let needs = Needs::of(source, &key, &object);
+                        selection.objects.insert(key, Selected { content, needs });
+                    } else if is_unchanged {
+                        findings.unchanged += 1;
+                    } else if resource_of(&key) == PODS
+                        && deleted_after.is_some()
+                        && rules::controller(&object).is_some()
+                    {
+                        replaced_pods += 1;
+                        continue;
+                    } else {
+                        findings.miss(format!(
+                            "{name}: it is a credential, or is made by the cluster, and is never restored"
+                        ));
+                        continue;
+                    }
                 }
             }
-            findings.conflicts.extend(conflicts.iter().map(|conflict| format!("{name}: {conflict}")));
+            findings.add_conflicts(conflicts.iter().map(|conflict| format!("{name}: {conflict}")));
         }
         if selection.objects.is_empty() && findings.surplus.is_empty() && findings.unchanged + findings.missed == 0 {
             return Err(not_found(
@@ -103,7 +123,7 @@ impl Undo {
         }
         selection
             .add_needed(Some(reader.view), |key| scope.resource.is_some() || resource_of(key) == rules::VOLUMES)?;
-        findings.surplus.sort_by_cached_key(|(key, _)| std::cmp::Reverse(rules::rank(key)));
+        findings.surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         self.add_remarks(&mut selection, scope, &mut findings);
         Ok((selection, findings))
     }
@@ -113,7 +133,7 @@ impl Undo {
             findings.miss(format!("{resource}: the command has changed some, and you may not list them"));
         }
         if self.found.is_cut {
-            findings.conflicts.push("the beginning of the command may have left the history".into());
+            findings.add_conflicts(["the beginning of the command may have left the history".into()]);
         }
         if let others @ 1.. = self.found.writes.keys().filter(|key| !scope.contains(key)).count() {
             let id = self.found.command.id;
@@ -133,6 +153,14 @@ impl Undo {
         let first = own.and_then(BTreeSet::first).map(|first| Revision::new(first.get() - 1));
         let Some(after) = first.into_iter().chain(cascade.map(|cascade| cascade.after)).min() else { return Ok(None) };
         let source = selection.source;
+
+        let may_read = selection.may_read(&source.at(after)?, key)?;
+        let may_be_charged = cascade.is_none() && CHARGED.contains(&resource_of(key));
+        if !may_read && !may_be_charged {
+            selection.unreadable.insert(rules::qualify(resource_of(key)));
+            return Ok(None);
+        }
+
         // What gets the name afterwards is another object.
         let later = cascade.map(|cascade| read_changes(view, key, cascade.after)).transpose()?.unwrap_or_default();
         let created =
@@ -148,15 +176,31 @@ impl Undo {
         if cascade.is_none() && !replayed.had_effect {
             return Ok(Some(Replayed::default()));
         }
-        let (past, now) = (source.at(after)?, source.at(view.revision())?);
-        let size = |source: &Source| Ok::<_, Problem>(source.get(key)?.map(|(_, size)| size));
-        Ok(selection.admit(&past, key, size(&past)?.or(size(&now)?).unwrap_or_default())?.then_some(replayed))
+        if !may_read {
+            selection.unreadable.insert(rules::qualify(resource_of(key)));
+            return Ok(None);
+        }
+
+        let measure_at =
+            |at| Ok::<_, Problem>(view.at(at)?.get(key)?.as_ref().map(Size::of_record).unwrap_or_default());
+        let size = match &replayed.object {
+            Some(Content::Merged(object)) => Size::of_object(object),
+            Some(Content::At(revision)) => measure_at(*revision)?,
+            Some(Content::InSource) | None => measure_at(view.revision())?,
+        };
+        selection.count_size(size)?;
+        Ok(Some(replayed))
     }
 }
 
 impl Findings {
+    pub(super) fn add_conflicts(&mut self, conflicts: impl IntoIterator<Item = String>) {
+        let room = CONFLICTS_MAX - self.conflicts.len();
+        self.conflicts.extend(conflicts.into_iter().take(room));
+    }
+
     pub(super) fn miss(&mut self, conflict: String) {
-        self.conflicts.push(conflict);
+        self.add_conflicts([conflict]);
         self.missed += 1;
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 
+use quilt_shares::allowance;
+
 /// Of a long line, before and after what has changed.
 const CONTEXT_CHARACTERS: usize = 30;
 
@@ -12,7 +14,7 @@ pub(super) fn compare<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<(Option<usize>,
     let (old, new) = (&old[..old.len() - same_end], &new[..new.len() - same_end]);
     let (mut in_old, mut in_new) = (Positions::of(old), Positions::of(new));
     let (mut at_old, mut at_new, mut places) = (0, 0, Vec::new());
-    while at_old < old.len() || at_new < new.len() {
+    while (at_old < old.len() || at_new < new.len()) && allowance::charge_step().is_ok() {
         let (one, other) = (old.get(at_old), new.get(at_new));
         let (is_removed, is_added) = match (one, other) {
             (Some(one), Some(other)) if one == other => {

@@ -1,0 +1,86 @@
+//! Exports the objects of a cluster or a namespace, in the order in which a restore writes them.
+
+use quilt_api_types::restore::Export;
+use quilt_raft::View;
+use quilt_values::field;
+use serde_json::{Value, json};
+
+use super::not_found;
+use super::select::{Reader, Scope, Selection};
+use super::source::Source;
+use crate::http::problem::Problem;
+use crate::store::directory::{self, Cluster};
+use crate::store::seal::RootKey;
+
+/// The JSON of an export ends with this, because `items` is its last field.
+const END: &[u8] = b"]}";
+
+/// Exports a cluster from any view, such as that of a backup. It blocks, and authorizes nothing.
+///
+/// # Errors
+/// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not open its Secrets.
+pub fn export_cluster(view: &View, root: &RootKey, cluster: &str, namespace: Option<&str>) -> Result<Export, Problem> {
+    let entry =
+        directory::find(view, cluster)?.ok_or_else(|| not_found(&format!("there is no cluster \"{cluster:.64}\"")))?;
+    let scope = Scope { namespace: namespace.map(str::to_owned), ..Scope::default() };
+
+    let (head, items) = read_export(view, root, &entry.cluster, &scope, None)?;
+    Ok(Export { items: items.collect::<Result<_, _>>()?, ..head })
+}
+
+/// Returns an export as JSON. Only one of its objects is parsed at a time.
+pub(super) fn render_export(
+    view: &View,
+    root: &RootKey,
+    cluster: &Cluster,
+    scope: &Scope,
+    reader: Reader<'_>,
+) -> Result<Vec<u8>, Problem> {
+    let failed = |error: serde_json::Error| Problem::internal(&error.to_string());
+    let (head, items) = read_export(view, root, cluster, scope, Some(reader))?;
+
+    let mut body = serde_json::to_vec(&head).map_err(failed)?;
+    body.truncate(body.len() - END.len());
+    for (position, item) in items.enumerate() {
+        if position > 0 {
+            body.push(b',');
+        }
+        serde_json::to_writer(&mut body, &item?).map_err(failed)?;
+    }
+    body.extend_from_slice(END);
+
+    body.shrink_to_fit();
+    Ok(body)
+}
+
+/// Returns an export without items, and the items.
+fn read_export(
+    view: &View,
+    root: &RootKey,
+    cluster: &Cluster,
+    scope: &Scope,
+    reader: Option<Reader<'_>>,
+) -> Result<(Export, impl Iterator<Item = Result<Value, Problem>> + use<>), Problem> {
+    let source = Source::stored(view, root, &cluster.id)?;
+    let selection = Selection::read(&source, scope, reader, None)?;
+    if let Some(namespace) = scope.namespace.as_ref().filter(|_| selection.objects.is_empty()) {
+        return Err(Problem::not_found(crate::store::NAMESPACES.kind(), namespace));
+    }
+
+    let head = Export {
+        api_version: "v1".into(),
+        kind: "List".into(),
+        // The record has the fields of the answer, and more.
+        cluster: Some(serde_json::from_value(json!(cluster)).map_err(|error| Problem::internal(&error.to_string()))?),
+        namespace: scope.namespace.clone(),
+        revision: view.revision().get(),
+        notes: selection.notes(),
+        items: Vec::new(),
+    };
+    let items = selection.into_ordered().into_iter().map(move |(key, content)| {
+        let mut object = content.into_object(&source, &key)?;
+        field::remove(&mut object, &["metadata", "resourceVersion"]);
+        Ok(object)
+    });
+    Ok((head, items))
+}
