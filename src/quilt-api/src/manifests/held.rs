@@ -12,6 +12,7 @@ use quilt_objects::admission::Resource;
 use quilt_objects::rules::system_objects::{ROOT_CA, SERVICE_ACCOUNT};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::View;
+use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::well_known::{APPLICATION, INTERNAL_GROUP};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -100,12 +101,14 @@ pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<
 pub(super) fn held<'a>(
     members: &'a BTreeMap<Key, Member>,
     mut surplus: BTreeSet<&'a Key>,
-) -> BTreeMap<&'a Key, &'a Key> {
+) -> Result<BTreeMap<&'a Key, &'a Key>, Exceeded> {
     let mut held = BTreeMap::new();
     loop {
+        allowance::charge()?;
         let dependents = dependents(members, &surplus);
         let known = held.len();
         for (key, member) in members.iter().filter(|(key, _)| !surplus.contains(key)) {
+            allowance::charge_step()?;
             let taken_by = dependents.get(key);
             let containers = || containers(key).filter_map(|container| surplus.get(&container).copied());
             let takers: Vec<&Key> = match member.worth {
@@ -118,7 +121,7 @@ pub(super) fn held<'a>(
             }
         }
         if held.len() == known {
-            return held;
+            return Ok(held);
         }
         // What stays may hold its own namespace, definition or owner.
         surplus.retain(|key| !held.contains_key(key));

@@ -2,6 +2,7 @@
 
 use quilt_api_types::manifests::{self, ManifestObject};
 use quilt_kube_api::http::problem::Problem;
+use quilt_shares::allowance;
 use quilt_values::document::DecodeError;
 use quilt_values::status::Reason;
 
@@ -33,10 +34,14 @@ const REPLACED: [(&str, &str); 3] = [
 pub(super) fn reword(text: &str) -> String {
     let mut text = REPLACED.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
     for word in MISLEADING {
-        // Both have the same length, because the words are ASCII.
-        while let Some(at) = text.to_ascii_lowercase().find(word) {
-            text.replace_range(at..at + word.len(), "…");
+        let mut reworded = String::new();
+        let mut copied = 0;
+        // Both texts have the same length, because only ASCII letters change.
+        for (at, _) in text.to_ascii_lowercase().match_indices(word) {
+            reworded.extend([&text[copied..at], "…"]);
+            copied = at + word.len();
         }
+        text = reworded + &text[copied..];
     }
     text
 }
@@ -98,6 +103,9 @@ impl Subject {
     /// # Errors
     /// The problem is not about the object: the request itself failed.
     pub(super) fn refused(&self, problem: Problem) -> Result<Vec<Issue>, Problem> {
+        // The end of the allowance is not the fault of one object.
+        allowance::charge()?;
+
         let status = problem.status();
         let code = match status.reason {
             Some(Reason::Invalid) => "INVALID_FIELD",

@@ -8,6 +8,7 @@ mod document;
 mod export;
 mod held;
 mod issue;
+mod output;
 mod plan;
 mod report;
 mod resources;

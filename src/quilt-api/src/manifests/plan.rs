@@ -28,6 +28,7 @@ use quilt_objects::apply::Force;
 use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_proto::{Compare, Key, Op};
 use quilt_raft::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, View};
+use quilt_shares::allowance;
 use quilt_values::field;
 use quilt_values::manifest::Document;
 use quilt_values::status::Reason;
@@ -126,6 +127,7 @@ pub(super) fn plan(
             applied => applied?,
         }
     }
+    allowance::charge()?;
     attempts.require_complete().map(|()| planner.finish())
 }
 
@@ -250,6 +252,7 @@ impl Planner<'_> {
 
     /// Plans one object.
     fn apply(&mut self, target: &Target<'_>) -> Result<(), Problem> {
+        allowance::charge()?;
         let Target { index, document, subject, key } = target;
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
         // Pruning may have changed the definition since the kind was found.
@@ -272,6 +275,14 @@ impl Planner<'_> {
             }
         }
         let record = self.view.get(key)?;
+        let verb = if record.is_some() { "patch" } else { "create" };
+        let allowed = match self.allow(verb, &kind, &subject.namespace, &subject.name) {
+            Ok(allowed) => allowed,
+            Err(problem) => {
+                self.report.errors.extend(subject.refused(problem)?);
+                return Ok(());
+            }
+        };
         let old = record.map(|record| records::parse(&self.api.options.root_key, &kind, &record)).transpose()?;
         if let Some(old) = &old {
             match self.ownership(subject, old) {
@@ -282,14 +293,6 @@ impl Planner<'_> {
                 }
             }
         }
-        let verb = if old.is_some() { "patch" } else { "create" };
-        let allowed = match self.allow(verb, &kind, &subject.namespace, &subject.name) {
-            Ok(allowed) => allowed,
-            Err(problem) => {
-                self.report.errors.extend(subject.refused(problem)?);
-                return Ok(());
-            }
-        };
         let write = self.write(&kind, &subject.namespace, &subject.name);
         let planned = match apply::plan(&write, &self.view, Part::Main, &wanted, Force::Supersede) {
             Ok((planned, _)) => planned,
@@ -392,7 +395,7 @@ impl Planner<'_> {
             member.worth = Worth::Applied;
             member.owners.extend(owners.filter_map(|owner| field::text(owner, &["uid"])).map(str::to_owned));
         }
-        let held = held::held(&members, surplus.iter().map(|(object, ..)| &object.key).collect());
+        let held = held::held(&members, surplus.iter().map(|(object, ..)| &object.key).collect())?;
         for (object, kind, allowed) in &surplus {
             let subject = stored_subject(kind, object);
             let write = self.write(kind, object.namespace(), object.name());

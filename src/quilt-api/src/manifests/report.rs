@@ -49,11 +49,7 @@ impl Report {
         }
         self.entries.sort_by_key(|(index, _)| *index);
         for issues in [&mut self.warnings, &mut self.errors] {
-            if issues.len() > ISSUES_MAX {
-                let message = format!("and {} more", issues.len() + 1 - ISSUES_MAX);
-                issues.truncate(ISSUES_MAX - 1);
-                issues.push(Issue { code: "MORE", field_path: String::new(), message, hint: None });
-            }
+            shorten_issues(issues, ISSUES_MAX);
         }
     }
 
@@ -71,6 +67,15 @@ impl Report {
         };
         let (warnings, errors) = (render(&self.warnings), render(&self.errors));
         Differences { cluster_id: cluster.into(), application: application.into(), summary, diff, warnings, errors }
+    }
+}
+
+/// Leaves at most `most` issues, of which the last one counts the others.
+pub(super) fn shorten_issues(issues: &mut Vec<Issue>, most: usize) {
+    if issues.len() > most {
+        let message = format!("and {} more", issues.len() + 1 - most);
+        issues.truncate(most - 1);
+        issues.push(Issue { code: "MORE", field_path: String::new(), message, hint: None });
     }
 }
 

@@ -1,11 +1,10 @@
 //! The objects of applications: as a list, in detail, as a manifest, and their deletion.
 
 use quilt_api_types::manifests::{self, Export, ExportedManifest, ManifestObject, ResourceDetail, Resources};
-use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::Api;
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::access::authz::{self, Attributes};
-use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::http::query::{DryRun, Query};
 use quilt_kube_api::store::{StoredObject, records};
 use quilt_kube_api::write::delete::{self, DeleteOptions};
@@ -17,16 +16,13 @@ use quilt_values::manifest::{self, Format};
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Map, Value};
 
-use super::document::rank;
+use super::output::ExportOutput;
 use super::stored::{self, Kinds};
 use super::{Body, application_name, cluster_id, export};
 use crate::call::{Call, Tenant};
 use crate::fields::{self, clip};
 use crate::refuse;
 use crate::reply::Reply;
-
-/// Largest export, as JSON. It is several times as large in memory.
-const EXPORT_BYTES_MAX: usize = 32 << 20;
 
 /// An object with its kind, and with its secret values.
 struct Resource {
@@ -183,8 +179,9 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
     call.read(|view| {
         secrets_need_role(&call.tenant_cluster(view, &cluster)?.0, with_secrets)?;
         let of_application = |object: &StoredObject| stored::application(&object.value) == Some(application.as_str());
-        let (mut objects, mut omitted, mut kinds) = (Vec::new(), 0, Kinds::default());
-        let mut bytes = 0;
+        let mut output = ExportOutput::new(format);
+        let mut omitted = 0;
+        let mut kinds = Kinds::default();
         for object in stored::find(view, &cluster, of_application)? {
             let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
             let object = export::portable(&resource.kind, &resource.object);
@@ -195,22 +192,12 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
                 omitted += 1;
                 continue;
             }
-            bytes += object.to_string().len();
-            if bytes > EXPORT_BYTES_MAX {
-                let message = format!("the application has more than {} MiB of objects", EXPORT_BYTES_MAX >> 20);
-                return Err(refuse::with(Code::PayloadTooLarge, message)
-                    .details(ErrorDetails::new("application", &["a smaller application"]))
-                    .hint("get the objects one by one: /api/k8s/resources lists them"));
-            }
-            objects.push((rank(&resource.kind.kind), object));
+            output.add_object(&resource.kind.kind, &object)?;
         }
-        objects.sort_by_key(|(rank, _)| *rank);
-        let objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
-        let output = manifest::write(&objects, format);
         Ok(Reply::ok(&ExportedManifest {
             format: name.clone(),
-            documents: objects.len(),
-            output,
+            documents: output.count_documents(),
+            output: output.into_text(),
             omitted_secrets: omitted,
         }))
     })

@@ -10,12 +10,16 @@ use quilt_kube_api::write::{admission, metadata};
 use quilt_objects::apply::{self, Force, Writer};
 use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_objects::rules::custom;
+use quilt_shares::allowance;
 use quilt_values::field;
 use quilt_values::manifest::Document;
 
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
 use super::issue::{Issue, Subject};
 use super::report;
+
+/// Most warnings, and most errors: a few for each object of the largest manifest.
+const ISSUES_MAX: usize = 5_000;
 
 #[derive(Default)]
 struct Validation {
@@ -44,6 +48,7 @@ pub(super) fn validate(
         let document = &documents[index];
         let mut subject = subject(document);
         let kind = validation.check(document, &mut subject, namespace, now)?;
+        allowance::charge()?;
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
         let mut shown = subject.render(api_version);
         shown.namespace.take_if(|_| kind.is_some_and(|kind| !kind.is_namespaced()));
@@ -54,6 +59,8 @@ pub(super) fn validate(
     if strict {
         errors.append(&mut warnings);
     }
+    report::shorten_issues(&mut warnings, ISSUES_MAX);
+    report::shorten_issues(&mut errors, ISSUES_MAX);
     Ok(manifests::Validation {
         valid: errors.is_empty(),
         resources: resources.into_iter().map(|(_, shown)| shown).collect(),
