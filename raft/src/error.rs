@@ -49,7 +49,7 @@ pub enum ReadError {
     /// No leader confirmed the read within its deadline.
     #[error("no leader could be reached")]
     NoLeader,
-    /// Too many reads are waiting; this one was not started.
+    /// The read would exceed the limit with this name.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },
     /// The request that reads is past its allowance, or its tenant past its share.

@@ -19,6 +19,7 @@ mod destination;
 mod meter;
 mod outcome_waiters;
 mod proposer;
+mod queue_pools;
 mod request_forwarder;
 mod requests;
 mod state_machine;
@@ -129,6 +130,20 @@ pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, peer_name, reachable, replica_of};
 pub use view::{Consistency, HistoryRows, Limit, Page, View};
+
+/// The pools that this crate opens.
+pub const POOLS: &[quilt_shares::PoolSpec] = &[
+    queue_pools::OPEN_WRITES,
+    queue_pools::SENT_WRITES,
+    queue_pools::BACKGROUND_WRITES,
+    queue_pools::OPEN_READS,
+    #[cfg(not(simulated))]
+    cluster_runners::pools::CONTROLLER_THREADS,
+    #[cfg(not(simulated))]
+    cluster_runners::pools::CLUSTER_CHECKS,
+    #[cfg(not(simulated))]
+    cluster_runners::pools::RESYNC_STEPS,
+];
 
 /// For the simulation only: the modelled host and network, and access to what this crate stores.
 #[cfg(simulated)]

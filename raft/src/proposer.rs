@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use quilt_proto::state::Acknowledge;
 use quilt_proto::{Command, Entry, Txn, command};
+use quilt_shares::Claim;
 use tokio::sync::{Notify, oneshot};
 
 use crate::applied::Applied;
@@ -40,8 +41,8 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of proposals in flight: one being applied, one being replicated, and one arriving.
 const IN_FLIGHT_MAX: usize = 3;
 
-/// Maximum size of the background writes queued on the leader.
-const BACKGROUND_BYTES_MAX: usize = 4 << 20;
+/// A background entry yields to other writes for at most this long. Otherwise one busy tenant would stop all Events.
+const BACKGROUND_YIELD_MAX: Duration = Duration::from_millis(500);
 /// Maximum size of the background writes in one entry, which bounds how long the next proposal may wait for them.
 const BACKGROUND_ENTRY_BYTES_MAX: usize = 64 << 10;
 /// Maximum rate of background writes.
@@ -88,10 +89,9 @@ struct Item {
 struct Queue {
     items: VecDeque<Item>,
     bytes: usize,
-    /// Proposed only while nothing else is queued or in flight.
-    background: VecDeque<Item>,
-    background_bytes: usize,
-    /// When the rate limit admits the next background entry.
+    /// Proposed while nothing else is queued or in flight, or after [`BACKGROUND_YIELD_MAX`].
+    background: VecDeque<(Item, Claim)>,
+    /// When the next background entry is due, within the rate limit.
     background_at: Option<Instant>,
     /// Requests queued or in flight; submitting one of them again has no effect.
     known: HashSet<Key>,
@@ -205,46 +205,45 @@ impl Proposer {
 
     /// Accepts a write that no request waits for. It is proposed when there is nothing else to propose, within a rate
     /// limit, and dropped with the leadership. The receiver yields `true` once it is applied.
-    pub(crate) fn background(&self, txn: Txn, leader: LeaderId) -> Result<oneshot::Receiver<bool>, ProposeError> {
+    pub(crate) fn background(
+        &self,
+        txn: Txn,
+        leader: LeaderId,
+        claim: Claim,
+    ) -> Result<oneshot::Receiver<bool>, ProposeError> {
         if self.leads() != Ok(leader) {
             return Err(ProposeError::NotLeader);
         }
         let bytes = txn.encoded_len() + 16;
         let mut queue = self.queue.lock();
-        if queue.background_bytes + bytes > BACKGROUND_BYTES_MAX {
-            return Err(ProposeError::Overloaded { limit: "BACKGROUND_BYTES_MAX" });
-        }
         let reservation =
             meter::admit(&self.applied, &txn).map_err(|refusal| ProposeError::OverBudget(refusal.into()))?;
         self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
-        queue.background_bytes += bytes;
-        queue.background.push_back(Item {
-            command,
-            bytes,
-            key: None,
-            fence: Some(leader),
-            done: Some(done),
-            reservation,
-        });
+        if queue.background.is_empty() {
+            queue.background_at = queue.background_at.max(Some(TypeConfig::now()));
+        }
+        let item = Item { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
+        queue.background.push_back((item, claim));
         drop(queue);
         self.wake.notify_one();
         Ok(receiver)
     }
 
-    /// Returns the next background entry if the rate limit admits one. Call this only while nothing is in flight.
-    fn take_background(&self, leader: LeaderId, now: Instant) -> Option<Proposal> {
+    /// Returns the next background entry if the rate limit admits one. `in_flight` is the number of proposals in flight.
+    fn take_background(&self, leader: LeaderId, in_flight: usize, now: Instant) -> Option<Proposal> {
         let mut queue = self.queue.lock();
-        if !queue.items.is_empty() || queue.background_at.is_some_and(|at| now < at) {
+        let is_idle = in_flight == 0 && queue.items.is_empty() && !queue.advance_time;
+        let delay = if is_idle { Duration::ZERO } else { BACKGROUND_YIELD_MAX };
+        if queue.background.is_empty() || queue.background_at.is_some_and(|at| now < at + delay) {
             return None;
         }
         let mut proposal = Proposal::default();
         let mut bytes = 0;
         while bytes < BACKGROUND_ENTRY_BYTES_MAX
-            && let Some(item) = queue.background.pop_front()
+            && let Some((item, _claim)) = queue.background.pop_front()
         {
-            queue.background_bytes -= item.bytes;
             if item.fence == Some(leader) {
                 bytes += item.bytes;
                 proposal.entry.commands.push(item.command);
@@ -260,7 +259,7 @@ impl Proposer {
     /// When the next background entry is due.
     fn background_due(&self) -> Option<Instant> {
         let queue = self.queue.lock();
-        if queue.background.is_empty() { None } else { Some(queue.background_at.unwrap_or_else(TypeConfig::now)) }
+        queue.background_at.filter(|_| !queue.background.is_empty())
     }
 
     /// Requests a new time stamp in the log soon.
@@ -350,11 +349,8 @@ impl Proposer {
                 None => self.clear(&requests),
                 Some(leader) => {
                     while in_flight.len() < IN_FLIGHT_MAX {
-                        let next = self.take(leader, &requests);
-                        let next = match next {
-                            None if in_flight.is_empty() => self.take_background(leader, TypeConfig::now()),
-                            next => next,
-                        };
+                        let background = self.take_background(leader, in_flight.len(), TypeConfig::now());
+                        let next = background.or_else(|| self.take(leader, &requests));
                         let Some(mut proposal) = next else { break };
                         (proposal.entry.at_ms, proposal.entry.wall_ms) = clock.stamp();
                         let bytes = codec::encode_entry(&proposal.entry);
@@ -416,10 +412,12 @@ impl Proposer {
 #[cfg(test)]
 mod tests {
     use quilt_proto::{Key, Op, ReplicaId};
+    use quilt_shares::{Holder, Pool};
     use quilt_state::{Horizon, MemoryStore};
 
     use super::*;
     use crate::applied::Mark;
+    use crate::queue_pools::BACKGROUND_WRITES;
 
     const LEADER: LeaderId = LeaderId { term: 3, replica: ReplicaId(1) };
 
@@ -434,33 +432,45 @@ mod tests {
         Txn::new(Vec::new(), vec![Op::put(&key, vec![b'x'; bytes])])
     }
 
-    /// Background writes are proposed only when nothing else waits, in small entries and within their rate limit. Their
-    /// queue has a named limit, and they do not outlive the leadership.
+    fn queue_events(proposer: &Proposer, pool: &Arc<Pool>) -> oneshot::Receiver<bool> {
+        let claim = pool.try_take(&Holder::tenant("a"), 60 << 10).expect("there is room");
+        proposer.background(txn(60 << 10), LEADER, claim).expect("accepted")
+    }
+
+    #[tokio::test]
+    async fn constant_writes_do_not_stop_background_writes() {
+        let (proposer, _leadership) = leading();
+        let _done = queue_events(&proposer, &Pool::new(BACKGROUND_WRITES));
+        proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
+
+        let due = proposer.background_due().expect("one waits");
+        assert!(proposer.take_background(LEADER, 2, due + BACKGROUND_YIELD_MAX).is_some());
+    }
+
+    /// Background writes are proposed when nothing else waits, in small entries and within their rate limit. They do not
+    /// outlive the leadership.
     #[tokio::test]
     async fn background_writes_yield_to_all_others() {
         let (proposer, leadership) = leading();
         let requests = Requests::new(Mark::default());
-        let first = proposer.background(txn(60 << 10), LEADER).expect("accepted");
-        let _second = proposer.background(txn(60 << 10), LEADER).expect("accepted");
-        let _third = proposer.background(txn(60 << 10), LEADER).expect("accepted");
+        let pool = Pool::new(BACKGROUND_WRITES);
+        let first = queue_events(&proposer, &pool);
+        let _second = queue_events(&proposer, &pool);
+        let _third = queue_events(&proposer, &pool);
         proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
-        let now = TypeConfig::now();
-        assert!(proposer.take_background(LEADER, now).is_none(), "an ordinary write waits");
+        let now = proposer.background_due().expect("three wait");
+        assert!(proposer.take_background(LEADER, 0, now).is_none(), "an ordinary write waits");
         assert_eq!(proposer.take(LEADER, &requests).map(|proposal| proposal.entry.commands.len()), Some(1));
-        let entry = proposer.take_background(LEADER, now).expect("nothing else waits");
+        assert!(proposer.take_background(LEADER, 1, now).is_none(), "an ordinary write is in flight");
+        let entry = proposer.take_background(LEADER, 0, now).expect("nothing else waits");
         assert_eq!(entry.entry.commands.len(), 2, "an entry stays small");
-        assert!(proposer.take_background(LEADER, now).is_none(), "the budget is spent");
+        assert!(proposer.take_background(LEADER, 0, now).is_none(), "the budget is spent");
         let due = proposer.background_due().expect("one waits");
         assert!(due > now + Duration::from_millis(100) && due < now + Duration::from_millis(200), "{due:?}");
-        let refused = std::iter::repeat_with(|| proposer.background(txn(1 << 20), LEADER)).take(9).last();
-        assert!(
-            matches!(refused, Some(Err(ProposeError::Overloaded { limit: "BACKGROUND_BYTES_MAX" }))),
-            "{refused:?}"
-        );
         let later = LeaderId { term: 4, ..LEADER };
         leadership.send_replace(Leadership::Leader(later));
-        assert!(proposer.take_background(later, due).is_none(), "it belonged to an earlier leadership");
-        assert_eq!(proposer.queue.lock().background_bytes, 0);
+        assert!(proposer.take_background(later, 0, due).is_none(), "it belonged to an earlier leadership");
+        assert_eq!(pool.measure().used, 0);
         drop(entry);
         assert!(first.await.is_err(), "its waiter is notified");
     }

@@ -20,8 +20,6 @@ use crate::state_machine::Raft;
 use crate::transport::Peers;
 use crate::types::TypeConfig;
 
-/// Maximum number of reads waiting at once.
-const READS_MAX: usize = 65_536;
 /// Time limit of one round. Another one would end no sooner, and a lost connection or a new leader ends the wait.
 pub(crate) const ROUND_TIMEOUT: Duration = LEASE_MAX.saturating_mul(2);
 /// Pause after a failed round, unless a leader is elected sooner.
@@ -49,30 +47,21 @@ impl ReadIndex {
         self.ready.subscribe()
     }
 
-    fn ask(&self) -> Result<oneshot::Receiver<u64>, ReadError> {
+    fn ask(&self) -> oneshot::Receiver<u64> {
         let (sender, confirmed) = oneshot::channel();
-        let mut waiters = self.waiters.lock();
-        if waiters.len() >= READS_MAX {
-            // Make room by dropping reads whose callers have given up.
-            waiters.retain(|waiter| !waiter.is_closed());
-            if waiters.len() >= READS_MAX {
-                return Err(ReadError::Overloaded { limit: "READS_MAX" });
-            }
-        }
-        waiters.push(sender);
-        drop(waiters);
+        self.waiters.lock().push(sender);
         self.wake.notify_one();
-        Ok(confirmed)
+        confirmed
     }
 
     /// The log index that must be applied before a read that starts now. Waits while there is no leader.
     pub(crate) async fn index(&self) -> Result<u64, ReadError> {
-        self.ask()?.await.map_err(|_| ReadError::Stopped)
+        self.ask().await.map_err(|_| ReadError::Stopped)
     }
 
     /// Waits until everything acknowledged before this call is applied here.
     pub(crate) async fn linearize(&self, deadline: Duration) -> Result<(), ReadError> {
-        let confirmed = self.ask()?;
+        let confirmed = self.ask();
         let wait = async {
             let index = confirmed.await.map_err(|_| ReadError::Stopped)?;
             let mut applied = self.applied.watch();
@@ -203,22 +192,5 @@ mod tests {
         applied.publish(at(7), 1, (0, 0));
         assert_eq!(first.await.expect("no panic"), Ok(()));
         assert!(*ready.borrow());
-    }
-
-    /// When the maximum number of reads is waiting, another one fails at once with the name of the limit, not with a
-    /// missing leader. Reads whose callers have given up make room.
-    #[tokio::test]
-    async fn a_full_queue_of_reads_names_its_limit() {
-        let applied = Applied::new(Parts::memory().store, Horizon::default(), 0, (0, 0));
-        let reads = ReadIndex::new(1, Arc::new(applied));
-        let mut waiting: Vec<_> = (0..READS_MAX).map(|_| reads.ask().expect("there is room")).collect();
-        let full = ReadError::Overloaded { limit: "READS_MAX" };
-        let timeout = Duration::from_secs(60);
-        assert_eq!(reads.linearize(timeout).await, Err(full.clone()));
-        assert_eq!(reads.index().await, Err(full.clone()));
-        assert!(full.to_string().contains("READS_MAX"), "{full}");
-        waiting.truncate(READS_MAX - 1);
-        assert_eq!(reads.linearize(Duration::from_millis(20)).await, Err(ReadError::NoLeader), "it waited");
-        drop(waiting);
     }
 }

@@ -19,16 +19,13 @@ use crate::applied::Mark;
 use crate::error::{OverBudget, ProposeError};
 use crate::host::{self, watch};
 use crate::leadership::LeaderId;
+use crate::queue_pools::WriteClaims;
 use crate::stopwatch::{Stage, Stopwatch};
 use crate::trace_id::TraceId;
 use crate::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// Maximum number of open requests of one replica.
-pub(crate) const REQUESTS_MAX: usize = 16_384;
-/// Maximum size of the open requests of one replica.
-pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Maximum encoded size of one transaction: the limit of a raft entry, less room for framing.
 pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
 /// A request whose attempt has ended without an answer is resent, but no sooner than this after it was sent.
@@ -60,9 +57,17 @@ pub(crate) enum RequestResult {
     Unknown,
 }
 
+/// A transaction that has its place in the pools.
+#[derive(Default)]
+pub(crate) struct AdmittedTxn {
+    pub(crate) txn: Txn,
+    pub(crate) claims: WriteClaims,
+}
+
 struct Open {
     txn: Arc<Txn>,
     bytes: usize,
+    claims: WriteClaims,
     reply: oneshot::Sender<RequestResult>,
     fence: Option<LeaderId>,
     deadline: Instant,
@@ -95,7 +100,6 @@ struct Table {
     candidate: u64,
     next: u64,
     open: BTreeMap<u64, Open>,
-    bytes: usize,
     /// Requests to send, in order, so that sending does not search all open ones.
     due: VecDeque<u64>,
     /// The leadership that requests were last sent to.
@@ -138,7 +142,6 @@ impl Requests {
             candidate: new_session(),
             next: 1,
             open: BTreeMap::new(),
-            bytes: 0,
             due: VecDeque::new(),
             sent_to: 0,
             led_since: TypeConfig::now(),
@@ -176,7 +179,7 @@ impl Requests {
     pub(crate) fn begin(
         &self,
         session: u64,
-        mut txn: Txn,
+        AdmittedTxn { mut txn, claims }: AdmittedTxn,
         expires_at_ms: u64,
         deadline: Duration,
         fence: Option<LeaderId>,
@@ -194,23 +197,13 @@ impl Requests {
         txn.request_id = Some(RequestId { session, sequence });
         txn.expires_at_ms = expires_at_ms;
         let bytes = txn.encoded_len();
-        if bytes > TXN_ENCODED_BYTES_MAX {
-            let text = format!("transaction of {bytes} bytes exceeds the limit of {TXN_ENCODED_BYTES_MAX} bytes");
-            return Err(ProposeError::Invalid(text));
-        }
-        if table.open.len() >= REQUESTS_MAX {
-            return Err(ProposeError::Overloaded { limit: "REQUESTS_MAX" });
-        }
-        if table.bytes + bytes > REQUEST_BYTES_MAX {
-            return Err(ProposeError::Overloaded { limit: "REQUEST_BYTES_MAX" });
-        }
         table.next += 1;
-        table.bytes += bytes;
         let (reply, answer) = oneshot::channel();
         let deadline = TypeConfig::now() + deadline;
         let open = Open {
             txn: Arc::new(txn),
             bytes,
+            claims,
             reply,
             fence,
             deadline,
@@ -467,7 +460,6 @@ impl Requests {
             // The caller may have given up.
             let _ = open.reply.send(answer);
         }
-        table.bytes = 0;
     }
 }
 
@@ -492,7 +484,7 @@ impl Table {
 
     fn answer(&mut self, sequence: u64, answer: RequestResult) {
         if let Some(open) = self.open.remove(&sequence) {
-            self.bytes -= open.bytes;
+            drop(open.claims);
             // The caller may have given up.
             let _ = open.reply.send(answer);
         }
@@ -511,7 +503,8 @@ mod tests {
         let key = quilt_proto::Key::new("c", "", "things", "default", "a").expect("valid");
         let _answers = [9_000, 20, 10].map(|bytes| {
             let txn = Txn::new(Vec::new(), vec![quilt_proto::Op::put(&key, vec![b'x'; bytes])]);
-            requests.begin(7, txn, 1_000, Duration::from_secs(60), None, None).expect("accepted")
+            let admitted = AdmittedTxn { txn, ..AdmittedTxn::default() };
+            requests.begin(7, admitted, 1_000, Duration::from_secs(60), None, None).expect("accepted")
         });
 
         for sequence in [3, 2, 1] {
@@ -528,7 +521,8 @@ mod tests {
     async fn a_request_is_over_budget_once_every_attempt_was_refused() {
         let requests = Requests::new(Mark::default());
         requests.table.lock().session = Some(7);
-        let begin = || requests.begin(7, Txn::default(), 1_000, Duration::from_secs(60), None, None).expect("accepted");
+        let begin =
+            || requests.begin(7, AdmittedTxn::default(), 1_000, Duration::from_secs(60), None, None).expect("accepted");
         let (mut refused_twice, mut lost_once) = (begin(), begin());
         let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
         assert_eq!([send_to(1), send_to(2)], [2, 2]);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::select;
 use parking_lot::Mutex;
 use quilt_proto::{Key, KeyError, KeyPrefix, Op, Record, Revision, Txn};
+use quilt_shares::Holder;
 use tokio::sync::{mpsc, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, READ_DEADLINE, RunRequests, RunnerError, RunnerInbox};
@@ -59,7 +60,8 @@ impl<R: ClusterRunner> Audit<R> {
                             while compared.lock().len() == known {
                                 host::yield_now().await;
                             }
-                            for _ in 0..turns {
+                            // A runner yields once more before each of its turns.
+                            for _ in 0..2 * turns {
                                 host::yield_now().await;
                             }
                         };
@@ -80,6 +82,7 @@ impl<R: ClusterRunner> Audited<R> {
         let Self(runner, audit, compared) = self;
         let (revision, found) = (audit.describe)(runner);
         let mut listed = (audit.new)(RunnerInbox {
+            holder: Holder::operators(),
             record: watch::Sender::default().subscribe(),
             messages: mpsc::channel(1).1,
             run_requests: RunRequests::new(mpsc::channel(1).1),

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::type_config::TypeConfigExt;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quilt_shares::{Claim, Holder, Pool};
 
 use super::task::{Cause, Common, Wake};
 use super::{ClusterRunner, Instant, READ_DEADLINE, RunnerError};
@@ -36,12 +36,13 @@ pub struct Changes {
     active_until: Option<Instant>,
     /// Until when none of the work can wait, because a part of it is what has woken the runner.
     urgent_until: Instant,
-    turns: Arc<Semaphore>,
+    turns: Arc<Pool>,
+    holder: Holder,
 }
 
-/// Permits a few milliseconds of work that can wait. Of all clusters, one has it at a time.
+/// Permits a few milliseconds of work that can wait. Of the clusters of a tenant, one has it at a time.
 pub struct Turn {
-    _permit: Option<OwnedSemaphorePermit>,
+    _claim: Option<Claim>,
 }
 
 fn count_bytes(record: Option<&Record>) -> u64 {
@@ -83,10 +84,23 @@ impl Changes {
         let view = from.map(|revision| newest.at(revision)).transpose()?.unwrap_or(newest);
         let events = common.replica.list_view_then_watch(view, &listed, watched, add).await?;
         runner.follow(&Batch { events: Vec::new(), upto: events.position() });
-        let (idle_after, turns) = (common.idle_after, Arc::clone(&common.turns));
+
+        let idle_after = common.idle_after;
+        let turns = Arc::clone(&common.replica.runner_pools().resync_steps);
+        let holder = runner.inbox().holder.clone();
         let active_until = (*cause == Cause::Change).then(|| TypeConfig::now() + idle_after);
         let urgent_until = active_until.unwrap_or_else(TypeConfig::now);
-        Ok(Self { events, listed, bytes, is_woken_by: R::is_woken_by, idle_after, active_until, urgent_until, turns })
+        Ok(Self {
+            events,
+            listed,
+            bytes,
+            is_woken_by: R::is_woken_by,
+            idle_after,
+            active_until,
+            urgent_until,
+            turns,
+            holder,
+        })
     }
 
     /// As [`EventStream::next`], but returns an empty batch once when the cluster ceases to be active.
@@ -168,9 +182,10 @@ impl Changes {
     #[must_use]
     pub fn take_turn(&self) -> BoxFuture<'static, Turn> {
         let turns = (TypeConfig::now() >= self.urgent_until).then(|| Arc::clone(&self.turns));
+        let holder = self.holder.clone();
         Box::pin(async move {
-            let Some(turns) = turns else { return Turn { _permit: None } };
-            Turn { _permit: turns.acquire_owned().await.ok() }
+            let Some(turns) = turns else { return Turn { _claim: None } };
+            Turn { _claim: Some(turns.take(&holder, 1).await) }
         })
     }
 }

@@ -2,12 +2,15 @@
 
 use bytes::Bytes;
 use quilt_proto::Revision;
+use quilt_shares::Holder;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cluster_memory::CacheSize;
 
 /// It outlives the runners of its cluster.
 pub struct RunnerInbox<M> {
+    /// The tenant of the cluster.
+    pub holder: Holder,
     /// The value of the cluster's record; empty while the built-in cluster has none. It also counts as changed when
     /// the feature level has risen.
     pub record: watch::Receiver<Bytes>,

@@ -5,6 +5,7 @@
 mod audit;
 mod changes;
 mod inbox;
+pub(crate) mod pools;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use quilt_proto::leader_service::decode;
 use quilt_proto::{ClusterId, Key, KeyError, KeyPrefix, Record};
+use quilt_shares::Holder;
 use quilt_state::feature::Feature;
 use serde::Deserialize;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -179,6 +181,12 @@ impl Directory {
             !(Feature::PausedClusters.is_active_at(self.feature_level) && self.disabled_tenants.contains(&tenant))
         })
     }
+}
+
+/// Reads the tenant from the record of a cluster. The built-in cluster may have none, and its tenant has the same id.
+fn read_holder(cluster: &str, record: &[u8]) -> Holder {
+    let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
+    Holder::tenant(if tenant.is_empty() { cluster } else { &tenant })
 }
 
 /// Calls its function when it is dropped.
@@ -369,10 +377,12 @@ impl<M: Send + 'static> ClusterRunners<M> {
             runner.record.send_if_modified(|known| std::mem::replace(known, record.clone()) != *record);
             return;
         }
+        let holder = read_holder(cluster, record);
         let (record, record_changes) = watch::channel(record.clone());
         let (messages, incoming_messages) = mpsc::channel(self.messages_max);
         let (run_requests, incoming_requests) = mpsc::channel(RUN_REQUESTS_MAX);
         let inbox = RunnerInbox {
+            holder,
             record: record_changes,
             messages: incoming_messages,
             run_requests: RunRequests::new(incoming_requests),

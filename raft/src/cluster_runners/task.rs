@@ -10,7 +10,8 @@ use futures::future::{Either, select};
 use openraft::type_config::TypeConfigExt;
 use prometheus_client::metrics::gauge::Gauge;
 use quilt_proto::{KeyPrefix, Revision};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use quilt_shares::Claim;
+use tokio::sync::{Notify, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
 use crate::error::{ReadError, WatchError};
@@ -36,17 +37,12 @@ pub(super) struct Common<R: ClusterRunner> {
     new: NewRunner<R>,
     /// The runners that exist.
     count: Gauge,
-    /// For [`Cause::Check`].
-    checks: Arc<Semaphore>,
-    /// For [`Changes::take_turn`].
-    pub(super) turns: Arc<Semaphore>,
 }
 
 impl<R: ClusterRunner> Common<R> {
     pub(super) fn new(replica: Replica, runners: &ClusterRunners<R::Message>, new: NewRunner<R>) -> Self {
-        let (checks, turns) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(1)));
         let count = runners.memory.runners.get_or_create_owned(&[("index", runners.name)]);
-        Self { replica, name: runners.name, idle_after: runners.idle_after, new, count, checks, turns }
+        Self { replica, name: runners.name, idle_after: runners.idle_after, new, count }
     }
 
     /// Logs why something is restarted. The lack of a leader is reported elsewhere, and would be for every cluster.
@@ -73,7 +69,7 @@ pub(super) struct Wake {
     pub(super) cause: Cause,
     /// The index is listed at this revision, so that the runner gets the changes that have woken it. `None` for the newest.
     pub(super) from: Option<Revision>,
-    permit: Option<OwnedSemaphorePermit>,
+    claim: Option<Claim>,
 }
 
 pub(super) struct Task<R: ClusterRunner> {
@@ -88,16 +84,21 @@ impl<R: ClusterRunner> Task<R> {
     /// Ends when the cluster is gone.
     pub(super) async fn run(mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
         let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
-        let mut wake = Wake { cause, from: None, permit: None };
+        let mut wake = Wake { cause, from: None, claim: None };
         if cause == Cause::Check {
             let replica = &self.common.replica;
             let events = replica.watch(prefix, replica.own_view().revision());
             wake = Wake { from: None, ..self.sleep(&mut inbox, events, true).await };
         }
+
+        let replica = self.common.replica.clone();
+        let holder = inbox.holder.clone();
         loop {
             // Runner and future are boxed, so that the task of an idle cluster is small.
             let mut runner = Box::new((self.common.new)(&self.cluster, inbox));
-            let served = Box::pin(hold_for_a_turn(wake.permit.take(), self.serve(&mut runner, &wake))).await;
+            let check = wake.claim.take();
+            let serving = Box::pin(self.serve(&mut runner, &wake));
+            let served = Box::pin(hold_for_a_turn(check, replica.runner_pools().share_threads(&holder, serving))).await;
             inbox = runner.into_inbox();
             inbox.cache_size.clear();
             match served {
@@ -135,14 +136,14 @@ impl<R: ClusterRunner> Task<R> {
                 let changed = select(pin!(check_due.changed()), pin!(inbox.record.changed())).await.factor_first().0;
                 is_check_due = changed.is_err() || leader.borrow().is_some();
             }
-            Arc::clone(&common.checks).acquire_owned().await.ok()
+            Some(Box::pin(common.replica.runner_pools().checks.take(&inbox.holder, 1)).await)
         });
-        let (cause, permit) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
-            Either::Left((from, _)) => return Wake { cause: Cause::Change, from, permit: None },
+        let (cause, claim) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
+            Either::Left((from, _)) => return Wake { cause: Cause::Change, from, claim: None },
             Either::Right((Either::Left(_), _)) => (Cause::Change, None),
-            Either::Right((Either::Right((permit, _)), _)) => (Cause::Check, permit),
+            Either::Right((Either::Right((claim, _)), _)) => (Cause::Check, claim),
         };
-        Wake { cause, from: Some(events.position()), permit }
+        Wake { cause, from: Some(events.position()), claim }
     }
 
     /// Loads the index, and keeps it until the cluster is idle. Returns the watch from there on.
@@ -231,10 +232,10 @@ impl Followed {
     }
 }
 
-/// Releases the permit when `work` completes, or after [`CHECK_TURN`].
-async fn hold_for_a_turn<T: Send>(permit: Option<OwnedSemaphorePermit>, work: impl Future<Output = T> + Send) -> T {
+/// Releases the claim when `work` completes, or after [`CHECK_TURN`].
+async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
     let mut work = pin!(work);
-    if let Some(_permit) = permit
+    if let Some(_claim) = claim
         && let Ok(done) = TypeConfig::timeout(CHECK_TURN, &mut work).await
     {
         return done;

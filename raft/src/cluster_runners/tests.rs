@@ -262,3 +262,80 @@ async fn a_leader_checks_a_cluster_once() {
     assert!(scene.log.is_empty());
     scene.replica.shutdown().await;
 }
+
+/// A runner that always has work, and reports each step with the id of its cluster.
+struct Busy {
+    cluster: String,
+    inbox: RunnerInbox<()>,
+    steps: mpsc::UnboundedSender<String>,
+}
+
+impl ClusterRunner for Busy {
+    type Message = ();
+
+    fn list_prefixes(_: &str) -> Result<Vec<KeyPrefix>, KeyError> {
+        Ok(Vec::new())
+    }
+
+    fn is_woken_by(_: &Key) -> bool {
+        true
+    }
+
+    fn add_record(&mut self, _: &Key, _: &Record) {}
+
+    fn follow(&mut self, _: &Batch) {}
+
+    fn has_timed_objects(&self) -> bool {
+        true
+    }
+
+    async fn lead(&mut self, _: LeaderId, _: &mut Changes) -> Result<(), RunnerError> {
+        while self.steps.send(self.cluster.clone()).is_ok() {
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn stand_down(&mut self) -> Result<(), RunnerError> {
+        Ok(())
+    }
+
+    fn inbox(&mut self) -> &mut RunnerInbox<()> {
+        &mut self.inbox
+    }
+
+    fn into_inbox(self) -> RunnerInbox<()> {
+        self.inbox
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn more_clusters_give_a_tenant_no_more_time() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let threads = replica.pools().measure().into_iter().find(|pool| pool.spec.name == pools::CONTROLLER_THREADS.name);
+    let claims_max = threads.expect("the pool is open").spec.size.most();
+    let runners = ClusterRunners::new("busy", 1, ClusterMemory::unlimited());
+    let (sender, mut steps) = mpsc::unbounded_channel();
+    let new = move |cluster: &str, inbox| Busy { cluster: cluster.to_owned(), inbox, steps: sender.clone() };
+
+    let counting = async {
+        let clusters = 50 * claims_max;
+        let key = |number| Key::new("", "quilt.sh", "clusters", "", &format!("c{number}")).expect("valid");
+        let records = (0..clusters).map(|number| Op::put(&key(number), r#"{"tenant_id":"greedy"}"#));
+        replica.propose(Txn::new(Vec::new(), records.collect()), DEADLINE).await.expect("applied");
+
+        let mut started = HashSet::new();
+        while started.len() <= clusters {
+            started.insert(steps.recv().await);
+        }
+
+        let mut of_quiet = 0;
+        for _ in 0..1_000 * claims_max {
+            of_quiet += usize::from(steps.recv().await.as_deref() == Some("default"));
+        }
+        assert!(of_quiet > 200, "{of_quiet} steps; an equal part for each cluster would be 20");
+    };
+    let running = futures::future::join(runners.lead(LEADER), runners.keep_running(&replica, new, |_| {}));
+    select(pin!(running), pin!(counting)).await;
+    replica.shutdown().await;
+}

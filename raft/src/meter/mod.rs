@@ -51,6 +51,11 @@ pub trait Meter: Any + Send + Sync {
 
     /// The clusters whose history should be removed as early as watches allow.
     fn clusters_short_of_room(&self) -> Vec<String>;
+
+    /// Returns the id of the tenant that a cluster belongs to.
+    fn find_tenant(&self, _cluster: &str) -> Option<Arc<str>> {
+        None
+    }
 }
 
 /// How far the scan has come.
@@ -95,6 +100,10 @@ impl Metering {
 
     pub(crate) fn changing(&self) -> Changing<'_> {
         Changing { metering: self, progress: self.progress.lock() }
+    }
+
+    pub(crate) fn find_tenant(&self, cluster: &str) -> Option<Arc<str>> {
+        self.meter.get()?.find_tenant(cluster)
     }
 
     pub(crate) fn clusters_short_of_room(&self) -> Vec<String> {

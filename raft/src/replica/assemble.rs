@@ -24,6 +24,7 @@ use crate::log_store::LogStore;
 use crate::membership::Membership;
 use crate::outcome_waiters::OutcomeWaiters;
 use crate::proposer::Proposer;
+use crate::queue_pools::QueuePools;
 use crate::read::ReadIndex;
 use crate::rebuild;
 use crate::requests::Requests;
@@ -120,8 +121,12 @@ pub(super) async fn assemble(
         space: disk.space.clone(),
         outgoing,
     };
+    let pools = quilt_shares::Pools::default();
     let inner = Inner {
-        pools: quilt_shares::Pools::default(),
+        queue_pools: QueuePools::open(&pools),
+        #[cfg(not(simulated))]
+        runner_pools: crate::cluster_runners::pools::RunnerPools::open(&pools),
+        pools,
         raft,
         store,
         log,

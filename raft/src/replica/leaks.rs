@@ -76,11 +76,11 @@ fn remembered(replica: &Replica) -> BTreeMap<u64, usize> {
     let read = replica.inner.store.scan(Family::Sessions, &[], &[0xff; 17], &mut |key, value| {
         match row::split_session(key).expect("a session's row") {
             (session, None) => {
-                let _known: Session = prost::Message::decode(value).expect("decodes");
+                let _known: Session = Message::decode(value).expect("decodes");
                 found.entry(session).or_insert(0);
             }
             (session, Some(_)) => {
-                let outcomes: Outcomes = prost::Message::decode(value).expect("decodes");
+                let outcomes: Outcomes = Message::decode(value).expect("decodes");
                 *found.entry(session).or_insert(0) += outcomes.outcomes.len();
             }
         }

@@ -10,6 +10,7 @@ mod metrics;
 #[cfg(all(test, not(simulated)))]
 mod openraft_regressions;
 mod options;
+mod shares;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -24,9 +25,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
+use prost::Message;
 use quilt_proto::{KeyPrefix, ReplicaId, Revision, Txn};
-use quilt_shares::Pools;
 use quilt_shares::allowance::{self, Event};
+use quilt_shares::{Holder, Pools};
 use quilt_state::{Feature, Store};
 use quilt_storage::LogEngine;
 
@@ -45,10 +47,11 @@ use crate::membership::Membership;
 use crate::meter::{self, Meter};
 use crate::outcome_waiters::OutcomeWaiters;
 use crate::proposer::Proposer;
+use crate::queue_pools::QueuePools;
 use crate::read::ReadIndex;
 use crate::rebuild::Repaired;
 use crate::removal::Removal;
-use crate::requests::{RequestResult, Requests};
+use crate::requests::{AdmittedTxn, RequestResult, Requests, TXN_ENCODED_BYTES_MAX};
 use crate::retention::Retention;
 use crate::scan::Scanned;
 use crate::service::{Handler, Services};
@@ -109,6 +112,9 @@ struct Inner {
     threads: parking_lot::Mutex<Option<Threads>>,
     control: Handle,
     pools: Pools,
+    queue_pools: QueuePools,
+    #[cfg(not(simulated))]
+    runner_pools: crate::cluster_runners::pools::RunnerPools,
 }
 
 /// One replica of the control plane. Cheap to clone; the replica stops when the last clone is dropped.
@@ -167,12 +173,6 @@ impl Replica {
         self.inner.options.id
     }
 
-    /// All that tenants share on this replica. The layers above open their pools here too.
-    #[must_use]
-    pub fn pools(&self) -> &Pools {
-        &self.inner.pools
-    }
-
     /// Applies a transaction exactly once, from any replica. Returns after this replica has applied it too, unless it
     /// lags.
     ///
@@ -203,15 +203,19 @@ impl Replica {
         self.request(txn, LOCAL_DEADLINE, Some(leader)).await
     }
 
-    /// Writes data that no request waits for and whose loss is acceptable, such as Events. It is written only while
-    /// nothing else is, within a rate limit, and is not retried when the leadership ends. Returns once it is applied.
+    /// Writes data that no request waits for and whose loss is acceptable, such as Events. It yields to other
+    /// writes, has a rate limit, and is not retried when the leadership ends. Returns once it is applied.
     ///
     /// # Errors
-    /// See [`ProposeError`]; [`ProposeError::Overloaded`] when too many of them are queued.
+    /// See [`ProposeError`]; [`ProposeError::Exceeded`] when its tenant has too many of them.
     pub async fn propose_background(&self, leader: LeaderId, mut txn: Txn) -> Result<(), ProposeError> {
         // A write that is still queued by then has lost its use.
         txn.expires_at_ms = self.inner.clock.now_ms().saturating_add(clock::millis(BACKGROUND_TIMEOUT));
-        let done = self.inner.proposer.background(txn, leader)?;
+        let holder = self.find_holder_of_write(&txn);
+        let admitted = self.inner.queue_pools.admit_background(&holder, txn.encoded_len(), BACKGROUND_TIMEOUT);
+        let claim = admitted.await?;
+
+        let done = self.inner.proposer.background(txn, leader, claim)?;
         match self.unless_stopped(done).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(_)) if self.inner.leadership.borrow().held() != Some(leader) => Err(ProposeError::NotLeader),
@@ -223,6 +227,12 @@ impl Replica {
     async fn request(&self, txn: Txn, deadline: Duration, fence: Option<LeaderId>) -> Result<Decision, ProposeError> {
         use openraft::Instant as _;
 
+        let bytes = txn.encoded_len();
+        if bytes > TXN_ENCODED_BYTES_MAX {
+            let text = format!("transaction of {bytes} bytes exceeds the limit of {TXN_ENCODED_BYTES_MAX} bytes");
+            return Err(ProposeError::Invalid(text));
+        }
+
         let began = TypeConfig::now();
         let stage = Stage::Forward.enter();
         let mut session = self.inner.requests.session();
@@ -233,6 +243,12 @@ impl Replica {
         // Nothing is sent before the session is registered.
         let registered = TypeConfig::timeout(deadline, self.unless_stopped(registered)).await;
         let session = registered.map_err(|_| ProposeError::NotApplied)?.ok_or(ProposeError::Stopped)??;
+
+        let holder = self.find_holder_of_write(&txn);
+        let left = deadline.saturating_sub(began.elapsed());
+        let claims = self.inner.queue_pools.admit_write(&holder, bytes, left).await?;
+        let txn = AdmittedTxn { txn, claims };
+
         let left = deadline.saturating_sub(began.elapsed());
         let timeout_ms = clock::millis(left).saturating_add(EXPIRY_MARGIN_MS);
         let expires_at_ms = self.inner.clock.now_ms().saturating_add(timeout_ms);
@@ -283,7 +299,11 @@ impl Replica {
                     return Err(ReadError::NoLeader);
                 }
                 Consistency::Linearizable if self.is_cut_off().await => return Err(ReadError::NoLeader),
-                Consistency::Linearizable => inner.reads.linearize(deadline).await?,
+                Consistency::Linearizable => {
+                    let _claim =
+                        inner.queue_pools.admit_read(&allowance::holder().unwrap_or_else(Holder::operators))?;
+                    inner.reads.linearize(deadline).await?;
+                }
                 Consistency::Stale => self.caught_up_once(deadline).await?,
                 Consistency::AtLeast(revision) => {
                     self.caught_up_once(deadline).await?;

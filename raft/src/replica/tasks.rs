@@ -32,9 +32,6 @@ use crate::transport::{self, Admission, Listener, Pinger, Service, Tls};
 use crate::types::TypeConfig;
 use crate::watchdog::watch_threads;
 
-/// Pause before the first read is retried when too many others are waiting.
-const OVERLOADED_PAUSE: Duration = Duration::from_millis(100);
-
 /// How often the storage is asked whether it has found damage.
 const DAMAGE_CHECK: Duration = Duration::from_millis(250);
 
@@ -327,13 +324,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
 /// Makes the first linearizable read, after which the replica is ready.
 fn become_ready(inner: &Inner) {
     let reads = Arc::clone(&inner.reads);
-    TypeConfig::spawn(async move {
-        loop {
-            match reads.linearize(Duration::from_secs(60)).await {
-                Err(ReadError::NoLeader) => {}
-                Err(ReadError::Overloaded { .. }) => TypeConfig::sleep(OVERLOADED_PAUSE).await,
-                _ => return,
-            }
-        }
-    });
+    TypeConfig::spawn(
+        async move { while reads.linearize(Duration::from_secs(60)).await == Err(ReadError::NoLeader) {} },
+    );
 }

@@ -47,7 +47,10 @@ async fn an_expired_request_is_never_applied() {
     let key = Key::new("default", "", "configmaps", "default", "a").expect("valid");
     let txn = Txn::new(vec![], vec![Op::delete(&key)]);
     let past = inner.clock.now_ms() - 1;
-    let answer = inner.requests.begin(session, txn, past, Duration::from_secs(5), None, None).expect("accepted");
+    let answer = inner
+        .requests
+        .begin(session, AdmittedTxn { txn, ..AdmittedTxn::default() }, past, Duration::from_secs(5), None, None)
+        .expect("accepted");
     let answer = answer.await.expect("answered");
     let proven = match &answer {
         RequestResult::Outcome(outcome) => matches!(outcome.result, Some(outcome::Result::Expired(_))),

@@ -1,0 +1,40 @@
+//! The pools of a replica, and whom work counts against in them.
+
+use quilt_proto::{Txn, op};
+use quilt_shares::{Holder, Pools, allowance};
+
+use super::Replica;
+
+impl Replica {
+    /// All that tenants share on this replica. The layers above open their pools here too.
+    #[must_use]
+    pub fn pools(&self) -> &Pools {
+        &self.inner.pools
+    }
+
+    /// Returns whom work in `cluster` counts against: the sender of the current request, or else the cluster's tenant, or
+    /// else the operators.
+    #[must_use]
+    pub fn find_holder(&self, cluster: &str) -> Holder {
+        let find_tenant = || self.inner.applied.metering().find_tenant(cluster).map(Holder::tenant);
+        allowance::holder().or_else(find_tenant).unwrap_or_else(Holder::operators)
+    }
+
+    /// A transaction writes in one cluster, so its first key names that.
+    pub(super) fn find_holder_of_write(&self, txn: &Txn) -> Holder {
+        let key = txn.ops.first().map(|first| match &first.kind {
+            Some(op::Kind::DeleteRange(range)) => &range.from[..],
+            _ => first.key(),
+        });
+        let cluster = key.and_then(|key| key.split(|byte| *byte == 0).next()).unwrap_or_default();
+        self.find_holder(str::from_utf8(cluster).unwrap_or_default())
+    }
+
+    #[cfg(not(simulated))]
+    pub(crate) fn runner_pools(&self) -> &crate::cluster_runners::pools::RunnerPools {
+        &self.inner.runner_pools
+    }
+}
+
+#[cfg(all(test, not(simulated)))]
+mod tests;
