@@ -183,6 +183,10 @@ impl Meter for Budgets {
         self.admit_at(txn, latest, Instant::now())
     }
 
+    fn find_tenant(&self, cluster: &str) -> Option<Arc<str>> {
+        self.ledger.lock().clusters.get(cluster)?.tenant.clone()
+    }
+
     fn clusters_short_of_room(&self) -> Vec<String> {
         let ledger = self.ledger.lock();
         ledger.clusters_with_history(|id, account| {
