@@ -1,5 +1,7 @@
 //! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes the decisions in batches.
 
+use std::time::Duration;
+
 use quilt_proto::{Compare, Key, Txn};
 use quilt_raft::{Consistency, ProposeError, RunnerError, View};
 use quilt_values::event::EventType;
@@ -22,6 +24,8 @@ const BATCH_PODS: usize = 200;
 const BATCH_BYTES: usize = 512 << 10;
 /// Batches of one turn. The snapshot takes no changes until it ends.
 const BATCHES: usize = 8;
+/// After deciding for this long, a runner lets those of other clusters have the thread.
+const YIELD_AFTER: Duration = Duration::from_millis(5);
 /// The fields of a Pod that a refusal changes, and the one that its record is tagged with.
 const REFUSAL_FIELDS: [[&str; 2]; 3] =
     [["status", "conditions"], ["status", "nominatedNodeName"], ["spec", "nodeName"]];
@@ -100,7 +104,7 @@ impl Runner {
     /// since it relies on them.
     async fn write_batches(&mut self, keys: Vec<Key>, view: &View) -> Result<(), RunnerError> {
         let now = Timestamp(self.shared.replica.wall_ms());
-        let mut batch = self.decide(keys, view, now);
+        let mut batch = self.decide(keys, view, now).await;
         for number in 1..=BATCHES {
             let Decisions { bindings, bound, reserved, evictions, evicted, refused } = std::mem::take(&mut batch);
             let has_next = number < BATCHES && reserved.batch.is_empty() && evictions.is_empty() && refused.is_empty();
@@ -108,7 +112,7 @@ impl Runner {
                 let (txn, bases) = bound.finish();
                 let proposal = self.propose_local(txn);
                 let keys = if has_next { self.queue.pop(BATCH_PODS, Instant::now()) } else { Vec::new() };
-                let deciding = async { self.decide(keys.clone(), view, now) };
+                let deciding = self.decide(keys.clone(), view, now);
                 // The proposal is polled first, and so is on its way before the next batch is decided.
                 let (outcome, next) = futures::join!(proposal, deciding);
                 if let Some(first) = bindings.first() {
@@ -147,10 +151,16 @@ impl Runner {
     }
 
     /// Decides in order, each Pod on what the ones before it leave.
-    fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
+    async fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut decisions = Decisions::default();
+        let mut yielded_at = Instant::now();
         for key in keys {
+            if yielded_at.elapsed() > YIELD_AFTER {
+                tokio::task::yield_now().await;
+                yielded_at = Instant::now();
+            }
+
             let batches = [&decisions.bound, &decisions.reserved.batch, &decisions.evicted];
             if batches.iter().any(|batch| batch.bytes() > BATCH_BYTES) {
                 self.queue_again(&[key]);
