@@ -1,29 +1,65 @@
-//! How fast the controllers of one cluster may write. All tenants wait for the same disks and CPUs.
+//! How fast the controllers of one tenant may write. All tenants wait for the same disks and CPUs.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use quilt_shares::Holder;
 use serde_json::Value;
+use tokio::time::Instant;
 
-use crate::plan::size;
+use crate::plan::{Plan, size};
 
-/// What the controllers of one cluster write in a second.
+/// What the controllers of one tenant write in a second.
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// For how long they may save that up.
-pub(crate) const BURST: Duration = Duration::from_secs(2);
+const BURST: Duration = Duration::from_secs(2);
 /// What objects have beyond an ordinary size is written more slowly.
 const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
 const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
 /// Every replica parses and indexes each field of a new Pod, which costs more CPU time than its bytes suggest.
 const BYTES_PER_FIELD: usize = 16;
 
-/// Returns the share of a cluster's time that the writing of these objects uses up.
-pub(crate) fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
+/// The time that each tenant has used up with its writes.
+#[derive(Default)]
+pub(crate) struct WritePaces(Mutex<HashMap<Holder, UsedTime>>);
+
+struct UsedTime {
+    /// When all that was written so far would be done, by [`estimate_write_time`].
+    written_until: Instant,
+    /// When all pauses for large objects are over, by [`choose_pause`].
+    paused_until: Instant,
+}
+
+impl WritePaces {
+    /// Counts a plan that is written `now`, and returns when its cluster may go on. Later plans of other clusters do not
+    /// move that time, so the clusters of a tenant take turns.
+    pub(crate) fn count_plan(&self, tenant: &Holder, plan: &Plan, now: Instant) -> Instant {
+        let mut tenants = self.0.lock();
+        if !tenants.contains_key(tenant) {
+            tenants.retain(|_, used| used.written_until.max(used.paused_until) > now);
+        }
+        let used = tenants.entry(tenant.clone()).or_insert(UsedTime { written_until: now, paused_until: now });
+
+        used.written_until = used.written_until.max(now) + estimate_write_time(plan.writes.len(), plan.bytes);
+        let resume_at = now + (used.written_until - now).saturating_sub(BURST);
+        if plan.pause.is_zero() {
+            return resume_at;
+        }
+
+        used.paused_until = used.paused_until.max(now) + plan.pause;
+        resume_at.max(used.paused_until)
+    }
+}
+
+/// Returns the share of a tenant's time that the writing of these objects uses up.
+fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
     let ordinary = bytes.min(objects * ORDINARY_OBJECT_BYTES);
     divide(ordinary, BYTES_PER_SECOND) + divide(bytes - ordinary, LARGE_BYTES_PER_SECOND)
 }
 
-/// Returns how long an owner waits after it has created this object, before it creates more. An ordinary object causes no
-/// pause. Unlike the cluster's time, a pause cannot be saved up, so a long series of large objects begins without a burst.
+/// Returns how long the controllers wait after they have created this object. An ordinary object causes no
+/// pause. Unlike the time for writes, a pause cannot be saved up, so a long series of large objects begins without a burst.
 pub(crate) fn choose_pause(object: &Value) -> Duration {
     let weight = size(object) + count_fields(object) * BYTES_PER_FIELD;
     divide(weight.saturating_sub(ORDINARY_OBJECT_BYTES), LARGE_BYTES_PER_SECOND)
@@ -50,6 +86,30 @@ mod tests {
 
     fn make_labels(count: usize) -> Value {
         (0..count).map(|number| (format!("{number:016}"), "v")).collect()
+    }
+
+    /// Returns the wait in milliseconds after each plan, if all are written at the same time.
+    fn list_waits<const N: usize>(plans: [(&str, &Plan); N]) -> [u128; N] {
+        let paces = WritePaces::default();
+        let now = Instant::now();
+        plans.map(|(tenant, plan)| (paces.count_plan(&Holder::tenant(tenant), plan, now) - now).as_millis())
+    }
+
+    #[test]
+    fn each_tenant_has_one_burst() {
+        let mut plan = Plan::nothing();
+        plan.bytes = 3 << 19;
+
+        assert_eq!(list_waits(["a", "a", "a", "b", "a"].map(|tenant| (tenant, &plan))), [0, 0, 1_000, 0, 2_000]);
+    }
+
+    #[test]
+    fn the_pauses_of_a_tenant_add_up_without_a_burst() {
+        let mut large = Plan::nothing();
+        large.pause = Duration::from_millis(100);
+
+        let waits = list_waits([("a", &large), ("b", &large), ("a", &large), ("a", &Plan::nothing())]);
+        assert_eq!(waits, [100, 100, 200, 0]);
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub struct Plan {
     pub(crate) admitted: BTreeSet<Key>,
     /// The approximate size of the created and updated objects.
     pub(crate) bytes: usize,
-    /// How long the next plan waits because of the admitted objects, if there is [`Plan::more`] to do.
+    /// How long the cluster's next plan waits at least, because of the admitted objects.
     pub(crate) pause: Duration,
     /// It counts as full.
     is_closed: bool,

@@ -32,6 +32,7 @@ use quilt_objects::admission::review::Reviewer;
 use crate::adapters::MetricReader;
 use crate::heartbeats::Heartbeats;
 use crate::heartbeats::copy::CopyRequest;
+use crate::pace::WritePaces;
 use crate::reconcile::Controller;
 use index::Index;
 use runner::Shared;
@@ -195,6 +196,7 @@ impl Controllers {
         Arc::new(Shared {
             replica: self.replica.clone(),
             enabled: self.enabled,
+            paces: WritePaces::default(),
             history_window: self.history_window,
             heartbeats: Arc::clone(&self.heartbeats),
             metrics: Arc::clone(&self.metrics),

@@ -137,13 +137,9 @@ impl Queue {
     /// Has the work rest after it took this long.
     pub(super) fn rest(&mut self, work: Work, took: Duration, now: Instant) {
         let pause = took.saturating_mul(REST).min(REST_MAX);
-        if pause >= REST_MIN {
-            self.pause(work, pause, now);
+        if pause < REST_MIN {
+            return;
         }
-    }
-
-    /// Holds the work back for this long, whatever queues it meanwhile.
-    pub(super) fn pause(&mut self, work: Work, pause: Duration, now: Instant) {
         if self.resting.len() >= RESTING {
             self.resting.retain(|_, until| *until > now);
         }

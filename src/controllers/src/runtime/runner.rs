@@ -27,7 +27,7 @@ use crate::adapters::MetricReader;
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
-use crate::pace::{BURST, estimate_write_time};
+use crate::pace::WritePaces;
 use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::Work;
@@ -60,6 +60,7 @@ pub(super) const UNSEEN: Duration = Duration::from_millis(250);
 pub(super) struct Shared {
     pub(super) replica: Replica,
     pub(super) enabled: &'static [Controller],
+    pub(super) paces: WritePaces,
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) metric_reader: Option<MetricReader>,
@@ -131,8 +132,8 @@ pub(super) struct Runner<'a> {
     writing_events: bool,
     charges: Charges,
     refusals: Refusals,
-    /// When all that was written so far would be done, by [`estimate_write_time`].
-    written_until: Instant,
+    /// Nothing is reconciled before this time: see [`WritePaces::count_plan`].
+    resume_at: Instant,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Keys that wait for a reviewer. They do not keep others from writing.
     in_review: FuturesUnordered<BoxFuture<'static, (Work, Result<Attempt, Unanswered>)>>,
@@ -165,7 +166,7 @@ impl<'a> Runner<'a> {
             writing_events: false,
             charges: Charges::default(),
             refusals: Refusals::default(),
-            written_until: Instant::now(),
+            resume_at: Instant::now(),
             in_flight: FuturesUnordered::new(),
             in_review: FuturesUnordered::new(),
             reviewed: HashMap::new(),
@@ -186,8 +187,9 @@ impl<'a> Runner<'a> {
             }
             // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
             let due = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
-            let due =
-                due.filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|due| due.max(self.written_until - BURST));
+            let due = due.filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|due| due.max(self.resume_at));
+            // The runner stays until then, because a new one would not wait.
+            let due = due.or_else(|| (self.resume_at > Instant::now()).then_some(self.resume_at));
             self.reporting_until.take_if(|until| *until <= Instant::now());
             let wake = [due, self.events_due(), self.reporting_until].into_iter().flatten().min();
             if wake.is_none() && changes.is_idle() && self.has_finished() {
@@ -274,7 +276,7 @@ impl<'a> Runner<'a> {
         let source = Applied(view, (self.shared.root_ca)());
         let turn = Instant::now();
         for _ in 0..STEPS_MAX {
-            let is_over = turn.elapsed() > TURN_MAX || self.written_until > Instant::now() + BURST;
+            let is_over = turn.elapsed() > TURN_MAX || self.resume_at > Instant::now();
             if is_over || self.in_flight.len() >= IN_FLIGHT_MAX {
                 break;
             }
@@ -394,7 +396,9 @@ impl<'a> Runner<'a> {
         self.queue.done(&work);
         // The end of the pause is in the queue already.
         let Some(admitted) = admitted else { return };
-        if let Some(pause) = self.refusals.refuse(&work, admitted, why, Instant::now()) {
+        // The condition is written during the pause, so that must not pass while the cluster waits.
+        let pause_from = self.resume_at.max(Instant::now());
+        if let Some(pause) = self.refusals.refuse(&work, admitted, why, pause_from) {
             if pause.count == 1 {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
             }
@@ -420,11 +424,7 @@ impl<'a> Runner<'a> {
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
-        self.written_until =
-            self.written_until.max(Instant::now()) + estimate_write_time(plan.writes.len(), plan.bytes);
-        if plan.more && !plan.pause.is_zero() && !self.inbox.run_requests.is_waiting() {
-            self.queue.pause(work.clone(), plan.pause, Instant::now());
-        }
+        self.resume_at = self.shared.paces.count_plan(&self.inbox.holder, &plan, Instant::now());
 
         let proposed = Proposed { work, events: plan.events, more: plan.more, admitted, span: Span::current() };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
