@@ -1,6 +1,7 @@
 //! The lowest layer: HTTP without state. Errors, paths, query parameters, media types and bodies.
 
 pub(crate) mod compress;
+pub(crate) mod connection;
 pub mod headers;
 pub mod negotiate;
 pub(crate) mod observed_body;
