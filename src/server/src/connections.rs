@@ -4,27 +4,47 @@
 //! files. At the limit of connections, the one that has been idle the longest is closed for a new one, as nginx does
 //! with keep-alive connections. This costs its client at most a new handshake, and clients that open connections
 //! without using them cannot lock out others.
+//!
+//! A connection is safe from that only while it counts against a holder in [`CONNECTIONS`]. So one that carries only
+//! anonymous or refused requests counts as idle, and tenants cannot fill the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quilt_kube_api::ClientConnection;
+use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size, Unit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+
+pub(crate) const CONNECTIONS: PoolSpec = PoolSpec {
+    name: "connections",
+    holds: "connections with a request in progress; all parts scale with the limit of open connections",
+    unit: Unit::Count,
+    size: Size { total: CONNECTIONS_MAX, share: 384, common: 16_000, reserve: 1_024 },
+    beyond: "429 with `Retry-After`",
+};
+
+/// Each may take a few megabytes.
+pub(crate) const LARGE_HEADERS: PoolSpec = PoolSpec {
+    name: "large_headers",
+    holds: "headers above 4 KiB that are being received; their tenant is not known yet, so each address has a share",
+    unit: Unit::Count,
+    size: Size { total: 48, share: 1, common: 31, reserve: 0 },
+    beyond: "further ones wait",
+};
 
 /// Open files that are not client connections: up to 256 tables and the logs of the store, peers, agents.
 const OTHER_FILES: usize = 512;
 /// Limits the memory for connections if the limit of open files is high.
-const CONNECTIONS_MAX: usize = 16_384;
+const CONNECTIONS_MAX: usize = 20_480;
 /// A replica with much memory serves more: one connection for each this many bytes.
-const MEMORY_BYTES_EACH: u64 = 256 << 10;
+const MEMORY_BYTES_EACH: u64 = 200 << 10;
 /// Connections that have not sent a request yet. Each takes up to 40 KiB.
 const UNUSED_MAX: usize = 4_096;
 /// Served even if the limit of open files is very low.
 const CONNECTIONS_MIN: usize = 64;
-/// Large headers received at once. Each may take a few megabytes.
-const LARGE_HEADERS: usize = 32;
 /// How long a new connection waits for an idle one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -59,7 +79,8 @@ impl ConnectionLimits {
 pub(crate) struct Connections {
     pub(crate) limits: ConnectionLimits,
     permits: Arc<Semaphore>,
-    large_headers: Arc<Semaphore>,
+    busy: Arc<Pool>,
+    large_headers: Arc<Pool>,
     idle: Mutex<Idle>,
 }
 
@@ -105,12 +126,17 @@ impl Idle {
 }
 
 impl Connections {
-    pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
+    pub(crate) fn new(limits: ConnectionLimits, pools: &Pools) -> Arc<Self> {
+        let mut size = CONNECTIONS.size.scale(limits.connections, CONNECTIONS_MAX);
+        // Only whole halves of the reserve can be used.
+        size.reserve -= size.reserve % 2;
+
         let permits = Arc::new(Semaphore::new(limits.connections));
         Arc::new(Self {
             limits,
             permits,
-            large_headers: Arc::new(Semaphore::new(LARGE_HEADERS)),
+            busy: pools.open(PoolSpec { size, ..CONNECTIONS }),
+            large_headers: pools.open(LARGE_HEADERS),
             idle: Mutex::default(),
         })
     }
@@ -132,7 +158,13 @@ impl Connections {
         let connection = Connection {
             all: Arc::clone(self),
             closer: Arc::default(),
-            activity: Mutex::new(Activity { requests: 0, served: 0, since: Instant::now(), idle: None }),
+            activity: Mutex::new(Activity {
+                requests: 0,
+                served: 0,
+                since: Instant::now(),
+                idle: None,
+                claims: Vec::new(),
+            }),
             _permit: permit,
         };
         connection.set_idle(&mut connection.activity.lock());
@@ -174,10 +206,12 @@ struct Activity {
     requests: usize,
     /// Requests since the connection was opened.
     served: u64,
-    /// When the last request ended.
+    /// When the connection last began to count as idle.
     since: Instant,
     /// Key in [`Idle::closers`].
     idle: Option<u64>,
+    /// One for each tenant that has sent a request since the connection was last without any.
+    claims: Vec<Claim>,
 }
 
 impl Connection {
@@ -186,15 +220,49 @@ impl Connection {
         let mut activity = self.activity.lock();
         activity.requests += 1;
         activity.served += 1;
-        if let Some(idle) = activity.idle.take() {
-            self.all.idle.lock().remove(idle);
+        if activity.claims.is_empty() {
+            // Other connections are closed first, so that the gate has time to authenticate the request.
+            self.set_idle(&mut activity);
         }
         InRequest(Arc::clone(self))
     }
 
+    /// Creates the extension for the requests of this connection. It does not keep the connection open.
+    pub(crate) fn create_extension(self: &Arc<Self>) -> ClientConnection {
+        let connection = Arc::downgrade(self);
+        ClientConnection(Arc::new(move |holder| connection.upgrade().map_or(Ok(()), |open| open.count_against(holder))))
+    }
+
+    fn count_against(&self, holder: &Holder) -> Result<(), Full> {
+        let mut activity = self.activity.lock();
+        let is_anonymous = !holder.is_tenant() && !holder.has_reserve();
+        // The claim of a heartbeat may be from the reserve, which other requests must not use.
+        let covers = |known: &Holder| known.name() == holder.name() && (holder.has_reserve() || !known.has_reserve());
+        if is_anonymous || activity.requests == 0 || activity.claims.iter().map(Claim::holder).any(covers) {
+            return Ok(());
+        }
+
+        let claim = self.all.busy.try_take(holder, 1)?;
+        activity.claims.retain(|known| known.holder().name() != holder.name());
+        activity.claims.push(claim);
+        self.clear_idle(&mut activity);
+        Ok(())
+    }
+
+    fn clear_idle(&self, activity: &mut Activity) {
+        if let Some(key) = activity.idle.take() {
+            self.all.idle.lock().remove(key);
+        }
+    }
+
     fn set_idle(&self, activity: &mut Activity) {
         activity.since = Instant::now();
+        activity.claims.clear();
+
         let mut idle = self.all.idle.lock();
+        if let Some(key) = activity.idle {
+            idle.remove(key);
+        }
         idle.next += 1;
         let key = idle.next;
         idle.closers.insert(key, Arc::clone(&self.closer));
@@ -215,7 +283,7 @@ impl Connection {
         (activity.requests == 0).then_some(activity.served)
     }
 
-    pub(crate) fn large_headers(&self) -> Arc<Semaphore> {
+    pub(crate) fn large_headers(&self) -> Arc<Pool> {
         Arc::clone(&self.all.large_headers)
     }
 
@@ -249,9 +317,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if let Some(idle) = self.activity.lock().idle.take() {
-            self.all.idle.lock().remove(idle);
-        }
+        self.clear_idle(&mut self.activity.lock());
     }
 }
 
@@ -261,7 +327,9 @@ pub(crate) struct InRequest(Arc<Connection>);
 impl InRequest {
     /// Lets the connection count as busy until it is closed: it has switched to another protocol.
     pub(crate) fn keep_busy(&self) {
-        self.0.activity.lock().requests += 1;
+        let mut activity = self.0.activity.lock();
+        activity.requests += 1;
+        self.0.clear_idle(&mut activity);
     }
 }
 
@@ -277,11 +345,60 @@ impl Drop for InRequest {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    const LIMIT: usize = 640;
+
+    fn create_connections() -> Arc<Connections> {
+        Connections::new(ConnectionLimits::with_resources(OTHER_FILES + LIMIT, None), &Pools::default())
+    }
+
+    /// Opens a connection with a request that does not end, even if it is refused.
+    async fn send_request(all: &Arc<Connections>, holder: &Holder) -> (InRequest, Result<(), Full>) {
+        let connection = Arc::new(all.admit().await.expect("admitted"));
+        (connection.request(), connection.create_extension().0(holder))
+    }
+
+    #[tokio::test]
+    async fn tenants_with_endless_requests_keep_nobody_out() {
+        let all = create_connections();
+        let mut served = Vec::new();
+        for tenant in ["a", "b", "c", "d"] {
+            for _ in 0..LIMIT {
+                match send_request(&all, &Holder::tenant(tenant)).await {
+                    (request, Ok(())) => served.push(request),
+                    (refused, Err(_)) => drop(tokio::spawn(async move { refused.0.must_close().await })),
+                }
+            }
+        }
+        assert_eq!(served.len(), 500 + 4 * 12, "the common part and four shares");
+        assert_eq!(all.permits.available_permits(), 0);
+
+        for holder in [Holder::tenant("quiet"), Holder::operators(), Holder::heartbeats_of("a")] {
+            assert_eq!(send_request(&all, &holder).await.1, Ok(()), "{holder:?}");
+        }
+        assert!(served.iter().all(|request| request.0.closer.notified().now_or_never().is_none()));
+    }
+
+    #[tokio::test]
+    async fn a_connection_counts_once_for_each_tenant_until_it_is_idle() {
+        let all = create_connections();
+        let (request, _) = send_request(&all, &Holder::heartbeats_of("a")).await;
+        let connection = Arc::clone(&request.0);
+        for holder in ["a", "b", "a"].map(Holder::tenant).iter().chain([&Holder::anonymous()]) {
+            connection.count_against(holder).expect("there is room");
+        }
+        assert_eq!(all.busy.measure().holders, [("a".into(), 1), ("b".into(), 1)]);
+
+        drop(request);
+        assert_eq!(all.busy.measure().used, 0);
+    }
 
     #[test]
     fn memory_raises_the_limit_of_connections_but_not_beyond_the_files() {
         let limit = |files, gib: u64| ConnectionLimits::with_resources(files, Some(gib << 30)).connections;
-        assert_eq!([limit(1 << 20, 1), limit(1 << 20, 16), limit(20_000, 16)], [16_384, 65_536, 19_488]);
+        assert_eq!([limit(1 << 20, 1), limit(1 << 20, 16), limit(20_000, 16)], [20_480, 83_886, 19_488]);
     }
 }

@@ -1,16 +1,18 @@
 //! [`HeaderLimit`]: limits the memory for headers, independently of the protocol.
 //!
 //! Headers may be large, and a client is authenticated only after its header was received. So only a few connections at
-//! a time may send more than a small header; others wait until one of them is done.
+//! a time may send more than a small header; others wait until one of them is done. Each client address has a share.
 
 use std::io;
+use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use quilt_shares::{Claim, Holder};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio_util::sync::PollSemaphore;
 
 use crate::connections::Connection;
 
@@ -24,9 +26,9 @@ pub(crate) struct HeaderLimit<S> {
     /// Its limit is the length of the next read.
     stream: Take<S>,
     connection: Arc<Connection>,
-    permits: PollSemaphore,
-    /// Held while a large header is being received.
-    permit: Option<OwnedSemaphorePermit>,
+    peer: IpAddr,
+    /// Awaited, and then held, while a large header is being received.
+    claim: Option<MaybeDone<BoxFuture<'static, Claim>>>,
     /// Requests completed before the current header.
     served: u64,
     /// Bytes of the current header received so far.
@@ -34,10 +36,26 @@ pub(crate) struct HeaderLimit<S> {
 }
 
 impl<S: AsyncRead> HeaderLimit<S> {
-    pub(crate) fn new(stream: S, connection: Arc<Connection>) -> Self {
-        let permits = PollSemaphore::new(connection.large_headers());
-        Self { stream: stream.take(0), connection, permits, permit: None, served: 0, bytes: 0 }
+    pub(crate) fn new(stream: S, connection: Arc<Connection>, peer: IpAddr) -> Self {
+        Self { stream: stream.take(0), connection, peer, claim: None, served: 0, bytes: 0 }
     }
+
+    fn poll_claim(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let claim = self.claim.get_or_insert_with(|| {
+            let pool = self.connection.large_headers();
+            let holder = choose_holder(self.peer);
+            maybe_done(async move { pool.take(&holder, 1).await }.boxed())
+        });
+        claim.poll_unpin(context)
+    }
+}
+
+/// An IPv6 host can choose the second half of its address. The parentheses say that the holder is no tenant.
+fn choose_holder(peer: IpAddr) -> Holder {
+    Holder::tenant(match peer.to_canonical() {
+        IpAddr::V4(address) => format!("({address})"),
+        IpAddr::V6(address) => format!("({}/64)", Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64))),
+    })
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
@@ -48,17 +66,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
     ) -> Poll<io::Result<()>> {
         let served = self.connection.served();
         if served != Some(self.served) {
-            self.permit = None;
+            self.claim = None;
             self.bytes = 0;
         }
         let mut length = READ_BYTES_MAX;
         // `None` means that a request is being served: these bytes are its body, which the handler limits.
         if let Some(served) = served {
             self.served = served;
-            if self.permit.is_none() && self.bytes >= SMALL_HEADER_BYTES {
-                self.permit = ready!(self.permits.poll_acquire(context));
-            }
-            if self.permit.is_none() {
+            if self.bytes >= SMALL_HEADER_BYTES {
+                ready!(self.poll_claim(context));
+            } else {
                 length = SMALL_HEADER_BYTES.saturating_sub(self.bytes);
             }
         }
@@ -93,5 +110,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
 
     fn is_write_vectored(&self) -> bool {
         self.stream.get_ref().is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_shares::Pools;
+
+    use super::*;
+    use crate::connections::{ConnectionLimits, Connections};
+
+    #[tokio::test]
+    async fn unfinished_headers_hold_up_only_their_own_host() {
+        let all = Connections::new(ConnectionLimits::with_resources(1_024, None), &Pools::default());
+        let mut streams = Vec::new();
+        let mut is_received = async |peer: &str| {
+            let connection = Arc::new(all.admit().await.expect("admitted"));
+            let header: &[u8] = &[b'x'; 2 * SMALL_HEADER_BYTES];
+            let mut stream = HeaderLimit::new(header, connection, peer.parse().expect("an address"));
+            let read = stream.read_to_end(&mut Vec::new()).now_or_never();
+            streams.push(stream);
+            read.is_some()
+        };
+
+        for number in 0..50 {
+            assert_eq!(is_received(&format!("2001:db8::{number}")).await, number < 32, "header {number}");
+        }
+        assert!(is_received("192.0.2.1").await);
     }
 }

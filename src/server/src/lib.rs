@@ -22,3 +22,6 @@ mod root_rotation;
 
 pub use self::assemble::api_only::run as run_api_only;
 pub use self::assemble::run as run_replica;
+
+/// The pools that this crate opens.
+pub const POOLS: &[quilt_shares::PoolSpec] = &[connections::CONNECTIONS, connections::LARGE_HEADERS];

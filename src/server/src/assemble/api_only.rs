@@ -61,7 +61,8 @@ async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
         console: None,
         replica: replica.clone(),
     };
-    let connections = Connections::new(ConnectionLimits::with_resources(machine::raise_open_files(), None));
+    let connections =
+        Connections::new(ConnectionLimits::with_resources(machine::raise_open_files(), None), replica.pools());
     tasks.spawn_watching(|stopping| listener::serve(port, Some(acceptor), services, connections, stopping));
     tracing::info!(%listen, version = quilt_host::version::full(), "serving the Kubernetes API from memory, without controllers");
 

@@ -342,7 +342,7 @@ fn start_listeners(
     limits: ConnectionLimits,
     floating: Arc<FloatingAddress>,
 ) {
-    let connections = Connections::new(limits);
+    let connections = Connections::new(limits, services.replica.pools());
     if let Some(plain) = listeners.plain {
         let services = services.on(Port::Plain);
         tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));

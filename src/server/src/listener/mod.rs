@@ -210,12 +210,14 @@ async fn serve_stream<S>(
 {
     let Client { address: peer, certificate, http2 } = client;
     let connection = Arc::new(connection);
-    let stream = Cork::new(HeaderLimit::new(stream, Arc::clone(&connection)), http2);
+    let stream = Cork::new(HeaderLimit::new(stream, Arc::clone(&connection), peer.ip()), http2);
     let requests = Arc::clone(&connection);
     // A client that connects again may get another replica from DNS or a load balancer.
     let contact_lost = services.replica.contact_lost();
     let contact_lost = Box::pin(tokio::time::sleep(WITHOUT_CONTACT).then(|()| contact_lost));
-    let service = service_fn(move |request| {
+    let extension = connection.create_extension();
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(extension.clone());
         let guard = requests.request();
         let handled = services.handle(request, peer, &certificate);
         handled.map(|result| {

@@ -1,11 +1,12 @@
 //! Slow and silent clients, too many connections and too large headers, over connections in memory.
 
-use axum::Router;
 use axum::routing::any;
+use axum::{Extension, Router};
 use futures::{StreamExt, stream};
 use hyper::client::conn::http2::{self, SendRequest};
-use quilt_kube_api::{Api, ApiOptions, RootKey};
+use quilt_kube_api::{Api, ApiOptions, ClientConnection, RootKey};
 use quilt_proto::ReplicaId;
+use quilt_shares::Holder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -31,7 +32,8 @@ impl Fixture {
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), replica.clone());
         let finish = Arc::new(Semaphore::new(0));
         let second = Arc::clone(&finish);
-        let hold = any(move || {
+        let hold = any(move |Extension(connection): Extension<ClientConnection>| {
+            connection.0(&Holder::operators()).expect("there is room");
             let second = Arc::clone(&second);
             let parts = stream::iter(["first"]).chain(stream::once(async move {
                 second.acquire().await.expect("open").forget();
@@ -46,8 +48,9 @@ impl Fixture {
                 router: Router::new().route("/api/hold", hold),
             }],
         );
+        let connections = Connections::new(limits, replica.pools());
         let services = Services { server, kv: None, console: None, replica };
-        Self { services, connections: Connections::new(limits), finish, stop: watch::Sender::new(false) }
+        Self { services, connections, finish, stop: watch::Sender::new(false) }
     }
 
     async fn connect(&self) -> Option<DuplexStream> {
