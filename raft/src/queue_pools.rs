@@ -23,7 +23,7 @@ pub(crate) const OPEN_WRITES: PoolSpec = PoolSpec {
     holds: "writes that wait for their outcome; each counts as at least 4 KiB",
     unit: Unit::Bytes,
     size: Size { total: 136 << 20, share: 8 << 20, common: 56 << 20, reserve: 16 << 20 },
-    beyond: "429 with `Retry-After`",
+    beyond: "429",
 };
 
 pub(crate) const SENT_WRITES: PoolSpec = PoolSpec {
@@ -47,7 +47,7 @@ pub(crate) const OPEN_READS: PoolSpec = PoolSpec {
     holds: "reads that wait for the leader",
     unit: Unit::Count,
     size: Size { total: 131_072, share: 4_096, common: 61_440, reserve: 4_096 },
-    beyond: "429 with `Retry-After`",
+    beyond: "429",
 };
 
 pub(crate) struct QueuePools {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_kube_api::ClientConnection;
+use quilt_kube_api::gate::Disconnect;
 use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size, Unit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -23,7 +24,7 @@ pub(crate) const CONNECTIONS: PoolSpec = PoolSpec {
     holds: "connections with a request in progress; all parts scale with the limit of open connections",
     unit: Unit::Count,
     size: Size { total: CONNECTIONS_MAX, share: 384, common: 16_000, reserve: 1_024 },
-    beyond: "429 with `Retry-After`",
+    beyond: "429",
 };
 
 /// Each may take a few megabytes.
@@ -189,7 +190,7 @@ impl Connections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     IdleTimeout,
-    /// A new connection replaces it at the limit.
+    /// Others need its place, or the memory of its responses.
     Replaced,
     Shutdown,
 }
@@ -231,6 +232,12 @@ impl Connection {
     pub(crate) fn create_extension(self: &Arc<Self>) -> ClientConnection {
         let connection = Arc::downgrade(self);
         ClientConnection(Arc::new(move |holder| connection.upgrade().map_or(Ok(()), |open| open.count_against(holder))))
+    }
+
+    /// Lets the gate close the connection when its client has stopped reading.
+    pub(crate) fn create_closer(&self) -> Disconnect {
+        let closer = Arc::clone(&self.closer);
+        Disconnect(Arc::new(move || closer.notify_one()))
     }
 
     fn count_against(&self, holder: &Holder) -> Result<(), Full> {

@@ -102,7 +102,8 @@ fn the_page_has_every_pool() {
     let mut table = "| pool | holds | share | tenants | common | reserve | beyond it |\n".to_owned();
     table += "| --- | --- | --- | --- | --- | --- | --- |\n";
 
-    for PoolSpec { name, holds, unit, size, beyond } in [quilt_kube_api::POOLS].concat() {
+    let pools = [crate::POOLS, quilt_kube_api::POOLS, quilt_api::POOLS, quilt_raft::POOLS].concat();
+    for PoolSpec { name, holds, unit, size, beyond } in pools {
         let describe = |amount| if amount > 0 { unit.describe(amount) } else { "none".to_owned() };
         let [share, common, reserve] = [size.share, size.common, size.reserve].map(describe);
         let tenants = size.count_shares().map_or_else(|| "any".to_owned(), |count| count.to_string());

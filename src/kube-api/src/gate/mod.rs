@@ -44,6 +44,7 @@ pub use self::place::{Parsers, Place};
 use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WORKERS};
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
+use crate::http::connection::ClientConnection;
 use crate::http::problem::{Abandon, Problem};
 
 /// The memory of the replica for which the sizes in `pools` are given.
@@ -105,7 +106,8 @@ struct Entry {
     header: Option<Claim>,
     /// What a [`Lasting`] response keeps.
     memory: Option<Claim>,
-    connection: Option<Disconnect>,
+    connection: Option<ClientConnection>,
+    disconnect: Option<Disconnect>,
 }
 
 impl Entry {
@@ -171,8 +173,12 @@ impl Gate {
     /// Takes in a request whose header has so many bytes.
     pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Arrival {
         let allowance = Allowance::new(self, &Holder::anonymous(), Bounds::Small);
-        allowance.usage.lock().entry =
-            Entry { header_bytes, connection: extensions.get().cloned(), ..Entry::default() };
+        allowance.usage.lock().entry = Entry {
+            header_bytes,
+            connection: extensions.get().cloned(),
+            disconnect: extensions.get().cloned(),
+            ..Entry::default()
+        };
         Arrival(allowance)
     }
 
@@ -274,7 +280,7 @@ fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -
 /// Counts the current request against `holder` from now on. Only the first call of a request has an effect.
 ///
 /// # Errors
-/// The holder has too many open requests.
+/// The holder has too many open requests or connections.
 pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
     let Some(allowance) = Allowance::current() else { return Ok(()) };
     let gate = &allowance.gate;
@@ -283,6 +289,9 @@ pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
         let mut usage = allowance.usage.lock();
         if usage.entry.open.is_some() {
             return Ok(());
+        }
+        if let Some(ClientConnection(count_connection)) = &usage.entry.connection {
+            count_connection(holder)?;
         }
         usage.entry.open = Some(gate.requests.try_take(holder, 1)?);
         usage.entry.count_header(gate, holder)?;

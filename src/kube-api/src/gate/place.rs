@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quilt_raft::Replica;
 use quilt_shares::Holder;
+use quilt_shares::allowance::Meter;
 use tracing::Instrument;
 
 use super::drive::{drive, move_if_needed};
@@ -16,11 +18,9 @@ use super::{Gate, WAIT_MAX};
 const INLINE_BYTES_MAX: usize = 8 << 10;
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-type FindTenant = dyn Fn(&str) -> Option<String> + Send + Sync;
-
 pub struct Parsers {
     gate: Arc<Gate>,
-    find_tenant: Box<FindTenant>,
+    replica: Replica,
 }
 
 /// Where work runs.
@@ -32,9 +32,8 @@ pub enum Place {
 }
 
 impl Parsers {
-    /// `find_tenant` returns the tenant of a cluster.
-    pub(crate) fn new(gate: Arc<Gate>, find_tenant: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> Self {
-        Self { gate, find_tenant: Box::new(find_tenant) }
+    pub(crate) const fn new(gate: Arc<Gate>, replica: Replica) -> Self {
+        Self { gate, replica }
     }
 
     /// The place for work that takes about as long as parsing `bytes`. It counts against the sender of the current request,
@@ -44,8 +43,7 @@ impl Parsers {
             return Place::Here;
         }
 
-        let holder = quilt_shares::allowance::holder().or_else(|| (self.find_tenant)(cluster?).map(Holder::tenant));
-        Place::Apart { gate: Arc::clone(&self.gate), holder: holder.unwrap_or_else(Holder::operators) }
+        Place::Apart { gate: Arc::clone(&self.gate), holder: self.replica.find_holder(cluster.unwrap_or_default()) }
     }
 }
 
@@ -57,7 +55,7 @@ impl Place {
         if let Some(allowance) = Allowance::current() {
             let part = LongPart::begin(allowance);
             move_if_needed(&part.0).await;
-            Box::pin(wait_for_memory(&part.0, &holder)).await;
+            Box::pin(wait_for_memory(&part.0)).await;
             return Some(work.await);
         }
 
@@ -68,13 +66,14 @@ impl Place {
 }
 
 /// Lets the requests that have begun finish first. If a burst of large ones all began, they would get each other refused.
-async fn wait_for_memory(allowance: &Allowance, holder: &Holder) {
+async fn wait_for_memory(allowance: &Allowance) {
+    let holder = allowance.holder();
     let memory = &allowance.gate.memory;
     let size = memory.spec().size;
     let has_begun = allowance.usage.lock().bytes > size.share / 4;
 
     let until = Instant::now() + WAIT_MAX / 2;
-    while !has_begun && memory.held_by(holder) > size.most() / 2 && Instant::now() < until {
+    while !has_begun && memory.held_by(&holder) > size.most() / 2 && Instant::now() < until {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
     }
 }

@@ -130,7 +130,7 @@ impl CountedBody {
         let left = self.kept.amount().saturating_sub(chunk.len());
         let counted = if chunk.len() > SHORT_BYTES {
             let claim = self.gate.responses.begin_claim(self.kept.holder());
-            UnreadChunks::follow(&self.gate.unread, chunk, claim, self.entry.connection.clone())
+            UnreadChunks::follow(&self.gate.unread, chunk, claim, self.entry.disconnect.clone())
         } else {
             chunk
         };

@@ -55,7 +55,7 @@ async fn use_memory(bytes: usize) {
 }
 
 fn on_worker(gate: &Arc<Gate>, work: impl FnOnce() + Send + 'static) -> BoxFuture<'static, ()> {
-    let place = Parsers::new(Arc::clone(gate), |_| None).place(None, usize::MAX);
+    let place = Place::Apart { gate: Arc::clone(gate), holder: Holder::operators() };
     place.run(async move { work() }).map(drop).boxed()
 }
 

@@ -29,10 +29,10 @@ use crate::kubernetes::metrics::MetricSource;
 use crate::kubernetes::streaming::STREAMS;
 use crate::kubernetes::verbs::watch::{Feeds, WATCH_EVENTS};
 use crate::outbound::{Reach, WebhookAllow};
+use crate::store::Store;
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
-use crate::store::{Store, directory};
 use crate::write::{ServingCa, Writer};
 
 pub(crate) const RESTORES: PoolSpec = PoolSpec {
@@ -131,9 +131,7 @@ impl Api {
         let bodies = BodyReader::new(options.bodies, &pools);
         let gate = Gate::new(&pools, Arc::clone(&bodies.pool), options.parsers.clone(), options.resources);
 
-        let own = replica.clone();
-        let find_tenant = move |cluster: &str| Some(directory::find(&own.own_view(), cluster).ok()??.cluster.tenant_id);
-        let parsers = Parsers::new(Arc::clone(&gate), find_tenant);
+        let parsers = Parsers::new(Arc::clone(&gate), replica.clone());
         let mut store = Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers);
         store.api_only.clone_from(&options.api_only);
         let store = Arc::new(store);

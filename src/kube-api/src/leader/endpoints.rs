@@ -297,7 +297,8 @@ mod tests {
             limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("bootstrap");
-        let store = Store::new(replica, RootKey::new([7; 32]), DEADLINE, Parsers::new(Gate::for_test(None), |_| None));
+        let store =
+            Store::new(replica.clone(), RootKey::new([7; 32]), DEADLINE, Parsers::new(Gate::for_test(None), replica));
         writer_at(Arc::new(store), address)
     }
 

@@ -268,7 +268,7 @@ mod tests {
         let bound = Arc::new(Indexes::<PodsByNode>::default());
         assert!(!bound.is_built(&cluster) && bound.clusters.lock().is_empty());
         crate::store::parsed_objects::take();
-        let parsers = Parsers::new(Gate::for_test(Some(Handle::current())), |_| None);
+        let parsers = Parsers::new(Gate::for_test(Some(Handle::current())), replica.clone());
         let place = || parsers.place(None, usize::MAX);
         tokio::join!(bound.build(place(), &view, &cluster), bound.build(place(), &view, &cluster));
         assert!(bound.is_built(&cluster));

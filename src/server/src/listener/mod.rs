@@ -216,8 +216,10 @@ async fn serve_stream<S>(
     let contact_lost = services.replica.contact_lost();
     let contact_lost = Box::pin(tokio::time::sleep(WITHOUT_CONTACT).then(|()| contact_lost));
     let extension = connection.create_extension();
+    let closer = connection.create_closer();
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(extension.clone());
+        request.extensions_mut().insert(closer.clone());
         let guard = requests.request();
         let handled = services.handle(request, peer, &certificate);
         handled.map(|result| {
