@@ -13,7 +13,7 @@ use quilt_proto::{Compare, KeyPrefix, Op, Revision};
 use quilt_raft::{Consistency, Feature, View};
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::extension_authentication;
@@ -21,10 +21,11 @@ use crate::access::authn::certificate_authority::AUTHORITIES;
 use crate::access::authn::token::INTERNAL_GROUP;
 use crate::control_plane::Roster;
 use crate::http::problem::Problem;
-use crate::leader::Pace;
+use crate::leader::rounds::{ClusterCheck, Rounds};
 use crate::outbound::aggregation::{API_SERVICES, ApiService, DISCOVERIES};
 use crate::store::commit::WritePlan;
-use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, directory, put, put_record, record};
+use crate::store::directory::Cluster;
+use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, put, put_record, record};
 use crate::write::{Attempts, Writer};
 
 /// A check of a cluster in which nothing has changed reads nothing from the store.
@@ -42,11 +43,11 @@ const RESOURCES_BYTES_MAX: usize = 1 << 20;
 pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let writer = &writer;
     let lead = |_| async move {
-        let mut clusters = Clusters::default();
+        let mut rounds = Rounds::default();
         loop {
             // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
             sleep(CHECK_INTERVAL).await;
-            if let Err(cause) = Box::pin(clusters.check(writer)).await {
+            if let Err(cause) = Box::pin(run_round(&mut rounds, writer)).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
             }
         }
@@ -54,19 +55,13 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     writer.store.replica.while_leading(stop, lead).await;
 }
 
-#[derive(Default)]
-struct Clusters {
-    listed: Option<Revision>,
-    by_id: HashMap<String, Checked>,
-    tasks: JoinSet<()>,
-}
-
 /// When the ConfigMap and the APIServices of a cluster were last looked at, and the task that follows the latter.
 #[derive(Default)]
 struct Checked {
     config_map: Option<Revision>,
     services: Option<Revision>,
-    task: Option<AbortHandle>,
+    /// Dropping the set ends its one task.
+    task: Option<JoinSet<()>>,
 }
 
 fn has_changed(view: &View, prefixes: &[Option<KeyPrefix>], since: Option<Revision>) -> bool {
@@ -90,29 +85,20 @@ async fn commit(
     Ok(is_due)
 }
 
-impl Clusters {
-    async fn check(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
-        writer.store.replica.activation(Feature::Aggregation).await;
-        let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
-        if has_changed(&view, &[directory::prefix()], self.listed) {
-            let (all, mut known) = (directory::all(&view)?, std::mem::take(&mut self.by_id));
-            for cluster in all {
-                let checked = known.remove(&cluster.id).unwrap_or_default();
-                self.by_id.insert(cluster.id, checked);
-            }
-            known.into_values().filter_map(|gone| gone.task).for_each(|task| task.abort());
-            self.listed = Some(view.revision());
+async fn run_round(rounds: &mut Rounds<Checked>, writer: &Arc<Writer>) -> Result<(), Problem> {
+    writer.store.replica.activation(Feature::Aggregation).await;
+    let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
+    Ok(rounds.run_round(writer, &view).await?)
+}
+
+impl ClusterCheck for Checked {
+    type Context = Arc<Writer>;
+
+    async fn check(&mut self, writer: &Arc<Writer>, view: &View, cluster: &Cluster) {
+        let services = self.check_services(writer, view, &cluster.id).await;
+        if let Err(cause) = services.and(self.check_config_map(writer, view, &cluster.id).await) {
+            tracing::debug!(cluster = cluster.id, %cause, "updating what APIServices need failed and is retried");
         }
-        while self.tasks.try_join_next().is_some() {}
-        let mut pace = Pace::start();
-        for (cluster, checked) in &mut self.by_id {
-            let services = checked.check_services(writer, &view, cluster, &mut self.tasks).await;
-            if let Err(cause) = services.and(checked.check_config_map(writer, &view, cluster).await) {
-                tracing::debug!(cluster, %cause, "updating what APIServices need failed and is retried");
-            }
-            pace.pause().await;
-        }
-        Ok(())
     }
 }
 
@@ -130,22 +116,16 @@ impl Checked {
     }
 
     /// Starts or ends the task of the cluster, and deletes the records of APIServices that are gone.
-    async fn check_services(
-        &mut self,
-        writer: &Arc<Writer>,
-        view: &View,
-        cluster: &str,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<(), Problem> {
+    async fn check_services(&mut self, writer: &Arc<Writer>, view: &View, cluster: &str) -> Result<(), Problem> {
         if !has_changed(view, &[API_SERVICES.prefix(cluster)], self.services) {
             return Ok(());
         }
         let replica = &writer.store.replica;
         let is_needed = !ApiService::all(replica, view, cluster)?.is_empty();
-        if let Some(task) = self.task.take_if(|_| !is_needed) {
-            task.abort();
-        } else if is_needed && self.task.is_none() {
-            self.task = Some(tasks.spawn(follow(Arc::clone(writer), cluster.to_owned())));
+        if !is_needed {
+            self.task = None;
+        } else if self.task.is_none() {
+            self.task.insert(JoinSet::new()).spawn(follow(Arc::clone(writer), cluster.to_owned()));
         }
         let plan = |view: &View| {
             let Some(prefix) = internal_prefix(cluster, DISCOVERIES) else { return Ok(WritePlan::Unchanged(())) };
@@ -242,6 +222,9 @@ fn endpoints(view: &View, of: &ApiService) -> Result<Vec<String>, Unavailable> {
 
 /// What the server says about itself: see [`ApiService::discovery`].
 async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailable> {
+    let holder = writer.store.replica.find_holder(&service.cluster);
+    let _claim = writer.outbound.pools.api_probes.take(&holder, 1).await;
+
     let path = service.path();
     let url = format!("https://{}:{}{path}", service.host(), service.service.port);
     let failed = |why: String| ("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}"));

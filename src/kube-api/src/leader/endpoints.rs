@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::http::problem::Problem;
-use crate::leader::Pace;
+use crate::leader::rounds::{ClusterCheck, Rounds};
 use crate::store::api_addresses::{
     ApiAddresses, MANAGED_BY, NAMESPACE, RECORDS, SERVICE, each_record, recorded_addresses,
 };
 use crate::store::commit::WritePlan;
-use crate::store::directory::{self, Cluster};
+use crate::store::directory::Cluster;
 use crate::store::{ENDPOINT_SLICES, ResourceKind, SERVICES, contains, put_record, record, tenant_range};
 use crate::write::admission::Part;
 use crate::write::delete::{self, DeleteOptions};
@@ -70,9 +70,19 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
 struct Publisher {
     /// The term in which this replica leads, and when it noticed.
     leading: Option<(u64, Instant)>,
-    /// The addresses that are in all Endpoints, and when that was verified.
-    published: Option<(ApiAddresses, Instant)>,
+    rounds: Rounds<Published>,
 }
+
+/// What a round writes into each cluster.
+struct Publication {
+    writer: Arc<Writer>,
+    addresses: ApiAddresses,
+    objects: Vec<(ResourceKind, String, Value)>,
+}
+
+/// What the Endpoints of one cluster show, and when that was verified.
+#[derive(Default)]
+struct Published(Option<(Arc<Publication>, Instant)>);
 
 impl Publisher {
     async fn check(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
@@ -88,7 +98,7 @@ impl Publisher {
         let known = self.leading.filter(|(term, _)| *term == leader.term);
         let (term, since) = known.unwrap_or_else(|| (leader.term, Instant::now()));
         if known.is_none() {
-            *self = Self { leading: Some((term, since)), published: None };
+            *self = Self { leading: Some((term, since)), rounds: Rounds::default() };
         }
         if status.members.is_empty() || status.membership_changing {
             return Ok(());
@@ -98,13 +108,26 @@ impl Publisher {
         remove_other_records(writer, &alive, WRITE_DEADLINE).await?;
         let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
         let addresses = recorded_addresses(&view, |id| alive.contains(id))?;
-        let is_recent = |at: &Instant| at.elapsed() < REPAIR_INTERVAL;
-        if self.published.as_ref().is_some_and(|(published, at)| *published == addresses && is_recent(at)) {
-            return Ok(());
+        let publication = Publication { writer: Arc::clone(writer), objects: addresses.objects(), addresses };
+        Ok(self.rounds.run_round(&Arc::new(publication), &view).await?)
+    }
+}
+
+impl ClusterCheck for Published {
+    type Context = Arc<Publication>;
+
+    async fn check(&mut self, wanted: &Arc<Publication>, view: &View, cluster: &Cluster) {
+        self.0.take_if(|(shown, at)| shown.addresses != wanted.addresses || at.elapsed() >= REPAIR_INTERVAL);
+        if self.0.is_some() {
+            return;
         }
-        publish(writer, &addresses, WRITE_DEADLINE).await?;
-        self.published = Some((addresses, Instant::now()));
-        Ok(())
+
+        match Box::pin(publish_in(&wanted.writer, view, cluster, &wanted.objects, WRITE_DEADLINE)).await {
+            Ok(()) => self.0 = Some((Arc::clone(wanted), Instant::now())),
+            Err(cause) => {
+                tracing::debug!(cluster = cluster.id, %cause, "updating the Endpoints of the API failed and is retried");
+            }
+        }
     }
 }
 
@@ -173,19 +196,7 @@ async fn remove_other_records(
     Ok(())
 }
 
-/// Writes the Endpoints and slices of every cluster where they do not show `addresses`.
-async fn publish(writer: &Arc<Writer>, addresses: &ApiAddresses, deadline: Duration) -> Result<(), Problem> {
-    let view = writer.store.replica.read(Consistency::Stale, deadline).await?;
-    let objects = addresses.objects();
-    let (mut result, mut pace) = (Ok(()), Pace::start());
-    // A cluster that refuses the write, at its budget for example, must not hold up the others.
-    for cluster in directory::all(&view)? {
-        result = result.and(publish_in(writer, &view, &cluster, &objects, deadline).await);
-        pace.pause().await;
-    }
-    result
-}
-
+/// Writes the Endpoints and slices of a cluster where they differ from `objects`.
 async fn publish_in(
     writer: &Arc<Writer>,
     view: &View,
@@ -316,7 +327,9 @@ mod tests {
         let record = put_record(&former, &json!({"address": "192.0.2.9:6443"}));
         writer.store.replica.propose(Txn::new(vec![], vec![record]), DEADLINE).await.expect("proposed");
         let check = async |writer: &Arc<Writer>| {
-            Publisher::default().check(writer).await.expect("checked");
+            let mut publisher = Publisher::default();
+            publisher.check(writer).await.expect("checked");
+            publisher.rounds.finish_checks().await;
             writer.store.replica.read(Consistency::Linearizable, DEADLINE).await.expect("view")
         };
         let view = check(&writer).await;

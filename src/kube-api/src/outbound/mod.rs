@@ -14,6 +14,7 @@ mod client_certificate;
 mod connect;
 mod idle;
 mod node;
+pub(crate) mod pools;
 mod routes;
 pub mod webhook;
 
@@ -36,6 +37,7 @@ pub use self::allow::WebhookAllow;
 pub(crate) use self::connect::Tls;
 use self::idle::IdleConnections;
 pub(crate) use self::node::{KubeletEndpoint, unreachable};
+use self::pools::OutboundPools;
 use self::routes::Route;
 pub(crate) use self::routes::{Place, ServicePort};
 
@@ -49,11 +51,13 @@ pub(crate) struct Outbound {
     reach: Reach,
     front_proxy: FrontProxy,
     webhooks: Webhooks,
+    pub(crate) pools: OutboundPools,
 }
 
 impl Outbound {
     pub(crate) fn new(store: Arc<Store>, reach: Reach) -> Self {
-        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default() }
+        let pools = OutboundPools::open(store.replica.pools());
+        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default(), pools }
     }
 }
 

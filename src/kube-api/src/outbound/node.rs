@@ -8,7 +8,7 @@
 //! Kubelets look only at its name, but refuse the [`client_certificate`] of another cluster.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,16 +167,31 @@ impl KubeletEndpoint {
             .map_err(|error| failed(error.to_string()))
     }
 
+    async fn resolve_host(&self, outbound: &Outbound) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = self.host.parse() {
+            return Ok(vec![SocketAddr::new(address, self.port)]);
+        }
+
+        let holder = outbound.store.replica.find_holder(self.cluster.as_str());
+        let claim = outbound.pools.name_lookups.take(&holder, 1).await;
+        let name = (self.host.clone(), self.port);
+        let lookup = tokio::task::spawn_blocking(move || {
+            // A lookup cannot be cancelled, so it keeps its thread after the caller's timeout.
+            let _claim = claim;
+            name.to_socket_addrs().map(Vec::from_iter)
+        });
+        lookup.await?
+    }
+
     async fn connect(&self, outbound: &Outbound) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
         let credential =
             client_certificate::issue(outbound, self.cluster.as_str()).map_err(|error| error.to_string())?;
         let config = quilt_tls::tls_client_with(Arc::<AcceptedLeaf>::clone(&self.certificate))
             .map_err(|error| error.to_string())?
             .with_client_cert_resolver(credential);
-        let found =
-            tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
+        let mut allowed = self.resolve_host(outbound).await.map_err(|error| error.to_string())?;
         let may_be_local = !self.is_of_tenant || outbound.reach.is_on_one_host;
-        let mut allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
+        allowed.retain(|address| may_connect(address.ip(), may_be_local));
         if allowed.is_empty() {
             return Err(format!("{} is not an address of a host", self.host));
         }

@@ -5,7 +5,6 @@
 
 mod subnets;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +18,9 @@ use tokio::time::Instant;
 use crate::access::authn::bootstrap_token::{self, NAME_PREFIX};
 use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
-use crate::leader::Pace;
+use crate::leader::rounds::{ClusterCheck, Rounds};
 use crate::store::commit::WritePlan;
-use crate::store::directory::{self, Cluster};
+use crate::store::directory::Cluster;
 use crate::store::subnets::Subnets;
 use crate::store::{CONFIG_MAPS, SECRETS, put, records};
 use crate::write::delete::{self, DeleteOptions};
@@ -41,7 +40,7 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
         loop {
             // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(cause) = checker.check(writer).await {
+            if let Err(cause) = checker.run_round(writer).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
             }
         }
@@ -52,17 +51,14 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
 /// What the leader remembers between two checks.
 #[derive(Default)]
 pub struct Checker {
-    /// When the clusters were listed.
-    listed: Option<Revision>,
-    clusters: Vec<Cluster>,
-    checked: HashMap<String, Checked>,
-    /// The CA that was published.
-    ca_pem: Arc<str>,
+    rounds: Rounds<Checked>,
 }
 
 /// The last checks of one cluster.
 #[derive(Default)]
 struct Checked {
+    /// The CA that was published.
+    ca_pem: Arc<str>,
     tokens: Option<Revision>,
     /// When the next token expires.
     expiration: Option<Timestamp>,
@@ -76,29 +72,31 @@ fn has_changed(view: &View, prefix: Option<KeyPrefix>, since: Option<Revision>) 
 impl Checker {
     /// Checks every cluster once.
     pub async fn check(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
+        self.run_round(writer).await?;
+        self.rounds.finish_checks().await;
+        Ok(())
+    }
+
+    async fn run_round(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
         let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
-        if has_changed(&view, directory::prefix(), self.listed) {
-            self.clusters = directory::all(&view)?;
-            self.listed = Some(view.revision());
-            let mut known = std::mem::take(&mut self.checked);
-            self.checked = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
-        }
+        Ok(self.rounds.run_round(writer, &view).await?)
+    }
+}
+
+impl ClusterCheck for Checked {
+    type Context = Arc<Writer>;
+
+    async fn check(&mut self, writer: &Arc<Writer>, view: &View, cluster: &Cluster) {
         let ca_pem = writer.serving_ca.get();
         if ca_pem != self.ca_pem {
-            self.ca_pem = ca_pem;
-            self.checked.clear();
+            *self = Self { ca_pem: Arc::clone(&ca_pem), ..Self::default() };
         }
-        let mut pace = Pace::start();
-        for cluster in &self.clusters {
-            let checked = self.checked.entry(cluster.id.clone()).or_default();
-            let tokens = Box::pin(checked.check_tokens(writer, &view, cluster, &self.ca_pem)).await;
-            let subnets = Box::pin(checked.check_subnets(writer, &view, cluster)).await;
-            if let Err(cause) = tokens.and(subnets) {
-                tracing::debug!(cluster = cluster.id, %cause, "updating what kubelets need failed and is retried");
-            }
-            pace.pause().await;
+
+        let tokens = Box::pin(self.check_tokens(writer, view, cluster, &ca_pem)).await;
+        let subnets = Box::pin(self.check_subnets(writer, view, cluster)).await;
+        if let Err(cause) = tokens.and(subnets) {
+            tracing::debug!(cluster = cluster.id, %cause, "updating what kubelets need failed and is retried");
         }
-        Ok(())
     }
 }
 

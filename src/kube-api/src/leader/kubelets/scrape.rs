@@ -2,9 +2,9 @@
 //! memory where those of agents are, for `kubectl top` and the autoscaler.
 //!
 //! Each kubelet has a task of its own. They share a limited number of connections, and those that were slow or failed the
-//! last time have a separate share, so that they only wait for each other.
+//! last time have a separate pool, so that they only wait for each other.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use quilt_proto::ClusterId;
 use quilt_proto::leader_service::HeartbeatsRequest;
 use quilt_proto::usage::ReportedUsage;
 use quilt_raft::ReadError;
+use quilt_shares::Holder;
 use quilt_values::well_known;
 use serde::Deserialize;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,25 +35,6 @@ const SLOW: Duration = Duration::from_secs(2);
 const FIRST_ROUND_AFTER: Duration = Duration::from_millis(500);
 /// A container takes about a kilobyte.
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// Requests at a time in each lane, for one tenant and for all.
-const OF_TENANT_MAX: usize = 16;
-const OF_ALL_MAX: usize = 64;
-
-/// Permits for requests to kubelets that answered quickly the last time, and to the others.
-struct Lanes {
-    quick: Semaphore,
-    slow: Semaphore,
-}
-
-impl Lanes {
-    fn new(permits: usize) -> Arc<Self> {
-        Arc::new(Self { quick: Semaphore::new(permits), slow: Semaphore::new(permits) })
-    }
-
-    const fn of(&self, is_slow: bool) -> &Semaphore {
-        if is_slow { &self.slow } else { &self.quick }
-    }
-}
 
 impl Api {
     /// As often as a kubelet measures.
@@ -68,21 +49,18 @@ impl Api {
 /// Starts a task for each new kubelet. Never returns, and the tasks end when it is dropped.
 async fn follow_nodes(api: &Arc<Api>, interval: Duration) {
     let (mut tasks, mut followed) = (JoinSet::new(), HashSet::new());
-    let (all, mut tenants) = (Lanes::new(OF_ALL_MAX), HashMap::<String, Arc<Lanes>>::new());
     sleep(FIRST_ROUND_AFTER.min(interval)).await;
     loop {
         while let Some(Ok(ended)) = tasks.try_join_next() {
             followed.remove(&ended);
         }
-        tenants.retain(|_, lanes| Arc::strong_count(lanes) > 1);
         // What cannot be read now, as a cluster that is being deleted, is read in the next round.
         for cluster in directory::all(&api.replica.own_view()).unwrap_or_default() {
             for node in kubelets(api, &cluster.id).await.unwrap_or_default() {
                 if followed.insert((cluster.id.clone(), node.clone())) {
-                    let own = tenants.entry(cluster.tenant_id.clone()).or_insert_with(|| Lanes::new(OF_TENANT_MAX));
-                    let lanes = [Arc::clone(own), Arc::clone(&all)];
+                    let tenant = Holder::tenant(cluster.tenant_id.as_str());
                     tasks.spawn(
-                        Kubelet { api: Arc::clone(api), cluster: cluster.id.clone(), node, lanes }.follow(interval),
+                        Kubelet { api: Arc::clone(api), cluster: cluster.id.clone(), node, tenant }.follow(interval),
                     );
                 }
             }
@@ -122,8 +100,7 @@ struct Kubelet {
     api: Arc<Api>,
     cluster: String,
     node: String,
-    /// Of its tenant, and of all.
-    lanes: [Arc<Lanes>; 2],
+    tenant: Holder,
 }
 
 impl Kubelet {
@@ -131,12 +108,13 @@ impl Kubelet {
     async fn follow(self, interval: Duration) -> (String, String) {
         let (mut meter, mut is_slow, mut has_failed) = (Meter::default(), false, false);
         while let Some(endpoint) = self.endpoint() {
-            let [own, all] = &self.lanes;
-            let permits = (own.of(is_slow).acquire().await, all.of(is_slow).acquire().await);
+            let pools = &self.api.writer.outbound.pools;
+            let pool = if is_slow { &pools.slow_scrapes } else { &pools.quick_scrapes };
+            let claim = pool.take(&self.tenant, 1).await;
             let start = Instant::now();
             let result = timeout(TIMEOUT, Box::pin(self.scrape(&endpoint, &mut meter))).await;
             let result = result.unwrap_or_else(|_| Err(unreachable("it did not respond in time".to_owned())));
-            drop(permits);
+            drop(claim);
             if let Err(why) = &result
                 && !has_failed
             {

@@ -1,7 +1,7 @@
 //! Calls webhooks of users, wherever [`crate::outbound`] may connect to.
 //!
-//! Every call has a deadline, and each cluster a maximum number of calls at once, so that slow webhooks only delay
-//! requests that need them.
+//! Every call has a deadline, and each cluster and each tenant a maximum number of calls at once, so that slow webhooks
+//! only delay requests that need them.
 
 mod exchange;
 mod target;
@@ -80,6 +80,10 @@ impl<'a> Slot<'a> {
 
     /// Sends a JSON document, and returns the body of the response.
     pub(crate) async fn call(&self, target: &Target, body: Vec<u8>, until: Instant) -> Result<Vec<u8>, String> {
+        let holder = self.outbound.store.replica.find_holder(self.cluster);
+        let claim = self.outbound.pools.webhook_calls.take_until(&holder, 1, tokio::time::sleep_until(until)).await;
+        let _claim = claim.map_err(|full| full.to_string())?;
+
         let body: Bytes = body.into();
         let attempts = async {
             let mut retries = 0;
