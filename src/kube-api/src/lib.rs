@@ -55,5 +55,10 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     kubernetes::context::RESTORES,
     kubernetes::PROXIED,
     write::admission::reviews::REVIEWS,
+    outbound::pools::WEBHOOK_CALLS,
+    outbound::pools::API_PROBES,
+    outbound::pools::QUICK_SCRAPES,
+    outbound::pools::SLOW_SCRAPES,
+    outbound::pools::NAME_LOOKUPS,
     authn::logins::CONSOLE_LOGINS,
 ];

@@ -30,7 +30,7 @@ pub(crate) fn register_metrics(pools: &Pools, registry: &mut Registry) {
         waiting.get_or_create(&pool).set(usage.waiting as u64);
         refusals.get_or_create(&pool).inc_by(usage.refusals);
 
-        for (tenant, amount) in usage.holders.iter().take(HOLDERS_MAX) {
+        for (tenant, amount) in usage.holders.iter().filter(|(name, _)| !is_address(name)).take(HOLDERS_MAX) {
             let labels = [("pool", usage.spec.name.to_owned()), ("tenant", tenant.to_string())];
             held.get_or_create(&labels).set(*amount as u64);
         }
@@ -41,6 +41,11 @@ pub(crate) fn register_metrics(pools: &Pools, registry: &mut Registry) {
     registry.register("quiltd_pool_waiting", "Requests that wait for a pool", waiting);
     registry.register("quiltd_pool_held", "What one tenant holds of a pool", held);
     registry.register("quiltd_pool_refusals", "Requests for which a pool had no room", refusals);
+}
+
+/// Some clients are known only by their address, of which there are too many for a label.
+fn is_address(holder: &str) -> bool {
+    holder.starts_with('(') && holder.contains(['.', ':'])
 }
 
 /// Returns an alarm for each pool that has refused a request shortly before `now`.

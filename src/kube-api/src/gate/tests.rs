@@ -1,3 +1,5 @@
+//! The gate with stand-ins for routes and for the allocator.
+
 use std::cell::Cell;
 use std::sync::mpsc;
 

@@ -17,7 +17,7 @@ use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::{CONNECTION, EXPECT};
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
@@ -85,7 +85,10 @@ impl Server {
         // On HTTP/2 closing the stream is enough: the client notices while it is still sending.
         let must_discard = request.version() < Version::HTTP_2;
         let expects_continue = request.headers().contains_key(EXPECT);
-        let mut request = request.map(|body| unread.capture(body, expects_continue));
+        // A connection would keep what has arrived of such a body for as long as a poll waits.
+        let is_unwanted = !must_discard && request.method() == Method::GET && !request.uri().path().contains("/proxy");
+        let mut request =
+            request.map(|body| if is_unwanted { Body::empty() } else { unread.capture(body, expects_continue) });
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
         let audit_event = PendingEvent::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
 

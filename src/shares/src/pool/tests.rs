@@ -1,3 +1,5 @@
+//! The rule of a pool, and the order in which it serves those who wait.
+
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use proptest::prelude::*;
