@@ -104,6 +104,8 @@ impl ApiOptions {
 
 pub struct Api {
     pub replica: Replica,
+    /// Tells this control plane from others, also from those that are restored from its backups.
+    pub id_and_epoch: String,
     pub options: ApiOptions,
     pub store: Arc<Store>,
     pub writer: Arc<Writer>,
@@ -148,10 +150,12 @@ impl Api {
             reach,
             options.reviewer.clone(),
         );
+        let status = replica.status();
         Arc::new(Self {
             limits: Arc::new(Limits::new(replica.clone(), Arc::clone(&gate))),
             feeds: Feeds::new(Arc::clone(&gate), pools.open(WATCH_EVENTS)),
             gate,
+            id_and_epoch: format!("{} {}", status.cluster, status.epoch),
             budgets: replica.meter(),
             bodies,
             replica,
