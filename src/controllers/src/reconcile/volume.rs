@@ -29,6 +29,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
     let relation = relation(view, &volume);
+    // The cache may be older than the volume, and a driver deletes a released volume without asking again.
+    if matches!(relation, Relation::Left) && has_stored_claim(view, &volume)? {
+        plan.requeue(context.now.plus_secs(1));
+        return Ok(plan);
+    }
+
     let is_left = matches!(relation, Relation::Left) && is_deleted(&volume);
     let kept_until = if is_left { find_end_of_keeping(view, &volume, context.now)? } else { None };
     let is_kept = kept_until.is_some() && !volume.is_terminating();
@@ -110,17 +116,21 @@ enum Relation {
     Left,
 }
 
+fn build_claim_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
+    let volume = typed::PersistentVolume(&volume.value);
+    view.cluster.key("", "persistentvolumeclaims", volume.claim_ref_namespace(), volume.claim_ref_name())
+}
+
+fn has_stored_claim(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+    let Some(key) = build_claim_key(view, volume) else { return Ok(false) };
+    Ok(view.load(&key)?.is_some_and(|claim| claim.uid() == typed::PersistentVolume(&volume.value).claim_ref_uid()))
+}
+
 fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
     if typed::PersistentVolume(&volume.value).claim_ref_uid().is_empty() {
         return Relation::Free;
     }
-    let key = view.cluster.key(
-        "",
-        "persistentvolumeclaims",
-        typed::PersistentVolume(&volume.value).claim_ref_namespace(),
-        typed::PersistentVolume(&volume.value).claim_ref_name(),
-    );
-    let claim = key
+    let claim = build_claim_key(view, volume)
         .and_then(|key| view.cluster.get(&key))
         .filter(|claim| claim.uid == typed::PersistentVolume(&volume.value).claim_ref_uid());
     // The volume may be newer than the cached claim, so its own phase counts too.

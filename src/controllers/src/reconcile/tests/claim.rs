@@ -378,3 +378,19 @@ fn an_attributes_class_outlives_its_claims() {
     world.settle();
     assert!(world.get(&class).is_none());
 }
+
+#[test]
+fn a_volume_is_not_released_because_the_cache_lacks_its_claim() {
+    let mut world = World::new();
+    let claim = claim(&mut world, "ReadWriteOnce", "1Gi");
+    let volume = World::key("", "persistentvolumes", "", "disk");
+    let reference = json!({"namespace": "default", "name": "data", "uid": "uid-persistentvolumeclaims-data"});
+    world.put(&volume, json!({"spec": {"claimRef": reference}, "status": {"phase": "Bound"}}));
+
+    world.cluster.remove(&claim);
+    assert!(world.plan(Controller::Volume, &volume).writes.is_empty());
+
+    world.delete(&claim);
+    world.apply(&world.plan(Controller::Volume, &volume));
+    assert_eq!(phase(&world, &volume), "Released");
+}
