@@ -16,6 +16,9 @@ use serde_json::{Value, json};
 use super::openapi::schemas::{self, REQUESTS, is_nullable, referenced, type_of};
 use super::refuse;
 
+/// No further items of a list are looked at after this many faults in it.
+const LIST_FAULTS_MAX: usize = 100;
+
 /// The missing and mistyped fields of a request.
 pub(crate) struct Faults {
     request: &'static Value,
@@ -28,6 +31,8 @@ struct Fault {
     field: String,
     expected: String,
     received: &'static str,
+    /// What is wrong inside the field, if its own JSON type is right.
+    cause: Option<String>,
 }
 
 /// The name of a value's JSON type in error responses.
@@ -70,13 +75,49 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
         // An integer above the range of i64 has the right type. Every range check then refuses the maximum.
         let is_huge = type_of(schema) == "integer" && value.is_u64() && !value.is_i64();
         values[index].1 = if is_huge { &largest } else { value };
-        // An object with a type of its own is one fault, whatever is wrong in it.
-        if let Some(name) = referenced(schema).filter(|_| !value.is_null() && decode(&values).is_err()) {
-            faults.add(field, name, type_name(value));
+        // An object with a type of its own is one fault, whatever is wrong in it. So is a map of them.
+        if let Some((path, cause)) = find_mistyped(schema, value) {
+            faults.add_inner(field, schema, value, format!("{field}{path} {cause}"));
             values[index].1 = &empty[field];
         }
     }
-    Ok((decode(&values).map_err(refuse::internal)?, faults))
+    if let Ok(request) = decode(&values) {
+        return Ok((request, faults));
+    }
+
+    // The schema does not say which inner fields have defaults, or how wide an integer is. So serde judges each field.
+    let mut valid: Vec<_> = values.iter().map(|(field, _)| (*field, &empty[field])).collect();
+    for (index, (field, value)) in values.into_iter().enumerate() {
+        valid[index].1 = value;
+        if let Err(error) = decode(&valid) {
+            faults.add_inner(field, &request["properties"][field], value, clip(&error.to_string()));
+            valid[index].1 = &empty[field];
+        }
+    }
+    Ok((decode(&valid).map_err(refuse::internal)?, faults))
+}
+
+/// Finds the first value of a wrong type at any depth. Returns its path below `value`, and what is wrong with it.
+fn find_mistyped(schema: &Value, value: &Value) -> Option<(String, String)> {
+    let schema = referenced(schema).and_then(|name| REQUESTS.get(name)).unwrap_or(schema);
+    if value.is_null() || type_of(schema).is_empty() {
+        return None;
+    }
+
+    let (expected, has_type) = compare(schema, value);
+    match value {
+        _ if !has_type => Some((String::new(), format!("must be of type {expected}, not {}", type_name(value)))),
+        Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
+            let (path, cause) = find_mistyped(&schema["items"], item)?;
+            Some((format!("[{index}]{path}"), cause))
+        }),
+        Value::Object(members) => members.iter().find_map(|(name, member)| {
+            let schema = schema["properties"].get(name).unwrap_or_else(|| &schema["additionalProperties"]);
+            let (path, cause) = find_mistyped(schema, member)?;
+            Some((format!(".{}{path}", clip(name)), cause))
+        }),
+        _ => None,
+    }
 }
 
 /// The name of a field's type in error responses, and whether `value` has it.
@@ -101,7 +142,12 @@ impl Faults {
         let (expected, has_type) = compare(schema, value);
         let is_valid = has_type || (value.is_null() && is_nullable(schema));
         if !is_valid {
-            self.found.push(Fault { field: field.into(), expected: expected.into(), received: type_name(value) });
+            self.found.push(Fault {
+                field: field.into(),
+                expected: expected.into(),
+                received: type_name(value),
+                cause: None,
+            });
             return false;
         }
         if let Some(words) = schema["items"]["enum"].as_array()
@@ -116,6 +162,9 @@ impl Faults {
         let before = self.found.len();
         let items_max = schema["maxItems"].as_u64().and_then(|max| max.try_into().ok()).unwrap_or(usize::MAX);
         for (index, item) in items.iter().take(items_max).enumerate() {
+            if self.found.len() - before >= LIST_FAULTS_MAX {
+                break;
+            }
             if self.check(&format!("{field}[{index}]"), &schema["items"], item) {
                 for (name, schema) in schemas::fields(object) {
                     self.check(&format!("{field}[{index}].{name}"), schema, &item[name]);
@@ -131,10 +180,19 @@ impl Faults {
         self.found.len() == before
     }
 
+    /// Records a fault inside an object, a map or a list.
+    fn add_inner(&mut self, field: &str, schema: &Value, value: &Value, cause: String) {
+        let expected = match referenced(&schema["additionalProperties"]).or_else(|| referenced(&schema["items"])) {
+            Some(element) => format!("{} of {element}", type_of(schema)),
+            None => referenced(schema).unwrap_or_else(|| type_of(schema)).to_owned(),
+        };
+        self.found.push(Fault { field: field.into(), expected, received: type_name(value), cause: Some(cause) });
+    }
+
     /// Records a fault that the caller has found, unless the field has one already.
     pub(crate) fn add(&mut self, field: &str, expected: impl Into<String>, received: &'static str) {
         if !self.found.iter().any(|fault| fault.field == field) {
-            self.found.push(Fault { field: field.into(), expected: expected.into(), received });
+            self.found.push(Fault { field: field.into(), expected: expected.into(), received, cause: None });
         }
     }
 
@@ -179,7 +237,9 @@ impl Faults {
         self.found.sort_by_cached_key(position);
         let Some(first) = self.found.first() else { return self.too_many_items.map_or(Ok(()), Err) };
         let expected = self.found.iter().map(|fault| format!("{}: {}", fault.field, fault.expected)).collect();
-        let message = if first.received == "null" {
+        let message = if let Some(cause) = &first.cause {
+            format!("field '{}' is invalid: {cause}", first.field)
+        } else if first.received == "null" {
             format!("field '{}' is required", first.field)
         } else {
             format!("field '{}' must be of type {}, not {}", first.field, first.expected, first.received)
@@ -275,6 +335,22 @@ mod tests {
         assert!(read(json!(["pid", "disk"])).is_ok());
         let problem = read(json!(["disk", "cpu"])).expect_err("refused");
         assert_eq!(refusal(&problem).2, ["pressure: array of memory | disk | pid"]);
+    }
+
+    #[test]
+    fn the_message_names_the_place_in_a_map() {
+        let body = json!({"state": "ready", "devices": {"gpu": {"capacity": "2", "healthy": 2}}});
+        let problem = read::<Heartbeat>(&object(body)).expect_err("refused");
+        assert_eq!(
+            refusal(&problem).1,
+            "field 'devices' is invalid: devices.gpu.capacity must be of type integer, not string"
+        );
+    }
+
+    #[test]
+    fn the_faults_of_a_list_are_limited() {
+        let problem = read::<Heartbeat>(&object(json!({"state": "ready", "gpu_devices": vec![1; 500]})));
+        assert_eq!(refusal(&problem.expect_err("refused")).2.len(), LIST_FAULTS_MAX);
     }
 
     /// Items beyond the limit are not looked at.

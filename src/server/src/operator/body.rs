@@ -1,5 +1,6 @@
 //! Request bodies of the operator routes. The credentials are checked before the body is received.
 
+use std::error::Error;
 use std::fmt::Display;
 
 use axum::body::Body;
@@ -55,7 +56,15 @@ pub(super) async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator
     let bytes = operator.api.read_body(body, BYTES_MAX).await?;
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
     let document = document::parse_unique(text).map_err(|error| invalid(&error))?;
-    serde_json::from_value(document).map_err(|error| invalid(&error))
+    decode_json(document.to_string().as_bytes())
+}
+
+/// Unlike those of serde, its errors name the field.
+pub(super) fn decode_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refusal> {
+    match axum::Json::from_bytes(text) {
+        Ok(axum::Json(body)) => Ok(body),
+        Err(rejection) => Err(invalid(&rejection.source().unwrap_or(&rejection))),
+    }
 }
 
 fn invalid(error: &dyn Display) -> Refusal {

@@ -56,8 +56,8 @@ pub(super) async fn set(
     body: Body,
 ) -> Result<Json<LogLevel>, Refusal> {
     let invalid = |error: String| Refusal::invalid(error, r#"send, for example, {"level": "debug", "ttl_secs": 600}"#);
-    let NewLogLevel { level, ttl_secs } = serde_json::from_slice(&operator.api.read_body(body, BODY_BYTES_MAX).await?)
-        .map_err(|error| invalid(format!("invalid request body: {error}")))?;
+    let NewLogLevel { level, ttl_secs } =
+        super::body::decode_json(&operator.api.read_body(body, BODY_BYTES_MAX).await?)?;
     let directives = log::parse_temporary(&level).map_err(|why| invalid(format!("invalid level: {why}")))?;
     if !(1..=NewLogLevel::TTL_SECS_MAX).contains(&ttl_secs) {
         return Err(invalid(format!("ttl_secs must be from 1 to {}", NewLogLevel::TTL_SECS_MAX)));
