@@ -22,6 +22,19 @@ pub const DEVICE_RESOURCES_MAX: usize = 100;
 pub const WAIT_SECS_MAX: u64 = 30;
 /// The same for `timeout_secs`, which replicas of 0.3.0 ignore.
 pub const TIMEOUT_SECS_MAX: u64 = 600;
+/// In responses to a node, the id of the control plane that has accepted its token. A restore changes the id.
+pub const CONTROL_PLANE_HEADER: &str = "x-quilt-control-plane";
+
+/// The statement of a control plane that it has no such node with such a token. It is `details.received` of a 401.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnknownNode {
+    /// As in [`CONTROL_PLANE_HEADER`].
+    pub control_plane: String,
+    pub cluster_id: String,
+    pub node_id: String,
+    /// The digest of the token that has arrived, in hexadecimal digits.
+    pub token_sha256: String,
+}
 
 // What agents report about their node, when they register and in heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -180,3 +180,25 @@ pub struct JoinToken {
     /// How many nodes can join with it.
     pub max_uses: u64,
 }
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct JoinTokens {
+    pub join_tokens: Vec<JoinTokenInfo>,
+}
+
+/// A join token as it is listed, without its secret.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct JoinTokenInfo {
+    pub token_id: String,
+    pub max_uses: u64,
+    /// How many more nodes can join with it.
+    pub uses_left: u64,
+    /// Unix seconds.
+    pub created_at: u64,
+    /// Unix seconds.
+    pub expires_at: u64,
+    /// The id of the API key or admin key with which it is revoked. Null if there is none.
+    pub key_id: Option<String>,
+}

@@ -16,6 +16,14 @@ pub struct Tenants {
     pub budgets_enforced: Option<bool>,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct OwnTenant {
+    pub tenant: Tenant,
+    /// Whether its budget is enforced.
+    pub budgets_enforced: bool,
+}
+
 /// An owner of clusters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -229,22 +229,23 @@ impl Call<'_> {
     pub(crate) fn joining(&self, view: &View, cluster: &str) -> Result<(Entry, JoinToken), Problem> {
         let digest = token::presented(self.headers, JOIN_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
         let entry = directory::find(view, cluster)?.ok_or_else(refuse::unauthorized)?;
-        let now = self.replica().cluster_time_ms();
-        let token = token::join_token(view, cluster, &digest, now).map_err(dropped_is_unauthorized)?;
+        let token = super::join_tokens::find_usable(self.replica(), view, &entry.cluster, &digest);
+        let token = token.map_err(dropped_is_unauthorized)?;
         Ok((entry, token.ok_or_else(refuse::unauthorized)?))
     }
 
     /// The cluster and the node that the node token of this request belongs to, which must be `node`.
     pub(crate) fn agent(&self, view: &View, cluster: &str, node: &str) -> Result<Agent, Problem> {
         let digest = token::presented(self.headers, NODE_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
-        let entry = directory::find(view, cluster)?.ok_or_else(refuse::unauthorized)?;
+        let unknown = || super::agent::removal::refuse_node(self.api, cluster, node, &digest);
+        let entry = directory::find(view, cluster)?.ok_or_else(unknown)?;
         let token = token::node_token(view, cluster, &digest).map_err(dropped_is_unauthorized)?;
-        let token = token.filter(|token| token.node_id == node).ok_or_else(refuse::unauthorized)?;
+        let token = token.filter(|token| token.node_id == node).ok_or_else(unknown)?;
         let stored = quilt_kube_api::store::NODES
             .get(view, cluster, "", &token.node_name)
             .map_err(dropped_is_unauthorized)?
             .filter(|stored| stored.uid() == node)
-            .ok_or_else(refuse::unauthorized)?;
+            .ok_or_else(unknown)?;
         self.audit_event.sent_by_node(node);
         self.attempts.set_author(|| format!("quilt:node:{}", token.node_name));
         Ok(Agent { entry, token, node: stored })

@@ -1,18 +1,32 @@
-//! `/api/clusters/{c}/join-tokens`: creates tokens with which agents register nodes.
+//! `/api/clusters/{c}/join-tokens`: creates, lists and revokes the tokens with which agents register nodes.
 
-use quilt_api_types::clusters::{JOIN_TOKEN_TTL_SECS, JOIN_TOKEN_USES, JoinToken, NewJoinToken};
-use quilt_kube_api::access::authn::secret::{Secret, SecretKind, fresh_id};
-use quilt_kube_api::access::authn::token::internal;
-use quilt_kube_api::http::problem::Problem;
+use quilt_api_types::clusters::{
+    JOIN_TOKEN_TTL_SECS, JOIN_TOKEN_USES, JoinToken, JoinTokenInfo, JoinTokens, NewJoinToken,
+};
+use quilt_kube_api::access::authn::credential::TenantRecord;
+use quilt_kube_api::access::authn::role::{KeyKind, KeyRecord};
+use quilt_kube_api::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
+use quilt_kube_api::access::authn::token::{self, INTERNAL_GROUP, internal};
+use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::commit::WritePlan;
-use quilt_kube_api::store::put_expiring_record;
-use quilt_proto::Compare;
+use quilt_kube_api::store::directory::Cluster;
+use quilt_kube_api::store::{parse_record, put_expiring_record, read_oldest_first, tenant_range, typed_record};
+use quilt_proto::{Compare, Key, KeyPrefix, Op};
+use quilt_raft::{Feature, ReadError, Replica, View};
 use serde_json::{Map, Value, json};
 
+use super::admin::tenants;
 use super::call::Call;
 use super::fields::{self, in_range};
 use super::refuse;
 use super::reply::Reply;
+
+const RESOURCE: &str = "jointokens";
+const CREDENTIALS: &str = "credentials";
+/// Most tokens of a cluster.
+const TOKENS_MAX: usize = 1_000;
+/// Most ended tokens that are deleted with the creation of another one.
+const ENDED_MAX: usize = 100;
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
@@ -28,7 +42,7 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             let ttl_secs = bound.as_ref().map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, call.replica()));
             let ttl_ms = (ttl_secs * 1000).max(1);
             let max_uses = in_range("max_uses", max_uses, 1, 1000)?.unsigned_abs();
-            let key = internal(&entry.cluster.id, "jointokens", secret.digest().as_str())
+            let key = internal(&entry.cluster.id, RESOURCE, secret.digest().as_str())
                 .ok_or_else(|| refuse::internal("token key"))?;
             let mut compares = tenant.compares;
             compares.push(Compare::absent(&key));
@@ -40,6 +54,15 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             if let Some(bound) = bound {
                 record["bound"] = json!(bound);
             }
+            // Release 0.4.0 keeps these fields, and ignores them.
+            if let Some((digest, creator)) = find_creator(view, &compares)? {
+                record["key_digest"] = json!(digest);
+                record["key_id"] = json!(creator.key_id);
+            }
+
+            let mut ops = make_room(call.replica(), view, &entry.cluster)?;
+            // The record expires together with the token.
+            ops.push(put_expiring_record(&key, &record, ttl_ms));
             let answer = JoinToken {
                 token_id: token_id.clone(),
                 cluster_id: entry.cluster.id,
@@ -47,10 +70,120 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
                 expires_at,
                 max_uses,
             };
-            // The record expires together with the token.
-            let plan = WritePlan::commit(compares, vec![put_expiring_record(&key, &record, ttl_ms)], answer);
-            call.record_reply(plan, Reply::created)
+            call.record_reply(WritePlan::commit(compares, ops, answer), Reply::created)
         })
         .await?;
     Ok(Reply::created(&written.answer))
+}
+
+pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
+    call.read(|view| {
+        let (_, entry) = call.tenant_cluster(view, cluster)?;
+
+        let mut join_tokens = Vec::new();
+        for (key, token) in read_all(call.replica(), view, cluster)? {
+            if !has_ended(call.replica(), view, &entry.cluster, &key)? {
+                join_tokens.push(token);
+            }
+        }
+        Ok(Reply::ok(&JoinTokens { join_tokens }))
+    })
+    .await
+}
+
+pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Result<Reply, Problem> {
+    call.write(|view| {
+        let mut compares = call.tenant_cluster(view, cluster)?.0.compares;
+        let found = read_all(call.replica(), view, cluster)?.into_iter().find(|(_, token)| token.token_id == token_id);
+        let (key, _) = found.ok_or_else(|| refuse::not_found("join token"))?;
+
+        // Any revision will do, so that nodes which keep joining cannot delay the revocation.
+        compares.push(Compare::exists(&key));
+        Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()))
+    })
+    .await?;
+    Ok(Reply::success())
+}
+
+/// Returns the token with this digest if a node can join with it now.
+pub(crate) fn find_usable(
+    replica: &Replica,
+    view: &View,
+    cluster: &Cluster,
+    digest: &Digest,
+) -> Result<Option<token::JoinToken>, ReadError> {
+    let Some(mut token) = token::join_token(view, &cluster.id, digest, replica.cluster_time_ms())? else {
+        return Ok(None);
+    };
+    if !replica.is_active(Feature::RevocableJoinTokens) {
+        return Ok(Some(token));
+    }
+
+    let Some(key) = tenant_range("tenants", "", &cluster.tenant_id) else { return Ok(None) };
+    let Some((TenantRecord { disabled: false, .. }, revision)) = typed_record(view, &key)? else { return Ok(None) };
+    token.guards.push(Compare::at(&key, revision));
+
+    if let Some(key) = token.record["key_digest"].as_str().and_then(|digest| tenant_range(CREDENTIALS, "", digest)) {
+        let creator = typed_record::<KeyRecord>(view, &key)?.filter(|(creator, _)| creator.kind != KeyKind::Revoked);
+        let Some((_, revision)) = creator else { return Ok(None) };
+        token.guards.push(Compare::at(&key, revision));
+    }
+    Ok(Some(token))
+}
+
+/// Returns the digest and the record of the first key among the preconditions of a request. That is the key which has sent
+/// it, also through a login to the console.
+fn find_creator(view: &View, compares: &[Compare]) -> Result<Option<(String, KeyRecord)>, ReadError> {
+    let mut keys = compares.iter().filter_map(|compare| Key::from_bytes(compare.key.clone()).ok());
+    let Some(key) = keys.find(|key| key.parts().resource == CREDENTIALS) else { return Ok(None) };
+    Ok(typed_record(view, &key)?.map(|(record, _)| (key.parts().name.to_owned(), record)))
+}
+
+/// Whether a stored token will admit no more nodes. Those of a disabled tenant may become valid again.
+fn has_ended(replica: &Replica, view: &View, cluster: &Cluster, key: &Key) -> Result<bool, Problem> {
+    let digest = Digest::from_hex(key.parts().name).ok_or_else(|| refuse::internal("the digest of a join token"))?;
+    Ok(find_usable(replica, view, cluster, &digest)?.is_none() && !tenants::find(view, &cluster.tenant_id)?.0.disabled)
+}
+
+/// Returns the deletions of ended tokens that a full cluster needs for another one.
+fn make_room(replica: &Replica, view: &View, cluster: &Cluster) -> Result<Vec<Op>, Problem> {
+    let stored = view.revisions(&build_prefix(&cluster.id)?)?;
+    if stored.len() < TOKENS_MAX || !replica.is_active(Feature::RevocableJoinTokens) {
+        return Ok(Vec::new());
+    }
+
+    let mut deletions = Vec::new();
+    for (key, _) in &stored {
+        if has_ended(replica, view, cluster, key)? {
+            deletions.push(Op::delete(key));
+        }
+    }
+    if stored.len() - deletions.len() >= TOKENS_MAX {
+        let message = format!("the cluster has {TOKENS_MAX} join tokens already");
+        return Err(
+            refuse::with(Code::UnprocessableEntity, message).hint("revoke some, or use one token for many nodes")
+        );
+    }
+
+    deletions.truncate(ENDED_MAX);
+    Ok(deletions)
+}
+
+/// Reads the stored tokens of a cluster, the oldest first.
+fn read_all(replica: &Replica, view: &View, cluster: &str) -> Result<Vec<(Key, JoinTokenInfo)>, Problem> {
+    let mut tokens = Vec::new();
+    for (key, record) in read_oldest_first(view, &build_prefix(cluster)?)? {
+        let (mut token, _) = parse_record::<JoinTokenInfo>(&key, &record)?;
+        // Release 0.4.0 has stored the expiry only in cluster time.
+        if token.expires_at == 0 {
+            let left_ms = record.expires_at_ms.saturating_sub(replica.cluster_time_ms());
+            token.expires_at = (replica.wall_ms() + left_ms) / 1000;
+        }
+        tokens.push((key, token));
+    }
+    Ok(tokens)
+}
+
+fn build_prefix(cluster: &str) -> Result<KeyPrefix, Problem> {
+    KeyPrefix::resource(cluster, INTERNAL_GROUP, RESOURCE).map_err(refuse::internal)
 }

@@ -310,6 +310,7 @@ impl Quilt {
             Route::Clusters => clusters::list(call).await,
             Route::Cluster { cluster } => clusters::get(call, cluster).await,
             Route::Capabilities { cluster } => capabilities::get(call, &self.api.options.version, cluster).await,
+            Route::JoinTokens { cluster } => join_tokens::list(call, cluster).await,
             Route::Nodes { cluster } => nodes::list(call, cluster).await,
             Route::Node { cluster, node } => nodes::get(call, cluster, node).await,
             Route::Workloads { cluster } => workloads::list(call, cluster).await,
@@ -328,6 +329,7 @@ impl Quilt {
             Route::DeletedClusters => deletion::clusters::list(call).await,
             Route::DeletedTenants => deletion::tenants::list(call).await,
             Route::TenantKeys { tenant } => admin::keys::list(call, Keys::Of(tenant)).await,
+            Route::OwnTenant => admin::tenants::show_own(call).await,
             Route::OwnKeys => admin::keys::list(call, Keys::Own).await,
             Route::TokenKeys { cluster } => admin::token_keys::list(call, cluster).await,
             Route::Schema => manifests::schema(call).await,
@@ -368,6 +370,7 @@ impl Quilt {
     async fn delete(call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
         match route {
             Route::Cluster { cluster } => deletion::clusters::delete(call, cluster, query).await,
+            Route::JoinToken { cluster, token } => join_tokens::revoke(call, cluster, token).await,
             Route::Node { cluster, node } => nodes::delete(call, cluster, node).await,
             Route::Workload { cluster, workload } => workloads::delete(call, cluster, workload).await,
             Route::Tenant { tenant } => deletion::tenants::delete(call, tenant, query).await,

@@ -12,6 +12,7 @@ pub(crate) enum Route<'a> {
     Reconcile { cluster: &'a str },
     Capabilities { cluster: &'a str },
     JoinTokens { cluster: &'a str },
+    JoinToken { cluster: &'a str, token: &'a str },
     Nodes { cluster: &'a str },
     Node { cluster: &'a str, node: &'a str },
     Drain { cluster: &'a str, node: &'a str },
@@ -35,6 +36,7 @@ pub(crate) enum Route<'a> {
     TenantPodSecurity { tenant: &'a str },
     Budgets,
     AdminCluster { cluster: &'a str },
+    OwnTenant,
     OwnKeys,
     OwnKey { key: &'a str },
     TokenKeys { cluster: &'a str },
@@ -69,7 +71,7 @@ impl Credential {
                  it may have expired or been revoked"
             }
             Self::JoinToken => {
-                "send a join token of this cluster as X-Quilt-Join-Token; it may have expired or been used up"
+                "send a join token of this cluster as X-Quilt-Join-Token; it may have expired, or been used up or revoked"
             }
             Self::NodeToken => "send the token of this node as X-Quilt-Node-Token; it ends when the node is removed",
             Self::AdminKey => "send the admin key as X-Quilt-Admin-Key, or as Authorization: Bearer",
@@ -113,6 +115,7 @@ impl<'a> Route<'a> {
             | Self::Reconcile { .. }
             | Self::Capabilities { .. }
             | Self::JoinTokens { .. }
+            | Self::JoinToken { .. }
             | Self::Nodes { .. }
             | Self::Node { .. }
             | Self::Drain { .. }
@@ -123,6 +126,7 @@ impl<'a> Route<'a> {
             | Self::Placements { .. }
             | Self::VolumeBackups { is_admin: false, .. }
             | Self::BackupPassword { is_admin: false, .. }
+            | Self::OwnTenant
             | Self::OwnKeys
             | Self::OwnKey { .. }
             | Self::Schema
@@ -171,6 +175,7 @@ impl<'a> Route<'a> {
             | Self::TenantBudget { .. }
             | Self::TenantPodSecurity { .. }
             | Self::Budgets
+            | Self::OwnTenant
             | Self::OwnKeys
             | Self::OwnKey { .. }
             | Self::Schema
@@ -185,6 +190,7 @@ impl<'a> Route<'a> {
             | Self::Reconcile { cluster }
             | Self::Capabilities { cluster }
             | Self::JoinTokens { cluster }
+            | Self::JoinToken { cluster, .. }
             | Self::Nodes { cluster }
             | Self::Node { cluster, .. }
             | Self::Drain { cluster, .. }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header};
+use quilt_api_types::agents::CONTROL_PLANE_HEADER;
 use quilt_api_types::service::SUCCESS;
 use quilt_kube_api::http::problem::REPLAYED;
 use ring::digest::{Context, SHA256};
@@ -19,6 +20,7 @@ pub(crate) struct Reply {
     /// The body, if it was built as text instead.
     text: Option<Vec<Bytes>>,
     etag: Option<String>,
+    control_plane: Option<String>,
     origin: Origin,
 }
 
@@ -32,7 +34,14 @@ enum Origin {
 impl Reply {
     /// 200 with a body.
     pub(crate) fn ok(body: &impl Serialize) -> Self {
-        Self { status: StatusCode::OK, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+        Self {
+            status: StatusCode::OK,
+            body: Some(json!(body)),
+            text: None,
+            etag: None,
+            control_plane: None,
+            origin: Origin::Fresh,
+        }
     }
 
     /// 200 with a body that is JSON text already, which avoids encoding a long document. Only for GET requests, because
@@ -43,17 +52,38 @@ impl Reply {
 
     /// The same from the parts of a [`Document`].
     pub(crate) const fn parts(document: Vec<Bytes>) -> Self {
-        Self { status: StatusCode::OK, body: None, text: Some(document), etag: None, origin: Origin::Fresh }
+        Self {
+            status: StatusCode::OK,
+            body: None,
+            text: Some(document),
+            etag: None,
+            control_plane: None,
+            origin: Origin::Fresh,
+        }
     }
 
     /// 201 with a body.
     pub(crate) fn created(body: &impl Serialize) -> Self {
-        Self { status: StatusCode::CREATED, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+        Self {
+            status: StatusCode::CREATED,
+            body: Some(json!(body)),
+            text: None,
+            etag: None,
+            control_plane: None,
+            origin: Origin::Fresh,
+        }
     }
 
     /// 202 with a body.
     pub(crate) fn accepted(body: &impl Serialize) -> Self {
-        Self { status: StatusCode::ACCEPTED, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+        Self {
+            status: StatusCode::ACCEPTED,
+            body: Some(json!(body)),
+            text: None,
+            etag: None,
+            control_plane: None,
+            origin: Origin::Fresh,
+        }
     }
 
     /// The response of DELETE requests and actions.
@@ -63,13 +93,20 @@ impl Reply {
 
     /// 304: the client has the current version.
     pub(crate) const fn not_modified(etag: String) -> Self {
-        Self { status: StatusCode::NOT_MODIFIED, body: None, text: None, etag: Some(etag), origin: Origin::Fresh }
+        Self {
+            status: StatusCode::NOT_MODIFIED,
+            body: None,
+            text: None,
+            etag: Some(etag),
+            control_plane: None,
+            origin: Origin::Fresh,
+        }
     }
 
     /// A recorded reply; `None` if `status` is invalid.
     pub(crate) fn replayed(status: u16, body: Value) -> Option<Self> {
         let status = StatusCode::from_u16(status).ok()?;
-        Some(Self { status, body: Some(body), text: None, etag: None, origin: Origin::Replayed })
+        Some(Self { status, body: Some(body), text: None, etag: None, control_plane: None, origin: Origin::Replayed })
     }
 
     pub(crate) fn status(&self) -> u16 {
@@ -84,6 +121,11 @@ impl Reply {
     pub(crate) fn with_etag(mut self, etag: String) -> Self {
         self.etag = Some(etag);
         self
+    }
+
+    /// Tells a node which control plane has accepted it.
+    pub(crate) fn with_control_plane(self, control_plane: Option<String>) -> Self {
+        Self { control_plane, ..self }
     }
 
     pub(crate) fn into_response(self) -> Response<Body> {
@@ -104,6 +146,9 @@ impl Reply {
         }
         if let Some(Ok(etag)) = self.etag.map(|etag| HeaderValue::from_str(&etag)) {
             headers.insert(header::ETAG, etag);
+        }
+        if let Some(Ok(id)) = self.control_plane.map(HeaderValue::try_from) {
+            headers.insert(CONTROL_PLANE_HEADER, id);
         }
         response
     }

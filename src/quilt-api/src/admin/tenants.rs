@@ -1,6 +1,7 @@
-//! `/api/admin/tenants` and `/api/admin/tenants/{t}`: creates, lists and disables tenants.
+//! `/api/admin/tenants` and `/api/admin/tenants/{t}`: creates, lists and disables tenants. `/api/tenant` shows a tenant
+//! to itself.
 
-use quilt_api_types::tenants::{CreatedTenant, NewTenant, Tenant, TenantChange, Tenants, Usage};
+use quilt_api_types::tenants::{CreatedTenant, NewTenant, OwnTenant, Tenant, TenantChange, Tenants, Usage};
 use quilt_kube_api::access::authn::credential::TenantRecord;
 use quilt_kube_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_kube_api::http::problem::Problem;
@@ -63,6 +64,17 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
         let tenants = all(view, "tenants")?.into_iter().map(|(_, tenant, _)| render(call, view, tenant));
         let tenants = tenants.collect::<Result<Vec<_>, _>>()?;
         Ok(Reply::ok(&Tenants { tenants, budgets_enforced: Some(are_budgets_enforced(view)?) }))
+    })
+    .await
+}
+
+/// Every key of the tenant may ask, because a full budget refuses the writes of all of them.
+pub(crate) async fn show_own(call: &Call<'_>) -> Result<Reply, Problem> {
+    call.check(|view| call.tenant(view)).await?;
+    call.api.budgets.wait_for_count().await;
+    call.read(|view| {
+        let (record, ..) = find(view, &call.tenant(view)?.id)?;
+        Ok(Reply::ok(&OwnTenant { tenant: render(call, view, record)?, budgets_enforced: are_budgets_enforced(view)? }))
     })
     .await
 }

@@ -20,6 +20,7 @@ pub(crate) mod objects;
 pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;
+pub(crate) mod removal;
 pub(crate) mod report;
 pub(crate) mod together;
 pub(crate) mod tokens;

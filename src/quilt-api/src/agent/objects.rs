@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::changes::{SETTLE, wait_for_change};
 use super::listing::{Listing, id_of};
 use super::materials::open_secret;
+use super::removal::identify_control_plane;
 use crate::call::Call;
 use crate::fields::clip;
 use crate::reply::{Document, Reply, is_known};
@@ -73,10 +74,10 @@ pub(crate) async fn list_revisions(
     quilt.listings.sent.insert(key, Arc::clone(&listing));
     let tag = listing.tag.clone();
     if is_known(call.headers, &tag) {
-        return Ok(Reply::not_modified(tag));
+        return Ok(Reply::not_modified(tag).with_control_plane(identify_control_plane(call.api)));
     }
     let document = serde_json::to_vec(&listing.document(known.as_deref())).map_err(refuse::internal)?;
-    Ok(Reply::text(document.into()).with_etag(tag))
+    Ok(Reply::text(document.into()).with_etag(tag).with_control_plane(identify_control_plane(call.api)))
 }
 
 pub(crate) async fn get(

@@ -28,6 +28,7 @@ use quilt_values::{field, well_known};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
+use super::removal::identify_control_plane;
 use crate::call::{Call, OwnedCall};
 use crate::fields::{self, clip, in_range, of_length};
 use crate::naming::{is_object_name, slug};
@@ -131,7 +132,7 @@ pub(crate) async fn register(
             call.write_plain(plan).await?.answer
         }
     };
-    Ok(Reply::created(&answer))
+    Ok(Reply::created(&answer).with_control_plane(identify_control_plane(call.api)))
 }
 
 /// A registration that may be planned several times.

@@ -29,6 +29,7 @@ const KUBERNETES_ERROR: &str = "KubernetesError";
 /// The operation whose requests and answers name a CA.
 const HEARTBEAT: &str = "sendHeartbeat";
 const CA: &str = "X-Quilt-CA-SHA256";
+const CONTROL_PLANE: &str = "X-Quilt-Control-Plane";
 
 /// What a header has.
 #[derive(Clone, Copy)]
@@ -49,7 +50,7 @@ impl HeaderType {
 }
 
 /// Headers of responses: when, and what they say.
-const HEADERS: [(&str, HeaderType, &str); 11] = [
+const HEADERS: [(&str, HeaderType, &str); 12] = [
     ("X-Request-Id", HeaderType::Text, "That of the request, or a new one. Errors of the server are logged with it."),
     ("Idempotency-Replayed", HeaderType::True, "This is the recorded answer to an earlier request."),
     ("X-Quilt-Stale", HeaderType::True, "This replica answered without asking the leader."),
@@ -57,6 +58,11 @@ const HEADERS: [(&str, HeaderType, &str); 11] = [
         CA,
         HeaderType::Text,
         "The SHA-256 of the control plane's current `ca.crt`. An agent that has another one gets it from `/api/admin/ca`.",
+    ),
+    (
+        CONTROL_PLANE,
+        HeaderType::Text,
+        "The control plane that has accepted the node. Only its 401 means that the node was removed.",
     ),
     ("ETag", HeaderType::Text, "The version of the answer, for `If-None-Match`."),
     ("Retry-After", HeaderType::Integer, "Seconds to wait before the request is repeated."),
@@ -214,6 +220,9 @@ fn answers(path: &Path, operation: &Operation) -> Value {
     }
     if operation.id == HEARTBEAT {
         names.push(CA);
+    }
+    if ["/register", "/allocation", "/revisions"].iter().any(|end| path.template.ends_with(end)) {
+        names.push(CONTROL_PLANE);
     }
     if operation.is_conditional {
         names.push("ETag");

@@ -3,6 +3,7 @@
 
 mod every_route;
 mod roles;
+mod wrong_types;
 
 use serde_json::{Value, json};
 
@@ -135,6 +136,9 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("POST", format!("{own}/reconcile"), Who::Tenant, &[], json!({})),
         case("GET", format!("{own}/capabilities"), Who::Tenant, &[], Value::Null),
         case("POST", format!("{own}/join-tokens"), Who::Tenant, TOKEN, json!({})),
+        case("GET", format!("{own}/join-tokens"), Who::Tenant, &[], Value::Null),
+        case("DELETE", format!("{own}/join-tokens/unknown"), Who::Tenant, &[], Value::Null),
+        case("GET", "/api/tenant".into(), Who::Tenant, &[], Value::Null),
         case("GET", format!("{own}/nodes"), Who::Tenant, &[], Value::Null),
         case("GET", format!("{own}/nodes/{node}"), Who::Tenant, &[], Value::Null),
         case("DELETE", format!("{own}/nodes/{node}"), Who::Tenant, &[], Value::Null),

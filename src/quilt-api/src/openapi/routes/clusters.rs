@@ -1,7 +1,7 @@
 //! Clusters, and the tokens with which nodes join them.
 
 use quilt_api_types::clusters::{
-    Capabilities, Cluster, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken, Undelete,
+    Capabilities, Cluster, Clusters, DeletedClusters, JoinToken, JoinTokens, NewCluster, NewJoinToken, Undelete,
 };
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Code;
@@ -76,8 +76,17 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/clusters/{cluster}/join-tokens",
             route: |[cluster, ..]| Route::JoinTokens { cluster },
-            operations: &[post::<NewJoinToken>("createJoinToken", "Create a token with which nodes can join")
-                .answers::<JoinToken>(201)
+            operations: &[
+                get::<JoinTokens>("listJoinTokens", "List the join tokens, oldest first").needs(Role::Admin),
+                post::<NewJoinToken>("createJoinToken", "Create a token with which nodes can join")
+                    .answers::<JoinToken>(201)
+                    .needs(Role::Admin),
+            ],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/join-tokens/{token}",
+            route: |[cluster, token, ..]| Route::JoinToken { cluster, token },
+            operations: &[delete("revokeJoinToken", "Revoke a join token by its id; nodes that have joined stay")
                 .needs(Role::Admin)],
         },
     ],

@@ -1,6 +1,7 @@
-//! The API keys of a tenant, for the tenant itself.
+//! The API keys and the budget of a tenant, for the tenant itself.
 
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey};
+use quilt_api_types::tenants::OwnTenant;
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Code;
 
@@ -10,7 +11,7 @@ use crate::path::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "keys",
-    about: "API keys with which a tenant lets others into its clusters.",
+    about: "API keys with which a tenant lets others into its clusters, and its budget.",
     paths: &[
         Path {
             template: "/api/keys",
@@ -27,6 +28,11 @@ pub(super) static GROUP: Group = Group {
             template: "/api/keys/{key}",
             route: |[key, ..]| Route::OwnKey { key },
             operations: &[delete("revokeOwnKey", "Revoke an API key on every replica").needs(Role::Owner)],
+        },
+        Path {
+            template: "/api/tenant",
+            route: |_| Route::OwnTenant,
+            operations: &[get::<OwnTenant>("getOwnTenant", "Get the tenant of the key, with its budget and usage")],
         },
     ],
 };

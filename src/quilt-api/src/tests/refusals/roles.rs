@@ -60,7 +60,9 @@ fn roles_are_as_documented() {
     assert_eq!(
         with(Role::Admin).into_iter().collect::<Vec<_>>(),
         [
+            "DELETE /api/clusters/{cluster}/join-tokens/{token}",
             "DELETE /api/clusters/{cluster}/nodes/{node}",
+            "GET /api/clusters/{cluster}/join-tokens",
             "POST /api/clusters/{cluster}/join-tokens",
             "POST /api/clusters/{cluster}/nodes/{node}/drain",
             "POST /api/clusters/{cluster}/nodes/{node}/uncordon",
