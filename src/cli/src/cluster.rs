@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{
-    self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken,
+    self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, JoinTokenInfo, JoinTokens, NewCluster, NewJoinToken,
 };
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
@@ -19,7 +19,7 @@ use crate::find;
 use crate::format::Output;
 use crate::listing::{cell, timestamp};
 
-/// Create, list and delete Quilt clusters, and create join tokens for nodes.
+/// Create, list and delete Quilt clusters, and manage join tokens for nodes.
 ///
 /// --token-file names the key of the tenant that owns the cluster; only set needs the admin key. A cluster is given by
 /// its name or its ID.
@@ -78,6 +78,23 @@ enum ClusterVerb {
         /// How long the token is valid, such as 10m or 2h.
         #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
         ttl: Duration,
+    },
+    /// List the join tokens of a cluster, without their secrets.
+    #[command(
+        after_help = "Examples:\n  quiltd cluster join-tokens default\n  quiltd cluster join-tokens prod -o json"
+    )]
+    JoinTokens {
+        /// Name or ID of the cluster.
+        cluster: String,
+    },
+    /// Revoke a join token, effective at once on every replica. Nodes that have joined with it stay.
+    #[command(after_help = "Examples:\n  quiltd cluster revoke-join-token prod 0d9f7a1e-6f0c-4f0e-9c53-3a7f1c0f5a11")]
+    RevokeJoinToken {
+        /// Name or ID of the cluster.
+        cluster: String,
+        /// ID of the token, as quiltd cluster join-tokens lists it.
+        #[arg(value_parser = parse_token_id)]
+        id: String,
     },
     /// Set a cluster's timeouts for nodes that send no heartbeats. Needs the admin key.
     #[command(after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m")]
@@ -146,6 +163,18 @@ impl Cluster {
                     let row = vec![token.cluster_id.clone(), token.max_uses.to_string(), token.join_token.clone()];
                     output::table(&["CLUSTER", "USES", "JOIN TOKEN (shown once)"], &[row]);
                 })
+            }
+            ClusterVerb::JoinTokens { cluster } => {
+                let path = format!("{CLUSTERS}/{}/join-tokens", self.id(cluster)?);
+                self.output.show(&self.connection.get::<Verbatim<JoinTokens>>(&path)?, |list| {
+                    print_join_tokens(&list.join_tokens);
+                })
+            }
+            ClusterVerb::RevokeJoinToken { cluster, id } => {
+                let path = format!("{CLUSTERS}/{}/join-tokens/{id}", self.id(cluster)?);
+                self.connection.execute(&Method::DELETE, &path, &())?;
+                output::note(&format!("join token {id} revoked"));
+                Ok(())
             }
             ClusterVerb::Set { cluster, node_timeout, placement_grace, pod_toleration } => {
                 let change = ClusterTimeouts {
@@ -243,6 +272,20 @@ impl Cluster {
     fn id(&self, cluster: &str) -> anyhow::Result<String> {
         find::cluster(&self.connection.get(CLUSTERS)?, cluster)
     }
+}
+
+/// Keeps the secret of a token out of URLs, which are logged.
+fn parse_token_id(text: &str) -> Result<String, &'static str> {
+    let id = uuid::Uuid::parse_str(text).map_err(|_| "expected an ID that quiltd cluster join-tokens lists")?;
+    Ok(id.to_string())
+}
+
+fn print_join_tokens(tokens: &[JoinTokenInfo]) {
+    let row = |token: &JoinTokenInfo| {
+        let uses = format!("{}/{}", token.uses_left, token.max_uses);
+        vec![token.token_id.clone(), uses, cell(timestamp(token.expires_at)), cell(token.key_id.as_ref())]
+    };
+    output::table(&["ID", "USES LEFT", "EXPIRES", "CREATED BY KEY"], &tokens.iter().map(row).collect::<Vec<_>>());
 }
 
 fn table(clusters: &[clusters::Cluster]) {

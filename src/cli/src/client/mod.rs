@@ -139,7 +139,9 @@ fn is_tenant_route(path: &str) -> bool {
 
 /// Routes of the Quilt API for tenants.
 pub(crate) fn is_quilt_route(path: &str) -> bool {
-    ["/api/clusters", "/api/deleted-clusters", "/api/keys", "/api/k8s/"].iter().any(|start| path.starts_with(start))
+    ["/api/clusters", "/api/deleted-clusters", "/api/keys", "/api/tenant", "/api/k8s/"]
+        .iter()
+        .any(|start| path.starts_with(start))
 }
 
 /// Runs the requests of a command.

@@ -1,7 +1,8 @@
 //! `quiltd tenant budget`: what tenants may use, and what they do use.
 
 use clap::Subcommand;
-use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED};
+use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, OwnTenant, Tenant, Tenants, UNLIMITED};
+use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
 use quilt_values::size::{format_size, parse_size};
 use reqwest::Method;
@@ -15,10 +16,14 @@ const NEARLY_FULL: i128 = 90;
 #[derive(Debug, Subcommand)]
 pub(super) enum BudgetVerb {
     /// Show the budget of a tenant, and what it uses of it.
-    #[command(after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget show acme -o json")]
+    ///
+    /// Without TENANT it is the tenant whose own key is used.
+    #[command(
+        after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget show --token-file acme.key -o json"
+    )]
     Show {
         /// Name or ID of the tenant.
-        tenant: String,
+        tenant: Option<String>,
     },
     /// Change limits of a tenant. A lower limit deletes only finished Pods.
     #[command(
@@ -155,7 +160,8 @@ impl super::Tenant {
         let connection = &self.connection;
         let path = |tenant: &str| anyhow::Ok(format!("{TENANTS}/{}/budget", self.id(tenant)?));
         let tenant = match verb {
-            BudgetVerb::Show { tenant } => tenant,
+            BudgetVerb::Show { tenant: Some(tenant) } if connection.has_admin_key()? => tenant,
+            BudgetVerb::Show { tenant } => return self.show_own_budget(tenant.as_deref()),
             BudgetVerb::Set { tenant, limits } => {
                 let NewLimits { bytes, objects, pods, clusters, requests } = *limits;
                 connection.execute(
@@ -173,11 +179,23 @@ impl super::Tenant {
             BudgetVerb::Off => return self.enforce(false),
         };
         let list: Tenants = connection.get(TENANTS)?;
-        let tenant = super::find(&list, tenant)?;
+        self.show_budget(super::find(&list, tenant)?, list.budgets_enforced)
+    }
+
+    fn show_own_budget(&self, named: Option<&str>) -> anyhow::Result<()> {
+        let OwnTenant { tenant, budgets_enforced } = self.connection.get("/api/tenant")?;
+        if let Some(other) = named.filter(|named| *named != tenant.name && *named != tenant.tenant_id) {
+            let failure = Failure::NotFound(format!("this key does not belong to tenant '{other}'"));
+            return Err(hinted(failure, "leave out the tenant, or use an admin key"));
+        }
+        self.show_budget(&tenant, Some(budgets_enforced))
+    }
+
+    fn show_budget(&self, tenant: &Tenant, budgets_enforced: Option<bool>) -> anyhow::Result<()> {
         self.output.show(tenant, |tenant| {
             let rows = Row::all(tenant).map(|row| vec![row.name.to_owned(), row.text(row.used), row.text(row.allowed)]);
             output::table(&["LIMIT", "USED", "BUDGET"], &rows.collect::<Vec<_>>());
-            warn(std::slice::from_ref(tenant), list.budgets_enforced);
+            warn(std::slice::from_ref(tenant), budgets_enforced);
         })
     }
 

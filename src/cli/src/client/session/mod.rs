@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use quilt_agent::replicas::{FRESH, Replica, Replicas, Unreachable};
+use quilt_api_types::console::TENANT_HEADER;
 use quilt_api_types::request_body;
 use quilt_api_types::tenants::{NewToken, Token};
 use quilt_host::exit::{self, Failure};
@@ -228,7 +229,9 @@ impl Session {
 
     async fn send_once(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let Request { method, path, body, accept } = *request;
-        let key = self.choose_key(method, path).await?;
+        // A join token is revoked with the key that creates it, so no tenant token may stand in for an admin key.
+        let is_about_join_tokens = is_quilt_route(path) && path.split('/').nth(4) == Some("join-tokens");
+        let key = if is_about_join_tokens { self.connection.key(path)? } else { self.choose_key(method, path).await? };
         // By this key a replica recognizes a request that another one has executed, so it can be sent again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
         let is_repeatable =
@@ -248,6 +251,9 @@ impl Session {
             sent = sent.header(header::ACCEPT, accept);
             if let Some(key) = &key {
                 sent = sent.bearer_auth(key);
+                if is_about_join_tokens && key.starts_with(ADMIN_KEY_PREFIX) {
+                    sent = sent.header(TENANT_HEADER, &self.tenant);
+                }
             }
             if let Some(id) = &id {
                 sent = sent.header("idempotency-key", id);
