@@ -42,6 +42,7 @@ mod quilt;
 mod quilt_routes;
 mod quotas;
 mod recovery;
+mod removal;
 mod restart;
 mod restore;
 mod scripts;

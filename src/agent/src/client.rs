@@ -2,24 +2,29 @@
 //!
 //! If a replica is dead, silent or has no leader (connection error, timeout, 5xx or 429), the request is sent to the next
 //! one. So every request must be idempotent. Reads, heartbeats and reports are; a registration has an
-//! `Idempotency-Key`. The next request starts with the replica that responded last.
+//! `Idempotency-Key`. The next request starts with the replica that responded last. A response of anything but the node's
+//! own control plane counts as none: see [`evidence`].
 
-use std::path::PathBuf;
+mod evidence;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quilt_api_types::agents::CONTROL_PLANE_HEADER;
 use quilt_api_types::request_body;
 use quilt_api_types::service::ErrorBody;
 use reqwest::{Client, Method, Response, StatusCode, Url, header};
 use rustls_pki_types::CertificateDer;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tracing::{debug, info, warn};
 
+pub(crate) use self::evidence::{Answer, Doubt};
+use self::evidence::{Evidence, parse_answer, parse_refusal};
 use crate::error::AgentError;
+use crate::identity::{DataDirectory, Identity, new_key};
 use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause, tls_config};
 
 /// How long a request may make no progress. That is longer than the 10 s for which a replica without a leader holds a write,
@@ -49,6 +54,8 @@ pub(crate) struct ApiRequest {
     wait: Duration,
     /// Replicas of 0.3.0 do not have its route, so 404 makes the client try the next one.
     is_new: bool,
+    /// The node whose token it has.
+    node: Option<Arc<Identity>>,
 }
 
 impl ApiRequest {
@@ -60,6 +67,7 @@ impl ApiRequest {
             body: None,
             wait: Duration::ZERO,
             is_new: false,
+            node: None,
         }
     }
 
@@ -72,6 +80,11 @@ impl ApiRequest {
         self
     }
 
+    /// Adds the token of a node. The response then has the status 401 only if that node was removed.
+    pub(crate) fn of_node(self, node: &Arc<Identity>) -> Self {
+        Self { node: Some(Arc::clone(node)), ..self }.header("x-quilt-node-token", &node.token)
+    }
+
     pub(crate) fn of_new_route(self) -> Self {
         Self { is_new: true, ..self }
     }
@@ -82,7 +95,7 @@ impl ApiRequest {
     }
 }
 
-/// A response with status 2xx, 304 or 4xx. Others make the client try the next replica.
+/// A response of the control plane with status 2xx, 304 or 4xx. Others make the client try the next replica.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiResponse<T> {
     pub(crate) status: u16,
@@ -120,27 +133,35 @@ pub(crate) struct Unavailable {
     pub(crate) may_have_applied: bool,
     /// Whether a replica has responded that is too old for the request.
     pub(crate) is_outdated: bool,
+    /// Why responses were ignored.
+    pub(crate) doubts: Vec<Doubt>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct ControlPlane {
     pub(crate) replicas: Replicas,
     interruptions: Arc<AtomicU64>,
+    evidence: Arc<Evidence>,
     trusted: Arc<Mutex<Vec<CertificateDer<'static>>>>,
 }
 
 impl ControlPlane {
-    /// Trusts only the certificates in `authority`, and not those of the system. `learned` is the file for the replicas
-    /// that `servers` name.
+    /// Trusts only the certificates in `authority`, and not those of the system.
     pub(crate) fn new(
         servers: &[Url],
         authority: &[CertificateDer<'static>],
-        learned: PathBuf,
+        data: &DataDirectory,
     ) -> Result<Self, AgentError> {
         let given: Vec<String> = servers.iter().map(|url| url.as_str().trim_end_matches('/').to_owned()).collect();
         let http = http_client(authority, &given)?;
+        let learned = data.join("replicas.json");
         let replicas = Replicas::new(given, http, Discovery::On(Some(learned)), PROBE_TIMEOUT).with_measured_timeouts();
-        Ok(Self { replicas, interruptions: Arc::default(), trusted: Arc::new(Mutex::new(authority.to_vec())) })
+        Ok(Self {
+            replicas,
+            evidence: Arc::new(Evidence::load(data)),
+            interruptions: Arc::default(),
+            trusted: Arc::new(Mutex::new(authority.to_vec())),
+        })
     }
 
     /// Sends further requests with `http`, which trusts `authority`.
@@ -181,11 +202,9 @@ impl ControlPlane {
     }
 
     /// Tries the replicas in turn, beginning with the one that responded last.
-    pub(crate) async fn send<T: DeserializeOwned + Default>(
-        &self,
-        request: &ApiRequest,
-    ) -> Result<ApiResponse<T>, Unavailable> {
-        let mut unavailable = Unavailable { attempts: Vec::new(), may_have_applied: false, is_outdated: false };
+    pub(crate) async fn send<T: Answer>(&self, request: &ApiRequest) -> Result<ApiResponse<T>, Unavailable> {
+        let mut unavailable =
+            Unavailable { attempts: Vec::new(), may_have_applied: false, is_outdated: false, doubts: Vec::new() };
         let mut tried = Vec::new();
         loop {
             let replica = match self.replicas.choose(&tried, Duration::MAX).await {
@@ -215,7 +234,11 @@ impl ControlPlane {
             let failure = match result {
                 Ok(response) if request.is_new && response.status == StatusCode::NOT_FOUND => {
                     unavailable.is_outdated = true;
-                    Failure { may_have_applied: false, reason: "it runs release 0.3.0 or an earlier one".to_owned() }
+                    Failure {
+                        may_have_applied: false,
+                        doubt: None,
+                        reason: "it runs release 0.3.0 or an earlier one".to_owned(),
+                    }
                 }
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
@@ -223,6 +246,7 @@ impl ControlPlane {
             debug!(server = %replica.url, reason = %failure.reason, "trying the next server");
             unavailable.may_have_applied |= failure.may_have_applied;
             unavailable.attempts.push(format!("{}: {}", replica.url, failure.reason));
+            unavailable.doubts.extend(failure.doubt);
             tried.push(replica);
         }
     }
@@ -230,7 +254,13 @@ impl ControlPlane {
     fn no_response(&self, replica: &Replica, reason: String, may_have_applied: bool) -> Failure {
         replica.mark_failed(&reason);
         self.interruptions.fetch_add(1, Ordering::Relaxed);
-        Failure { may_have_applied, reason }
+        Failure { may_have_applied, doubt: None, reason }
+    }
+
+    fn ignore_response(&self, replica: &Replica, doubt: Doubt) -> Failure {
+        self.evidence.log_doubt(&replica.url, doubt);
+        self.interruptions.fetch_add(1, Ordering::Relaxed);
+        Failure { may_have_applied: matches!(doubt, Doubt::Foreign(_)), doubt: Some(doubt), reason: doubt.to_string() }
     }
 
     /// Sends a request, and waits for the headers of its response.
@@ -239,6 +269,10 @@ impl ControlPlane {
         let mut builder = self.replicas.http().request(request.method.clone(), url);
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
+        }
+        if request.method == Method::GET {
+            // An old list from the cache of a proxy would stop the newer Pods, and caches may be set up to ignore headers.
+            builder = builder.query(&[("nonce", new_key().unwrap_or_default())]);
         }
         let mut wait = request.wait;
         if let Some(body) = &request.body {
@@ -257,11 +291,7 @@ impl ControlPlane {
         sent.map_err(|error| self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder()))
     }
 
-    async fn send_to<T: DeserializeOwned + Default>(
-        &self,
-        replica: &Replica,
-        request: &ApiRequest,
-    ) -> Result<ApiResponse<T>, Failure> {
+    async fn send_to<T: Answer>(&self, replica: &Replica, request: &ApiRequest) -> Result<ApiResponse<T>, Failure> {
         let response = self.begin_request(replica, request).await?;
         log_if_failed(replica, &response);
 
@@ -278,25 +308,51 @@ impl ControlPlane {
             // 503 guarantees that the request has no effect. Other 5xx do not.
             return Err(Failure {
                 may_have_applied: status.is_server_error() && status != StatusCode::SERVICE_UNAVAILABLE,
+                doubt: None,
                 reason: format!("HTTP status {status}{why}"),
             });
         }
         let failure = |reason: String| {
             warn!(replica = %replica.url, request_id, reason, "cannot read a response");
-            Failure { may_have_applied: true, reason }
+            Failure { may_have_applied: true, doubt: None, reason }
         };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
         let restart = header(quilt_api_types::restart::HEADER);
+        let control_plane = header(CONTROL_PLANE_HEADER);
         let bytes = receive_body(replica, response).await.map_err(failure)?;
-        let (mut body, mut refusal) = (T::default(), ErrorBody::default());
-        if status.is_client_error() {
-            refusal = serde_json::from_slice(&bytes).unwrap_or_default();
-        } else if !bytes.is_empty() {
-            let invalid = |error| failure(format!("HTTP status {status} with invalid JSON: {error}"));
-            body = serde_json::from_slice(&bytes).map_err(invalid)?;
+
+        let (body, refusal) =
+            self.parse_response(request, status, &bytes).map_err(|doubt| self.ignore_response(replica, doubt))?;
+        if let Some(control_plane) = control_plane.filter(|_| !status.is_client_error()) {
+            self.evidence.record_acceptance(&control_plane);
         }
         Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, restart, body, refusal })
+    }
+
+    /// Returns the body of a success and that of an error, of which at least one is empty.
+    fn parse_response<T: Answer>(
+        &self,
+        request: &ApiRequest,
+        status: StatusCode,
+        bytes: &[u8],
+    ) -> Result<(T, ErrorBody), Doubt> {
+        let foreign = Doubt::Foreign(status.as_u16());
+        match status.as_u16() {
+            200..300 => {
+                let answer = parse_answer(bytes).inspect_err(|error| debug!(%error, "cannot parse a response"));
+                Ok((answer.map_err(|_| foreign)?, ErrorBody::default()))
+            }
+            304 if request.headers.iter().any(|(name, _)| *name == header::IF_NONE_MATCH) => Ok(Default::default()),
+            400..500 => {
+                let refusal = parse_refusal(bytes).ok_or(foreign)?;
+                if let Some(node) = request.node.as_ref().filter(|_| status == StatusCode::UNAUTHORIZED) {
+                    self.evidence.check_removal(&refusal, node)?;
+                }
+                Ok((T::default(), refusal))
+            }
+            _ => Err(foreign),
+        }
     }
 }
 
@@ -338,6 +394,7 @@ pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
 }
 
 struct Failure {
+    doubt: Option<Doubt>,
     may_have_applied: bool,
     reason: String,
 }

@@ -71,7 +71,7 @@ impl AgentError {
                 Some("create one with quiltd cluster join-token, and pass its file with --join-token-file")
             }
             Self::JoinTokenRefused { .. } => Some(
-                "create a new one with quiltd cluster join-token: this one is unknown, expired, used up or for another cluster",
+                "create a new one with quiltd cluster join-token: this one is unknown, expired, revoked, used up or for another cluster",
             ),
             Self::NameTaken { .. } => Some("remove the old node with kubectl delete node, or choose another --name"),
             Self::OtherName { .. } => Some("leave out --name; or, to join as a new node, first run quiltd agent reset"),

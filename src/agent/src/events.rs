@@ -92,6 +92,10 @@ pub(crate) async fn run(session: Session, mut queued: mpsc::Receiver<Event>) {
                 Ok(()) => backoff.reset(),
                 Err(SessionError::Removed) => return,
                 Err(SessionError::Refused { status, message }) => debug!(status, %message, "events refused"),
+                // A proxy that dislikes the text of one Event must not hold up all later ones.
+                Err(SessionError::Unavailable(reason)) if !reason.doubts.is_empty() => {
+                    debug!(%reason, "events refused");
+                }
                 Err(SessionError::Unavailable(reason)) => {
                     debug!(%reason, "cannot send events yet: retrying");
                     backoff.wait().await;

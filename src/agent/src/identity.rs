@@ -5,6 +5,7 @@
 //! ca.json            the CAs that have replaced those in the options
 //! registration.json  a registration without a response yet
 //! identity.json      ID, name and token of the node
+//! control-plane      the id of the control plane that has last accepted the node
 //! host.json          what tells this host from a copy of it
 //! refused            exists if another host runs this node
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tracing::{info, warn};
 
-use crate::client::{ApiRequest, ApiResponse, ControlPlane, RetryBackoff};
+use crate::client::{ApiRequest, ApiResponse, ControlPlane, Doubt, RetryBackoff};
 use crate::error::AgentError;
 use crate::identity::{DataDirectory, Identity, Registration, new_key};
 use crate::options::{AgentOptions, RuntimeKind};
@@ -24,6 +24,8 @@ use crate::{gpus, host};
 
 /// How long a node that has joined before waits for the control plane at its start.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long its Pods may wait for their agent while it tries to join again.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// This host as the control plane sees it.
 #[derive(Debug, Clone)]
@@ -114,7 +116,16 @@ pub(crate) async fn join(
         }
         let name = identity.name.clone();
         let session = Session::new(control.clone(), &identity);
-        if is_registered(&session).await? {
+        let standing = ask_for_standing(&session).await;
+        // Only under the same name does a registration prove that the node is gone.
+        if standing == Standing::Refused
+            && node.name == name
+            && let Some(new) = try_to_rejoin(options, data, control, node).await
+        {
+            data.store_identity(&new)?;
+            return Ok(Session::new(control.clone(), &new));
+        }
+        if standing != Standing::Removed {
             identity.check_name(options.name.as_deref())?;
             return Ok(session);
         }
@@ -141,18 +152,39 @@ pub(crate) async fn join(
     Ok(Session::new(control.clone(), &identity))
 }
 
-/// Whether the node still exists, so that its token is valid. That is assumed while no server responds, because its
-/// pods need their agent.
-async fn is_registered(session: &Session) -> Result<bool, AgentError> {
+/// What the control plane says about a stored node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// This is also assumed while it does not respond, because the Pods need their agent.
+    Registered,
+    /// The token is refused, but not in a way that proves a removal.
+    Refused,
+    Removed,
+}
+
+async fn ask_for_standing(session: &Session) -> Standing {
+    let is_refusal = |doubt: &Doubt| !matches!(doubt, Doubt::Foreign(_));
     match tokio::time::timeout(RESUME_TIMEOUT, session.allocation()).await {
-        Ok(Ok(_)) => Ok(true),
-        Ok(Err(SessionError::Removed)) => Ok(false),
-        Ok(Err(SessionError::Refused { status, message })) => Err(AgentError::RegistrationRefused { status, message }),
-        Ok(Err(SessionError::Unavailable(_))) | Err(_) => {
+        Ok(Ok(_)) => Standing::Registered,
+        Ok(Err(SessionError::Removed)) => Standing::Removed,
+        Ok(Err(SessionError::Unavailable(reason))) if reason.doubts.iter().any(is_refusal) => Standing::Refused,
+        Ok(Err(_)) | Err(_) => {
             warn!("cannot reach the control plane: resuming as the stored node");
-            Ok(true)
+            Standing::Registered
         }
     }
+}
+
+/// Registers in place of a node whose token is refused. If that fails, the stored node is as it was.
+async fn try_to_rejoin(
+    options: &AgentOptions,
+    data: &DataDirectory,
+    control: &ControlPlane,
+    node: &NodeInfo,
+) -> Option<Identity> {
+    let token = read_token(options.join_token_file.as_ref()?).ok()?;
+    let registered = tokio::time::timeout(REJOIN_TIMEOUT, register(options, data, control, node, &token)).await.ok()?;
+    registered.inspect_err(|error| warn!(%error, "cannot join as a new node: resuming as the stored node")).ok()
 }
 
 async fn register(

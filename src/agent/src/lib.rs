@@ -21,10 +21,10 @@
 //! Failures:
 //! - *The agent restarts*: it resumes as the same node. Containers keep running, and the agent finds them, also while
 //!   the control plane is down. The exit codes of processes that have exited since are in files of their [`keeper`].
-//! - *The node is removed*, and its token refused: the agent removes its pods and their network, and exits with
+//! - *The control plane says that the node is removed*: the agent removes its pods and their network, and exits with
 //!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
 //! - *The host is a copy of another*: the agent is refused, stops its pods, and does not start again until it is reset.
-//! - *The control plane is unavailable*: pods keep running, and reports are sent later.
+//! - *The control plane is unavailable*, or something else answers: pods keep running, and reports are sent later.
 //! - *It is restored from a backup*: the agent reports again what it has forgotten, and starts no pod that has finished.
 //!
 //! The `process` runtime runs containers as processes of the host: without images, namespaces or cgroups.
@@ -202,7 +202,7 @@ async fn serve(
     let volumes = storage_path::choose_root(data, options.storage_path.as_deref())?;
     let authority = Authority::read(&options.ca_file, data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
-    let control = ControlPlane::new(&servers, &authority.certificates, data.join("replicas.json"))?;
+    let control = ControlPlane::new(&servers, &authority.certificates, data)?;
     let name = options.name.clone().map_or_else(host::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
@@ -285,7 +285,7 @@ async fn serve(
     {
         warn!(%error, "at a shutdown of the host, containers may be killed before --shutdown-grace-period is over");
     }
-    sync.restore();
+    sync.restore()?;
     if has_containers {
         // From here on, the records of all pods say which devices are taken.
         tasks.spawn(serve_plugins(Arc::clone(&pods)));

@@ -29,6 +29,8 @@ const REQUEST_BYTES: usize = 16 << 10;
 pub(crate) struct Invalid {
     pub(crate) placement_id: String,
     pub(crate) reason: String,
+    pub(crate) uid: String,
+    pub(crate) terminating: bool,
 }
 
 /// What [`Objects::poll`] has waited for.
@@ -288,8 +290,12 @@ impl Objects {
             if let Content::Source(source) = &found?.content { Some(source.clone()) } else { None }
         };
         let assignment = Assignment::new(placed, object, &self.token_key, find);
-        let mut assignment =
-            assignment.map_err(|error| Invalid { placement_id: placed.placement.clone(), reason: error.to_string() });
+        let mut assignment = assignment.map_err(|error| Invalid {
+            placement_id: placed.placement.clone(),
+            reason: error.to_string(),
+            uid: placed.uid.clone(),
+            terminating: placed.terminating,
+        });
 
         let awaited = self.find_awaited(&references, first_list);
         if let Ok(Assignment { references: Some(resolved), .. }) = &mut assignment {

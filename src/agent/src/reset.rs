@@ -20,9 +20,9 @@ use crate::supervisor::{self, volumes};
 const LOCK: &str = "agent.lock";
 
 /// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
-const OWN_NAMES: &str = "ca.json cni containerd csi devices.json finished gateway.port host.json identity.json \
-    identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart \
-    storage.json volumes";
+const OWN_NAMES: &str = "ca.json cni containerd control-plane csi devices.json finished gateway.port host.json \
+    identity.json identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries \
+    replicas.json restart storage.json volumes";
 
 /// The data directory of an agent that does not run, and cannot start until this is dropped.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! [`Session`]: the requests of a registered node. A refused token means that the node was removed.
+//! [`Session`]: the requests of a registered node.
 
 mod backups;
 
@@ -17,10 +17,9 @@ use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
 use quilt_api_types::service::Success;
 use quilt_api_types::storage::{CsiVolume, MeasuredClaim, NodeStorage, PodVolume, StorageAccepted, VolumeSize};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
+use crate::client::{Answer, ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
 use crate::identity::Identity;
 
 /// A poll can wait this long because it shares its connection with the heartbeats, which show whether the replica is alive.
@@ -48,9 +47,7 @@ pub(crate) struct Session {
 struct Inner {
     control: ControlPlane,
     base: String,
-    token: String,
-    node_id: String,
-    node_name: String,
+    identity: Arc<Identity>,
     removed: AtomicBool,
     is_copy: AtomicBool,
 }
@@ -61,9 +58,7 @@ impl Session {
             inner: Arc::new(Inner {
                 control,
                 base: format!("/api/agent/clusters/{}/nodes/{}", identity.cluster, identity.node_id),
-                token: identity.token.clone(),
-                node_id: identity.node_id.clone(),
-                node_name: identity.name.clone(),
+                identity: Arc::new(identity.clone()),
                 removed: AtomicBool::new(false),
                 is_copy: AtomicBool::new(false),
             }),
@@ -71,11 +66,11 @@ impl Session {
     }
 
     pub(crate) fn node_id(&self) -> &str {
-        &self.inner.node_id
+        &self.inner.identity.node_id
     }
 
     pub(crate) fn node_name(&self) -> &str {
-        &self.inner.node_name
+        &self.inner.identity.name
     }
 
     pub(crate) fn is_removed(&self) -> bool {
@@ -176,11 +171,7 @@ impl Session {
         self.post_to_new_route(&format!("/placements/{placement}/claim-usage"), body).await
     }
 
-    async fn post_to_new_route<T: DeserializeOwned + Default>(
-        &self,
-        tail: &str,
-        body: &impl Serialize,
-    ) -> Result<T, SessionError> {
+    async fn post_to_new_route<T: Answer>(&self, tail: &str, body: &impl Serialize) -> Result<T, SessionError> {
         Ok(self.send(ApiRequest::post(self.path(tail), body).of_new_route()).await?.body)
     }
 
@@ -209,8 +200,8 @@ impl Session {
         format!("{}{tail}", self.inner.base)
     }
 
-    async fn send<T: DeserializeOwned + Default>(&self, request: ApiRequest) -> Result<ApiResponse<T>, SessionError> {
-        let request = request.header("x-quilt-node-token", self.inner.token.clone());
+    async fn send<T: Answer>(&self, request: ApiRequest) -> Result<ApiResponse<T>, SessionError> {
+        let request = request.of_node(&self.inner.identity);
         let response = self.inner.control.send(&request).await?;
         match response.status {
             200..300 | 304 => Ok(response),
@@ -223,10 +214,10 @@ impl Session {
         }
     }
 
-    /// Checks the token a second time with a simple read, because the removal of the node stops all of its pods.
+    /// Asks a second time with a linearizable read, because the removal of the node stops all of its pods.
     async fn confirm_removal(&self) -> SessionError {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let request = ApiRequest::get(self.path("/allocation")).header("x-quilt-node-token", self.inner.token.clone());
+        let request = ApiRequest::get(self.path("/allocation")).of_node(&self.inner.identity);
         match self.inner.control.send::<Allocation>(&request).await {
             Ok(response) if response.status == 401 => {
                 self.inner.removed.store(true, Ordering::Release);

@@ -45,7 +45,7 @@ impl StoredNode {
         let identity = data.identity()?.ok_or("it has not registered")?;
         let authority = Authority::read(&options.ca_file, &data)?;
         let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
-        let control = ControlPlane::new(&servers, &authority.certificates, data.join("replicas.json"))?;
+        let control = ControlPlane::new(&servers, &authority.certificates, &data)?;
         Session::new(control, &identity).allocation().await?;
         Ok(identity.name)
     }

@@ -102,13 +102,14 @@ impl Sync {
     }
 
     /// Restores the pods that the previous run of the agent has left running.
-    pub(crate) fn restore(&mut self) {
-        for handle in self.supervisor.restore() {
+    pub(crate) fn restore(&mut self) -> Result<(), AgentError> {
+        for handle in self.supervisor.restore()? {
             let assignment = handle.assignment.borrow().clone();
             let _span = assignment.pod.create_span().entered();
             info!(pod = %assignment.pod.name, "pod restored");
             self.manage(&assignment, handle);
         }
+        Ok(())
     }
 
     /// Runs until the node is removed.
@@ -128,9 +129,11 @@ impl Sync {
                         }
                         self.reconcile();
                     }
-                    None => break Err(AgentError::NodeRemoved {
-                        name: self.session.node_name().to_owned(),
-                    }),
+                    None => {
+                        // The poll also ends if it panics, which must not stop the Pods.
+                        assert!(self.session.is_removed(), "the poll of the placements has failed");
+                        break Err(AgentError::NodeRemoved { name: self.session.node_name().to_owned() });
+                    }
                 },
                 Some(uid) = self.stopped.recv() => {
                     self.remove(&uid);
@@ -150,7 +153,12 @@ impl Sync {
         for entry in list {
             match entry {
                 Ok(assignment) => desired.push(assignment),
-                Err(Invalid { placement_id, reason }) => {
+                Err(Invalid { uid, terminating, reason, .. }) if self.pods.contains_key(&uid) => {
+                    let last = self.pods[&uid].handle.assignment.borrow().clone();
+                    warn!(pod = %last.pod.name, reason, "cannot read the new version of a pod: keeping the last one");
+                    desired.push(Assignment { terminating, ..last });
+                }
+                Err(Invalid { placement_id, reason, .. }) => {
                     self.report_ended(placement_id, failed(&format!("invalid pod: {reason}")));
                 }
             }

@@ -61,7 +61,7 @@ impl RepositoryClient {
         let replicas = &self.session.inner.control.replicas;
         let replica = replicas.choose(&[], FRESH).await.map_err(|_| "no server responds")?;
         let request = self.http.request(method, format!("{}{}{file}", replica.url, self.base)).headers(headers);
-        let request = request.header("x-quilt-node-token", &self.session.inner.token);
+        let request = request.header("x-quilt-node-token", &self.session.inner.identity.token);
 
         let upload = Arc::new(LastProgress::default());
         let sending = request.body(record_progress(body, Arc::clone(&upload))).send();

@@ -51,6 +51,7 @@ use tracing::{Instrument, warn};
 use crate::assignment::Assignment;
 use crate::csi::Csi;
 use crate::devices::DevicePlugins;
+use crate::error::AgentError;
 use crate::events::EventReporter;
 use crate::logs;
 use crate::options::RestartBackoff;
@@ -136,12 +137,31 @@ impl Pods {
     }
 
     /// Resumes the pods that the previous run of the agent has left on disk.
-    pub(crate) fn restore(self: &Arc<Self>) -> Vec<PodHandle> {
-        let entries = std::fs::read_dir(&self.directory).ok().filter(|_| self.runtime.profile().runs_programs);
+    ///
+    /// # Errors
+    /// The host fails to read their records. Going on without a Pod would have its containers and mounts removed.
+    pub(crate) fn restore(self: &Arc<Self>) -> Result<Vec<PodHandle>, AgentError> {
+        let entries = match std::fs::read_dir(&self.directory) {
+            _ if !self.runtime.profile().runs_programs => return Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            listed => listed.map_err(AgentError::file(&self.directory))?,
+        };
+
+        let mut records = Vec::new();
+        for entry in entries {
+            let entry = entry.map_err(AgentError::file(&self.directory))?;
+            match PodRecord::read(&entry.path()) {
+                Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotADirectory => {
+                    return Err(AgentError::file(entry.path().join(record::FILE))(error));
+                }
+                record => records.push((entry, record)),
+            }
+        }
+
         let mut pods = Vec::new();
-        for entry in entries.into_iter().flatten().flatten() {
+        for (entry, record) in records {
             let directory = entry.path();
-            match PodRecord::read(&directory).and_then(|record| record.map(|record| self.resume(record)).transpose()) {
+            match record.and_then(|record| record.map(|record| self.resume(record)).transpose()) {
                 Ok(Some(pod)) => pods.push(pod),
                 // The pod was never started.
                 Ok(None) => self.delete(&entry.file_name().to_string_lossy()),
@@ -154,7 +174,7 @@ impl Pods {
                 }
             }
         }
-        pods
+        Ok(pods)
     }
 
     fn resume(self: &Arc<Self>, mut record: PodRecord) -> io::Result<PodHandle> {

@@ -12,3 +12,4 @@ mod simulated;
 mod suite;
 mod support;
 mod trust;
+mod unreadable;

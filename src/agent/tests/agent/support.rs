@@ -360,6 +360,12 @@ fn refuse(status: u16, code: &str) -> Option<Response<Full<Bytes>>> {
     Some(answer)
 }
 
+fn refuse_token(token: &str) -> Option<Response<Full<Bytes>>> {
+    let node = json!({"control_plane": "cp-1", "cluster_id": "c-1", "node_id": "n-1", "token_sha256": sha256(token)});
+    let details = json!({"field": "node", "received": node});
+    json_answer(401, &json!({"error": "refused", "error_code": "UNAUTHORIZED", "request_id": "r", "details": details}))
+}
+
 async fn answer(
     index: usize,
     request: Request<Incoming>,
@@ -393,7 +399,15 @@ async fn answer(
     }
     let header =
         |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
-    let answer = route(&path, parts.uri.query(), &header, body, state, version).await;
+    let query = parts.uri.query().and_then(|query| query.split("&nonce=").next());
+    let mut answer = route(&path, query, &header, body, state, version).await;
+    if let Some(answer) = &mut answer {
+        if answer.status() == StatusCode::UNAUTHORIZED {
+            *answer = refuse_token(&header("x-quilt-node-token"))?;
+        } else {
+            answer.headers_mut().insert("x-quilt-control-plane", "cp-1".parse().expect("a header"));
+        }
+    }
     version.send_modify(|version| *version += 1);
     if fault == Fault::LoseResponses { None } else { answer }
 }
