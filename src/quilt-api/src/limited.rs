@@ -169,6 +169,7 @@ fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
         _ if *method != Method::GET => Class::Write,
         Route::Clusters
         | Route::DeletedClusters
+        | Route::JoinTokens { .. }
         | Route::Nodes { .. }
         | Route::Workloads { .. }
         | Route::Placements { .. }

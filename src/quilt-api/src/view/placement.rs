@@ -3,6 +3,7 @@
 use quilt_api_types::workloads::PlacementState;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::StoredObject;
+use quilt_shares::allowance;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field, phase, well_known};
 use serde_json::{Map, Value, json};
@@ -273,6 +274,10 @@ impl Report<'_> {
             }
         }
         for condition in conditions.into_iter().flatten() {
+            // Each one is compared with all others. The report of a request that has to stop is not stored.
+            if allowance::charge().is_err() {
+                return;
+            }
             if condition["type"].is_string() {
                 condition::set(pod, condition.clone());
             }

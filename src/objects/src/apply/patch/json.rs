@@ -5,7 +5,8 @@
 //! A short patch can copy a document into itself again and again; the limits stop that before memory or stack run out.
 
 use json_patch::{PatchErrorKind, PatchOperation};
-use quilt_values::document::{MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES};
+use quilt_shares::allowance;
+use quilt_values::document::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES};
 use quilt_values::field;
 use serde_json::Value;
 
@@ -28,6 +29,7 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
     let mut patched = current.clone();
     let mut budget = Budget { touched: 0, copied: 0, copied_bytes: 0 };
     for (index, mut operation) in operations.into_iter().enumerate() {
+        allowance::charge().map_err(DecodeError::from)?;
         standardize(&patched, &mut operation);
         let operation: PatchOperation = serde_json::from_value(operation)
             .map_err(|error| PatchError::Unprocessable(format!("operation {index}: {error}")))?;
