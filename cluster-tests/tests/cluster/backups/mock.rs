@@ -20,6 +20,8 @@ pub(super) struct State {
     /// The start of request lines, and the status that they get.
     pub(super) fault: Option<(&'static str, u16)>,
     pub(super) aborted_uploads: usize,
+    /// The parts of each upload, by its ID and their number.
+    uploads: Vec<BTreeMap<usize, Vec<u8>>>,
 }
 
 #[derive(Clone)]
@@ -121,12 +123,28 @@ impl State {
         }
         let (method, rest) = head.split_once(" /b")?;
         let key = rest.split(' ').next()?.trim_start_matches('/');
+        if let Some(source) = head.lines().find_map(|line| line.strip_prefix("x-amz-copy-source: b/")) {
+            let Some(content) = self.objects.get(source).cloned() else { return Some((404, Vec::new())) };
+            self.objects.insert(key.to_owned(), content);
+            return Some((200, "<CopyObjectResult/>".into()));
+        }
+
+        let url = Url::parse(&format!("s3://b/{key}")).ok()?;
+        let number = |name: &str| url.query_pairs().find(|pair| pair.0 == name)?.1.parse::<usize>().ok();
         let answer = match method {
             "GET" if key.starts_with('?') => self.list(key)?.into_bytes(),
             "GET" | "HEAD" => {
                 return Some(self.objects.get(key).map_or_else(|| (404, Vec::new()), |bytes| (200, bytes.clone())));
             }
-            "POST" => "<Result><UploadId>1</UploadId></Result>".into(),
+            "POST" if key.contains("uploadId=") => {
+                let parts = std::mem::take(self.uploads.get_mut(number("uploadId")?)?);
+                self.objects.insert(key.split('?').next()?.to_owned(), Vec::from_iter(parts.into_values()).concat());
+                "<Result><ETag>1</ETag></Result>".into()
+            }
+            "POST" => {
+                self.uploads.push(BTreeMap::new());
+                format!("<Result><UploadId>{}</UploadId></Result>", self.uploads.len() - 1).into()
+            }
             // As a bucket with Object Lock.
             "PUT" if !head.contains(&format!("content-md5: {}\r\n", STANDARD.encode(Md5::digest(&body)))) => {
                 return Some((400, "<Error><Code>InvalidRequest</Code></Error>".into()));
@@ -134,12 +152,19 @@ impl State {
             "PUT" if !head.contains("SignedHeaders=content-md5;") => {
                 return Some((403, "<Error><Code>AccessDenied</Code></Error>".into()));
             }
+            "PUT" if key.contains("uploadId=") => {
+                self.uploads.get_mut(number("uploadId")?)?.insert(number("partNumber")?, body);
+                Vec::new()
+            }
             "PUT" => {
                 self.objects.insert(key.to_owned(), body);
                 Vec::new()
             }
             _ => {
-                self.aborted_uploads += usize::from(key.contains("?uploadId="));
+                if let Some(id) = number("uploadId") {
+                    self.uploads.get_mut(id)?.clear();
+                    self.aborted_uploads += 1;
+                }
                 self.objects.remove(key);
                 Vec::new()
             }
