@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ pub(super) struct Relay {
     held: Mutex<Option<(String, Bytes)>>,
     /// Why the last request has failed, and whether a repetition would too.
     pub(super) failure: watch::Sender<Option<(String, bool)>>,
+    /// Whether a file was refused because of the tenant's budget.
+    pub(super) has_met_budget: AtomicBool,
     pub(super) downloaded_bytes: AtomicU64,
     pub(super) uploaded_bytes: AtomicU64,
 }
@@ -54,6 +56,7 @@ impl Relay {
             secret,
             held: Mutex::default(),
             failure: watch::Sender::new(None),
+            has_met_budget: AtomicBool::new(false),
             downloaded_bytes: AtomicU64::new(0),
             uploaded_bytes: AtomicU64::new(0),
         });
@@ -125,7 +128,12 @@ impl Relay {
         if status.is_success() || status == StatusCode::NOT_FOUND {
             return Ok(status.is_success().then_some(response));
         }
-        let text = match response.json::<ErrorBody>().await {
+
+        let refusal = response.json::<ErrorBody>().await;
+        if refusal.as_ref().is_ok_and(|refusal| refusal.error_code == "BUDGET_EXCEEDED") {
+            self.has_met_budget.store(true, Ordering::Relaxed);
+        }
+        let text = match refusal {
             Ok(ErrorBody { error, hint: Some(hint), .. }) => format!("{error} ({hint})"),
             Ok(ErrorBody { error, .. }) => error,
             Err(_) => format!("HTTP status {status}"),

@@ -112,6 +112,11 @@ impl Restic {
                 self.run_once(&["unlock"], directory, &mut drop).await.map_err(|_| failure)?;
                 self.run_once(arguments, directory, &mut read).await
             }
+            // A restic that was killed has left its lock.
+            Err(failure) if failure.code.is_none() && !arguments.contains(&"--no-lock") => {
+                let _removed_later = self.run_once(&["unlock"], directory, &mut drop).await;
+                Err(failure)
+            }
             ran => ran,
         }
     }
@@ -154,7 +159,11 @@ impl Restic {
         let refused = async { failure.wait_for(|it| it.as_ref().is_some_and(|it| it.1)).await.map(|it| it.clone()) };
         let status = tokio::select! {
             status = ending => status.map_err(|error| fail(format!("cannot wait for restic: {error}")))?,
-            Ok(Some((error, _))) = refused => return Err(fail(error)),
+            Ok(Some((error, _))) = refused => {
+                // Its lock counts as stale only when the process is gone.
+                let _has_ended = child.kill().await;
+                return Err(fail(error));
+            }
         };
         if status.success() {
             return Ok(());

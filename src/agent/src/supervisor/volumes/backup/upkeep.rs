@@ -1,6 +1,7 @@
 //! Verifies the backups of a claim, and deletes those that it no longer keeps.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use quilt_api_types::volume_backups::{BackupTask, Retention, Verb};
 use serde::Deserialize;
@@ -26,7 +27,13 @@ pub(super) async fn run(restic: &Restic, task: &BackupTask, progress: &Progress)
             restic.run(&arguments, &restic.scratch, drop).await?;
         }
         // Also without an expired one: an interrupted backup has left data.
-        restic.run_reading(&["prune", "--quiet"], "pruning", progress).await?;
+        let pruned = restic.run_reading(&["prune", "--quiet"], "pruning", progress).await;
+        if pruned.is_err() && restic.relay.has_met_budget.load(Ordering::Relaxed) {
+            restic.run_reading(&["prune", "--quiet", "--max-repack-size=0"], "pruning", progress).await?;
+            done.push("the budget has no room to rewrite files that are partly unused".to_owned());
+        } else {
+            pruned?;
+        }
         done.push(format!("deleted {} and kept {kept}", expired.len()));
     }
     Ok(done.join("; "))
