@@ -419,6 +419,8 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
             let (method, body) = (method.to_uppercase().parse()?, small_values(4_000_000));
             let expected = match operation["tags"][0].as_str() {
                 _ if ["joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => "status 401",
+                // These take files, and the path names no repository.
+                _ if template.contains("/restic/") => "status 404",
                 Some("replicas" | "certificates" | "backups") => "status 413",
                 _ => "status 400",
             };

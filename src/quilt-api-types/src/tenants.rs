@@ -29,8 +29,9 @@ pub struct OwnTenant {
 #[serde(default)]
 #[schemars(extend("examples" = [{
     "tenant_id": "default", "name": "default", "disabled": false, "created_at": 1_767_866_400,
-    "budget": {"bytes": 2_147_483_648_i64, "objects": 1_000_000, "pods": 200_000, "clusters": 1_000, "requests": -1},
-    "usage": {"bytes": 412_000, "history_bytes": 96_000, "objects": 140, "pods": 12, "clusters": 1},
+    "budget": {"bytes": 2_147_483_648_i64, "objects": 1_000_000, "pods": 200_000, "clusters": 1_000, "requests": -1,
+        "backup_bytes": -1},
+    "usage": {"bytes": 412_000, "history_bytes": 96_000, "objects": 140, "pods": 12, "clusters": 1, "backup_bytes": 0},
     "pod_security_floor": "privileged"
 }]))]
 pub struct Tenant {
@@ -142,14 +143,24 @@ pub struct Budget {
     /// In a minute, of all its keys and of the users of its clusters.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub requests: Option<i64>,
+    /// The size of the backups of its volumes in the bucket.
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub backup_bytes: Option<i64>,
 }
 
 impl Budget {
     /// Each limit with the name of its field.
     #[must_use]
-    pub const fn limits(&self) -> [(&'static str, Option<i64>); 5] {
-        let Self { bytes, objects, pods, clusters, requests } = *self;
-        [("bytes", bytes), ("objects", objects), ("pods", pods), ("clusters", clusters), ("requests", requests)]
+    pub const fn limits(&self) -> [(&'static str, Option<i64>); 6] {
+        let Self { bytes, objects, pods, clusters, requests, backup_bytes } = *self;
+        [
+            ("bytes", bytes),
+            ("objects", objects),
+            ("pods", pods),
+            ("clusters", clusters),
+            ("requests", requests),
+            ("backup_bytes", backup_bytes),
+        ]
     }
 }
 
@@ -164,6 +175,8 @@ pub struct Usage {
     pub objects: i64,
     pub pods: i64,
     pub clusters: i64,
+    /// The size of the backups of its volumes, including deleted ones that are still kept.
+    pub backup_bytes: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

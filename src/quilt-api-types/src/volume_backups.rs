@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::words::words;
+
 /// Annotation of a claim: a [`Verb`], and optionally a space and any text. It is removed when the work has ended.
 pub const REQUEST: &str = "volumes.quilt.sh/backup-request";
 /// Annotation of a PersistentVolume: its [`VolumeStatus`].
@@ -24,19 +26,66 @@ pub struct VolumeBackup {
     pub taken_at: u64,
     /// Lets the cluster that `into` names restore the backups of this claim.
     pub grant: Option<String>,
+    /// The path of its repository, below those of the cluster.
+    pub repository: String,
+    /// Whether another namespace has the name of its namespace now. A restore then needs a grant.
+    pub is_of_earlier_namespace: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VolumeBackups {
     pub backups: Vec<VolumeBackup>,
+    /// The IDs of the tenant's deleted clusters whose backups still count for its budget.
+    pub deleted_clusters: Vec<String>,
+}
+
+/// The claims whose deleted backups come back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"namespace": "shop", "claim": "data"}]))]
+pub struct UndeleteBackups {
+    /// Only those in this namespace.
+    pub namespace: Option<String>,
+    /// Only those with this name.
+    pub claim: Option<String>,
+}
+
+/// The backups to remove from the bucket for good.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"which": "deleted", "namespace": "shop", "claim": "data"}]))]
+pub struct EraseBackups {
+    /// Those that nodes have deleted, those of earlier namespaces, or all.
+    #[schemars(with = "BackupSet")]
+    pub which: String,
+    /// Only those of this namespace.
+    pub namespace: Option<String>,
+    /// Only those of claims with this name.
+    pub claim: Option<String>,
+}
+
+words! {
+    /// A part of the backups of a claim.
+    BackupSet {
+        Deleted = "deleted",
+        Earlier = "earlier",
+        All = "all",
+    }
+}
+
+/// What a request has undeleted or erased.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ChangedBackups {
+    pub backups: u64,
+    /// The size of all files.
+    pub bytes: u64,
 }
 
 /// How restic reads the backups of a cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupPassword {
-    /// With `/NAMESPACE/CLAIM` at its end, it is a value for `RESTIC_REPOSITORY`.
+    /// With a slash and the `repository` of a backup at its end, it is a value for `RESTIC_REPOSITORY`.
     pub repository: String,
     pub password: String,
 }
@@ -55,7 +104,7 @@ pub struct VolumeSource {
     pub backup: Option<String>,
     /// The ID of the cluster of that claim, if it is another one.
     pub cluster: Option<String>,
-    /// For another cluster: from the list of its backups.
+    /// For another cluster or an earlier namespace: from the list of its backups.
     pub grant: Option<String>,
 }
 

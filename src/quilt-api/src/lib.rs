@@ -83,12 +83,21 @@ use self::reply::Reply;
 use self::sender::{
     authorize_cluster, check_credential, check_sender, cluster_of, has_credential, identify, with_credential_hint,
 };
-use self::volume_backups::restic::{self, Transfers};
+use self::volume_backups::account::UnrecordedBytes;
+use self::volume_backups::restic;
+use self::volume_backups::transfer::{BACKUP_TRANSFERS, BACKUP_UPLOADS, TransferPools};
 
 pub use self::deletion::sweep::sweep_clusters;
 pub use self::manifests::add_on::AddOn;
 pub use self::openapi::{OperatorRoute, operator_routes};
-pub use self::volume_backups::{BackupStore, StoreKeys, StoredFile};
+pub use self::volume_backups::StoreKeys;
+pub use self::volume_backups::store::{
+    BACKUP_SECRET, BackupStore, StoreAnswer, StoreItems, StoredFile, UnfinishedFile,
+};
+pub use self::volume_backups::sweep::sweep_backups;
+
+/// The pools that this crate opens.
+pub const POOLS: &[quilt_shares::PoolSpec] = &[BACKUP_UPLOADS, BACKUP_TRANSFERS];
 
 /// Largest request body.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -106,7 +115,8 @@ pub struct Quilt {
     listings: Listings,
     registrations: Registrations,
     backup_store: Option<Arc<dyn BackupStore>>,
-    transfers: Transfers,
+    transfers: TransferPools,
+    unrecorded_backups: UnrecordedBytes,
 }
 
 /// The Quilt API, for a server. Routes that are merged into its router go first.
@@ -138,6 +148,7 @@ impl Quilt {
     #[must_use]
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
+        let transfers = TransferPools::open(api.replica.pools());
         Self {
             api,
             heartbeats: HeartbeatBatcher::default(),
@@ -149,7 +160,8 @@ impl Quilt {
             listings: Listings::default(),
             registrations: Registrations::default(),
             backup_store: None,
-            transfers: Transfers::default(),
+            transfers,
+            unrecorded_backups: UnrecordedBytes::default(),
         }
     }
 
@@ -159,11 +171,7 @@ impl Quilt {
         let request_id = request_id(&parts.headers);
         let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
         let mut standing = Standing::default();
-        let answer = match restic::Address::parse(parts.uri.path()) {
-            Some(address) => Box::pin(restic::serve(self, address, &parts, body)).await,
-            None => self.answer(&parts, body, &mut standing).await.map(Reply::into_response),
-        };
-        let mut response = match answer {
+        let mut response = match self.answer(&parts, body, &mut standing).await {
             Ok(response) => response,
             Err(problem) => {
                 let problem =
@@ -203,7 +211,7 @@ impl Quilt {
     }
 
     /// `standing` is set when the request counts against a limit.
-    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Standing) -> Result<Reply, Problem> {
+    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Standing) -> Result<Response<Body>, Problem> {
         let Some((path, route)) = openapi::find(parts.uri.path()) else { return Err(refuse::not_found("route")) };
         // HEAD is served like GET; the HTTP server omits the body.
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
@@ -211,8 +219,8 @@ impl Quilt {
             return Err(refuse::method_not_allowed(clip(method.as_str()).as_str(), path.allow()));
         }
         match route {
-            Route::Health => return Ok(Reply::ok(&Health { status: "ok".into() })),
-            Route::OpenApiDocument => return Ok(openapi::get(&parts.headers)),
+            Route::Health => return Ok(Reply::ok(&Health { status: "ok".into() }).into_response()),
+            Route::OpenApiDocument => return Ok(openapi::get(&parts.headers).into_response()),
             _ => {}
         }
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
@@ -246,16 +254,20 @@ impl Quilt {
             }
         };
         let permit = Box::pin(limited::admit(self, &call, &route, parts, standing)).await?;
+        if let Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } } = route {
+            return Box::pin(restic::serve(self, &call, [cluster, node, volume], parts, body)).await;
+        }
+
         // Boxed, so that polls, which wait most of the time, do not have room for everything that others need.
         if *method == Method::GET {
             let _seat = permit.begin().await?;
-            return Box::pin(self.read(&call, route, query)).await;
+            return Box::pin(self.read(&call, route, query)).await.map(Reply::into_response);
         }
         if *method == Method::DELETE {
             attempts.hold_seat(permit.begin().await?);
-            return Box::pin(Self::delete(&call, route, query)).await;
+            return Box::pin(Self::delete(&call, route, query)).await.map(Reply::into_response);
         }
-        Box::pin(self.write(call, route, parts, body, &permit, standing)).await
+        Box::pin(self.write(call, route, parts, body, &permit, standing)).await.map(Reply::into_response)
     }
 
     /// Receives the body of a POST, PUT or PATCH, and executes the request.
@@ -464,6 +476,12 @@ impl Quilt {
             }
             Route::Agent { cluster, node, verb: AgentVerb::VolumeReport { volume } } => {
                 volume_backups::tasks::report(self, call, [cluster, node, volume], body).await
+            }
+            Route::UndeleteBackups { cluster, is_admin } => {
+                Box::pin(volume_backups::removal::undelete(self, call, (cluster, is_admin), body)).await
+            }
+            Route::EraseBackups { cluster, is_admin } => {
+                Box::pin(volume_backups::removal::erase(self, call, (cluster, is_admin), body)).await
             }
             Route::Tenants => admin::tenants::create(call, body).await,
             Route::UndeleteCluster { id } => deletion::clusters::undelete(call, id, body).await,

@@ -41,7 +41,10 @@ pub(super) async fn admit(
             let identity = call.check(|view| call.tenant(view)).await?.identity();
             limits.identify(&identity, "", Purpose::Other).await?;
             if let Some(class) = class.filter(|_| *route != Route::Apply && limits.apply_to(None)) {
-                return count(call, &identity, class, standing).await;
+                let permit = count(call, &identity, class, standing).await?;
+                if !waits_for_bucket(route) {
+                    return Ok(permit);
+                }
             }
         }
         Credential::JoinToken => {
@@ -51,6 +54,11 @@ pub(super) async fn admit(
         Credential::NodeToken => admit_node(quilt, call, route, parts, class, standing).await?,
     }
     Ok(Permit::default())
+}
+
+/// These routes take no seat, because a slow bucket would keep all other requests of their user waiting.
+const fn waits_for_bucket(route: &Route<'_>) -> bool {
+    matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
 }
 
 /// Nodes take no seats, so that they never wait for the users of their tenant.

@@ -23,6 +23,8 @@ pub(crate) enum Route<'a> {
     Placements { cluster: &'a str },
     VolumeBackups { cluster: &'a str, is_admin: bool },
     BackupPassword { cluster: &'a str, is_admin: bool },
+    UndeleteBackups { cluster: &'a str, is_admin: bool },
+    EraseBackups { cluster: &'a str, is_admin: bool },
     Register { cluster: &'a str },
     Agent { cluster: &'a str, node: &'a str, verb: AgentVerb<'a> },
     Tenants,
@@ -100,6 +102,7 @@ pub(crate) enum AgentVerb<'a> {
     Deregister,
     BackupTasks,
     VolumeReport { volume: &'a str },
+    Restic { volume: &'a str },
     Peers,
     Network,
 }
@@ -127,6 +130,8 @@ impl<'a> Route<'a> {
             | Self::VolumeBackups { is_admin: false, .. }
             | Self::BackupPassword { is_admin: false, .. }
             | Self::OwnTenant
+            | Self::UndeleteBackups { is_admin: false, .. }
+            | Self::EraseBackups { is_admin: false, .. }
             | Self::OwnKeys
             | Self::OwnKey { .. }
             | Self::Schema
@@ -152,6 +157,8 @@ impl<'a> Route<'a> {
             | Self::AdminCluster { .. }
             | Self::VolumeBackups { is_admin: true, .. }
             | Self::BackupPassword { is_admin: true, .. }
+            | Self::UndeleteBackups { is_admin: true, .. }
+            | Self::EraseBackups { is_admin: true, .. }
             | Self::TokenKeys { .. }
             | Self::TokenKey { .. } => Credential::AdminKey,
         }
@@ -201,6 +208,8 @@ impl<'a> Route<'a> {
             | Self::Placements { cluster }
             | Self::VolumeBackups { cluster, .. }
             | Self::BackupPassword { cluster, .. }
+            | Self::UndeleteBackups { cluster, .. }
+            | Self::EraseBackups { cluster, .. }
             | Self::Register { cluster }
             | Self::Agent { cluster, .. }
             | Self::AdminCluster { cluster }

@@ -67,6 +67,9 @@ pub(super) struct NewLimits {
     /// Requests in a minute, of all its keys and users together, or unlimited.
     #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
     requests: Option<i64>,
+    /// Size of the backups of its volumes, such as 500GiB, or unlimited.
+    #[arg(long, value_parser = size, allow_hyphen_values = true, value_name = "SIZE")]
+    backup_bytes: Option<i64>,
 }
 
 fn limit(text: &str, amount: Option<i64>, expected: &str) -> Result<i64, String> {
@@ -99,10 +102,14 @@ struct Row {
 impl Row {
     fn all(tenant: &Tenant) -> impl Iterator<Item = Self> {
         let used = tenant.usage.map(|usage| [usage.bytes, usage.objects, usage.pods, usage.clusters]);
+        let backup_bytes = tenant.usage.map(|usage| usage.backup_bytes);
         let limits = tenant.budget.limits().into_iter().enumerate();
         limits.map(move |(at, (name, allowed))| Self {
             name,
-            used: used.and_then(|used| used.get(at).copied()),
+            used: match name {
+                "backup_bytes" => allowed.and(backup_bytes),
+                _ => used.and_then(|used| used.get(at).copied()),
+            },
             allowed,
         })
     }
@@ -110,7 +117,7 @@ impl Row {
     fn text(&self, amount: Option<i64>) -> String {
         cell(amount.map(|amount| match amount {
             UNLIMITED => "unlimited".to_owned(),
-            bytes if self.name == "bytes" => format_size(bytes),
+            bytes if self.name.ends_with("bytes") => format_size(bytes),
             count => count.to_string(),
         }))
     }
@@ -163,11 +170,11 @@ impl super::Tenant {
             BudgetVerb::Show { tenant: Some(tenant) } if connection.has_admin_key()? => tenant,
             BudgetVerb::Show { tenant } => return self.show_own_budget(tenant.as_deref()),
             BudgetVerb::Set { tenant, limits } => {
-                let NewLimits { bytes, objects, pods, clusters, requests } = *limits;
+                let NewLimits { bytes, objects, pods, clusters, requests, backup_bytes } = *limits;
                 connection.execute(
                     &Method::PATCH,
                     &path(tenant)?,
-                    &Budget { bytes, objects, pods, clusters, requests },
+                    &Budget { bytes, objects, pods, clusters, requests, backup_bytes },
                 )?;
                 tenant
             }

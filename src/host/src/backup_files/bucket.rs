@@ -14,6 +14,7 @@ use quilt_api_types::backups::{Credentials, StoredBackup, Target};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
+pub use self::files::{Files, PartialFile};
 use super::catalog;
 use super::content::{join_chunks, read_up_to};
 use super::transport::Transport;
@@ -40,29 +41,9 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Sends no request. With explicit credentials, the library asks no metadata service for any.
+    /// Sends no request.
     pub fn open(target: &Target, keys: &Credentials, cancelled: CancellationToken) -> anyhow::Result<Self> {
-        let region = target.region.as_deref().unwrap_or("us-east-1");
-        ensure!(is_word(region), "invalid region '{region}': expected a name such as eu-west-1");
-        for key in [&keys.access_key_id, &keys.secret_access_key].into_iter().chain(&keys.session_token) {
-            let is_valid = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
-            ensure!(is_valid, "invalid credentials: expected values of ASCII characters without spaces");
-        }
-        let mut store = AmazonS3Builder::new()
-            .with_bucket_name(parse_url(&target.url)?.0)
-            .with_region(region)
-            .with_virtual_hosted_style_request(target.virtual_hosted)
-            .with_access_key_id(&keys.access_key_id)
-            .with_secret_access_key(&keys.secret_access_key)
-            .with_disable_bulk_delete(true)
-            .with_retry(RetryConfig { max_retries: RETRIES, ..RetryConfig::default() });
-        if let Some(endpoint) = &target.endpoint {
-            store = store.with_endpoint(parse_endpoint(endpoint)?);
-        }
-        if let Some(token) = &keys.session_token {
-            store = store.with_token(token);
-        }
-        let store = store.with_http_connector(Transport::new(target, keys, region)?).build()?;
+        let store = configure_store(target, keys)?.build()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { url: target.url.trim_end_matches('/').to_owned(), store, runtime, cancelled })
     }
@@ -107,13 +88,7 @@ impl Bucket {
     /// Returns false if the store forbids it.
     pub fn delete(&self, url: &str) -> anyhow::Result<bool> {
         let path = parse_url(url)?.1;
-        let deleted = self.wait(TIMEOUT, async {
-            match self.store.delete(&path).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(true),
-                Err(object_store::Error::PermissionDenied { .. }) => Ok(false),
-                Err(error) => Err(error),
-            }
-        });
+        let deleted = self.wait(TIMEOUT, delete_object(&self.store, &path));
         deleted.with_context(|| format!("cannot delete '{url}'"))
     }
 
@@ -134,6 +109,40 @@ impl Bucket {
         let outcome = self.runtime.block_on(async { tokio::time::timeout(limit, request).await });
         let outcome = outcome.map_err(|_| Failure::TimedOut(format!("the store did not respond within {limit:?}")))?;
         outcome.context("cancelled")?.map_err(explain_error)
+    }
+}
+
+/// With explicit credentials, the library asks no metadata service for any.
+fn configure_store(target: &Target, keys: &Credentials) -> anyhow::Result<AmazonS3Builder> {
+    let region = target.region.as_deref().unwrap_or("us-east-1");
+    ensure!(is_word(region), "invalid region '{region}': expected a name such as eu-west-1");
+    for key in [&keys.access_key_id, &keys.secret_access_key].into_iter().chain(&keys.session_token) {
+        let is_valid = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
+        ensure!(is_valid, "invalid credentials: expected values of ASCII characters without spaces");
+    }
+    let mut store = AmazonS3Builder::new()
+        .with_bucket_name(parse_url(&target.url)?.0)
+        .with_region(region)
+        .with_virtual_hosted_style_request(target.virtual_hosted)
+        .with_access_key_id(&keys.access_key_id)
+        .with_secret_access_key(&keys.secret_access_key)
+        .with_disable_bulk_delete(true)
+        .with_retry(RetryConfig { max_retries: RETRIES, ..RetryConfig::default() });
+    if let Some(endpoint) = &target.endpoint {
+        store = store.with_endpoint(parse_endpoint(endpoint)?);
+    }
+    if let Some(token) = &keys.session_token {
+        store = store.with_token(token);
+    }
+    Ok(store.with_http_connector(Transport::new(target, keys, region)?))
+}
+
+/// Returns false if the store forbids it.
+async fn delete_object(store: &AmazonS3, path: &Path) -> object_store::Result<bool> {
+    match store.delete(path).await {
+        Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(true),
+        Err(object_store::Error::PermissionDenied { .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

@@ -11,6 +11,8 @@ use crate::store::{tenant_range, typed_record};
 pub const BUILT_IN_TENANT: &str = "default";
 /// Resource of the [`TenantPolicy`] records, which are named by the id of their tenant.
 pub const POLICIES: &str = "tenantpolicies";
+/// Resource of the records whose field `bytes` is the size of a tenant's backups of volumes. They are named by its id.
+pub const BACKUP_ACCOUNTS: &str = "backupaccounts";
 
 const DEFAULT_BUDGET: Budget = Budget {
     bytes: Some(512 << 20),
@@ -18,6 +20,7 @@ const DEFAULT_BUDGET: Budget = Budget {
     pods: Some(30_000),
     clusters: Some(100),
     requests: Some(100_000),
+    backup_bytes: Some(100 << 30),
 };
 
 /// The built-in tenant is often the only one, so it gets what a large Kubernetes cluster with its etcd holds.
@@ -27,6 +30,7 @@ const BUILT_IN_BUDGET: Budget = Budget {
     pods: Some(200_000),
     clusters: Some(1_000),
     requests: Some(UNLIMITED),
+    backup_bytes: Some(UNLIMITED),
 };
 
 /// As stored. Most tenants have no record.
@@ -65,6 +69,7 @@ pub fn overlay(top: Budget, base: Budget) -> Budget {
         pods: top.pods.or(base.pods),
         clusters: top.clusters.or(base.clusters),
         requests: top.requests.or(base.requests),
+        backup_bytes: top.backup_bytes.or(base.backup_bytes),
     }
 }
 

@@ -74,6 +74,9 @@ pub(crate) async fn set_budget(call: &Call<'_>, tenant: &str, body: &Map<String,
         limit.map(|limit| in_range(name, limit, UNLIMITED, LIMIT_MAX)).transpose()?;
     }
     require(call, Feature::TenantBudgets, "a budget").await?;
+    if budget.backup_bytes.is_some() {
+        require(call, Feature::BackupBudgets, "a budget for backups").await?;
+    }
     change(call, tenant, |policy| policy.budget = overlay(budget, policy.budget)).await
 }
 

@@ -61,7 +61,7 @@ pub(super) fn read<T: DeserializeOwned>(api: &Api, view: &View, prefix: &KeyPref
     Ok(found)
 }
 
-pub(super) fn prefix(resource: &str) -> Result<KeyPrefix, Problem> {
+pub(crate) fn prefix(resource: &str) -> Result<KeyPrefix, Problem> {
     KeyPrefix::resource("", "quilt.sh", resource).map_err(refuse::internal)
 }
 

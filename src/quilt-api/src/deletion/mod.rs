@@ -25,7 +25,7 @@ const MARKS: &str = "doomedclusters";
 /// Its answer is the ids of the clusters that it deletes for good.
 type Deletion = Change<Vec<String>>;
 
-fn record_key(resource: &str, namespace: &str, name: &str) -> Result<Key, Problem> {
+pub(crate) fn record_key(resource: &str, namespace: &str, name: &str) -> Result<Key, Problem> {
     tenant_range(resource, namespace, name).ok_or_else(|| refuse::internal(format!("a key of {resource}")))
 }
 

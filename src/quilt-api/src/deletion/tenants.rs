@@ -23,8 +23,9 @@ use crate::call::Call;
 use crate::fields::{self, of_length};
 use crate::refuse;
 use crate::reply::Reply;
+use crate::volume_backups::records::PurgeOrder;
 
-const DELETED_TENANTS: &str = "deletedtenants";
+pub(crate) const DELETED_TENANTS: &str = "deletedtenants";
 
 /// As stored.
 #[derive(Serialize, Deserialize)]
@@ -89,6 +90,7 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
                 None => cluster.delete_for_good(&mut deletion),
             }
         }
+        deletion.ops.extend(PurgeOrder::plan(call.api, view, id)?);
         Ok(deletion)
     })
     .await?;
@@ -137,6 +139,9 @@ pub(crate) async fn undelete(call: &Call<'_>, id: &str, body: &Map<String, Value
         ];
         for (digest, key) in keys {
             ops.push(put_record(&record_key("credentials", "", digest)?, key));
+        }
+        if PurgeOrder::read(view, id)?.is_some() {
+            ops.push(Op::delete(&PurgeOrder::key(id)?));
         }
         let mut change = Change { compares, ops, answer: tenants::render_with(tenant, policy, None) };
         change.compares.push(Compare::absent(&name_key));

@@ -6,7 +6,7 @@ use quilt_kube_api::http::problem::Code;
 use serde_json::{Map, Value, json};
 
 use super::errors::ERRORS;
-use super::operation::{Operation, Parameter, Path, ids_of};
+use super::operation::{FILE_TYPE, Operation, Parameter, Path, ids_of};
 use super::routes::GROUPS;
 use super::routes::control_plane::{self, Access};
 use super::schemas::{self, ERROR, REQUESTS, reference, referenced, required_fields};
@@ -136,7 +136,7 @@ fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
     if credential != Credential::None && operation.method == "GET" {
         parameters.push(shared(STALE));
     }
-    if operation.method == "POST" {
+    if operation.has_idempotency_key() {
         parameters.push(shared(IDEMPOTENCY_KEY));
     }
     if operation.is_conditional {
@@ -164,16 +164,27 @@ fn with_request(mut described: Value, operation: &Operation) -> Value {
             "content": {"application/json": {"schema": request}},
         });
     }
+    if operation.takes_file {
+        described["requestBody"] = json!({"required": true, "content": describe_file(FILE_TYPE)});
+    }
     described
+}
+
+fn describe_file(media_type: &str) -> Value {
+    json!({media_type: {"schema": {"type": "string", "format": "binary"}}})
+}
+
+fn describe_answer(operation: &Operation) -> Value {
+    match operation.media_type {
+        Some(media_type) => describe_file(media_type),
+        None => json!({"application/json": {"schema": reference(operation.answer.1)}}),
+    }
 }
 
 /// A route of [`control_plane`], which has neither the shared parameters nor their headers.
 fn describe_other(group: &str, access: Access, operation: &Operation) -> Value {
-    let (status, body) = operation.answer;
-    let content = match operation.media_type {
-        Some(media_type) => json!({media_type: {"schema": {"type": "string", "format": "binary"}}}),
-        None => json!({"application/json": {"schema": reference(body)}}),
-    };
+    let (status, _) = operation.answer;
+    let content = describe_answer(operation);
     let errors = if access == Access::User { KUBERNETES_ERROR } else { OPERATOR_ERROR };
     let mut answers = json!({
         status.to_string(): {"description": "success", "content": content},
@@ -207,9 +218,9 @@ fn query(Parameter { name, about, is_required, schema }: &Parameter) -> Value {
 
 fn answers(path: &Path, operation: &Operation) -> Value {
     let mut answers = Map::new();
-    let (status, body) = operation.answer;
+    let (status, _) = operation.answer;
     let mut names = vec!["X-Request-Id"];
-    if operation.method == "POST" {
+    if operation.has_idempotency_key() {
         names.push("Idempotency-Replayed");
     }
     if operation.method == "GET" {
@@ -235,7 +246,7 @@ fn answers(path: &Path, operation: &Operation) -> Value {
         json!({
             "description": description,
             "headers": header_references(&names),
-            "content": {"application/json": {"schema": reference(body)}},
+            "content": describe_answer(operation),
         }),
     );
     for (status, codes) in path.errors(operation) {

@@ -14,8 +14,10 @@ use super::errors::ERRORS;
 use super::schemas::Body;
 use crate::path::{Credential, Route};
 
-/// The ids in a path, in order. The rest is empty.
+/// The first ids in a path, in order. The rest is empty.
 pub(crate) type Ids<'a> = [&'a str; 3];
+
+pub(super) const FILE_TYPE: &str = "application/octet-stream";
 
 type TypeName = fn() -> &'static str;
 
@@ -47,6 +49,8 @@ pub(crate) struct Operation {
     pub(crate) may_continue: bool,
     /// The media type of an answer that is not JSON.
     pub(crate) media_type: Option<&'static str>,
+    /// Whether the body of the request is a file instead of JSON.
+    pub(crate) takes_file: bool,
     /// The names of the Rust types of request and answer.
     pub(super) types: (TypeName, TypeName),
     /// Besides those that follow from the method and the path.
@@ -94,7 +98,9 @@ impl Path {
             match (expected.next(), segments.next()) {
                 (None, None) => return Some((self.route)(ids)),
                 (Some(name), Some(id)) if name.starts_with('{') && !id.is_empty() => {
-                    *ids.get_mut(count)? = id;
+                    if let Some(slot) = ids.get_mut(count) {
+                        *slot = id;
+                    }
                     count += 1;
                 }
                 (Some(word), Some(segment)) if word == segment => {}
@@ -148,7 +154,7 @@ impl Path {
         if operation.request.is_some() {
             codes.push(Code::UnprocessableEntity);
         }
-        if operation.method == "POST" {
+        if operation.has_idempotency_key() {
             codes.push(Code::IdempotencyKeyReused);
         }
         codes.extend(operation.errors);
@@ -176,6 +182,7 @@ const fn operation(method: &'static str, id: &'static str, summary: &'static str
         role: Role::Edit,
         may_continue: false,
         media_type: None,
+        takes_file: false,
         types: (type_name::<()>, type_name::<Success>),
         errors: &[],
     }
@@ -225,6 +232,15 @@ impl Operation {
         Self { query, ..self }
     }
 
+    /// Its answer is a file, or empty.
+    pub(super) const fn without_json(self) -> Self {
+        Self { media_type: Some(FILE_TYPE), ..self }
+    }
+
+    pub(super) const fn taking_file(self) -> Self {
+        Self { takes_file: true, ..self.without_json() }
+    }
+
     pub(super) const fn continuing(self) -> Self {
         Self { may_continue: true, ..self }
     }
@@ -240,6 +256,11 @@ impl Operation {
 
     pub(super) const fn refuses(self, errors: &'static [Code]) -> Self {
         Self { errors, ..self }
+    }
+
+    /// Only answers in JSON are recorded for a repetition.
+    pub(super) fn has_idempotency_key(&self) -> bool {
+        self.method == "POST" && self.media_type.is_none()
     }
 
     /// Whether the server reads the body.

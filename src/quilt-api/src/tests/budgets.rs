@@ -26,7 +26,7 @@ async fn only_the_operator_sets_a_budget() {
     let tenant = plane.operator("PATCH", BUDGET, json!({"bytes": -1})).await.expect(200);
     assert_eq!(
         tenant["budget"],
-        json!({"bytes": -1, "objects": 1_000_000, "pods": 5, "clusters": 1_000, "requests": 70})
+        json!({"bytes": -1, "objects": 1_000_000, "pods": 5, "clusters": 1_000, "requests": 70, "backup_bytes": -1})
     );
     for (enforced, requests) in [(false, None), (true, Some(70))] {
         plane.operator("PATCH", "/api/admin/budgets", json!({"enforced": enforced})).await.expect(200);

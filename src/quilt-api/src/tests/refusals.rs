@@ -94,7 +94,9 @@ const BUDGET: &[Field] = &[
     ("pods", "integer", false),
     ("clusters", "integer", false),
     ("requests", "integer", false),
+    ("backup_bytes", "integer", false),
 ];
+const ERASE: &[Field] = &[("which", "string", true), ("namespace", "string", false), ("claim", "string", false)];
 const FLOOR: &[Field] = &[("floor", "string", true)];
 const ENFORCEMENT: &[Field] = &[("enforced", "boolean", true)];
 const EXPORT: &[Field] = &[
@@ -111,6 +113,7 @@ fn with_facts(own: &[Field]) -> &'static [Field] {
 /// Every route, with a valid body if it has one.
 fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &str) -> Vec<Case> {
     let own = format!("/api/clusters/{cluster}");
+    let any = format!("/api/admin/clusters/{cluster}");
     let agents = format!("/api/agent/clusters/{cluster}/nodes");
     let admin = format!("/api/admin/tenants/{tenant}");
     let register: &[Field] = &[
@@ -155,6 +158,10 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("GET", format!("{own}/volume-backups/password"), Who::Tenant, &[], Value::Null),
         case("GET", format!("/api/admin/clusters/{cluster}/volume-backups"), Who::Operator, &[], Value::Null),
         case("GET", format!("/api/admin/clusters/{cluster}/volume-backups/password"), Who::Operator, &[], Value::Null),
+        case("POST", format!("{own}/volume-backups/undelete"), Who::Tenant, &ERASE[1..], json!({})),
+        case("POST", format!("{own}/volume-backups/erase"), Who::Tenant, ERASE, json!({"which": "all"})),
+        case("POST", format!("{any}/volume-backups/undelete"), Who::Operator, &ERASE[1..], json!({})),
+        case("POST", format!("{any}/volume-backups/erase"), Who::Operator, ERASE, json!({"which": "all"})),
         case("GET", format!("{agents}/{node}/backup-tasks"), Who::Agent, &[], Value::Null),
         case("POST", format!("{agents}/register"), Who::Joiner, with_facts(register), registration("fresh")),
         case(

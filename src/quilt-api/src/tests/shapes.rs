@@ -78,8 +78,10 @@ async fn tenants_and_clusters() {
     assert_eq!(shape(&made), shown);
     let path = format!("/api/admin/tenants/{}", made["tenant_id"].as_str().expect("id"));
     let tenant = json!({"tenant_id": "string", "name": "string", "disabled": "boolean", "created_at": "int",
-        "budget": {"bytes": "int", "objects": "int", "pods": "int", "clusters": "int", "requests": "int"},
-        "usage": {"bytes": "int", "history_bytes": "int", "objects": "int", "pods": "int", "clusters": "int"},
+        "budget": {"bytes": "int", "objects": "int", "pods": "int", "clusters": "int", "requests": "int",
+            "backup_bytes": "int"},
+        "usage": {"bytes": "int", "history_bytes": "int", "objects": "int", "pods": "int", "clusters": "int",
+            "backup_bytes": "int"},
         "pod_security_floor": "string"});
     let list = plane.operator("GET", "/api/admin/tenants", Value::Null).await.expect(200);
     assert_eq!(shape(&list), json!({"tenants": [tenant], "budgets_enforced": "boolean"}));

@@ -1,64 +1,28 @@
 //! Which repositories a node reaches, when it gets a task, and what its reports change.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+mod customer;
+mod lifetime;
+mod memory;
+mod transfers;
+
 use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, ok};
 use http::Request;
 use http_body_util::BodyExt;
-use parking_lot::Mutex;
 use quilt_api_types::volume_backups::{REQUEST, VolumeStatus};
-use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
 use quilt_values::volumes::{BACKUP_EVERY, SOURCE};
 use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
+use self::memory::Memory;
 use super::{Joined, Plane, api};
-use crate::{BackupStore, Quilt, StoreKeys, StoredFile};
+use crate::Quilt;
 
 /// The SHA-256 of `x`.
 const HASH: &str = "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881";
-
-#[derive(Default)]
-struct Memory(Mutex<BTreeMap<String, Bytes>>);
-
-type Answer<'a, T> = BoxFuture<'a, Result<T, Problem>>;
-
-impl BackupStore for Memory {
-    fn open(&self) -> Answer<'_, StoreKeys> {
-        ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32] }).boxed()
-    }
-
-    fn read(&self, path: String, _: Option<Range<u64>>) -> Answer<'_, Option<Bytes>> {
-        ok(self.0.lock().get(&path).cloned()).boxed()
-    }
-
-    fn measure(&self, path: String) -> Answer<'_, Option<u64>> {
-        ok(self.0.lock().get(&path).map(|content| content.len() as u64)).boxed()
-    }
-
-    fn write(&self, path: String, content: Bytes) -> Answer<'_, ()> {
-        self.0.lock().insert(path, content);
-        ok(()).boxed()
-    }
-
-    fn delete(&self, path: String) -> Answer<'_, ()> {
-        self.0.lock().remove(&path);
-        ok(()).boxed()
-    }
-
-    fn list(&self, pattern: String) -> Answer<'_, Vec<StoredFile>> {
-        let matches = |path: &&String| pattern.split('/').zip(path.split('/')).all(|(a, b)| a == "*" || a == b);
-        let describe = |path: &String| StoredFile { path: path.clone(), bytes: 1, written_at: 1 };
-        ok(self.0.lock().keys().filter(matches).map(describe).collect()).boxed()
-    }
-
-    fn count(&self, _: &'static str, _: &'static str) {}
-}
 
 async fn start() -> (Plane, Joined) {
     let mut plane = Plane::start().await;

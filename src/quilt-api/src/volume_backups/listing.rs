@@ -1,26 +1,20 @@
 //! `GET /api/clusters/{c}/volume-backups` and `.../password`: what the bucket has of a cluster, and how restic reads it.
 
+use futures::{StreamExt, TryStreamExt, stream};
 use quilt_api_types::volume_backups::{BackupPassword, VolumeBackup, VolumeBackups};
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Problem;
-use quilt_raft::View;
+use quilt_shares::allowance;
 
-use super::{is_segment, open_store};
+use super::layout::{namespace_of, read_times};
+use super::open_store;
+use super::selection::{SelectedRepository, Selection, authorize, check_name, list_trash};
+use super::store::BackupStore;
 use crate::call::Call;
-use crate::fields::clip;
 use crate::reply::Reply;
 use crate::{Quilt, query_value, refuse};
 
-/// The backups of a cluster outlive it. Nothing says any more whose they are, so only an admin key gets them.
-/// Returns the ID of the tenant, which is empty for an operator.
-fn authorize(call: &Call<'_>, view: &View, (cluster, is_admin): (&str, bool), role: Role) -> Result<String, Problem> {
-    if !is_admin {
-        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        return tenant.must_have(role).map(|()| entry.cluster.tenant_id);
-    }
-    Call { role, idempotency: None, ..*call }.operator(view)?;
-    if is_segment(cluster) { Ok(String::new()) } else { Err(refuse::not_found("cluster")) }
-}
+const LISTS_AT_ONCE: usize = 8;
 
 pub(crate) async fn list(
     quilt: &Quilt,
@@ -29,30 +23,65 @@ pub(crate) async fn list(
     query: &str,
 ) -> Result<Reply, Problem> {
     let role = if query_value(query, "into").is_some() { Role::Owner } else { Role::View };
-    let tenant = call.read(|view| authorize(call, view, (cluster, is_admin), role)).await?;
-    let [namespace, claim, into] = ["namespace", "claim", "into"].map(|field| match query_value(query, field) {
-        Some(text) if !is_segment(text) => {
-            let expected = "up to 253 letters, digits, '-', '.' and '_'";
-            Err(refuse::invalid(field, format!("{field} must have {expected}"), &[expected], clip(text)))
-        }
-        text => Ok(text),
-    });
-    let (pattern, into) =
-        (format!("{cluster}/{}/{}/snapshots", namespace?.unwrap_or("*"), claim?.unwrap_or("*")), into?);
+    let access = call.read(|view| authorize(call, view, (cluster, is_admin), role)).await?;
+    let selection = Selection::new(cluster, query_value(query, "namespace"), query_value(query, "claim"))?;
+    let into = check_name("into", query_value(query, "into"))?;
+    let wants_deleted = match query_value(query, "deleted") {
+        None | Some("false") => false,
+        Some("true") => true,
+        Some(other) => return Err(refuse::unknown_word("deleted", &["true", "false"], other)),
+    };
     let (store, keys) = open_store(quilt, call).await?;
-    let (_turn, mut backups) = (quilt.transfers.wait_for_turn(&tenant).await?, Vec::new());
-    for file in store.list(pattern).await? {
-        let [_, namespace, claim, _, id] = file.path.split('/').collect::<Vec<_>>()[..] else { continue };
-        backups.push(VolumeBackup {
-            namespace: namespace.to_owned(),
-            claim: claim.to_owned(),
-            id: id.to_owned(),
-            taken_at: file.written_at,
-            grant: into.map(|reader| keys.derive_grant(&format!("{cluster}/{namespace}/{claim}"), reader)),
-        });
+    let store = &**store;
+
+    let holder = &access.holder;
+    let repositories = {
+        let _room = quilt.transfers.wait_for_room(holder).await?;
+        selection.find_repositories(call, store).await?
+    };
+
+    let lists = stream::iter(repositories).map(|repository| {
+        let grant = into.map(|reader| keys.derive_grant(&repository, reader));
+        async move {
+            let _room = quilt.transfers.wait_for_room(holder).await?;
+            let parents =
+                if wants_deleted { list_trash(store, &repository.path).await? } else { vec![repository.path.clone()] };
+            list_snapshots(store, &repository, parents, grant).await
+        }
+    });
+    let mut backups = lists.buffer_unordered(LISTS_AT_ONCE).try_concat().await?;
+
+    backups.sort_by(|a, b| {
+        (&a.namespace, &a.claim, a.taken_at, &a.repository).cmp(&(&b.namespace, &b.claim, b.taken_at, &b.repository))
+    });
+    Ok(Reply::ok(&VolumeBackups { backups, deleted_clusters: access.deleted_clusters }))
+}
+
+async fn list_snapshots(
+    store: &dyn BackupStore,
+    repository: &SelectedRepository,
+    parents: Vec<String>,
+    grant: Option<String>,
+) -> Result<Vec<VolumeBackup>, Problem> {
+    let SelectedRepository { directory, claim, .. } = repository;
+    let mut backups = Vec::new();
+    for parent in parents {
+        let times = read_times(store, &parent).await?;
+        let mut files = store.list(format!("{parent}/snapshots"));
+        while let Some(file) = files.try_next().await? {
+            allowance::charge_step()?;
+            backups.push(VolumeBackup {
+                namespace: namespace_of(directory).to_owned(),
+                claim: claim.clone(),
+                id: file.name().to_owned(),
+                taken_at: times.get(file.name()).copied().unwrap_or(file.written_at),
+                grant: grant.clone(),
+                repository: format!("{directory}/{claim}"),
+                is_of_earlier_namespace: repository.is_of_earlier_namespace,
+            });
+        }
     }
-    backups.sort_by(|a, b| (&a.namespace, &a.claim, a.taken_at).cmp(&(&b.namespace, &b.claim, b.taken_at)));
-    Ok(Reply::ok(&VolumeBackups { backups }))
+    Ok(backups)
 }
 
 pub(crate) async fn show_password(

@@ -5,18 +5,32 @@
 //! policy      what the annotations ask for, and what is due
 //! tasks       a node waits for work, and reports on it
 //! restic      restic's REST protocol, for the repositories that a node may use
+//! transfer    files as streams, within pools
+//! selection   the repositories that a user names
 //! listing     the backups and their password, for users
+//! removal     users undelete and erase backups
+//! sweep       the leader empties the trash, measures, and purges
+//! account     the budget
+//! records     whose backups the bucket has, and whose have to go
+//! layout      the paths in the bucket
+//! store       the bucket
 //! ```
 
+pub(crate) mod account;
+mod layout;
 pub(crate) mod listing;
 mod policy;
+pub(crate) mod records;
+pub(crate) mod removal;
 pub(crate) mod restic;
+mod selection;
+pub(crate) mod store;
+pub(crate) mod sweep;
 pub(crate) mod tasks;
+pub(crate) mod transfer;
 
-use std::ops::Range;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use quilt_api_types::volume_backups::VolumeSource;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, StoredObject};
@@ -24,39 +38,16 @@ use quilt_raft::{Feature, View};
 use quilt_values::volumes::SOURCE;
 use ring::hmac;
 
+use self::selection::SelectedRepository;
+use self::store::BackupStore;
 use crate::call::Call;
 use crate::{Quilt, refuse};
-
-/// The files of all repositories. A path is relative to their common prefix, and begins with the ID of a cluster.
-pub trait BackupStore: Send + Sync {
-    /// Fails if no bucket is set.
-    fn open(&self) -> BoxFuture<'_, Result<StoreKeys, Problem>>;
-    /// `None` if the file does not exist. Has a part of it, unless the range is `None`.
-    fn read(&self, path: String, range: Option<Range<u64>>) -> BoxFuture<'_, Result<Option<Bytes>, Problem>>;
-    /// The size of a file, if it exists.
-    fn measure(&self, path: String) -> BoxFuture<'_, Result<Option<u64>, Problem>>;
-    /// The file appears whole or not at all.
-    fn write(&self, path: String, content: Bytes) -> BoxFuture<'_, Result<(), Problem>>;
-    fn delete(&self, path: String) -> BoxFuture<'_, Result<(), Problem>>;
-    /// All files below the directories that match. A segment `*` matches any.
-    fn list(&self, pattern: String) -> BoxFuture<'_, Result<Vec<StoredFile>, Problem>>;
-    /// Counts the end of a task, for the metrics.
-    fn count(&self, verb: &'static str, result: &'static str);
-}
 
 pub struct StoreKeys {
     /// The common prefix, as restic names a repository.
     pub location: String,
     /// Passwords and grants are derived from it, so it never changes.
     pub secret: Vec<u8>,
-}
-
-#[derive(Clone, Debug)]
-pub struct StoredFile {
-    pub path: String,
-    pub bytes: u64,
-    /// In Unix seconds.
-    pub written_at: u64,
 }
 
 impl StoreKeys {
@@ -68,9 +59,11 @@ impl StoreKeys {
         hex::encode(hmac::sign(&self.key(), format!("password {cluster}").as_bytes()))
     }
 
-    /// Lets another cluster read a repository.
-    fn derive_grant(&self, repository: &str, reader: &str) -> String {
-        hex::encode(hmac::sign(&self.key(), format!("grant {repository} {reader}").as_bytes()))
+    /// Lets the cluster `reader` read a repository. The grant ends with the directory, unless that has the namespace's name.
+    fn derive_grant(&self, repository: &SelectedRepository, reader: &str) -> String {
+        let SelectedRepository { path, directory, .. } = repository;
+        let signature = hex::encode(hmac::sign(&self.key(), format!("grant {path} {reader}").as_bytes()));
+        if layout::namespace_of(directory) == directory { signature } else { format!("{signature}.{directory}") }
     }
 
     fn is_grant(&self, repository: &str, reader: &str, grant: &str) -> bool {
@@ -83,8 +76,8 @@ fn conflict(message: impl Into<String>) -> Problem {
     refuse::with(Code::Conflict, message)
 }
 
-async fn open_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<(&'a dyn BackupStore, StoreKeys), Problem> {
-    let store = quilt.backup_store.as_deref().ok_or_else(|| conflict("this server has no backups"))?;
+async fn open_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<(&'a Arc<dyn BackupStore>, StoreKeys), Problem> {
+    let store = quilt.backup_store.as_ref().ok_or_else(|| conflict("this server has no backups"))?;
     if !call.has_feature(Feature::VolumeBackups).await {
         return Err(conflict("backups of volumes need feature level 3").hint("finish the upgrade of all replicas"));
     }

@@ -3,31 +3,29 @@
 //! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another one only while
 //! a new directory waits to be filled from it.
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, header};
-use parking_lot::Mutex;
 use quilt_api_types::volume_backups::VolumeSource;
-use quilt_kube_api::access::audit::PendingEvent;
-use quilt_kube_api::access::authn::{PresentedKeys, Role};
+use quilt_kube_api::Api;
 use quilt_kube_api::http::problem::{Code, Problem};
-use quilt_kube_api::write::Attempts;
-use quilt_kube_api::write::admission::reviews::Sent;
-use quilt_raft::View;
-use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, timeout, timeout_at};
+use quilt_raft::{Feature, View};
+use quilt_shares::Holder;
+use serde_json::json;
+use tokio::task::JoinSet;
+use tracing::Instrument;
 
+use super::account::{NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
+use super::layout::{self, Day, Namespace, TIMES, TRASH};
+use super::store::{BackupStore, StoreItems, StoredFile, move_file};
 use super::tasks::read_policy;
-use super::{BackupStore, StoredFile, conflict, find_claim, is_segment, open_store, read_source};
+use super::transfer::{TransferPools, Upload, send_chunks};
+use super::{StoreKeys, conflict, find_claim, is_segment, open_store, read_source};
 use crate::agent::volumes::find;
 use crate::call::Call;
 use crate::{Quilt, refuse};
@@ -36,151 +34,337 @@ const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory with very many files.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// Each transfer has its file in memory. One tenant cannot take all places.
-const TRANSFERS_MAX: usize = 8;
-const TRANSFERS_OF_TENANT_MAX: usize = 4;
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A transfer ends when one step takes longer than this. Single bytes are no progress: they would keep a place for ever.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-const STEP_BYTES: usize = 256 << 10;
+const FILES_PER_CHUNK: usize = 256;
+/// `/api/agent/clusters/{c}/nodes/{n}/volumes/{v}/restic/` has so many.
+const SLASHES_BEFORE_SIDE: usize = 10;
 
-/// The parts of a path.
-pub(crate) struct Address<'a> {
-    cluster: &'a str,
-    node: &'a str,
-    volume: &'a str,
-    is_source: bool,
-    file: &'a str,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    /// The repository of the volume's claim.
+    Own,
+    /// The repository from which the volume is filled.
+    Source,
 }
 
-impl<'a> Address<'a> {
-    pub(crate) fn parse(path: &'a str) -> Option<Self> {
-        let (start, rest) = path.strip_prefix("/api/agent/clusters/")?.split_once("/restic/")?;
-        let [cluster, "nodes", node, "volumes", volume] = start.split('/').collect::<Vec<_>>()[..] else { return None };
-        let (side, file) = rest.split_once('/').filter(|(side, _)| ["own", "source"].contains(side))?;
-        Some(Self { cluster, node, volume, is_source: side == "source", file })
+/// Returns the side and the file that a path names.
+fn parse_path(path: &str) -> Option<(Side, &str)> {
+    let rest = path.splitn(SLASHES_BEFORE_SIDE + 1, '/').last()?;
+    match rest.split_once('/').unwrap_or((rest, "")) {
+        ("own", file) => Some((Side::Own, file)),
+        ("source", file) => Some((Side::Source, file)),
+        _ => None,
     }
 }
 
-/// Limits the transfers of a replica.
-pub(crate) struct Transfers {
-    all: Arc<Semaphore>,
-    by_tenant: Mutex<BTreeMap<String, Weak<Semaphore>>>,
-}
-
-impl Default for Transfers {
-    fn default() -> Self {
-        Self { all: Arc::new(Semaphore::new(TRANSFERS_MAX)), by_tenant: Mutex::default() }
-    }
-}
-
-impl Transfers {
-    pub(super) async fn wait_for_turn(&self, tenant: &str) -> Result<Turn, Problem> {
-        let own = {
-            let mut known = self.by_tenant.lock();
-            known.retain(|_, places| places.strong_count() > 0);
-            let own = known.get(tenant).and_then(Weak::upgrade);
-            let own = own.unwrap_or_else(|| Arc::new(Semaphore::new(TRANSFERS_OF_TENANT_MAX)));
-            known.insert(tenant.to_owned(), Arc::downgrade(&own));
-            own
-        };
-        let both = async { Some([own.acquire_owned().await.ok()?, Arc::clone(&self.all).acquire_owned().await.ok()?]) };
-        let turn = timeout(QUEUE_TIMEOUT, both).await.ok().flatten();
-        turn.ok_or_else(|| Problem::unavailable("this replica is busy with other backups of volumes"))
-    }
-}
-
-type Turn = [OwnedSemaphorePermit; 2];
-
-/// Keeps the content and the place of its transfer until it is sent. A client that stops reading loses both.
-fn send_content(status: StatusCode, content: Bytes, turn: Turn) -> Response<Body> {
-    let ((sender, mut chunks), length) = (mpsc::channel(1), (header::CONTENT_LENGTH, content.len().into()));
-    tokio::spawn(async move {
-        let _turn = turn;
-        for chunk in content.chunks(STEP_BYTES) {
-            if sender.send_timeout(Ok::<_, Infallible>(Bytes::copy_from_slice(chunk)), STEP_TIMEOUT).await.is_err() {
-                return;
-            }
-        }
-    });
-    respond(status, length, Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context))))
-}
-
-struct Repository {
-    /// Of the node.
+/// The repository that a node asks for, as far as the state knows it.
+struct Target {
+    /// The tenant of the node.
     tenant: String,
     cluster: String,
-    path: String,
-    grant: String,
+    /// The namespace of the node's claim.
+    namespace: Namespace,
+    claim: String,
+    grant: Option<String>,
 }
 
-fn find_repository(view: &View, call: &Call<'_>, address: &Address<'_>) -> Result<Repository, Problem> {
-    let agent = call.agent(view, address.cluster, address.node)?;
-    let (volume, directory) = find(view, &agent, address.volume)?;
-    let claim = find_claim(view, &volume)?.ok_or_else(|| conflict("the volume has no claim any more"))?;
-    let source = if address.is_source {
-        read_source(&volume)
-            .filter(|_| directory.mark.is_none())
-            .ok_or_else(|| conflict("the volume waits for no backup"))?
-    } else if read_policy(view, &claim)?.is_wanted() {
-        VolumeSource { claim: Some(claim.name().to_owned()), ..VolumeSource::default() }
-    } else {
-        return Err(conflict("the claim asks for no backups"));
-    };
-    let cluster = source.cluster.unwrap_or_else(|| address.cluster.to_owned());
-    let segments = [&cluster, claim.namespace(), source.claim.as_deref().unwrap_or_default()];
-    if !segments.into_iter().all(is_segment) {
-        return Err(conflict("the source of the volume has an invalid name of a cluster or a claim"));
+impl Target {
+    fn find(view: &View, call: &Call<'_>, [cluster, node, volume]: [&str; 3], side: Side) -> Result<Self, Problem> {
+        let agent = call.agent(view, cluster, node)?;
+        let (volume, directory) = find(view, &agent, volume)?;
+        let claim = find_claim(view, &volume)?.ok_or_else(|| conflict("the volume has no claim any more"))?;
+        let namespace = Namespace::find(view, cluster, claim.namespace())?;
+        let namespace =
+            namespace.filter(|found| is_segment(&found.uid)).ok_or_else(|| conflict("the claim has no namespace"))?;
+
+        let source = if side == Side::Source {
+            read_source(&volume)
+                .filter(|_| directory.mark.is_none())
+                .ok_or_else(|| conflict("the volume waits for no backup"))?
+        } else if read_policy(view, &claim)?.is_wanted() {
+            VolumeSource { claim: Some(claim.name().to_owned()), ..VolumeSource::default() }
+        } else {
+            return Err(conflict("the claim asks for no backups"));
+        };
+
+        let cluster = source.cluster.unwrap_or_else(|| cluster.to_owned());
+        let claim = source.claim.unwrap_or_default();
+        if ![&cluster, &namespace.name, &claim].into_iter().all(|name| is_segment(name)) {
+            return Err(conflict("the source of the volume has an invalid name of a cluster or a claim"));
+        }
+        let grant = source.grant.filter(|grant| !grant.is_empty());
+        Ok(Self { tenant: agent.entry.cluster.tenant_id, cluster, namespace, claim, grant })
     }
-    let tenant = agent.entry.cluster.tenant_id;
-    Ok(Repository { tenant, path: segments.join("/"), cluster, grant: source.grant.unwrap_or_default() })
+
+    fn locate_in(&self, directory: &str) -> String {
+        format!("{}/{directory}/{}", self.cluster, self.claim)
+    }
+
+    /// Returns the path that the grant opens to the cluster `reader`, or `None` for a repository of the namespace itself.
+    fn check_grant(&self, keys: &StoreKeys, reader: &str) -> Result<Option<String>, Problem> {
+        if self.cluster == reader && self.grant.is_none() {
+            return Ok(None);
+        }
+
+        let grant = self.grant.as_deref().unwrap_or_default();
+        let (signature, directory) = grant.split_once('.').unwrap_or((grant, &self.namespace.name));
+        let path = self.locate_in(directory);
+        if layout::namespace_of(directory) != self.namespace.name || !keys.is_grant(&path, reader, signature) {
+            let message = "the backup is of another cluster or an earlier namespace, and its grant is not valid";
+            return Err(refuse::with(Code::Forbidden, message));
+        }
+        Ok(Some(path))
+    }
 }
 
+/// `ids` are those of the cluster, the node and the volume.
 pub(crate) async fn serve(
     quilt: &Quilt,
-    address: Address<'_>,
+    call: &Call<'_>,
+    ids: [&str; 3],
     parts: &Parts,
     body: Body,
 ) -> Result<Response<Body>, Problem> {
-    let audit_event = PendingEvent::of(&parts.extensions);
-    let call = Call {
-        api: &quilt.api,
-        headers: &parts.headers,
-        tenant_keys: &PresentedKeys::default(),
-        deadline: Instant::now() + quilt.api.options.deadline,
-        stale: false,
-        idempotency: None,
-        attempts: &Arc::new(Attempts::of_request(&quilt.api.writer, audit_event.clone(), Sent::default())),
-        audit_event: &audit_event,
-        role: Role::View,
-    };
-    let repository = call.read(|view| find_repository(view, &call, &address)).await?;
-    let (store, keys) = open_store(quilt, &call).await?;
-    if repository.cluster != address.cluster && !keys.is_grant(&repository.path, address.cluster, &repository.grant) {
-        return Err(refuse::with(Code::Forbidden, "the backup is of another cluster, and its grant is not valid"));
-    }
-    if address.is_source && ![Method::GET, Method::HEAD].contains(&parts.method) {
+    let (side, file) = parse_path(parts.uri.path()).ok_or_else(|| refuse::not_found("repository"))?;
+    let target = call.read(|view| Target::find(view, call, ids, side)).await?;
+    let (store, keys) = open_store(quilt, call).await?;
+    let granted = target.check_grant(&keys, ids[0])?;
+    if side == Side::Source && ![Method::GET, Method::HEAD].contains(&parts.method) {
         return Err(refuse::with(Code::Forbidden, "the source of a volume can only be read"));
     }
-    match (parts.method.as_str(), address.file) {
-        ("GET", "password") => return Ok(Response::new(keys.derive_password(&repository.cluster).into())),
+    match (parts.method.as_str(), file) {
+        ("GET", "password") => return Ok(Response::new(keys.derive_password(&target.cluster).into())),
         // A bucket has no directories to create.
         ("POST", "") => return Ok(Response::default()),
         _ => {}
     }
-    let turn = quilt.transfers.wait_for_turn(&repository.tenant).await?;
-    if let Some(kind) =
-        address.file.strip_suffix('/').filter(|kind| KINDS.contains(kind) && parts.method == Method::GET)
-    {
-        let files = store.list(format!("{}/{kind}", repository.path)).await?;
-        let describe = |file: StoredFile| json!({"name": file.path.rsplit('/').next(), "size": file.bytes}).to_string();
-        let listed = format!("[{}]", Vec::from_iter(files.into_iter().map(describe)).join(","));
-        let mut response = send_content(StatusCode::OK, listed.into(), turn);
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE));
-        return Ok(response);
+
+    let request = FileRequest {
+        api: Arc::clone(call.api),
+        store: Arc::clone(store),
+        pools: quilt.transfers.clone(),
+        unrecorded: quilt.unrecorded_backups.clone(),
+        holder: Holder::tenant(target.tenant.as_str()),
+        is_managed: call.replica().is_active(Feature::BackupBudgets),
+        target,
+        granted,
+        file: file.to_owned(),
+    };
+    let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
+
+    // The pools count the buffers, so they are allocated outside of the request's task. Dropping the set ends the work.
+    let mut task = JoinSet::new();
+    task.spawn(request.answer(parts.method.clone(), range, body).in_current_span());
+    let answer = task.join_next().await.and_then(Result::ok);
+    answer.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
+}
+
+/// An authorized request for a file or a list.
+struct FileRequest {
+    api: Arc<Api>,
+    store: Arc<dyn BackupStore>,
+    pools: TransferPools,
+    unrecorded: UnrecordedBytes,
+    holder: Holder,
+    /// Whether [`Feature::BackupBudgets`] is active.
+    is_managed: bool,
+    target: Target,
+    /// The path of the repository, if a grant names it.
+    granted: Option<String>,
+    file: String,
+}
+
+impl FileRequest {
+    async fn answer(self, method: Method, range: Option<Range<u64>>, body: Body) -> Result<Response<Body>, Problem> {
+        match method {
+            Method::POST => self.receive(body).await.map(|()| Response::default()),
+            Method::DELETE => self.delete().await.map(|()| Response::default()),
+            Method::HEAD => self.measure().await,
+            _ if KINDS.contains(&self.file.trim_end_matches('/')) => self.list().await,
+            _ => self.send(range).await,
+        }
     }
-    let place = find_place(address.file).ok_or_else(|| refuse::not_found("route"))?;
-    transfer(store, format!("{}/{place}", repository.path), address.file, (parts, body), turn).await
+
+    fn kind(&self) -> &str {
+        self.file.split('/').next().unwrap_or_default()
+    }
+
+    fn place(&self) -> Result<String, Problem> {
+        find_place(&self.file).ok_or_else(|| refuse::not_found("file"))
+    }
+
+    async fn locate_repository(&self) -> Result<String, Problem> {
+        if let Some(path) = &self.granted {
+            return Ok(path.clone());
+        }
+
+        let Target { cluster, namespace, .. } = &self.target;
+        let owner = layout::read_owner(&*self.store, cluster, &namespace.name).await?;
+        Ok(self.target.locate_in(&namespace.choose_directory(owner.as_deref())))
+    }
+
+    /// As [`FileRequest::locate_repository`], and gives a directory without an owner to the namespace.
+    async fn prepare_repository(&self) -> Result<String, Problem> {
+        let Target { cluster, namespace, .. } = &self.target;
+        let owner = layout::read_owner(&*self.store, cluster, &namespace.name).await?;
+        if owner.is_none() && self.is_managed {
+            self.unrecorded.charge(&self.api, self.describe_file(0)).await?;
+            layout::write_owner(&*self.store, cluster, &namespace.name, &namespace.uid).await?;
+        }
+        Ok(self.target.locate_in(&namespace.choose_directory(owner.as_deref())))
+    }
+
+    async fn locate_file(&self) -> Result<String, Problem> {
+        let place = self.place()?;
+        let repository = self.locate_repository().await?;
+        Ok(format!("{repository}/{place}"))
+    }
+
+    async fn measure(&self) -> Result<Response<Body>, Problem> {
+        let _room = self.pools.wait_for_room(&self.holder).await?;
+        let StoredFile { bytes, .. } =
+            self.store.measure(self.locate_file().await?).await?.ok_or_else(|| refuse::not_found("file"))?;
+        Ok(respond(StatusCode::OK, (header::CONTENT_LENGTH, bytes.into()), Body::empty()))
+    }
+
+    async fn send(&self, range: Option<Range<u64>>) -> Result<Response<Body>, Problem> {
+        let room = self.pools.wait_for_room(&self.holder).await?;
+        let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let found = self.store.read(self.locate_file().await?, range).await?;
+        let (bytes, chunks) = found.ok_or_else(|| refuse::not_found("file"))?;
+        Ok(respond(status, (header::CONTENT_LENGTH, bytes.into()), send_chunks(chunks, room)))
+    }
+
+    async fn list(&self) -> Result<Response<Body>, Problem> {
+        let room = self.pools.wait_for_room(&self.holder).await?;
+        let repository = self.locate_repository().await?;
+        let mut files = self.store.list(format!("{repository}/{}", self.kind()));
+
+        // Up to here a failure of the bucket can be an error with its cause. A later one leaves the JSON incomplete.
+        let chunks = match files.try_next().await? {
+            Some(first) => render_list(&first, files),
+            None => stream::iter([Ok("[]".into())]).boxed(),
+        };
+        Ok(respond(
+            StatusCode::OK,
+            (header::CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE)),
+            send_chunks(chunks, room),
+        ))
+    }
+
+    async fn receive(&self, body: Body) -> Result<(), Problem> {
+        let mut upload = Upload::new(&self.pools, &self.holder, body, FILE_BYTES_MAX);
+        let Err(problem) = self.store_file(&mut upload).await else { return Ok(()) };
+
+        if problem.envelope().code == Code::BudgetExceeded {
+            self.api.budgets.count_refused_backup(&self.target.tenant);
+        }
+        if matches!(problem.code(), 403 | 429 | 503) {
+            upload.discard().await;
+        }
+        Err(problem)
+    }
+
+    /// No room for a request to the bucket is held while the client is awaited.
+    async fn store_file(&self, upload: &mut Upload<'_>) -> Result<(), Problem> {
+        let place = self.place()?;
+        let mut part = upload.receive_part().await?;
+        let mut room = upload.wait_for_room().await?;
+        let repository = self.prepare_repository().await?;
+        let path = format!("{repository}/{place}");
+
+        if upload.has_ended {
+            self.accept_file(upload, &repository).await?;
+            return self.store.write(path, part).await;
+        }
+
+        let mut file = self.store.begin_file(path).await?;
+        while !upload.has_ended {
+            if self.is_managed {
+                self.describe_file(upload.received_bytes).admit(&self.api.replica.own_view(), 0)?;
+            }
+            file.append(part).await?;
+            drop(room);
+
+            part = upload.receive_part().await?;
+            room = upload.wait_for_room().await?;
+        }
+
+        file.append(part).await?;
+        self.accept_file(upload, &repository).await?;
+        file.complete().await
+    }
+
+    /// Makes the last checks before a file appears, and counts it.
+    async fn accept_file(&self, upload: &mut Upload<'_>, repository: &str) -> Result<(), Problem> {
+        // All files but `config` have the hash of their content as their name, so none is replaced by another.
+        if let Some((_, name)) = self.file.split_once('/') {
+            upload.check_hash(name)?;
+        }
+        self.protect_keys(repository).await?;
+
+        if self.is_managed {
+            self.unrecorded.charge(&self.api, self.describe_file(upload.received_bytes)).await?;
+        }
+        Ok(())
+    }
+
+    fn describe_file(&self, bytes: usize) -> NewFile<'_> {
+        let purpose = if matches!(self.kind(), "locks" | "index") { Purpose::Pruning } else { Purpose::Backup };
+        NewFile { tenant: &self.target.tenant, cluster: &self.target.cluster, bytes: bytes as u64, purpose }
+    }
+
+    /// Refuses a change of the files that open a repository, once it exists. That would make all its backups unreadable.
+    async fn protect_keys(&self, repository: &str) -> Result<(), Problem> {
+        let is_protected = self.file == "config" || (self.kind() == "keys" && self.is_managed);
+        if is_protected && self.store.measure(format!("{repository}/config")).await?.is_some() {
+            return Err(conflict("the repository exists"));
+        }
+        Ok(())
+    }
+
+    async fn delete(&self) -> Result<(), Problem> {
+        let place = self.place()?;
+        let _room = self.pools.wait_for_room(&self.holder).await?;
+        let repository = self.locate_repository().await?;
+        let path = format!("{repository}/{place}");
+        if !self.is_managed {
+            return self.store.delete(path).await;
+        }
+
+        check_tenant_is_active(&self.api.replica.own_view(), &self.target.tenant)?;
+        self.protect_keys(&repository).await?;
+        if matches!(self.kind(), "locks" | "keys") {
+            return self.store.delete(path).await;
+        }
+
+        // restic repeats a request whose answer was lost.
+        let Some(file) = self.store.measure(path.clone()).await? else { return Ok(()) };
+        let Day(today) = Day::of(self.api.replica.wall_ms());
+        let trash = format!("{repository}/{TRASH}/{today}");
+        if self.kind() != "snapshots" {
+            return move_file(&*self.store, path, format!("{trash}/{place}")).await;
+        }
+
+        // Without its time, an undeleted backup would seem to be the newest.
+        let times = format!("{TIMES}/{}", file.name());
+        let known = self.store.list(format!("{repository}/{times}")).try_next().await?;
+        let taken_at = known.as_ref().and_then(|known| known.name().parse().ok()).unwrap_or(file.written_at);
+        self.store.write(format!("{trash}/{times}/{taken_at}"), vec![Bytes::from_static(b"\n")]).await?;
+
+        move_file(&*self.store, path, format!("{trash}/{place}")).await?;
+        match known {
+            Some(known) => self.store.delete(known.path).await,
+            None => Ok(()),
+        }
+    }
+}
+
+fn render_list(first: &StoredFile, others: StoreItems<StoredFile>) -> StoreItems<Bytes> {
+    let describe = |file: &StoredFile| json!({"name": file.name(), "size": file.bytes});
+    let start = stream::iter([Ok(format!("[{}", describe(first)))]);
+    let texts = start.chain(others.map_ok(move |file| format!(",{}", describe(&file))));
+    let chunks = texts.chain(stream::iter([Ok("]".to_owned())])).try_chunks(FILES_PER_CHUNK);
+    chunks.map_ok(|texts| texts.concat().into()).map_err(|error| error.1).boxed()
 }
 
 /// Where restic's own client for S3 looks for a file.
@@ -189,40 +373,6 @@ fn find_place(file: &str) -> Option<String> {
     let is_hash = name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     (is_hash && KINDS.contains(&kind))
         .then(|| if kind == "data" { format!("data/{}/{name}", &name[..2]) } else { file.to_owned() })
-}
-
-async fn transfer(
-    store: &dyn BackupStore,
-    path: String,
-    file: &str,
-    (parts, body): (&Parts, Body),
-    turn: Turn,
-) -> Result<Response<Body>, Problem> {
-    let missing = || refuse::not_found("file");
-    match parts.method.as_str() {
-        "HEAD" => {
-            let bytes = store.measure(path).await?.ok_or_else(missing)?;
-            Ok(respond(StatusCode::OK, (header::CONTENT_LENGTH, bytes.into()), Body::empty()))
-        }
-        "GET" => {
-            let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
-            let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-            let content = store.read(path, range).await?.ok_or_else(missing)?;
-            Ok(send_content(status, content, turn))
-        }
-        "POST" => {
-            let content = receive(body, STEP_TIMEOUT).await?;
-            // All other files have the hash of their content as their name, so none is replaced by another.
-            let content = match file.split_once('/') {
-                Some((_, name)) => check_hash(content, name).await?,
-                None if store.measure(path.clone()).await?.is_some() => return Err(conflict("the repository exists")),
-                None => content,
-            };
-            store.write(path, content).await.map(|()| Response::default())
-        }
-        "DELETE" if file != "config" => store.delete(path).await.map(|()| Response::default()),
-        other => Err(refuse::method_not_allowed(&crate::fields::clip(other), "GET, HEAD, POST".into())),
-    }
 }
 
 fn respond(status: StatusCode, (name, value): (header::HeaderName, HeaderValue), body: Body) -> Response<Body> {
@@ -242,60 +392,4 @@ fn parse_range(header: &HeaderValue) -> Result<Option<Range<u64>>, Problem> {
         }
     };
     parse().ok_or_else(|| refuse::with(Code::BadRequest, "Range must be bytes=FIRST-LAST or bytes=FIRST-"))
-}
-
-/// Does not use the memory for the bodies of other requests, which a few packs would take.
-async fn receive(body: Body, step_timeout: Duration) -> Result<Bytes, Problem> {
-    let mut until = Instant::now() + step_timeout;
-    let mut chunks = body.into_data_stream();
-    let mut content = Vec::new();
-    let late = |_| refuse::with(Code::BodyTimeout, "the file did not arrive in time");
-    while let Some(chunk) = timeout_at(until, chunks.next()).await.map_err(late)? {
-        let chunk =
-            chunk.map_err(|error| refuse::with(Code::BadRequest, format!("the file is incomplete: {error}")))?;
-        if content.len() + chunk.len() > FILE_BYTES_MAX {
-            return Err(refuse::too_large("the file", "body", FILE_BYTES_MAX, Value::Null));
-        }
-
-        let steps = content.len() / STEP_BYTES;
-        content.extend_from_slice(&chunk);
-        if content.len() / STEP_BYTES > steps {
-            until = Instant::now() + step_timeout;
-        }
-    }
-    Ok(content.into())
-}
-
-async fn check_hash(content: Bytes, name: &str) -> Result<Bytes, Problem> {
-    let hashed = content.clone();
-    let hash = tokio::task::spawn_blocking(move || hex::encode(ring::digest::digest(&ring::digest::SHA256, &hashed)));
-    if hash.await.map_err(refuse::internal)? != name {
-        return Err(refuse::with(Code::BadRequest, "the name of the file is not the SHA-256 of its content"));
-    }
-    Ok(content)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Uploads chunks for twice the time limit of a step.
-    async fn upload_slowly(chunk_bytes: usize) -> Result<Bytes, Problem> {
-        let limit = Duration::from_millis(500);
-        let chunks = futures::stream::iter(0..40).then(move |_| async move {
-            tokio::time::sleep(limit / 20).await;
-            Ok::<_, Infallible>(vec![0_u8; chunk_bytes])
-        });
-        receive(Body::from_stream(chunks), limit).await
-    }
-
-    #[tokio::test]
-    async fn a_slow_upload_arrives() {
-        assert!(upload_slowly(STEP_BYTES).await.is_ok());
-    }
-
-    #[tokio::test]
-    async fn single_bytes_do_not_keep_a_place() {
-        assert!(upload_slowly(1).await.is_err());
-    }
 }

@@ -13,12 +13,13 @@ use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, StoredObject};
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::{Key, Revision};
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::LOCAL_VOLUMES;
 use quilt_values::{field, volumes};
 use serde_json::{Map, Value, json};
 
+use super::account::check_tenant_is_active;
 use super::policy::Policy;
 use super::{conflict, find_claim, is_segment};
 use crate::agent::changes::wait_for_change;
@@ -79,7 +80,17 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str
         return Err(refuse::invalid("volumes", format!("volumes must have {expected}"), &[&expected], clip(&asked)));
     }
     let (wait, now) = (wait_secs(query)?, call.replica().wall_ms() / 1_000);
-    let planned = call.read(|view| plan_tasks(view, call.agent(view, cluster, node)?, &names, now)).await?;
+    let plan = |view: &View| {
+        let agent = call.agent(view, cluster, node)?;
+        let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
+        let mut planned = plan_tasks(view, agent, &names, now)?;
+        // The node then reports the cause, and pauses no application for a backup that cannot be stored.
+        if let Some(refusal) = refusal.filter(|_| call.replica().is_active(Feature::BackupBudgets)) {
+            planned.tasks.iter_mut().for_each(|(_, task)| task.error = Some(refusal.to_string()));
+        }
+        Ok(planned)
+    };
+    let planned = call.read(plan).await?;
     let wait = planned.tasks.first().map_or(wait, |(at, _)| at.saturating_sub(now).min(wait));
     if wait > 0 {
         tokio::select! {

@@ -318,7 +318,9 @@ fn start_services(
     home: &Home,
     workers: Workers,
 ) -> Services {
-    let mut quilt = quilt_api::mount(Arc::clone(api), Some(VolumeStore::new(api)));
+    let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api);
+    tasks.spawn(|stop| quilt_api::sweep_backups(Arc::clone(api), Arc::clone(&volumes), stop));
+    let mut quilt = quilt_api::mount(Arc::clone(api), Some(volumes));
     let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
     quilt.router = quilt.router.layer(ask_agent);
     quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));

@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api_types::backups::{Schedule, ScheduleChange, Target};
+use quilt_api_types::backups::{Credentials, Schedule, ScheduleChange, Target};
 use quilt_host::backup_files::bucket::{Bucket, parse_endpoint};
 use quilt_host::backup_files::catalog::DAY_SECONDS;
 use quilt_host::backup_files::pace::Pace;
@@ -37,10 +37,15 @@ impl Settings {
     }
 
     pub(super) fn open_bucket(&self, root: &RootKey, pace: &Pace) -> anyhow::Result<Bucket> {
+        let (target, credentials) = self.unseal_target(root)?;
+        Bucket::open(target, &credentials, pace.cancelled.clone())
+    }
+
+    pub(super) fn unseal_target(&self, root: &RootKey) -> anyhow::Result<(&Target, Credentials)> {
         let (target, sealed) = self.schedule.target.as_ref().zip(self.credentials.as_ref()).context("no target")?;
         let plain = seal::open(root, RESOURCE.as_bytes(), &STANDARD.decode(sealed)?);
         let credentials = serde_json::from_slice(&plain.context("cannot read the credentials of the target")?)?;
-        Bucket::open(target, &credentials, pace.cancelled.clone())
+        Ok((target, credentials))
     }
 
     pub(crate) async fn check_change(

@@ -6,24 +6,25 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use quilt_api::{BackupStore, StoreKeys, StoredFile};
+use quilt_api::{BACKUP_SECRET, BackupStore, StoreAnswer, StoreItems, StoreKeys, StoredFile, UnfinishedFile};
 use quilt_api_types::backups::Target;
-use quilt_host::backup_files::bucket::{Bucket, SCHEME};
-use quilt_host::backup_files::pace::Pace;
+use quilt_host::backup_files::bucket::{Files, PartialFile, SCHEME};
 use quilt_host::{exit, secret};
 use quilt_kube_api::control_plane::Roster;
 use quilt_kube_api::http::problem::{Code, Envelope, Problem};
 use quilt_kube_api::{Api, seal};
+use quilt_shares::allowance;
 use serde::{Deserialize, Serialize};
 
 use super::READ_TIMEOUT;
 use super::settings::Settings;
 
 /// Of the record. The secret is sealed for the same text.
-const RESOURCE: &str = "volumebackups";
+const RESOURCE: &str = BACKUP_SECRET;
 const DIRECTORY: &str = "volumes";
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -34,6 +35,8 @@ struct Stored {
 
 pub(crate) struct VolumeStore {
     api: Arc<Api>,
+    /// The client, and the settings for which it was made.
+    files: Mutex<Option<(Settings, Arc<Files>)>>,
     tasks: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
@@ -44,7 +47,7 @@ fn conflict(message: &str) -> Problem {
 
 impl VolumeStore {
     pub(crate) fn new(api: &Arc<Api>) -> Arc<Self> {
-        let store = Arc::new(Self { api: Arc::clone(api), tasks: Family::default() });
+        let store = Arc::new(Self { api: Arc::clone(api), files: Mutex::default(), tasks: Family::default() });
         // So that the first failure is an increase.
         for result in ["succeeded", "failed"] {
             for verb in ["take", "maintain"] {
@@ -80,18 +83,33 @@ impl VolumeStore {
         Settings::read(&self.api.replica.own_view()).map_err(|error| Problem::unavailable(error.to_string()))
     }
 
-    /// Runs `work` on a thread of its own, since a large file is hashed twice on its way to the store.
-    fn use_bucket<T: Send + 'static>(
-        &self,
-        path: &str,
-        work: impl FnOnce(&Bucket, &str) -> anyhow::Result<T> + Send + 'static,
-    ) -> BoxFuture<'_, Result<T, Problem>> {
-        let (path, root) = (format!("{DIRECTORY}/{path}"), self.api.options.root_key.clone());
-        Box::pin(async move {
-            let settings = self.read_settings()?;
-            let done = Pace::run(move |pace| work(&settings.open_bucket(&root, pace)?, &path)).await;
-            done.map_err(|error| Problem::unavailable(format!("the bucket has failed: {}", exit::first_line(&error))))
-        })
+    fn open_files(&self) -> Result<Arc<Files>, Problem> {
+        let settings = self.read_settings()?;
+        let mut known = self.files.lock();
+        if let Some((_, files)) = known.as_ref().filter(|(used, _)| *used == settings) {
+            return Ok(Arc::clone(files));
+        }
+
+        let (target, credentials) = explain(settings.unseal_target(&self.api.options.root_key))?;
+        let files = Arc::new(explain(allowance::exempt(|| Files::open(target, &credentials, DIRECTORY)))?);
+        *known = Some((settings, Arc::clone(&files)));
+        Ok(files)
+    }
+}
+
+fn explain<T>(result: anyhow::Result<T>) -> Result<T, Problem> {
+    result.map_err(|error| Problem::unavailable(format!("the bucket has failed: {}", exit::first_line(&error))))
+}
+
+struct FileInBucket(PartialFile);
+
+impl UnfinishedFile for FileInBucket {
+    fn append(&mut self, part: Vec<Bytes>) -> StoreAnswer<'_, ()> {
+        Box::pin(async move { explain(self.0.append(part).await) })
+    }
+
+    fn complete(&mut self) -> StoreAnswer<'_, ()> {
+        Box::pin(async move { explain(self.0.complete().await) })
     }
 }
 
@@ -106,7 +124,7 @@ fn format_location(target: &Target) -> String {
 }
 
 impl BackupStore for VolumeStore {
-    fn open(&self) -> BoxFuture<'_, Result<StoreKeys, Problem>> {
+    fn open(&self) -> StoreAnswer<'_, StoreKeys> {
         Box::pin(async move {
             let target = self.read_settings()?.schedule.target.ok_or_else(|| {
                 conflict("the control plane has no bucket for backups")
@@ -117,31 +135,51 @@ impl BackupStore for VolumeStore {
         })
     }
 
-    fn read(&self, path: String, range: Option<Range<u64>>) -> BoxFuture<'_, Result<Option<Bytes>, Problem>> {
-        self.use_bucket(&path, |bucket, path| bucket.read_file(path, range))
-    }
-
-    fn measure(&self, path: String) -> BoxFuture<'_, Result<Option<u64>, Problem>> {
-        self.use_bucket(&path, Bucket::measure_file)
-    }
-
-    fn write(&self, path: String, content: Bytes) -> BoxFuture<'_, Result<(), Problem>> {
-        self.use_bucket(&path, |bucket, path| bucket.write_file(path, content))
-    }
-
-    fn delete(&self, path: String) -> BoxFuture<'_, Result<(), Problem>> {
-        let deleted = self.use_bucket(&path, Bucket::delete_file);
-        let forbidden = || conflict("the store forbids deletion, which restic needs for its locks");
-        Box::pin(async move { deleted.await?.then_some(()).ok_or_else(forbidden) })
-    }
-
-    fn list(&self, pattern: String) -> BoxFuture<'_, Result<Vec<StoredFile>, Problem>> {
-        self.use_bucket(&pattern, |bucket, pattern| {
-            let describe = |(path, bytes, written_at): (String, u64, u64)| {
-                Some(StoredFile { path: path.split_once('/')?.1.to_owned(), bytes, written_at })
-            };
-            Ok(bucket.list_files(pattern)?.into_iter().filter_map(describe).collect())
+    fn read(&self, path: String, range: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>> {
+        Box::pin(async move {
+            let found = explain(self.open_files()?.read(&path, range).await)?;
+            Ok(found.map(|(bytes, chunks)| (bytes, chunks.map(explain).boxed())))
         })
+    }
+
+    fn measure(&self, path: String) -> StoreAnswer<'_, Option<StoredFile>> {
+        Box::pin(async move {
+            let found = explain(self.open_files()?.measure(&path).await)?;
+            Ok(found.map(|(bytes, written_at)| StoredFile { path, bytes, written_at }))
+        })
+    }
+
+    fn write(&self, path: String, content: Vec<Bytes>) -> StoreAnswer<'_, ()> {
+        Box::pin(async move { explain(self.open_files()?.write(&path, content).await) })
+    }
+
+    fn begin_file(&self, path: String) -> StoreAnswer<'_, Box<dyn UnfinishedFile>> {
+        Box::pin(async move {
+            let file = explain(self.open_files()?.begin_file(&path).await)?;
+            Ok(Box::new(FileInBucket(file)) as _)
+        })
+    }
+
+    fn copy(&self, from: String, to: String) -> StoreAnswer<'_, ()> {
+        Box::pin(async move { explain(self.open_files()?.copy(&from, &to).await) })
+    }
+
+    fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
+        let forbidden = || conflict("the store forbids deletion, which restic needs for its locks");
+        Box::pin(async move { explain(self.open_files()?.delete(&path).await)?.then_some(()).ok_or_else(forbidden) })
+    }
+
+    fn list(&self, directory: String) -> StoreItems<StoredFile> {
+        match self.open_files().and_then(|files| explain(files.list(&directory))) {
+            Ok(files) => {
+                files.map(explain).map_ok(|(path, bytes, written_at)| StoredFile { path, bytes, written_at }).boxed()
+            }
+            Err(problem) => stream::iter([Err(problem)]).boxed(),
+        }
+    }
+
+    fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>> {
+        Box::pin(async move { explain(self.open_files()?.list_directories(&parent).await) })
     }
 
     fn count(&self, verb: &'static str, result: &'static str) {

@@ -51,6 +51,15 @@ wait $taking
 kubectl annotate pvc data-db-0 volumes.quilt.sh/backup-keep=1 volumes.quilt.sh/backup-keep-daily=0 \
     volumes.quilt.sh/backup-keep-weekly=0
 quiltd backup volume prune data-db-0 --yes | grep 'kept 1$'
+quiltd backup volume undelete data-db-0
+[ "$(count)" = $((before + 1)) ]
+
+# At its budget a tenant learns the cause, and can still prune.
+quiltd tenant budget set default --backup-bytes 1MiB
+fails 'exceeded budget' quiltd backup volume take data-db-0
+quiltd backup volume prune data-db-0 --yes | grep 'kept 1$'
+quiltd backup volume erase data-db-0 --which deleted --yes
+quiltd tenant budget reset default
 on_node "cd $data; sha256sum noise; stat -c '%N %u %g %a' . noise link" > described
 "#;
 

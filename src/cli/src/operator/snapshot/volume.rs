@@ -2,6 +2,7 @@
 
 mod claim;
 mod next_pod;
+mod removal;
 mod restore;
 
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use self::claim::{Claim, Notes, POLL_INTERVAL, parse_name};
+use self::removal::{Erase, Undelete};
 use self::restore::Restore;
 use crate::client::session::{Limit, Session};
 use crate::client::{Connection, block_on};
@@ -68,6 +70,9 @@ enum VolumeVerb {
         /// Only those of this namespace; by default all.
         #[arg(short, long, value_parser = parse_name)]
         namespace: Option<String>,
+        /// List those that can be undeleted instead.
+        #[arg(long)]
+        deleted: bool,
         #[command(flatten)]
         output: Output,
     },
@@ -86,9 +91,11 @@ enum VolumeVerb {
         confirm: Confirm,
     },
     Restore(Restore),
+    Undelete(Undelete),
+    Erase(Erase),
     /// Print the password with which restic reads the backups of the cluster without quiltd. It never changes.
     ///
-    /// With the admin key, --cluster may be the ID of a deleted cluster.
+    /// --cluster may be the ID of a deleted cluster.
     #[command(
         after_help = "Examples:\n  quiltd operator snapshot volume password\n  quiltd operator snapshot volume password -o jsonpath={.repository}"
     )]
@@ -102,11 +109,18 @@ impl Volume {
     pub(super) fn run(self) -> anyhow::Result<()> {
         block_on(Box::pin(async {
             match &self.verb {
-                VolumeVerb::List { claim, namespace, output } => {
-                    let query = [("namespace", namespace.as_deref()), ("claim", claim.as_deref())];
-                    let backups = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
-                    output.show(&VolumeBackups { backups }, |list| print_backups(&list.backups))
+                VolumeVerb::List { claim, namespace, deleted, output } => {
+                    let query = [
+                        ("namespace", namespace.as_deref()),
+                        ("claim", claim.as_deref()),
+                        ("deleted", deleted.then_some("true")),
+                    ];
+                    let list: VolumeBackups =
+                        read(&self.scope.connection, &self.find_id().await?, &format_query(&query)).await?;
+                    output.show(&list, print_backups)
                 }
+                VolumeVerb::Undelete(undelete) => undelete.run(&self.scope.connection, &self.find_id().await?).await,
+                VolumeVerb::Erase(erase) => erase.run(&self.scope.connection, &self.find_id().await?).await,
                 VolumeVerb::Take(named) => self.request(Verb::Take, named).await,
                 VolumeVerb::Verify(named) => self.request(Verb::Verify, named).await,
                 VolumeVerb::Prune { named, confirm } => {
@@ -130,7 +144,7 @@ impl Volume {
     async fn find_id(&self) -> anyhow::Result<String> {
         let id = self.scope.cluster.clone().filter(|word| uuid::Uuid::parse_str(word).is_ok());
         match (self.scope.open_any().await, id) {
-            (Err(error), Some(id)) if is_missing(&error) && self.scope.connection.has_admin_key()? => Ok(id),
+            (Err(error), Some(id)) if is_missing(&error) => Ok(id),
             (found, _) => Ok(found?.id),
         }
     }
@@ -180,11 +194,20 @@ impl Volume {
 }
 
 async fn read<T: DeserializeOwned>(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<T> {
+    let (session, path) = open_route(connection, cluster, rest)?;
+    explain_missing_route(session.get(&path).await)
+}
+
+fn open_route(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<(Session, String)> {
     let routes = if connection.has_admin_key()? { "/api/admin" } else { "/api" };
     let session = Session::open(&connection.with_extra_time(STORE_TIME), Limit::Total)?;
-    match session.get(&format!("{routes}/clusters/{cluster}/volume-backups{rest}")).await {
+    Ok((session, format!("{routes}/clusters/{cluster}/volume-backups{rest}")))
+}
+
+fn explain_missing_route<T>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
+    match answer {
         Err(error) if is_missing(&error) && error.to_string().contains("route") => {
-            Err(Failure::Refused("this replica is of an earlier release, which has no backups of volumes".into()))
+            Err(Failure::Refused("this replica is of an earlier release, which does not have this command".into()))
                 .hint("upgrade all replicas; quiltd status shows their releases")
         }
         read => read,
@@ -196,8 +219,12 @@ async fn list_backups(
     cluster: &str,
     query: &[(&str, Option<&str>)],
 ) -> anyhow::Result<Vec<VolumeBackup>> {
+    Ok(read::<VolumeBackups>(connection, cluster, &format_query(query)).await?.backups)
+}
+
+fn format_query(query: &[(&str, Option<&str>)]) -> String {
     let pairs = Vec::from_iter(query.iter().filter_map(|(name, value)| Some(format!("{name}={}", (*value)?))));
-    Ok(read::<VolumeBackups>(connection, cluster, &format!("?{}", pairs.join("&"))).await?.backups)
+    format!("?{}", pairs.join("&"))
 }
 
 /// As restic shortens it.
@@ -205,9 +232,15 @@ fn shorten(backup: &VolumeBackup) -> &str {
     backup.id.get(..8).unwrap_or(&backup.id)
 }
 
-fn print_backups(backups: &[VolumeBackup]) {
-    let row =
-        |it: &VolumeBackup| vec![it.namespace.clone(), it.claim.clone(), shorten(it).into(), age(it.taken_at, now())];
+fn print_backups(VolumeBackups { backups, deleted_clusters }: &VolumeBackups) {
+    for cluster in deleted_clusters {
+        output::note(&format!("note: the backups of the deleted cluster {cluster} still count for the budget"));
+    }
+
+    let row = |it: &VolumeBackup| {
+        let remark = if it.is_of_earlier_namespace { " (earlier)" } else { "" };
+        vec![format!("{}{remark}", it.namespace), it.claim.clone(), shorten(it).into(), age(it.taken_at, now())]
+    };
     if backups.is_empty() {
         output::note("no backups found");
     } else {
@@ -225,7 +258,7 @@ pub(super) async fn take_data_along(
     for metadata in target.metadata("api/v1/persistentvolumeclaims").await? {
         let [namespace, name] = ["namespace", "name"].map(|field| metadata[field].as_str().unwrap_or_default());
         let claim = Claim { cluster: target, namespace, name };
-        let fits = |it: &&VolumeBackup| it.namespace == namespace && it.claim == name;
+        let fits = |it: &&VolumeBackup| it.namespace == namespace && it.claim == name && !it.is_of_earlier_namespace;
         lines.push(match backups.iter().rfind(fits) {
             Some(backup) => {
                 claim.order_backup(backup, Some(source), None).await?;

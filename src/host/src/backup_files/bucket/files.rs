@@ -1,71 +1,142 @@
-//! Files of any name below the prefix of a [`Bucket`], each small enough for memory.
+//! [`Files`]: files of any name below the prefix of a bucket, for many requests at once.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use anyhow::ensure;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use object_store::aws::AmazonS3;
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt};
+use quilt_api_types::backups::{Credentials, Target};
+use tokio::runtime::Handle;
 
-use super::{Bucket, PART_TIMEOUT, TIMEOUT, parse_url};
+use super::{PART_TIMEOUT, TIMEOUT, configure_store, delete_object, explain_error, parse_url};
 use crate::exit::Failure;
 
-/// Packs of 8 TiB.
-const LISTED_MAX: usize = 500_000;
-const LISTS_AT_ONCE: usize = 8;
+type Items<T> = BoxStream<'static, anyhow::Result<T>>;
+
+/// It has no thread and no queue, and each running request has a connection of its own. The caller limits their number.
+pub struct Files {
+    /// Without a slash at its end.
+    url: String,
+    root: Path,
+    store: AmazonS3,
+}
+
+/// A file that is written in parts. Unless it is completed, it never appears, and its parts are deleted.
+pub struct PartialFile(Option<Box<dyn MultipartUpload>>);
+
+impl Files {
+    /// Opens a directory below the prefix of `target`. Sends no request.
+    pub fn open(target: &Target, keys: &Credentials, directory: &str) -> anyhow::Result<Self> {
+        let url = format!("{}/{directory}", target.url.trim_end_matches('/'));
+        // The library would hash on the calling thread. The transport signs the payload instead.
+        let store = configure_store(target, keys)?.with_unsigned_payload(true).build()?;
+        Ok(Self { root: parse_url(&url)?.1, url, store })
+    }
+
+    fn locate(&self, path: &str) -> anyhow::Result<Path> {
+        Ok(parse_url(&format!("{}/{path}", self.url))?.1)
+    }
+
+    /// Returns the length of the content, and its chunks.
+    pub async fn read(&self, path: &str, range: Option<Range<u64>>) -> anyhow::Result<Option<(u64, Items<Bytes>)>> {
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        let found = if_found(wait(PART_TIMEOUT, self.store.get_opts(&self.locate(path)?, options)).await)?;
+        Ok(found.map(|file| (file.range.end - file.range.start, limit_pauses(file.into_stream()))))
+    }
+
+    /// Returns the size and the Unix time of a file.
+    pub async fn measure(&self, path: &str) -> anyhow::Result<Option<(u64, u64)>> {
+        Ok(if_found(wait(TIMEOUT, self.store.head(&self.locate(path)?)).await)?
+            .map(|file| (file.size, read_time(&file))))
+    }
+
+    pub async fn write(&self, path: &str, content: Vec<Bytes>) -> anyhow::Result<()> {
+        wait(PART_TIMEOUT, self.store.put(&self.locate(path)?, content.into_iter().collect())).await.map(drop)
+    }
+
+    pub async fn begin_file(&self, path: &str) -> anyhow::Result<PartialFile> {
+        Ok(PartialFile(Some(wait(TIMEOUT, self.store.put_multipart(&self.locate(path)?)).await?)))
+    }
+
+    /// Copies within the store.
+    pub async fn copy(&self, from: &str, to: &str) -> anyhow::Result<()> {
+        wait(PART_TIMEOUT, self.store.copy(&self.locate(from)?, &self.locate(to)?)).await
+    }
+
+    /// Returns false if the store forbids it.
+    pub async fn delete(&self, path: &str) -> anyhow::Result<bool> {
+        wait(TIMEOUT, delete_object(&self.store, &self.locate(path)?)).await
+    }
+
+    /// Returns path, size and Unix time of all files below a directory. One page of them is in memory at a time.
+    pub fn list(&self, directory: &str) -> anyhow::Result<Items<(String, u64, u64)>> {
+        let root = format!("{}/", self.root);
+        let describe = move |file: ObjectMeta| {
+            let path = file.location.as_ref().strip_prefix(&root).unwrap_or_default();
+            (path.to_owned(), file.size, read_time(&file))
+        };
+        Ok(limit_pauses(self.store.list(Some(&self.locate(directory)?))).map_ok(describe).boxed())
+    }
+
+    /// Returns the names of the directories in `parent`.
+    pub async fn list_directories(&self, parent: &str) -> anyhow::Result<Vec<String>> {
+        let listed = wait(PART_TIMEOUT, self.store.list_with_delimiter(Some(&self.locate(parent)?))).await?;
+        Ok(listed.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    }
+}
+
+impl PartialFile {
+    fn upload(&mut self) -> anyhow::Result<&mut Box<dyn MultipartUpload>> {
+        self.0.as_mut().ok_or_else(|| anyhow::anyhow!("the file is complete"))
+    }
+
+    pub async fn append(&mut self, part: Vec<Bytes>) -> anyhow::Result<()> {
+        wait(PART_TIMEOUT, self.upload()?.put_part(part.into_iter().collect())).await
+    }
+
+    pub async fn complete(&mut self) -> anyhow::Result<()> {
+        wait(PART_TIMEOUT, self.upload()?.complete()).await?;
+        self.0 = None;
+        Ok(())
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        let Some((mut upload, runtime)) = self.0.take().zip(Handle::try_current().ok()) else { return };
+        runtime.spawn(async move {
+            if let Err(error) = wait(TIMEOUT, upload.abort()).await {
+                tracing::warn!(%error, "cannot delete the parts of an unfinished upload from the bucket");
+            }
+        });
+    }
+}
+
+fn read_time(file: &ObjectMeta) -> u64 {
+    u64::try_from(file.last_modified.timestamp()).unwrap_or_default()
+}
+
+async fn wait<T>(limit: Duration, request: impl Future<Output = object_store::Result<T>>) -> anyhow::Result<T> {
+    let outcome = tokio::time::timeout(limit, request).await;
+    let outcome = outcome.map_err(|_| Failure::TimedOut(format!("the store did not respond within {limit:?}")))?;
+    outcome.map_err(explain_error)
+}
+
+fn limit_pauses<T: Send + 'static>(items: BoxStream<'static, object_store::Result<T>>) -> Items<T> {
+    let limited = stream::try_unfold(items, |mut items| async move {
+        let item = wait(PART_TIMEOUT, items.try_next()).await?;
+        Ok(item.map(|item| (item, items)))
+    });
+    limited.boxed()
+}
 
 fn if_found<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.downcast_ref(), Some(Failure::NotFound(_))) => Ok(None),
         result => result.map(Some),
-    }
-}
-
-impl Bucket {
-    fn locate(&self, path: &str) -> anyhow::Result<Path> {
-        Ok(parse_url(&format!("{}/{path}", self.url))?.1)
-    }
-
-    pub fn read_file(&self, path: &str, range: Option<Range<u64>>) -> anyhow::Result<Option<Bytes>> {
-        let (path, options) =
-            (self.locate(path)?, GetOptions { range: range.map(Into::into), ..GetOptions::default() });
-        if_found(self.wait(PART_TIMEOUT, async { self.store.get_opts(&path, options).await?.bytes().await }))
-    }
-
-    pub fn measure_file(&self, path: &str) -> anyhow::Result<Option<u64>> {
-        Ok(if_found(self.wait(TIMEOUT, self.store.head(&self.locate(path)?)))?.map(|file| file.size))
-    }
-
-    pub fn write_file(&self, path: &str, content: Bytes) -> anyhow::Result<()> {
-        self.wait(PART_TIMEOUT, self.store.put(&self.locate(path)?, content.into())).map(drop)
-    }
-
-    /// Returns false if the store forbids it.
-    pub fn delete_file(&self, path: &str) -> anyhow::Result<bool> {
-        self.delete(&format!("{}/{path}", self.url))
-    }
-
-    /// Path, size and Unix time of all files below the directories that match. A segment `*` matches any.
-    pub fn list_files(&self, pattern: &str) -> anyhow::Result<Vec<(String, u64, u64)>> {
-        let root = parse_url(&self.url)?.1;
-        let mut directories = vec![root.clone()];
-        for segment in pattern.split('/') {
-            let parents = directories.into_iter();
-            directories = if segment == "*" {
-                let list = async |parent| Ok(self.store.list_with_delimiter(Some(&parent)).await?.common_prefixes);
-                self.wait(PART_TIMEOUT, stream::iter(parents).map(list).buffered(LISTS_AT_ONCE).try_concat())?
-            } else {
-                parents.map(|parent| parent.join(segment)).collect()
-            };
-        }
-        let describe = |file: ObjectMeta| {
-            let path = file.location.as_ref().strip_prefix(root.as_ref()).unwrap_or_default().trim_start_matches('/');
-            (path.to_owned(), file.size, u64::try_from(file.last_modified.timestamp()).unwrap_or_default())
-        };
-        let files = stream::iter(directories).flat_map_unordered(LISTS_AT_ONCE, |it| self.store.list(Some(&it)));
-        let files: Vec<_> = self.wait(PART_TIMEOUT, files.map_ok(describe).take(LISTED_MAX + 1).try_collect())?;
-        ensure!(files.len() <= LISTED_MAX, "'{}/{pattern}' has more than {LISTED_MAX} files", self.url);
-        Ok(files)
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::rules::{Limit, Overdraft};
 use crate::store::PODS;
-use crate::store::tenant_policy::{POLICIES, TenantPolicy, enforcement_key};
+use crate::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, enforcement_key};
 
 /// What the store needs for a version and its change, besides the value and twice the key.
 const ROW_OVERHEAD_BYTES: usize = 64;
@@ -138,6 +138,14 @@ pub(super) struct TenantAccount {
     /// Writes, by the limit that they were refused at.
     pub(super) refused: [u64; Limit::ALL.len()],
     pub(super) warned_at: Option<Instant>,
+    pub(super) backups: BackupUsage,
+}
+
+/// Backups of volumes are in the bucket, so their size comes from a record.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BackupUsage {
+    pub(super) bytes: i64,
+    pub(super) refused_files: u64,
 }
 
 #[derive(Debug, Default)]
@@ -211,6 +219,11 @@ impl Ledger {
                 tenant.policy = value.and_then(|value| serde_json::from_slice(value).ok()).unwrap_or_default();
                 tenant.overdraft.forget_baseline();
             }
+            BACKUP_ACCOUNTS => {
+                let record = value.and_then(|value| serde_json::from_slice::<serde_json::Value>(value).ok());
+                let bytes = record.and_then(|record| record["bytes"].as_i64());
+                account(&mut self.tenants, parts.name).backups.bytes = bytes.unwrap_or(0);
+            }
             _ if enforcement_key().as_ref() == Some(key) => {
                 self.is_enforced = value.is_some();
                 self.forget_baselines();
@@ -237,7 +250,7 @@ impl Ledger {
         if id.is_empty() {
             self.tenants.retain(|_, tenant| {
                 tenant.used -= tenant.history.compact(floor);
-                let is_empty = [tenant.used, tenant.in_flight] == [Amounts::default(); 2];
+                let is_empty = [tenant.used, tenant.in_flight] == [Amounts::default(); 2] && tenant.backups.bytes == 0;
                 tenant.name.is_some() || tenant.policy != TenantPolicy::default() || !is_empty
             });
         } else if let Some(cluster) = self.clusters.get_mut(id) {
@@ -259,8 +272,13 @@ impl Ledger {
         self.is_enforced = false;
         self.clusters.clear();
         for tenant in self.tenants.values_mut() {
-            *tenant =
-                TenantAccount { in_flight: tenant.in_flight, refused: tenant.refused, ..TenantAccount::default() };
+            let backups = BackupUsage { bytes: 0, ..tenant.backups };
+            *tenant = TenantAccount {
+                in_flight: tenant.in_flight,
+                refused: tenant.refused,
+                backups,
+                ..TenantAccount::default()
+            };
         }
     }
 

@@ -69,8 +69,10 @@ impl Budgets {
     fn register_tenants(&self, registry: &mut Registry) {
         let ledger = self.ledger.lock();
         let tenants = ledger.tenants.iter().filter(|(_, account)| account.name.is_some());
-        let mut tenants: Vec<_> = tenants
-            .map(|(id, account)| (Arc::clone(id), account.used, account.policy.budget_of(id), account.refused))
+        let tenants: Vec<_> = tenants
+            .map(|(id, account)| {
+                (Arc::clone(id), account.used, account.policy.budget_of(id), account.refused, account.backups)
+            })
             .collect();
         drop(ledger);
         let mut total = Amounts::default();
@@ -84,25 +86,37 @@ impl Budgets {
         );
         registry.register("quiltd_history_bytes", "Size of their earlier versions", ConstGauge::new(total.history));
 
-        tenants.sort_by_cached_key(|(id, used, budget, _)| {
-            let percent = |limit: Limit| Some(limit.amount(*used).saturating_mul(100) / limit.allowed(budget)?.max(1));
-            (Reverse(Limit::ALL.into_iter().filter_map(percent).max()), Arc::clone(id))
+        // For each limit: its name, what is used, what is allowed, and the refusals.
+        let mut rows = Vec::new();
+        for (id, used, budget, refused, backups) in tenants {
+            let describe =
+                |limit: Limit| (limit.name(), limit.amount(used), limit.allowed(&budget), refused[limit as usize]);
+            let mut limits = Vec::from(Limit::ALL.map(describe));
+            let allowed = budget.backup_bytes.filter(|allowed| *allowed >= 0);
+            limits.push(("backup_bytes", backups.bytes, allowed, backups.refused_files));
+            rows.push((id, limits));
+        }
+        rows.sort_by_cached_key(|(id, limits)| {
+            let percents =
+                limits.iter().filter_map(|&(_, used, allowed, _)| Some(used.saturating_mul(100) / allowed?.max(1)));
+            (Reverse(percents.max()), Arc::clone(id))
         });
+
         let (usage, budgets) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
         let refusals = Family::<_, Counter>::default();
-        for (id, used, budget, refused) in tenants.into_iter().take(TENANTS_MAX) {
-            for limit in Limit::ALL {
-                let labels = [("tenant", id.to_string()), ("limit", limit.name().to_owned())];
-                usage.get_or_create(&labels).set(limit.amount(used));
-                if let Some(allowed) = limit.allowed(&budget) {
+        for (id, limits) in rows.into_iter().take(TENANTS_MAX) {
+            for (name, used, allowed, refused) in limits {
+                let labels = [("tenant", id.to_string()), ("limit", name.to_owned())];
+                usage.get_or_create(&labels).set(used);
+                if let Some(allowed) = allowed {
                     budgets.get_or_create(&labels).set(allowed);
                 }
-                refusals.get_or_create(&labels).inc_by(refused[limit as usize]);
+                refusals.get_or_create(&labels).inc_by(refused);
             }
         }
         registry.register("quiltd_tenant_usage", "What a tenant uses of its budget", usage);
         registry.register("quiltd_tenant_budget", "What a tenant may use", budgets);
-        let help = "Writes that this replica refused as the leader, because of the budget of their tenant";
+        let help = "Writes that this replica refused because of the budget of their tenant";
         registry.register("quiltd_tenant_refused_writes", help, refusals);
     }
 }

@@ -64,10 +64,18 @@ impl Budgets {
 
     /// `None` while the state is being counted.
     pub fn usage(&self, tenant: &str) -> Option<Usage> {
-        let used = self.ledger.lock().tenants.get(tenant).map(|account| account.used).unwrap_or_default();
+        let found = self.ledger.lock().tenants.get(tenant).map(|account| (account.used, account.backups.bytes));
+        let (used, backup_bytes) = found.unwrap_or_default();
         let Amounts { history, objects, pods, clusters, .. } = used;
-        let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters };
+        let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters, backup_bytes };
         self.is_counted.borrow().then_some(usage)
+    }
+
+    /// Counts a file of a backup for which the budget had no room.
+    pub fn count_refused_backup(&self, tenant: &str) {
+        if let Some(account) = self.ledger.lock().tenants.get_mut(tenant) {
+            account.backups.refused_files += 1;
+        }
     }
 
     /// The size of a cluster with its history, also after it has left the directory. Too low while the state is being counted.

@@ -1,12 +1,14 @@
 //! Backups of the directories of claims, for users and for nodes.
 
-use quilt_api_types::volume_backups::{BackupPassword, BackupTasks, TaskReport, VolumeBackups};
+use quilt_api_types::volume_backups::{
+    BackupPassword, BackupTasks, ChangedBackups, EraseBackups, TaskReport, UndeleteBackups, VolumeBackups,
+};
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Code;
 
 use super::Group;
 use super::agents::{TIMEOUT, WAIT};
-use crate::openapi::operation::{Parameter, Path, get, post};
+use crate::openapi::operation::{FILE_TYPE, Parameter, Path, action, delete, download, get, post};
 use crate::path::{AgentVerb, Route};
 
 pub(super) static GROUP: Group = Group {
@@ -48,6 +50,47 @@ pub(super) static GROUP: Group = Group {
             .refuses(&[Code::Conflict])],
         },
         Path {
+            template: "/api/clusters/{cluster}/volume-backups/undelete",
+            route: |[cluster, ..]| Route::UndeleteBackups { cluster, is_admin: false },
+            operations: &[post::<UndeleteBackups>(
+                "undeleteVolumeBackups",
+                "Bring back the backups that nodes have deleted",
+            )
+            .answers::<ChangedBackups>(200)
+            .needs(Role::Owner)
+            .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/volume-backups/erase",
+            route: |[cluster, ..]| Route::EraseBackups { cluster, is_admin: false },
+            operations: &[post::<EraseBackups>("eraseVolumeBackups", "Remove backups from the bucket for good")
+                .answers::<ChangedBackups>(200)
+                .needs(Role::Owner)
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/admin/clusters/{cluster}/volume-backups/undelete",
+            route: |[cluster, ..]| Route::UndeleteBackups { cluster, is_admin: true },
+            operations: &[post::<UndeleteBackups>(
+                "undeleteAnyVolumeBackups",
+                "Bring back the backups that nodes have deleted, of any tenant",
+            )
+            .answers::<ChangedBackups>(200)
+            .needs(Role::Owner)
+            .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/admin/clusters/{cluster}/volume-backups/erase",
+            route: |[cluster, ..]| Route::EraseBackups { cluster, is_admin: true },
+            operations: &[post::<EraseBackups>(
+                "eraseAnyVolumeBackups",
+                "Remove backups from the bucket for good, of any tenant",
+            )
+            .answers::<ChangedBackups>(200)
+            .needs(Role::Owner)
+            .refuses(&[Code::Conflict])],
+        },
+        Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/backup-tasks",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::BackupTasks },
             operations: &[get::<BackupTasks>("listBackupTasks", "List the work that is due on volumes of the node")
@@ -64,11 +107,42 @@ pub(super) static GROUP: Group = Group {
             operations: &[post::<TaskReport>("reportVolumeTask", "Report the progress or the end of work on a volume")
                 .refuses(&[Code::Conflict])],
         },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/restic/{side}",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } },
+            operations: &[action("createRepository", "Begin a repository of restic")
+                .without_json()
+                .refuses(RESTIC_ERRORS)],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/restic/{side}/{file}",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } },
+            operations: &[
+                download("readRepository", "Get `config` or `password`, or list the files of a kind", FILE_TYPE)
+                    .refuses(RESTIC_ERRORS),
+                action("writeRepositoryConfig", "Store the file `config`").taking_file().refuses(RESTIC_ERRORS),
+            ],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/restic/{side}/{kind}/{hash}",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } },
+            operations: &[
+                download("readRepositoryFile", "Get a file, or with `Range` a part of it", FILE_TYPE)
+                    .refuses(RESTIC_ERRORS),
+                action("writeRepositoryFile", "Store a file under its SHA-256").taking_file().refuses(RESTIC_ERRORS),
+                delete("deleteRepositoryFile", "Delete a file; an owner can undelete it for a week")
+                    .without_json()
+                    .refuses(RESTIC_ERRORS),
+            ],
+        },
     ],
 };
+
+const RESTIC_ERRORS: &[Code] = &[Code::NotFound, Code::Conflict];
 
 const SELECTION: &[Parameter] = &[
     Parameter::text("namespace", "Only those of this namespace."),
     Parameter::text("claim", "Only those of claims with this name."),
+    Parameter::flag("deleted", "List those that can be undeleted instead."),
     Parameter::text("into", "The ID of a cluster to add grants for. It needs all rights."),
 ];

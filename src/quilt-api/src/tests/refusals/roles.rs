@@ -77,6 +77,8 @@ fn roles_are_as_documented() {
             "GET /api/keys",
             "POST /api/clusters",
             "POST /api/clusters/{cluster}/undelete",
+            "POST /api/clusters/{cluster}/volume-backups/erase",
+            "POST /api/clusters/{cluster}/volume-backups/undelete",
             "POST /api/keys",
         ]
     );

@@ -118,6 +118,13 @@ impl Claim<'_> {
         super::list_backups(connection, &self.cluster.id, &query).await
     }
 
+    /// As [`Claim::list_backups`], with grants for its own cluster. Only an owner gets them.
+    pub(super) async fn list_granted_backups(&self, connection: &Connection) -> anyhow::Result<Vec<VolumeBackup>> {
+        let query =
+            [("namespace", Some(self.namespace)), ("claim", Some(self.name)), ("into", Some(&*self.cluster.id))];
+        super::list_backups(connection, &self.cluster.id, &query).await
+    }
+
     /// Has the next volume of a claim with this name begin with a backup, which may be of another `cluster`.
     /// `manifest` is the claim that is going to be created.
     pub(super) async fn order_backup(
@@ -132,7 +139,10 @@ impl Claim<'_> {
             data["manifest"] = manifest.to_string().into();
         }
         if let Some(cluster) = cluster {
-            (data["cluster"], data["grant"]) = (json!(cluster), json!(backup.grant));
+            data["cluster"] = json!(cluster);
+        }
+        if let Some(grant) = &backup.grant {
+            data["grant"] = json!(grant);
         }
         let order = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
         match self.send(&Method::PUT, &format!("{all}/{name}"), &order).await {

@@ -64,7 +64,11 @@ impl Restore {
         let cluster = scope.open_any().await?;
         let source = Claim { cluster: &cluster, namespace: &self.named.namespace, name: &self.named.claim };
         let target = Claim { name: self.to.as_deref().unwrap_or(source.name), ..source };
-        let backup = self.choose(source, source.list_backups(&scope.connection).await?)?;
+        let mut backup = self.choose(source, source.list_backups(&scope.connection).await?)?;
+        if backup.is_of_earlier_namespace {
+            output::note(&format!("warning: this backup is of an earlier namespace '{}'", source.namespace));
+            backup = self.choose(source, source.list_granted_backups(&scope.connection).await?)?;
+        }
         let (old, users) = (target.read().await?, target.list_users().await?);
         let order = format!("{}/{}{RESTORE_SUFFIX}", target.collection("configmaps"), target.name);
         // An earlier run may have been interrupted after it has deleted the claim.
@@ -145,6 +149,7 @@ impl Restore {
         let wanted = self.backup.as_deref().unwrap_or_default();
         backups.retain(|backup| backup.id.starts_with(wanted));
         ensure!(wanted.is_empty() || backups.len() < 2, Failure::Usage(format!("several IDs begin with '{wanted}'")));
+        backups.sort_by_key(|backup| !backup.is_of_earlier_namespace);
         let missing = || Failure::NotFound(format!("{claim} has no backup {wanted}").trim_end().to_owned());
         backups.pop().ok_or_else(missing).hint("quiltd backup volume list shows them")
     }

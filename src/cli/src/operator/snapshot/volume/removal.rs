@@ -1,0 +1,94 @@
+//! `quiltd backup volume undelete` and `erase`.
+
+use clap::builder::PossibleValuesParser;
+use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
+use quilt_host::output;
+use quilt_values::size::format_size;
+use reqwest::Method;
+
+use super::claim::parse_name;
+use super::{explain_missing_route, open_route};
+use crate::client::Connection;
+use crate::confirm::Confirm;
+
+#[derive(Debug, clap::Args)]
+struct Claims {
+    /// Name of the PersistentVolumeClaim, which need not exist.
+    #[arg(value_parser = parse_name, required_unless_present = "all_claims")]
+    claim: Option<String>,
+    /// Namespace of the claim; by default 'default', or all with --all-claims.
+    #[arg(short, long, value_parser = parse_name)]
+    namespace: Option<String>,
+    /// All claims of the cluster, or of --namespace.
+    #[arg(long, conflicts_with = "claim")]
+    all_claims: bool,
+}
+
+impl Claims {
+    fn namespace(&self) -> Option<String> {
+        self.namespace.clone().or_else(|| (!self.all_claims).then(|| "default".to_owned()))
+    }
+
+    fn describe(&self) -> String {
+        match (self.namespace(), &self.claim) {
+            (Some(namespace), Some(claim)) => format!("claim '{namespace}/{claim}'"),
+            (Some(namespace), None) => format!("all claims of namespace '{namespace}'"),
+            (None, _) => "all claims".to_owned(),
+        }
+    }
+
+    fn report(&self, verb: &str, ChangedBackups { backups, bytes }: ChangedBackups) {
+        let noun = if backups == 1 { "backup" } else { "backups" };
+        output::line(&format!("{}: {verb} {backups} {noun} and {} of files", self.describe(), format_size(bytes)));
+    }
+}
+
+/// Bring back the backups that nodes have deleted within the last seven days.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quiltd operator snapshot volume undelete data-db-0 --namespace shop\n  quiltd operator snapshot volume undelete --all-claims"
+)]
+pub(super) struct Undelete {
+    #[command(flatten)]
+    claims: Claims,
+}
+
+impl Undelete {
+    pub(super) async fn run(&self, connection: &Connection, cluster: &str) -> anyhow::Result<()> {
+        let request = UndeleteBackups { namespace: self.claims.namespace(), claim: self.claims.claim.clone() };
+        let (session, path) = open_route(connection, cluster, "/undelete")?;
+        let changed = explain_missing_route(session.request(&Method::POST, &path, &request).await)?;
+        self.claims.report("undeleted", changed);
+        Ok(())
+    }
+}
+
+/// Remove backups from the bucket for good, which makes room in the budget. Asks for confirmation.
+///
+/// --cluster may be the ID of a deleted cluster.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quiltd operator snapshot volume erase --all-claims --which deleted\n  quiltd operator snapshot volume erase data-db-0 --namespace shop --which all"
+)]
+pub(super) struct Erase {
+    #[command(flatten)]
+    claims: Claims,
+    /// The backups that nodes have deleted, those of earlier namespaces with the same name, or all.
+    #[arg(long, value_parser = PossibleValuesParser::new(BackupSet::NAMES), value_name = "SET")]
+    which: String,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Erase {
+    pub(super) async fn run(&self, connection: &Connection, cluster: &str) -> anyhow::Result<()> {
+        let Self { claims, which, confirm } = self;
+        confirm.ask(&format!("erase {which} backups of {} in cluster {cluster} for good?", claims.describe()))?;
+
+        let request = EraseBackups { which: which.clone(), namespace: claims.namespace(), claim: claims.claim.clone() };
+        let (session, path) = open_route(connection, cluster, "/erase")?;
+        let changed = explain_missing_route(session.request(&Method::POST, &path, &request).await)?;
+        claims.report("erased", changed);
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! [`Customer`]: a tenant with a node, whose claim `data` asks for backups.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use quilt_kube_api::control_plane::Roster;
+use quilt_kube_api::http::problem::Problem;
+use quilt_values::volumes::BACKUP_EVERY;
+use serde_json::{Value, json};
+
+use super::bind;
+use super::memory::Memory;
+use crate::tests::{Joined, LONG, Plane};
+use crate::volume_backups::sweep::{Sweep, SweepSchedule};
+use crate::{BACKUP_SECRET, Quilt};
+
+pub(super) struct Customer {
+    pub(super) plane: Plane,
+    pub(super) store: Memory,
+    pub(super) id: String,
+    pub(super) node: Joined,
+}
+
+pub(super) fn name_file(kind: &str, content: &[u8]) -> String {
+    format!("{kind}/{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, content)))
+}
+
+fn open_api(plane: &Plane, store: &Memory) -> Arc<Quilt> {
+    Arc::new(Quilt { backup_store: Some(Arc::new(store.clone())), ..Quilt::new(Arc::clone(&plane.quilt.api)) })
+}
+
+impl Customer {
+    pub(super) async fn start() -> Self {
+        let mut plane = Plane::start().await;
+        let store = Memory::default();
+        plane.quilt = open_api(&plane, &store);
+
+        let roster = Roster::new(plane.replica.clone(), LONG);
+        roster.change_setting(BACKUP_SECRET, |_: Option<Value>| json!({})).await.expect("stored");
+        Self::join(&plane, &store, "acme").await
+    }
+
+    pub(super) async fn join(plane: &Plane, store: &Memory, name: &str) -> Self {
+        let made = plane.operator("POST", "/api/admin/tenants", json!({"name": name})).await.expect(201);
+        let [id, key] = ["tenant_id", "api_key"].map(|field| made[field].as_str().expect("text").to_owned());
+        let plane =
+            Plane { quilt: Arc::clone(&plane.quilt), replica: plane.replica.clone(), admin: plane.admin.clone(), key };
+
+        let node = plane.register(&plane.cluster("c", "10.42.0.0/16", 24).await, "n1", json!({})).await;
+        bind(&plane, &node, "data", [json!({BACKUP_EVERY: "1h"}), json!({})]).await;
+        Self { plane, store: store.clone(), id, node }
+    }
+
+    /// Continues with an API that has nothing in memory, as after a restart or on another replica.
+    pub(super) fn change_replica(&mut self) {
+        self.plane.quilt = open_api(&self.plane, &self.store);
+    }
+
+    pub(super) fn request(&self, method: &str, file: &str, body: Body) -> BoxFuture<'static, Response<Body>> {
+        let request =
+            Request::builder().method(method).uri(self.node.path(&format!("volumes/pvc-data/restic/own/{file}")));
+        let request = request.header("x-quilt-node-token", &self.node.token).body(body).expect("a request");
+        let quilt = Arc::clone(&self.plane.quilt);
+        async move { quilt.serve(request).await }.boxed()
+    }
+
+    /// Returns the status.
+    pub(super) async fn send(&self, method: &str, kind: &str, content: &[u8]) -> u16 {
+        self.request(method, &name_file(kind, content), content.to_vec().into()).await.status().as_u16()
+    }
+
+    pub(super) async fn download(&self, file: &str) -> Bytes {
+        let body = self.request("GET", file, Body::empty()).await.into_body();
+        axum::body::to_bytes(body, usize::MAX).await.expect("a body")
+    }
+
+    pub(super) async fn ask(&self, method: &str, rest: &str, body: Value) -> Value {
+        self.plane
+            .tenant(method, &format!("/api/clusters/{}/volume-backups{rest}", self.node.cluster), body)
+            .await
+            .expect(200)
+    }
+
+    pub(super) async fn list(&self, query: &str) -> Value {
+        self.ask("GET", query, Value::Null).await["backups"].take()
+    }
+
+    pub(super) async fn administer(&self, method: &str, rest: &str, body: Value) -> Value {
+        self.plane.operator(method, &format!("/api/admin/tenants/{}{rest}", self.id), body).await.expect(200)
+    }
+
+    /// Does the leader's work as it would be done in `days`, after so many `restores`.
+    pub(super) async fn try_sweep(&self, days: u64, restores: u64) -> Result<(), Problem> {
+        let api = &*self.plane.quilt.api;
+        let now_ms = api.replica.wall_ms() + days * 86_400_000;
+        let sweep = Sweep { api, store: &self.store, epoch: api.replica.status().epoch + restores, now_ms };
+        sweep.run(&mut SweepSchedule::default()).await
+    }
+
+    pub(super) async fn sweep(&self, days: u64) {
+        self.try_sweep(days, 0).await.expect("swept");
+    }
+}

@@ -1,0 +1,204 @@
+//! The budget of backups, and what deletions of files, namespaces, clusters and tenants do to them.
+
+use quilt_kube_api::store::NAMESPACES;
+use quilt_values::volumes::SOURCE;
+use serde_json::{Value, json};
+
+use super::customer::{Customer, name_file};
+use super::{HASH, bind, send};
+use crate::volume_backups::records::PurgeOrder;
+
+async fn start_with_backup() -> Customer {
+    let customer = Customer::start().await;
+    assert_eq!(customer.send("POST", "snapshots", b"x").await, 200);
+    customer
+}
+
+/// Stores a backup as release 0.4.0 did, without any record.
+async fn start_with_earlier_backup(bytes: u64) -> Customer {
+    let customer = Customer::start().await;
+    customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());
+    customer.store.0.lock().files.values_mut().for_each(|(file, _)| file.bytes = bytes);
+    customer
+}
+
+/// Gives the namespace `default` another uid, and returns the former one.
+async fn replace_namespace(customer: &Customer, uid: Value) -> Value {
+    let found = NAMESPACES.get(&customer.plane.view().await, &customer.node.cluster, "", "default");
+    let mut namespace = found.expect("read").expect("the namespace");
+    let former = std::mem::replace(&mut namespace.value["metadata"]["uid"], uid);
+    customer.plane.store(&namespace).await;
+    former
+}
+
+#[tokio::test]
+async fn the_budget_holds_on_every_replica_until_the_owner_makes_room() {
+    let mut customer = Customer::start().await;
+    customer.administer("PATCH", "/budget", json!({"backup_bytes": 250_000})).await;
+    let packs = [1, 2, 3].map(|byte: u8| vec![byte; 100_000]);
+    for (pack, status) in packs.iter().zip([200, 200, 403]) {
+        customer.change_replica();
+        assert_eq!(customer.send("POST", "data", pack).await, status);
+    }
+    assert_eq!(customer.administer("PATCH", "/budget", json!({})).await["usage"]["backup_bytes"], 204_096);
+
+    let path = format!("volumes/pvc-data/restic/own/{}", name_file("data", &packs[2]));
+    let token = [("X-Quilt-Node-Token", customer.node.token.as_str())];
+    customer
+        .plane
+        .send("POST", &customer.node.path(&path), &token, packs[2].clone())
+        .await
+        .refused(403, "BUDGET_EXCEEDED");
+
+    assert_eq!(customer.send("DELETE", "data", &packs[0]).await, 200);
+    customer.sweep(0).await;
+    assert_eq!(customer.send("POST", "data", &packs[2]).await, 403, "the trash counts");
+
+    customer.ask("POST", "/erase", json!({"which": "deleted"})).await;
+    assert_eq!(customer.send("POST", "data", &packs[2]).await, 200);
+    assert_eq!(customer.send("GET", "data", &packs[1]).await, 200);
+}
+
+#[tokio::test]
+async fn a_tenant_beyond_its_budget_can_prune() {
+    let customer = start_with_backup().await;
+    customer.administer("PATCH", "/budget", json!({"backup_bytes": 0})).await;
+    for (kind, status) in [("locks", 200), ("index", 200), ("data", 403), ("snapshots", 403)] {
+        assert_eq!(customer.send("POST", kind, b"y").await, status, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn large_backups_of_an_earlier_release_get_no_limit() {
+    for (bytes, limit) in [(1 << 30, 100_i64 << 30), (200 << 30, -1)] {
+        let customer = start_with_earlier_backup(bytes).await;
+        customer.sweep(0).await;
+
+        let tenant = customer.administer("PATCH", "/budget", json!({})).await;
+        assert_eq!(tenant["usage"]["backup_bytes"], bytes + 4_096);
+        assert_eq!(tenant["budget"]["backup_bytes"], limit);
+    }
+}
+
+#[tokio::test]
+async fn the_node_of_a_disabled_tenant_only_reads() {
+    let customer = start_with_backup().await;
+    customer.administer("PATCH", "", json!({"disabled": true})).await;
+    for (method, status) in [("POST", 403), ("DELETE", 403), ("GET", 200)] {
+        assert_eq!(customer.send(method, "snapshots", b"x").await, status, "{method}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_node_deletes_comes_back_with_its_time_for_a_week() {
+    let customer = start_with_backup().await;
+    let listed = customer.list("").await;
+    for (days, expected) in [(1, &listed), (6, &listed), (8, &json!([]))] {
+        assert_eq!(customer.send("DELETE", "snapshots", b"x").await, 200);
+        assert_eq!(customer.list("").await, json!([]));
+        assert_eq!(customer.list("?deleted=true").await, listed);
+
+        customer.sweep(days).await;
+        customer.ask("POST", "/undelete", json!({})).await;
+        assert_eq!(customer.list("").await, *expected, "after {days} days");
+    }
+}
+
+#[tokio::test]
+async fn a_node_cannot_change_the_keys_of_a_repository() {
+    let customer = Customer::start().await;
+    assert_eq!(customer.send("POST", "keys", b"x").await, 200);
+    assert_eq!(customer.request("POST", "config", "x".into()).await.status(), 200);
+
+    assert_eq!(customer.send("DELETE", "keys", b"x").await, 409);
+    assert_eq!(customer.send("POST", "keys", b"y").await, 409);
+}
+
+#[tokio::test]
+async fn a_new_namespace_needs_a_grant_for_the_backups_of_an_earlier_one() {
+    let upgraded = start_with_earlier_backup(1).await;
+    upgraded.sweep(0).await;
+    for customer in [start_with_backup().await, upgraded] {
+        let Customer { plane, node, .. } = &customer;
+        let first = replace_namespace(&customer, json!("second")).await;
+        assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
+        assert_eq!(customer.send("POST", "snapshots", b"y").await, 200);
+
+        replace_namespace(&customer, json!("third")).await;
+        let listed = customer.list(&format!("?into={}", node.cluster)).await;
+        for backup in [&listed[0], &listed[1]] {
+            assert_eq!(backup["is_of_earlier_namespace"], true);
+            let file = format!("pvc-copy/restic/source/snapshots/{}", backup["id"].as_str().expect("an ID"));
+            for (grant, status) in [(&Value::Null, 404), (&json!("00.default_second"), 403), (&backup["grant"], 200)] {
+                let source = json!({"claim": "data", "backup": backup["id"], "grant": grant});
+                bind(plane, node, "copy", [json!({}), json!({SOURCE: source.to_string()})]).await;
+                assert_eq!(send(plane, node, "GET", &file).await.0, status, "{source}");
+            }
+        }
+
+        // An undo brings a namespace back with its uid.
+        replace_namespace(&customer, first).await;
+        assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 1);
+        assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
+    }
+}
+
+#[tokio::test]
+async fn only_its_tenant_erases_the_backups_of_a_deleted_cluster() {
+    let customer = start_with_backup().await;
+    let path = format!("/api/clusters/{}", customer.node.cluster);
+    customer.plane.tenant("DELETE", &format!("{path}?now=true"), Value::Null).await.expect(200);
+
+    let other = Customer::join(&customer.plane, &customer.store, "other").await;
+    other.plane.tenant("POST", &format!("{path}/volume-backups/erase"), json!({"which": "all"})).await.expect(404);
+
+    assert_eq!(customer.ask("POST", "/erase", json!({"which": "all"})).await["backups"], 1);
+    assert_eq!(customer.administer("PATCH", "/budget", json!({})).await["usage"]["backup_bytes"], 0);
+}
+
+#[tokio::test]
+async fn backups_go_with_the_final_deletion_of_their_tenant() {
+    let customer = start_with_backup().await;
+    let cluster = &customer.node.cluster;
+    let other = Customer::join(&customer.plane, &customer.store, "other").await;
+    assert_eq!(other.send("POST", "snapshots", b"x").await, 200);
+    customer.store.put(format!("unknown/default/data/snapshots/{HASH}"), "x".into());
+    customer.plane.tenant("DELETE", &format!("/api/clusters/{cluster}?now=true"), Value::Null).await.expect(200);
+
+    for (method, rest) in [("DELETE", ""), ("POST", "/undelete")] {
+        customer.administer(method, rest, Value::Null).await;
+        customer.sweep(1).await;
+        assert_eq!(customer.store.count_paths_with(HASH), 3, "after {method}");
+    }
+
+    customer.administer("DELETE", "?now=true", Value::Null).await;
+    customer.store.0.lock().fails_to_delete = true;
+    assert!(customer.try_sweep(1, 0).await.is_err());
+
+    customer.store.0.lock().fails_to_delete = false;
+    customer.sweep(1).await;
+    assert_eq!(customer.store.count_paths_with(cluster), 0);
+    assert_eq!(customer.store.count_paths_with(HASH), 2);
+    assert!(PurgeOrder::read(&customer.plane.view().await, &customer.id).expect("read").is_none());
+}
+
+#[tokio::test]
+async fn only_the_epoch_that_deleted_a_tenant_purges_its_backups() {
+    let customer = start_with_earlier_backup(1).await;
+    customer.administer("DELETE", "?now=true", Value::Null).await;
+    for (restores, left) in [(1, 1), (0, 0)] {
+        customer.try_sweep(30, restores).await.expect("swept");
+        assert_eq!(customer.store.count_paths_with(HASH), left);
+    }
+}
+
+#[tokio::test]
+async fn a_purge_waits_while_another_control_plane_has_the_tenant() {
+    let customer = start_with_backup().await;
+    customer.try_sweep(0, 1).await.expect("swept");
+    customer.administer("DELETE", "?now=true", Value::Null).await;
+    for (days, left) in [(6, 1), (8, 0)] {
+        customer.sweep(days).await;
+        assert_eq!(customer.store.count_paths_with(HASH), left);
+    }
+}

@@ -1,0 +1,111 @@
+//! [`Memory`]: a bucket in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::{FutureExt, err, ok};
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use quilt_kube_api::http::problem::Problem;
+
+use crate::{BackupStore, StoreAnswer, StoreItems, StoreKeys, StoredFile, UnfinishedFile};
+
+#[derive(Clone, Default)]
+pub(super) struct Memory(pub(super) Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) files: BTreeMap<String, (StoredFile, Bytes)>,
+    pub(super) fails_to_delete: bool,
+    /// It advances with each write.
+    clock: u64,
+}
+
+impl Memory {
+    pub(super) fn put(&self, path: String, content: Bytes) {
+        let mut state = self.0.lock();
+        state.clock += 1;
+        let file = StoredFile { path: path.clone(), bytes: content.len() as u64, written_at: state.clock };
+        state.files.insert(path, (file, content));
+    }
+
+    pub(super) fn count_paths_with(&self, part: &str) -> usize {
+        self.0.lock().files.keys().filter(|path| path.contains(part)).count()
+    }
+
+    fn get(&self, path: &str) -> Option<(StoredFile, Bytes)> {
+        self.0.lock().files.get(path).cloned()
+    }
+}
+
+struct Parts {
+    store: Memory,
+    path: String,
+    blocks: Vec<Bytes>,
+}
+
+impl UnfinishedFile for Parts {
+    fn append(&mut self, part: Vec<Bytes>) -> StoreAnswer<'_, ()> {
+        assert_eq!(self.blocks.iter().map(Bytes::len).sum::<usize>() % (5 << 20), 0, "only the last part may be short");
+        self.blocks.extend(part);
+        ok(()).boxed()
+    }
+
+    fn complete(&mut self) -> StoreAnswer<'_, ()> {
+        self.store.write(self.path.clone(), self.blocks.clone())
+    }
+}
+
+impl BackupStore for Memory {
+    fn open(&self) -> StoreAnswer<'_, StoreKeys> {
+        ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32] }).boxed()
+    }
+
+    fn read(&self, path: String, _: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>> {
+        ok(self.get(&path).map(|(file, content)| (file.bytes, stream::iter([Ok(content)]).boxed()))).boxed()
+    }
+
+    fn measure(&self, path: String) -> StoreAnswer<'_, Option<StoredFile>> {
+        ok(self.get(&path).map(|(file, _)| file)).boxed()
+    }
+
+    fn write(&self, path: String, content: Vec<Bytes>) -> StoreAnswer<'_, ()> {
+        self.put(path, content.concat().into());
+        ok(()).boxed()
+    }
+
+    fn begin_file(&self, path: String) -> StoreAnswer<'_, Box<dyn UnfinishedFile>> {
+        let file: Box<dyn UnfinishedFile> = Box::new(Parts { store: self.clone(), path, blocks: Vec::new() });
+        ok(file).boxed()
+    }
+
+    fn copy(&self, from: String, to: String) -> StoreAnswer<'_, ()> {
+        self.write(to, vec![self.get(&from).expect("the file").1])
+    }
+
+    fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
+        let mut state = self.0.lock();
+        if state.fails_to_delete {
+            return err(Problem::unavailable("the bucket has failed")).boxed();
+        }
+        state.files.remove(&path);
+        ok(()).boxed()
+    }
+
+    fn list(&self, directory: String) -> StoreItems<StoredFile> {
+        let mut files = Vec::from_iter(self.0.lock().files.values().map(|(file, _)| file.clone()));
+        files.retain(|file| file.path.starts_with(&format!("{directory}/")));
+        stream::iter(files).map(Ok).boxed()
+    }
+
+    fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>> {
+        let prefix = if parent.is_empty() { parent } else { format!("{parent}/") };
+        let find_name = |path: &String| Some(path.strip_prefix(&prefix)?.split_once('/')?.0.to_owned());
+        let names = BTreeSet::from_iter(self.0.lock().files.keys().filter_map(find_name));
+        ok(Vec::from_iter(names)).boxed()
+    }
+
+    fn count(&self, _: &'static str, _: &'static str) {}
+}

@@ -1,0 +1,231 @@
+//! [`Account`]: the size of a tenant's backups, and whether its budget has room for another file.
+//!
+//! A replica adds a file to the account before the file appears. Only a measurement of the bucket lowers the account.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use parking_lot::Mutex;
+use quilt_api_types::tenants::UNLIMITED;
+use quilt_kube_api::Api;
+use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::store::commit::{Change, WritePlan};
+use quilt_kube_api::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, are_budgets_enforced};
+use quilt_kube_api::store::{put_record, typed_record};
+use quilt_proto::{Compare, Revision};
+use quilt_raft::View;
+use quilt_values::size::format_size;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::records::{self, BACKED_UP_CLUSTERS};
+use super::store::BackupStore;
+use crate::admin::{policies, tenants};
+use crate::deletion::record_key;
+use crate::refuse;
+
+/// A smaller file counts as this much, so that the budget also limits the number of files.
+const FILE_BYTES_MIN: i64 = 4 << 10;
+/// A replica adds small files up to this size, or to one part in [`UNRECORDED_PARTS`] of the budget, in one write.
+const UNRECORDED_BYTES_MAX: i64 = 1 << 20;
+const UNRECORDED_PARTS: i64 = 64;
+/// Pruning may exceed the budget by one part in this many, or by [`RESERVE_BYTES_MIN`].
+const RESERVE_PARTS: i64 = 8;
+const RESERVE_BYTES_MIN: i64 = 2 << 20;
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Account {
+    bytes: i64,
+    /// The sum of all files that were ever added.
+    added_bytes: i64,
+    /// The size when a file first went beyond the budget, or the least since. The reserve begins there, so that a tenant
+    /// whose budget was lowered can prune too.
+    baseline: Option<i64>,
+    /// In Unix milliseconds.
+    pub(super) measured_at_ms: Option<u64>,
+}
+
+/// What a file is needed for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Backup,
+    /// restic writes locks and indexes before it deletes anything.
+    Pruning,
+}
+
+/// A file that a node wants to store.
+#[derive(Clone, Copy)]
+pub(super) struct NewFile<'a> {
+    pub(super) tenant: &'a str,
+    pub(super) cluster: &'a str,
+    pub(super) bytes: u64,
+    pub(super) purpose: Purpose,
+}
+
+fn count_file(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX).max(FILE_BYTES_MIN)
+}
+
+impl Account {
+    pub(super) fn read(view: &View, tenant: &str) -> Result<Self, Problem> {
+        let found = typed_record(view, &record_key(BACKUP_ACCOUNTS, "", tenant)?)?;
+        Ok(found.map(|(account, _)| account).unwrap_or_default())
+    }
+
+    /// Replaces the account that `view` has.
+    fn plan_write(self, view: &View, tenant: &str) -> Result<Change<()>, Problem> {
+        let key = record_key(BACKUP_ACCOUNTS, "", tenant)?;
+        let unchanged = Compare::at(&key, view.revision_of(&key)?.unwrap_or(Revision::ZERO));
+        Ok(Change { compares: vec![unchanged], ops: vec![put_record(&key, &json!(self))], answer: () })
+    }
+
+    /// As [`Account::plan_write`], and records that `cluster` has backups.
+    pub(super) fn plan_with_cluster(self, view: &View, tenant: &str, cluster: &str) -> Result<WritePlan<()>, Problem> {
+        let mut change = self.plan_write(view, tenant)?;
+        if !records::is_backed_up(view, tenant, cluster)? {
+            change.ops.push(put_record(&record_key(BACKED_UP_CLUSTERS, tenant, cluster)?, &json!({})));
+        }
+        Ok(WritePlan::Commit(change))
+    }
+
+    /// Returns the account with `bytes` more, if they fit.
+    fn add(self, bytes: i64, purpose: Purpose, allowed: i64) -> Option<Self> {
+        let grown = Self { bytes: self.bytes + bytes, added_bytes: self.added_bytes + bytes, baseline: None, ..self };
+        if grown.bytes <= allowed {
+            return Some(grown);
+        }
+
+        let baseline = self.baseline.unwrap_or(self.bytes).min(self.bytes).max(allowed);
+        let ceiling = baseline + (baseline / RESERVE_PARTS).max(RESERVE_BYTES_MIN);
+        (purpose == Purpose::Pruning && grown.bytes <= ceiling).then_some(Self { baseline: Some(baseline), ..grown })
+    }
+}
+
+fn read_limit(view: &View, tenant: &str) -> Result<i64, Problem> {
+    let is_enforced = are_budgets_enforced(view)?;
+    let limit = TenantPolicy::read(view, tenant)?.budget_of(tenant).backup_bytes;
+    Ok(limit.filter(|limit| is_enforced && *limit >= 0).unwrap_or(i64::MAX))
+}
+
+/// Fails if the tenant is disabled or deleted.
+pub(super) fn check_tenant_is_active(view: &View, tenant: &str) -> Result<(), Problem> {
+    match tenants::find(view, tenant) {
+        Ok((record, ..)) if !record.disabled => Ok(()),
+        Err(problem) if problem.code() != 404 => Err(problem),
+        _ => Err(refuse::with(Code::Forbidden, "the tenant is disabled, so its backups cannot be changed")),
+    }
+}
+
+impl NewFile<'_> {
+    /// Returns the account with this file and `unrecorded` bytes of others, or refuses the file.
+    pub(super) fn admit(&self, view: &View, unrecorded: i64) -> Result<Account, Problem> {
+        let tenant = self.tenant;
+        check_tenant_is_active(view, tenant)?;
+
+        let account = Account::read(view, tenant)?;
+        let allowed = read_limit(view, tenant)?;
+        let requested = count_file(self.bytes);
+        if let Some(grown) = account.add(unrecorded + requested, self.purpose, allowed) {
+            return Ok(grown);
+        }
+
+        let name = tenants::find(view, tenant)?.0.name;
+        let [requested, used, allowed] = [requested, account.bytes + unrecorded, allowed].map(format_size);
+        let message = format!(
+            "exceeded budget of tenant '{name}': backup_bytes, requested: {requested}, used: {used}, limited: {allowed}; make \
+             room with 'quiltd backup volume prune' and 'quiltd backup volume erase', or ask an operator of the control plane \
+             to raise it with 'quiltd tenant budget set {tenant} --backup-bytes'"
+        );
+        Err(refuse::with(Code::BudgetExceeded, message))
+    }
+}
+
+/// The bytes of small files that this replica has not added to the account of each tenant yet. The lock of a tenant keeps its
+/// uploads from competing for the record.
+#[derive(Clone, Default)]
+pub(crate) struct UnrecordedBytes(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<i64>>>>>);
+
+impl UnrecordedBytes {
+    /// Counts a file against the budget of its tenant, or refuses it.
+    pub(super) async fn charge(&self, api: &Api, file: NewFile<'_>) -> Result<(), Problem> {
+        let NewFile { tenant, cluster, .. } = file;
+        let own = Arc::clone(self.0.lock().entry(tenant.to_owned()).or_default());
+        let mut unrecorded = own.lock().await;
+
+        let before = *unrecorded;
+        let after = before + count_file(file.bytes);
+        let plan = |view: &View| {
+            let account = file.admit(view, before)?;
+            let is_small = after < UNRECORDED_BYTES_MAX.min(read_limit(view, tenant)? / UNRECORDED_PARTS);
+            if is_small && account.baseline.is_none() && records::is_backed_up(view, tenant, cluster)? {
+                return Ok(WritePlan::Unchanged(after));
+            }
+            Ok(account.plan_with_cluster(view, tenant, cluster)?.map(|()| 0))
+        };
+        *unrecorded = records::commit(api, plan).await?;
+        Ok(())
+    }
+}
+
+/// Sets the account of a tenant to what the bucket has.
+pub(super) async fn measure(api: &Api, store: &dyn BackupStore, tenant: &str, now_ms: u64) -> Result<(), Problem> {
+    let before = Account::read(&api.replica.own_view(), tenant)?;
+    let clusters = records::list_backed_up_clusters(&api.replica.own_view(), tenant)?;
+
+    let mut measured = 0;
+    for cluster in clusters {
+        let mut files = store.list(cluster.clone());
+        let mut bytes = 0;
+        while let Some(file) = files.try_next().await? {
+            bytes += count_file(file.bytes);
+        }
+
+        if bytes == 0 && !records::is_cluster_stored(&api.replica.own_view(), tenant, &cluster)? {
+            records::delete_record(api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
+        }
+        measured += bytes;
+    }
+
+    let plan = |view: &View| {
+        let account = Account::read(view, tenant)?;
+        // The list may lack the files that were added while it was read.
+        let bytes = measured + (account.added_bytes - before.added_bytes).max(0);
+        let mut change = Account { bytes, measured_at_ms: Some(now_ms), ..account }.plan_write(view, tenant)?;
+        if account.measured_at_ms.is_none() {
+            exempt_earlier_backups(view, tenant, measured - account.added_bytes, &mut change)?;
+        }
+        Ok(WritePlan::Commit(change))
+    };
+    records::commit(api, plan).await
+}
+
+/// Lifts the default limit of a tenant whose backups from before the upgrade take more than half of it.
+fn exempt_earlier_backups(view: &View, tenant: &str, bytes: i64, change: &mut Change<()>) -> Result<(), Problem> {
+    let (mut policy, unchanged) = policies::read(view, tenant)?;
+    let is_tight = policy.budget_of(tenant).backup_bytes.is_some_and(|allowed| allowed >= 0 && bytes > allowed / 2);
+    if is_tight && policy.budget.backup_bytes.is_none() {
+        tracing::warn!(tenant, bytes, "this tenant had large backups before they had a budget, so it gets no limit");
+        policy.budget.backup_bytes = Some(UNLIMITED);
+        change.compares.push(unchanged);
+        change.ops.push(put_record(&record_key(POLICIES, "", tenant)?, &json!(policy)));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pruning_goes_beyond_the_budget_and_only_by_its_reserve() {
+        const MIB: i64 = 1 << 20;
+        for (used, purpose, last) in [(0, Purpose::Backup, 80), (0, Purpose::Pruning, 90), (800, Purpose::Pruning, 900)]
+        {
+            let first = Account { bytes: used * MIB, ..Account::default() };
+            let accounts = std::iter::successors(Some(first), |account| account.add(MIB, purpose, 80 * MIB));
+            assert_eq!(accounts.take(1_000).last().map(|account| account.bytes / MIB), Some(last));
+        }
+    }
+}

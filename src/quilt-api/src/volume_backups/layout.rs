@@ -1,0 +1,102 @@
+//! Where the files are in the bucket.
+//!
+//! ```text
+//! CLUSTER/NAMESPACE/.owner                 the uid of the first namespace with this name that had backups
+//! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
+//! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
+//! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
+//! CLUSTER/DIRECTORY/CLAIM/times/ID/SECS    when a backup was taken that has been moved, which gives it a new time
+//! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
+//! ```
+
+use std::collections::HashMap;
+
+use futures::TryStreamExt;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::NAMESPACES;
+use quilt_raft::View;
+
+use super::store::{BackupStore, read_text};
+
+pub(super) const OWNER_FILE: &str = ".owner";
+/// It is listed after all of restic's directories, so a measurement misses no file that is deleted meanwhile.
+pub(super) const TRASH: &str = "trash";
+pub(super) const TIMES: &str = "times";
+/// The whole days for which a deleted file is kept.
+const KEPT_DAYS: u64 = 7;
+
+/// A day in UTC, counted from 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Day(pub(super) u64);
+
+impl Day {
+    pub(super) const fn of(wall_ms: u64) -> Self {
+        Self(wall_ms / 86_400_000)
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        text.parse().ok().map(Self)
+    }
+
+    pub(super) const fn is_expired(self, today: Self) -> bool {
+        today.0.saturating_sub(self.0) > KEPT_DAYS
+    }
+}
+
+/// The day on which a file was deleted, if it is in the trash.
+pub(super) fn find_deletion_day(path: &str) -> Option<Day> {
+    let mut segments = path.split('/').skip(3);
+    segments.next().filter(|segment| *segment == TRASH)?;
+    Day::parse(segments.next()?)
+}
+
+/// The name of the namespace whose repositories a directory has.
+pub(super) fn namespace_of(directory: &str) -> &str {
+    directory.split('_').next().unwrap_or_default()
+}
+
+/// Returns when the backups below `parent` were taken, by their ID, as far as they have been moved.
+pub(super) async fn read_times(store: &dyn BackupStore, parent: &str) -> Result<HashMap<String, u64>, Problem> {
+    let mut times = HashMap::new();
+    let mut files = store.list(format!("{parent}/{TIMES}"));
+    while let Some(file) = files.try_next().await? {
+        quilt_shares::allowance::charge_step()?;
+        if let Some(id) = file.path.rsplit('/').nth(1)
+            && let Ok(secs) = file.name().parse::<u64>()
+        {
+            let earliest = times.entry(id.to_owned()).or_insert(secs);
+            *earliest = secs.min(*earliest);
+        }
+    }
+    Ok(times)
+}
+
+/// A namespace that exists.
+pub(super) struct Namespace {
+    pub(super) name: String,
+    pub(super) uid: String,
+}
+
+impl Namespace {
+    pub(super) fn find(view: &View, cluster: &str, name: &str) -> Result<Option<Self>, Problem> {
+        let found = NAMESPACES.get(view, cluster, "", name)?;
+        Ok(found.map(|found| Self { name: name.to_owned(), uid: found.uid().to_owned() }))
+    }
+
+    /// `owner` is what [`read_owner`] returns for its name.
+    pub(super) fn choose_directory(&self, owner: Option<&str>) -> String {
+        if owner.is_none_or(|owner| owner == self.uid) {
+            self.name.clone()
+        } else {
+            format!("{}_{}", self.name, self.uid)
+        }
+    }
+}
+
+pub(super) async fn read_owner(store: &dyn BackupStore, cluster: &str, name: &str) -> Result<Option<String>, Problem> {
+    read_text(store, format!("{cluster}/{name}/{OWNER_FILE}")).await
+}
+
+pub(super) async fn write_owner(store: &dyn BackupStore, cluster: &str, name: &str, uid: &str) -> Result<(), Problem> {
+    store.write(format!("{cluster}/{name}/{OWNER_FILE}"), vec![uid.to_owned().into()]).await
+}
