@@ -8,6 +8,7 @@
 
 pub mod bench;
 pub mod binary;
+pub mod bucket;
 pub mod chaos;
 pub mod cli;
 pub mod client;

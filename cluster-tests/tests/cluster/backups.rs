@@ -1,6 +1,5 @@
 //! Scheduled backups, on the replicas' disks and in a bucket.
 
-pub(crate) mod mock;
 mod pages;
 
 use std::fs;
@@ -9,12 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::bench::api::backup::fill_state;
+use cluster_tests::bucket::Mock;
 use cluster_tests::cli::Cli;
 use cluster_tests::cluster::{Cluster, Shape, elements};
 use cluster_tests::wait::{until, within};
 use serde_json::{Value, json};
-
-use self::mock::Mock;
 
 const SECRET: &str = "Zk3vQ9xWm1Tb7RyLp5Hd";
 

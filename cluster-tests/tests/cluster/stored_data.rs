@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster_tests::binary;
+use cluster_tests::bucket::Mock;
 use cluster_tests::cli::Cli;
 use cluster_tests::client::{Client, Credential};
 use cluster_tests::cluster::{Cluster, Plan, Shape, Standalone, elements, free_address};
@@ -22,7 +23,6 @@ use quilt_storage::Home;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::backups::mock::Mock;
 use crate::monitoring::prometheus;
 
 fn fixture(release: &str, file: &str) -> PathBuf {

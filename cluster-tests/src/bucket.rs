@@ -8,30 +8,31 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use cluster_tests::files;
 use md5::{Digest, Md5};
 use reqwest::Url;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::files;
+
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) objects: BTreeMap<String, Vec<u8>>,
+pub struct State {
+    pub objects: BTreeMap<String, Vec<u8>>,
     /// The start of request lines, and the status that they get.
-    pub(super) fault: Option<(&'static str, u16)>,
-    pub(super) aborted_uploads: usize,
+    pub fault: Option<(&'static str, u16)>,
+    pub aborted_uploads: usize,
     /// The parts of each upload, by its ID and their number.
     uploads: Vec<BTreeMap<usize, Vec<u8>>>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Mock {
-    pub(crate) endpoint: String,
+pub struct Mock {
+    pub endpoint: String,
     state: Arc<Mutex<State>>,
 }
 
 impl Mock {
-    pub(super) async fn start() -> Result<Self> {
+    pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let mock = Self { endpoint: format!("http://{}", listener.local_addr()?), state: Arc::default() };
         let server = mock.clone();
@@ -44,7 +45,7 @@ impl Mock {
     }
 
     /// Starts a store whose bucket has a copy of the files below `root`.
-    pub(crate) async fn start_with_files(root: &Path) -> Result<Self> {
+    pub async fn start_with_files(root: &Path) -> Result<Self> {
         let mock = Self::start().await?;
         for file in files::walk(root)?.iter().filter(|path| path.is_file()) {
             let key = file.strip_prefix(root)?.display().to_string();
@@ -53,11 +54,11 @@ impl Mock {
         Ok(mock)
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic")
     }
 
-    pub(super) fn keys_with(&self, part: &str) -> Vec<String> {
+    pub fn keys_with(&self, part: &str) -> Vec<String> {
         self.state().objects.keys().filter(|key| key.contains(part)).cloned().collect()
     }
 
