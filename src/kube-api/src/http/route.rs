@@ -100,6 +100,44 @@ pub enum RouteError {
     Encoding(String),
 }
 
+/// Makes a target of all segments of a path, which match the pattern beside it.
+type BuildTarget = fn(&[&str]) -> Result<Target, RouteError>;
+
+/// All paths in a cluster, the most frequent first. `{name}` is any segment, and `{name...}` is one or more.
+///
+/// `cluster-tests/neighbours/paths.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+const PATHS: &[(&[&str], BuildTarget)] = &[
+    (&["api", "{version}", "{resource...}"], |path| parse_resource("", path[1], &path[2..])),
+    (&["apis", "{group}", "{version}", "{resource...}"], |path| parse_resource(path[1], path[2], &path[3..])),
+    (&[], |_| Ok(Target::Paths)),
+    (&["api"], |_| Ok(Target::CoreVersions)),
+    (&["api", "{version}"], |path| Ok(Target::Resources { group: String::new(), version: path[1].into() })),
+    (&["apis"], |_| Ok(Target::Groups)),
+    (&["apis", "{group}"], |path| Ok(Target::Group(path[1].into()))),
+    (&["apis", "{group}", "{version}"], |path| {
+        Ok(Target::Resources { group: path[1].into(), version: path[2].into() })
+    }),
+    (&["openapi", "v2"], |_| Ok(Target::OpenApiV2)),
+    (&["openapi", "v3"], |_| Ok(Target::OpenApiIndex)),
+    (&["openapi", "v3", "{document...}"], |path| Ok(Target::OpenApiDocument(path[2..].join("/")))),
+    (&["version"], |_| Ok(Target::Version)),
+    (&["healthz"], |path| Ok(parse_health(Endpoint::Healthz, path))),
+    (&["healthz", "{check}"], |path| Ok(parse_health(Endpoint::Healthz, path))),
+    (&["livez"], |path| Ok(parse_health(Endpoint::Livez, path))),
+    (&["livez", "{check}"], |path| Ok(parse_health(Endpoint::Livez, path))),
+    (&["readyz"], |path| Ok(parse_health(Endpoint::Readyz, path))),
+    (&["readyz", "{check}"], |path| Ok(parse_health(Endpoint::Readyz, path))),
+    (&["metrics"], |_| Ok(Target::Metrics)),
+    (&["metrics", "slis"], |_| Ok(Target::HealthMetrics)),
+    (&[".well-known", "openid-configuration"], |_| Ok(Target::OpenIdConfiguration)),
+    (&["openid", "v1", "jwks"], |_| Ok(Target::OpenIdKeys)),
+    (&["quilt", "history"], |_| Ok(Target::History)),
+    (&["quilt", "commands"], |_| Ok(Target::Commands)),
+    (&["quilt", "restore"], |_| Ok(Target::Restore)),
+    (&["quilt", "export"], |_| Ok(Target::Export)),
+    (&["quilt", "scheduling"], |_| Ok(Target::Scheduling)),
+];
+
 /// Parses the path of a request, without its query.
 ///
 /// # Errors
@@ -132,45 +170,21 @@ pub(crate) fn in_cluster(path: &str) -> String {
 
 fn target(segments: &[String]) -> Result<Target, RouteError> {
     let text: Vec<&str> = segments.iter().map(String::as_str).collect();
-    match text.as_slice() {
-        [] => Ok(Target::Paths),
-        ["metrics"] => Ok(Target::Metrics),
-        ["metrics", "slis"] => Ok(Target::HealthMetrics),
-        ["version"] => Ok(Target::Version),
-        ["healthz", check @ ..] => health(Endpoint::Healthz, check),
-        ["livez", check @ ..] => health(Endpoint::Livez, check),
-        ["readyz", check @ ..] => health(Endpoint::Readyz, check),
-        ["api"] => Ok(Target::CoreVersions),
-        ["apis"] => Ok(Target::Groups),
-        ["openapi", "v2"] => Ok(Target::OpenApiV2),
-        ["openapi", "v3"] => Ok(Target::OpenApiIndex),
-        ["openapi", "v3", rest @ ..] => Ok(Target::OpenApiDocument(rest.join("/"))),
-        [".well-known", "openid-configuration"] => Ok(Target::OpenIdConfiguration),
-        ["openid", "v1", "jwks"] => Ok(Target::OpenIdKeys),
-        ["quilt", "history"] => Ok(Target::History),
-        ["quilt", "commands"] => Ok(Target::Commands),
-        ["quilt", "restore"] => Ok(Target::Restore),
-        ["quilt", "export"] => Ok(Target::Export),
-        ["quilt", "scheduling"] => Ok(Target::Scheduling),
-        ["apis", group] => Ok(Target::Group((*group).into())),
-        ["api", version, rest @ ..] => versioned("", version, rest),
-        ["apis", group, version, rest @ ..] => versioned(group, version, rest),
-        _ => Err(RouteError::NotFound),
-    }
+    let (_, build) = PATHS.iter().find(|(pattern, _)| matches_pattern(pattern, &text)).ok_or(RouteError::NotFound)?;
+    build(&text)
 }
 
-fn health(endpoint: Endpoint, check: &[&str]) -> Result<Target, RouteError> {
-    match check {
-        [] => Ok(Target::Health { endpoint, check: None }),
-        [check] => Ok(Target::Health { endpoint, check: Some((*check).into()) }),
-        _ => Err(RouteError::NotFound),
-    }
+fn matches_pattern(pattern: &[&str], segments: &[&str]) -> bool {
+    let is_open = || pattern.last().is_some_and(|last| last.ends_with("...}"));
+    let has_length = segments.len() == pattern.len() || segments.len() > pattern.len() && is_open();
+    has_length && pattern.iter().zip(segments).all(|(wanted, segment)| wanted.starts_with('{') || wanted == segment)
 }
 
-fn versioned(group: &str, version: &str, rest: &[&str]) -> Result<Target, RouteError> {
-    if rest.is_empty() {
-        return Ok(Target::Resources { group: group.into(), version: version.into() });
-    }
+fn parse_health(endpoint: Endpoint, segments: &[&str]) -> Target {
+    Target::Health { endpoint, check: segments.get(1).map(|check| (*check).into()) }
+}
+
+fn parse_resource(group: &str, version: &str, rest: &[&str]) -> Result<Target, RouteError> {
     let (watch, rest) = match rest {
         ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
         _ => (false, rest),
@@ -304,6 +318,26 @@ mod tests {
         assert!(matches!(target("/api/v1/pods/%00"), Err(RouteError::Encoding(_))));
         assert!(matches!(target("/api/v1/pods/a%2Fb"), Err(RouteError::Encoding(_))));
         assert!(matches!(target("/api/v1/pods/%ff"), Err(RouteError::Encoding(_))));
+    }
+
+    /// A pattern is also the shortest path that matches it, so this shows that no row reads a segment that may be missing.
+    #[test]
+    fn the_list_has_every_path() {
+        let mut list = String::new();
+        for (pattern, _) in PATHS {
+            let path = format!("/{}", pattern.join("/"));
+            assert!(parse(&path).is_ok(), "{path}");
+            list += &format!("{path}\n");
+        }
+
+        quilt_test_support::page::check("cluster-tests/neighbours/paths.txt", &list);
+    }
+
+    #[test]
+    fn paths_with_too_few_or_too_many_segments_are_unknown() {
+        for path in ["/quilt", "/openapi", "/openid/v1", "/version/x", "/readyz/ping/x", "/quilt/history/x"] {
+            assert_eq!(parse(path), Err(RouteError::NotFound), "{path}");
+        }
     }
 
     /// However a path is written, roles see it as it is routed.
