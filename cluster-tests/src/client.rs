@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use reqwest::{Method, StatusCode};
+use reqwest::{ClientBuilder, Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::wait::until;
@@ -54,10 +54,13 @@ pub struct Client {
 impl Client {
     /// A client of the replica at `base`, which must have a certificate of this CA (PEM).
     pub fn new(base: &str, ca_pem: &str, credential: Credential) -> Result<Self> {
+        Self::build(reqwest::Client::builder(), base, ca_pem, credential)
+    }
+
+    fn build(mut builder: ClientBuilder, base: &str, ca_pem: &str, credential: Credential) -> Result<Self> {
         // It is already installed after the first call.
         let _already_installed = crypto_provider().install_default();
         let certificate = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
-        let mut builder = reqwest::Client::builder();
         if let Credential::Certificate(pem) = &credential {
             builder = builder.identity(reqwest::Identity::from_pem(pem.as_bytes())?);
         }
@@ -73,6 +76,11 @@ impl Client {
     /// The same client with connections of its own.
     pub fn separate(&self) -> Result<Self> {
         Self::new(&self.base, &self.ca_pem, self.credential.clone())
+    }
+
+    /// As [`Client::separate`], with these settings for the connections.
+    pub fn separate_with(&self, settings: ClientBuilder) -> Result<Self> {
+        Self::build(settings, &self.base, &self.ca_pem, self.credential.clone())
     }
 
     /// The same replica with another credential.

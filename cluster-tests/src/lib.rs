@@ -21,6 +21,7 @@ pub mod hosts;
 pub mod kubectl;
 pub mod loopback;
 pub mod mutants;
+pub mod neighbours;
 pub mod oracle;
 pub mod pages;
 pub mod panics;

@@ -5,6 +5,7 @@
 
 mod api;
 mod churn;
+mod neighbours;
 mod node;
 mod quilt;
 mod schedule;
@@ -28,6 +29,7 @@ enum Benchmark {
     Quilt(quilt::Arguments),
     Schedule(schedule::Arguments),
     Node(node::Arguments),
+    Neighbours(neighbours::Arguments),
     Churn(churn::Arguments),
     #[command(flatten)]
     Role(Role),
@@ -42,6 +44,7 @@ async fn main() -> Result<()> {
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,
         Benchmark::Schedule(arguments) => schedule::run(arguments).await,
         Benchmark::Node(arguments) => node::run(arguments).await,
+        Benchmark::Neighbours(arguments) => neighbours::run(arguments).await,
         Benchmark::Churn(arguments) => churn::run(arguments).await,
         Benchmark::Role(role) => {
             println!("{}", role.run().await?);

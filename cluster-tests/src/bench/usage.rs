@@ -5,7 +5,7 @@ use std::ops::Sub;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 /// A tick of `/proc` is always a hundredth of a second.
@@ -86,6 +86,15 @@ pub fn forget_peak(pid: u32) -> Result<()> {
 pub fn rss_kib(pids: &[u32]) -> Result<Vec<u64>> {
     let of = |pid: &u32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");
     pids.iter().map(of).collect()
+}
+
+/// Lets a process map only so many more bytes of memory. Beyond that its allocations fail, which ends it.
+pub fn cap_memory(pid: u32, more_bytes: u64) -> Result<()> {
+    let mapped_kib = field(&read_to_string(format!("/proc/{pid}/status"))?, "VmData:").context("no VmData")?;
+    let cap = Some((mapped_kib << 10) + more_bytes);
+    let pid = Pid::from_raw(pid.try_into()?).context("a pid is positive")?;
+    prlimit(Some(pid), Resource::Data, Rlimit { current: cap, maximum: cap })?;
+    Ok(())
 }
 
 /// Raises the limit of open files for this process and the servers that it starts.

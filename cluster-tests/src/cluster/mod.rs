@@ -149,6 +149,20 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts one more agent with these further flags, and returns its process ID. `id` names its directory and its log.
+    pub fn start_agent(&mut self, id: &str, flags: Vec<String>) -> Result<u32> {
+        let data = self.directory.join(format!("agent-{id}"));
+        let mut arguments = ["agent", "--address=127.0.0.1", "--on-shutdown=stop"].map(str::to_owned).to_vec();
+        arguments.extend(self.manifest.replicas.iter().map(|replica| format!("--server={}", replica.api)));
+        arguments.extend([format!("--ca={}", self.manifest.ca), format!("--data-dir={}", data.display())]);
+        arguments.extend(flags);
+
+        let mut agent = Process::new(self.program.clone(), arguments, data.with_extension("log"));
+        let pid = agent.start()?;
+        self.supervisors.push(agent);
+        Ok(pid)
+    }
+
     /// Ends the test, which fails if a process has panicked. Otherwise nothing of the cluster is kept.
     pub fn passed(mut self) {
         self.has_passed = true;

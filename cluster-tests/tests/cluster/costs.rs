@@ -4,6 +4,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::bench::usage::cap_memory;
 use cluster_tests::client::{CONFIG_MAPS, Client, PODS};
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::tenant::{Node, Tenant, with_fields};
@@ -11,7 +12,6 @@ use cluster_tests::wait::until;
 use futures::future::try_join_all;
 use quilt_test_support::Rng;
 use reqwest::Method;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 
 /// Decides the order of the cases, and how often each repeats its reference.
@@ -338,8 +338,7 @@ impl Meter {
     fn new(cluster: &Cluster) -> Result<Self> {
         let processes = [("replica", cluster.process(1)?.pid()?), ("agent", cluster.manifest().agents[0].pid)];
         for (_, pid) in processes {
-            let (cap, pid) = (Some((read_bytes(pid, "VmData:")? + CAP) as u64), Pid::from_raw(pid.try_into()?));
-            prlimit(Some(pid.context("a pid is positive")?), Resource::Data, Rlimit { current: cap, maximum: cap })?;
+            cap_memory(pid, CAP as u64)?;
         }
         Ok(Self { processes, failures: Vec::new() })
     }

@@ -30,6 +30,7 @@ mod logins;
 mod main_job;
 mod membership;
 mod monitoring;
+mod neighbours;
 mod one_address;
 mod operator;
 mod oracle;

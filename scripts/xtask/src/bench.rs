@@ -27,6 +27,8 @@ pub(crate) enum Bench {
     Schedule(Args),
     /// An agent with real containers, compared with kubelet, kube-proxy and CoreDNS.
     Node(Args),
+    /// A quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
+    Neighbours(Args),
     /// Two hours of churn on three replicas, whose memory, descriptors, disk and idle CPU time must level off.
     Churn(Args),
 }
@@ -41,6 +43,7 @@ impl Bench {
             Self::Quilt(args) => ("quilt", args),
             Self::Schedule(args) => ("schedule", args),
             Self::Node(args) => ("node", args),
+            Self::Neighbours(args) => ("neighbours", args),
             Self::Churn(args) => ("churn", args),
         }
     }

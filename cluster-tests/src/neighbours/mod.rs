@@ -1,0 +1,75 @@
+//! Noisy neighbours: four tenants, the *offenders*, use every route slowly, hugely and often, while a fifth one, the *quiet
+//! tenant*, must get no refusal. The tests and the benchmark differ only in their [`Plan`].
+//!
+//! The requests are data in `cluster-tests/neighbours/`. Each phase ends after a number of requests, and nothing here judges
+//! a time.
+
+mod caller;
+mod disabling;
+mod offender;
+mod operator;
+mod quiet;
+mod routes;
+mod run;
+mod service;
+mod slow;
+mod table;
+mod template;
+
+use std::time::Duration;
+
+pub use self::quiet::Latencies;
+pub use self::run::{Phase, Report, check_cases, run};
+
+const OFFENDERS: usize = 4;
+
+/// Which number counts where the cases have a pair, such as `4|32`.
+#[derive(Clone, Copy, Debug)]
+pub enum Sizes {
+    Reduced,
+    Full,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    pub replicas: u16,
+    pub sizes: Sizes,
+    /// How many of the offenders write each costly history, and send each huge request.
+    pub senders: usize,
+    /// How many times each of them sends such a request at once.
+    pub huge_at_once: usize,
+    /// How many times each offender sends each ordinary request at once.
+    pub often: usize,
+    /// How often the quiet tenant sends each of its requests alone, and while slow requests are open.
+    pub quiet_rounds: usize,
+    /// The time from one of these rounds to the next.
+    pub quiet_interval: Duration,
+}
+
+impl Plan {
+    pub const SHORT: Self = Self {
+        replicas: 1,
+        sizes: Sizes::Reduced,
+        senders: 1,
+        huge_at_once: 1,
+        often: 4,
+        quiet_rounds: 4,
+        quiet_interval: Duration::from_millis(250),
+    };
+
+    pub const LONG: Self = Self {
+        replicas: 3,
+        sizes: Sizes::Full,
+        senders: OFFENDERS,
+        huge_at_once: 2,
+        often: 64,
+        quiet_rounds: 400,
+        quiet_interval: Duration::from_millis(100),
+    };
+
+    /// Returns the costly items that fall to the offender with this index.
+    fn select_items<'a, T>(&self, items: &'a [T], offender: usize) -> Vec<&'a T> {
+        let own = items.iter().enumerate().filter(|(index, _)| (index + offender) % OFFENDERS < self.senders);
+        own.map(|(_, item)| item).collect()
+    }
+}

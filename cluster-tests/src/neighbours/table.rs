@@ -1,0 +1,142 @@
+//! [`Table`]: the requests of all tenants, from the files in `cluster-tests/neighbours/`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use quilt_test_support::page;
+use regex::Regex;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::Sizes;
+use super::template::Variables;
+
+pub(super) const DIRECTORY: &str = "cluster-tests/neighbours";
+
+/// The beginnings of paths that many cases share.
+const ABBREVIATIONS: [(&str, &str); 5] = [
+    ("{agent}", "/api/agent/clusters/{cluster}/nodes/{node}"),
+    ("{core}", "{kube}/api/v1/namespaces/default"),
+    ("{apps}", "{kube}/apis/apps/v1/namespaces/default"),
+    ("{things}", "{kube}/apis/example.com/v1/namespaces/default/things"),
+    ("{kube}", "/clusters/{cluster}"),
+];
+
+pub(super) struct Table {
+    pub(super) setup: Setup,
+    /// At least one for each route.
+    pub(super) cases: Vec<Case>,
+    pub(super) histories: Vec<History>,
+    /// What the quiet tenant repeats, by the name of its row in the benchmark.
+    pub(super) quiet: BTreeMap<String, Case>,
+}
+
+/// What each tenant has.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Setup {
+    pub(super) variables: Variables,
+    /// Values that make any JSON object huge.
+    pub(super) paddings: Vec<String>,
+    /// Creates a cluster. Each history has one of its own.
+    pub(super) cluster: Vec<Case>,
+    /// Fills the first cluster, which has an agent.
+    pub(super) objects: Vec<Case>,
+    /// What only offenders add to it.
+    pub(super) large_objects: Vec<Case>,
+}
+
+/// Objects whose past is costly, and the requests that read it.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct History {
+    pub(super) writes: Vec<Case>,
+    pub(super) reads: Vec<Case>,
+}
+
+/// A request with its expected answer. Paths, headers and bodies are templates.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Case {
+    /// The method and the path. In the files, several lines are several cases that are otherwise the same.
+    pub(super) send: String,
+    #[serde(rename = "as")]
+    pub(super) sender: Sender,
+    pub(super) headers: BTreeMap<String, String>,
+    pub(super) body: Option<String>,
+    /// Variables that have another value in this case.
+    pub(super) with: Variables,
+    /// Requests that create what this one uses up. What they keep lasts for this case.
+    pub(super) before: Vec<Self>,
+
+    /// Of the answer to a polite request. The default is 200.
+    pub(super) status: Option<u16>,
+    /// A part of that answer.
+    pub(super) says: String,
+    /// Variables that are set from that answer, with their JSON pointers.
+    pub(super) keep: BTreeMap<String, String>,
+    /// Whether the polite request is repeated until it gets that answer.
+    pub(super) wait: bool,
+    /// How often a step of the setup or of a history is sent. The variable `i` counts from 0.
+    pub(super) times: Option<usize>,
+
+    /// Whether the response lasts until the client leaves.
+    pub(super) endless: bool,
+    /// Whether the request is so large as it is that an offender does not send it often.
+    pub(super) large: bool,
+    /// The bodies that cost this route most.
+    pub(super) huge: Vec<String>,
+    /// How many slow requests each offender keeps open. The default is one.
+    pub(super) copies: Option<usize>,
+    /// The length that a slow upload announces, if the route takes more than others.
+    pub(super) announce: Option<usize>,
+}
+
+/// Whose credential a request has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Sender {
+    /// The variable `api_key`.
+    #[default]
+    Owner,
+    /// The variable `account_token`, of a service account without any role.
+    Account,
+    /// The variable `node_token`.
+    Node,
+    /// The variable `join_token`.
+    NewNode,
+    Anonymous,
+}
+
+impl Table {
+    pub(super) fn load(sizes: Sizes) -> Result<Self> {
+        let mut cases = Vec::new();
+        for file in ["kubernetes", "quilt", "operator"] {
+            for case in read_file::<Vec<Case>>(file, sizes)? {
+                cases.extend(case.send.lines().map(|line| Case { send: line.to_owned(), ..case.clone() }));
+            }
+        }
+
+        Ok(Self {
+            setup: read_file("setup", sizes)?,
+            cases,
+            histories: read_file("histories", sizes)?,
+            quiet: read_file("quiet", sizes)?,
+        })
+    }
+}
+
+fn read_file<T: DeserializeOwned>(name: &str, sizes: Sizes) -> Result<T> {
+    let path = format!("{DIRECTORY}/{name}.yaml");
+    let mut text = page::read(&path);
+    for (short, long) in ABBREVIATIONS {
+        text = text.replace(short, long);
+    }
+
+    let choice = match sizes {
+        Sizes::Reduced => "$1",
+        Sizes::Full => "$2",
+    };
+    let text = Regex::new(r"([0-9]+)\|([0-9]+)")?.replace_all(&text, choice);
+    serde_saphyr::from_str(&text).context(path)
+}
