@@ -37,7 +37,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "chaos",
-        budget: 360,
+        budget: 340,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -57,20 +57,20 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "storage",
-        budget: 125,
+        budget: 105,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
     },
     Suite {
         name: "containers",
-        budget: 320,
+        budget: 290,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
-        budget: 75,
+        budget: 65,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
             docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
@@ -87,6 +87,13 @@ const SUITES: &[Suite] = &[
         budget: 55,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
+    },
+    Suite {
+        name: "neighbours",
+        budget: 80,
+        tests: &[(CLUSTER, "neighbours::*")],
+        paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
+            cluster-tests/src/neighbours/* docs/reference/limits.md",
     },
     Suite {
         name: "pages",
@@ -106,7 +113,7 @@ const SUITES: &[Suite] = &[
         )],
         paths: "proto/* raft/* storage/* src/cli/* src/host/* src/server/src/* src/quiltd/src/* \
             src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
-            cluster-tests/fixtures/* cluster-tests/src/cluster/*",
+            cluster-tests/fixtures/* cluster-tests/src/bucket.rs cluster-tests/src/cluster/*",
     },
     Suite {
         name: "scripts",
