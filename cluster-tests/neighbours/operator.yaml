@@ -47,6 +47,8 @@
     POST /api/admin/certificates/retire-ca
     PATCH /api/admin/clusters/{cluster}
     POST /api/admin/clusters/{cluster}/token-keys
+    POST /api/admin/clusters/{cluster}/volume-backups/erase
+    POST /api/admin/clusters/{cluster}/volume-backups/undelete
     POST /api/admin/endpoint/names
     PUT /api/admin/endpoint/vip
     POST /api/admin/keys

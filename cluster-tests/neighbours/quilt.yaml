@@ -12,6 +12,7 @@
     GET /api/clusters
     GET /api/clusters/{cluster}
     GET /api/clusters/{cluster}/capabilities
+    GET /api/clusters/{cluster}/join-tokens
     GET /api/clusters/{cluster}/nodes
     GET /api/clusters/{cluster}/nodes/{node}
     GET /api/clusters/{cluster}/placements
@@ -25,6 +26,7 @@
     GET /api/k8s/resources/{resource}?cluster_id={cluster}
     GET /api/k8s/schema
     GET /api/keys
+    GET /api/tenant
     GET /api/console/session
     GET /api/console/clusters
 - send: |
@@ -45,6 +47,12 @@
       body: '{}'
       status: 201
       keep: {key: /key_id}
+- send: DELETE /api/clusters/{cluster}/join-tokens/{token}
+  before:
+    - send: POST /api/clusters/{cluster}/join-tokens
+      body: '{}'
+      status: 201
+      keep: {token: /token_id}
 - send: DELETE /api/console/session
   before:
     - send: POST /api/console/session
@@ -165,6 +173,10 @@
   body: '{"volume":"data","bytes":1}'
 
 # Volumes and their backups.
+- send: POST /api/clusters/{cluster}/volume-backups/undelete
+  body: '{}'
+- send: POST /api/clusters/{cluster}/volume-backups/erase
+  body: '{"which":"deleted"}'
 - send: POST {agent}/volumes/{volume}/creation
   as: node
   body: '{"mark":"m","is_found":true}'
