@@ -201,7 +201,7 @@
 - send: GET {core}/pods/{name}/attach?stdout=true
   status: 101
   endless: true
-  copies: 256
+  copies: 32|256
 - send: |
     POST {core}/pods/{name}/exec?stdout=true&command=true
     POST {core}/pods/{name}/attach?stdout=true

@@ -108,10 +108,12 @@ impl<'a> Offender<'a> {
     pub(super) async fn leave_unread(&self, cases: &[Case]) -> Result<Vec<Response>> {
         let requests = self.prepare_cases(cases.iter().filter(|case| case.announce.is_none())).await?;
         // Once the tenant has used up a share, its further requests may not reach their handlers.
-        let (few, many) = requests.into_iter().partition(|(_, case)| case.copies.is_none() && !case.large);
+        let (few, many): (_, Vec<_>) = requests.into_iter().partition(|(_, case)| case.copies.is_none() && !case.large);
+        let (streams, others) = many.into_iter().partition(|(_, case)| case.status == Some(101));
 
         let mut responses = self.begin_requests(few).await?;
-        responses.extend(self.begin_requests(many).await?);
+        responses.extend(self.begin_requests(streams).await?);
+        responses.extend(self.begin_requests(others).await?);
         Ok(responses)
     }
 
