@@ -10,8 +10,9 @@ use super::table::Case;
 use crate::client::Client;
 use crate::cluster::{elements, text};
 
-/// A unit test of the parser of paths keeps this file equal to its table.
+/// Unit tests keep these files equal to the tables by which requests are routed.
 const PATHS_FILE: &str = "cluster-tests/neighbours/paths.txt";
+const CONSOLE_FILE: &str = "cluster-tests/neighbours/console.txt";
 const CLUSTER: &str = "/clusters/{cluster}";
 
 /// The name of each route, with the requests of which any one covers it.
@@ -23,6 +24,9 @@ impl Routes {
         let mut routes = Self::default();
         routes.add_operations(&client.get("/openapi/quilt.json").await?.expect(200)?)?;
         routes.add_paths(&page::read(PATHS_FILE))?;
+        for request in page::read(CONSOLE_FILE).lines() {
+            routes.add_request(request.to_owned());
+        }
 
         let groups = client.get(&format!("/clusters/{cluster}/apis")).await?.expect(200)?;
         let versions = elements(&groups["groups"]).flat_map(|group| elements(&group["versions"]));

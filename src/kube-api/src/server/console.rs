@@ -36,12 +36,27 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Also without a change on the leader: another replica may still have had the old configuration.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
+/// `cluster-tests/neighbours/console.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+const ROUTES: [(&str, &str, Action); 4] = [
+    ("POST", SESSION_PATH, Action::LogIn),
+    ("GET", SESSION_PATH, Action::ShowSession),
+    ("DELETE", SESSION_PATH, Action::LogOut),
+    ("GET", CLUSTERS_PATH, Action::ListClusters),
+];
+
+enum Action {
+    LogIn,
+    ShowSession,
+    LogOut,
+    ListClusters,
+}
+
 impl Api {
     /// It has to come before the Quilt API.
     #[must_use]
     pub fn console_mount(self: Arc<Self>) -> Mount {
         let router = Router::new().fallback(move |request: Request<Body>| serve(Arc::clone(&self), request));
-        Mount { serves: |path| [SESSION_PATH, CLUSTERS_PATH].contains(&path), router }
+        Mount { serves: |path| ROUTES.iter().any(|(_, known, _)| *known == path), router }
     }
 
     #[must_use]
@@ -89,12 +104,13 @@ async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
         bearer: bearer(&parts.headers).unwrap_or_default(),
         audit_event: PendingEvent::of(&parts.extensions),
     };
-    let response = match (parts.method.as_str(), parts.uri.path()) {
-        ("POST", SESSION_PATH) => Box::pin(call.log_in(body)).await.map(|session| Json(session).into_response()),
-        ("GET", SESSION_PATH) => call.show().await.map(|session| Json(session).into_response()),
-        ("DELETE", SESSION_PATH) => call.log_out().await.map(|()| Json(SUCCESS).into_response()),
-        ("GET", CLUSTERS_PATH) => call.list_clusters().await.map(|clusters| Json(clusters).into_response()),
-        (method, _) => Err(Problem::method_not_allowed(None, method)),
+    let route = ROUTES.into_iter().find(|(method, path, _)| parts.method == *method && parts.uri.path() == *path);
+    let response = match route.map(|(.., action)| action) {
+        Some(Action::LogIn) => Box::pin(call.log_in(body)).await.map(|session| Json(session).into_response()),
+        Some(Action::ShowSession) => call.show().await.map(|session| Json(session).into_response()),
+        Some(Action::LogOut) => call.log_out().await.map(|()| Json(SUCCESS).into_response()),
+        Some(Action::ListClusters) => call.list_clusters().await.map(|clusters| Json(clusters).into_response()),
+        None => Err(Problem::method_not_allowed(None, parts.method.as_str())),
     };
     response.unwrap_or_else(|problem| {
         let mut response = refusal_of(&problem, &parts.headers);
@@ -263,5 +279,15 @@ fn describe(principal: &Principal, identity: Identity) -> Session {
         role: role.map(str::to_owned),
         tenant_id: tenant.cloned(),
         ..Session::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_list_has_every_route() {
+        let list = super::ROUTES.map(|(method, path, _)| format!("{method} {path}\n")).concat();
+
+        quilt_test_support::page::check("cluster-tests/neighbours/console.txt", &list);
     }
 }
