@@ -46,6 +46,8 @@ enum Step {
     Send(Request),
     /// The node `plain` reads this path many times at once.
     Poll(String),
+    /// A dry run of the undo of the command that made the first update of the thing `a`, with a part of the answer.
+    Undo(&'static str),
 }
 
 impl Step {
@@ -111,6 +113,20 @@ fn define(versions: usize, version: &Value, spec: &Value) -> [Step; 2] {
 
 fn thing(spec: &Value) -> Value {
     json!({"apiVersion": "example.com/v0", "kind": "Thing", "metadata": {"name": "a"}, "spec": spec})
+}
+
+/// Creates the thing `a`, and changes all of its members below a long key in each further version.
+fn rewrite_members(key_bytes: usize, members: usize, versions: usize) -> impl Iterator<Item = Step> {
+    let write = move |version| {
+        let fields: Value = (0..members).map(|at| (format!("{at:x}"), version)).collect();
+        let object = thing(&json!({"k".repeat(key_bytes): fields}));
+        if version == 0 { create(THINGS, "a", &object) } else { patch_thing("a", &object) }
+    };
+    define(1, &json!({}), &json!({})).into_iter().chain((0..versions).map(write))
+}
+
+fn patch_thing(name: &str, patch: &Value) -> Step {
+    send(Method::PATCH, &format!("{THINGS}/{name}"), "application/merge-patch+json", patch, "status 200")
 }
 
 fn manifest(text: &str, expected: &'static str) -> Step {
@@ -205,6 +221,26 @@ const REPLICA_CASES: &[Case] = &[
             send(Method::PATCH, &format!("{THINGS}/a?fieldManager=m{manager}"), APPLY, &object, expected)
         };
         define(1, &json!({}), &json!({})).into_iter().chain([apply(1, "status 201"), apply(2, "status 409")]).collect()
+    }),
+    ("conflicts of an undo below a long key", |_| {
+        rewrite_members(100_000, 5_000, 3).chain([Step::Undo("has changed spec.kkk")]).collect()
+    }),
+    ("many changed fields in many versions", |_| {
+        let reads = ["/quilt/commands", "/quilt/history"].map(|path| wait_for(path, "more changes"));
+        rewrite_members(1_000, 10_000, 17).chain(reads).collect()
+    }),
+    ("objects that have grown since a command", |_| {
+        let names = || ('a'..='p').map(String::from);
+        let small = json!({"apiVersion": "example.com/v0", "kind": "Thing"});
+        let label = json!({"metadata": {"labels": {"a": "b"}}});
+        let growth = json!({"spec": vec![json!({"a": 0}); 12_000]});
+
+        let mut steps = Vec::from(define(1, &json!({}), &json!({})));
+        steps.extend(names().map(|name| create(THINGS, &name, &small)));
+        steps.extend(names().map(|name| patch_thing(&name, &label)));
+        steps.extend(names().map(|name| patch_thing(&name, &growth)));
+        steps.extend([Step::Undo("metadata.labels"), wait_for("/quilt/export", "status 200")]);
+        steps
     }),
     ("one field in many columns", |count| {
         let columns = many(count, |name| json!({"name": name, "type": "string", "jsonPath": ".spec"}));
@@ -384,10 +420,22 @@ async fn poll(node: &Node<'_>, path: &str) -> Result<()> {
     Ok(())
 }
 
+async fn undo_first_update(tenant: &Tenant, expected: &'static str) -> Result<()> {
+    let history =
+        tenant.next().get(&tenant.kubernetes_path("/quilt/history?resource=things&name=a")).await?.expect(200)?;
+    let update = history["changes"].as_array().into_iter().flatten().rfind(|change| change["action"] == "update");
+    let body = json!({"undo": update.context("an update")?["revision"], "dry_run": true}).to_string();
+
+    let path = tenant.kubernetes_path("/quilt/restore");
+    let request = Request { method: Method::POST, path, header: ("content-type", JSON), body, expected };
+    ask(tenant.next(), &request.path, &request).await
+}
+
 async fn run(tenant: &Tenant, node: Option<&Node<'_>>, steps: &[Step]) -> Result<()> {
     for step in steps {
         match step {
             Step::Poll(path) => poll(node.context("a node")?, path).await?,
+            Step::Undo(expected) => undo_first_update(tenant, expected).await?,
             Step::Send(request) => {
                 let is_quilt = request.path.starts_with("/api/k8s/");
                 let path = if is_quilt { request.path.clone() } else { tenant.kubernetes_path(&request.path) };
