@@ -1,19 +1,21 @@
 //! [`RunnerPools`]: how tenants share the time of the controllers and the scheduler, however many clusters each has.
 
+use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use quilt_shares::{Holder, Pool, PoolSpec, Pools, Size, Unit};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::host;
 
-/// The threads serve all holders in turn, so the total only has to exceed the number of busy tenants.
 pub(crate) const CONTROLLER_THREADS: PoolSpec = PoolSpec {
     name: "controller_threads",
-    holds: "clusters whose controllers or scheduler are in line for a thread; the common part is for every two cores",
+    holds: "threads for the controllers and the scheduler; every two further cores add one to the common part",
     unit: Unit::Count,
-    size: Size { total: 16_384, share: 1, common: 1, reserve: 0 },
+    size: Size { total: 32, share: 1, common: 0, reserve: 0 },
     beyond: "the tenant's clusters take turns",
 };
 
@@ -36,6 +38,8 @@ pub(crate) const RESYNC_STEPS: PoolSpec = PoolSpec {
 
 pub(crate) struct RunnerPools {
     threads: Arc<Pool>,
+    first_tenant: OnceLock<Holder>,
+    has_several_tenants: AtomicBool,
     pub(super) checks: Arc<Pool>,
     pub(super) resync_steps: Arc<Pool>,
 }
@@ -43,10 +47,13 @@ pub(crate) struct RunnerPools {
 impl RunnerPools {
     pub(crate) fn open(pools: &Pools) -> Self {
         let mut threads = CONTROLLER_THREADS;
-        threads.size.common *= std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2));
+        threads.size.common = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2)) - 1;
+        threads.size.total += threads.size.common;
 
         Self {
             threads: pools.open(threads),
+            first_tenant: OnceLock::new(),
+            has_several_tenants: AtomicBool::new(false),
             checks: pools.open(CLUSTER_CHECKS),
             resync_steps: pools.open(RESYNC_STEPS),
         }
@@ -54,12 +61,17 @@ impl RunnerPools {
 
     /// Runs `work`, with a claim for each poll. It holds no claim while it waits for anything else.
     pub(super) async fn share_threads<F: Future>(&self, holder: &Holder, mut work: Pin<Box<F>>) -> F::Output {
+        if holder.is_tenant() && self.first_tenant.get_or_init(|| holder.clone()) != holder {
+            self.has_several_tenants.store(true, Ordering::Relaxed);
+        }
+
         loop {
             let claim = self.threads.take(holder, 1).await;
             // The claim must be held while the task is in the thread's queue, or a single thread would always find the pool
             // empty. This also lets the runtime see timers and the tasks that other threads have woken.
             host::yield_now().await;
-            if let Poll::Ready(output) = futures::poll!(work.as_mut()) {
+            let polled = poll_fn(|context| Poll::Ready(self.run_step(|| work.as_mut().poll(context)))).await;
+            if let Poll::Ready(output) = polled {
                 return output;
             }
 
@@ -67,5 +79,42 @@ impl RunnerPools {
             // `work` has the waker of this task.
             futures::pending!();
         }
+    }
+
+    /// A tenant can make one reconcile take minutes. So the tasks of other tenants go to another thread meanwhile.
+    fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
+        let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
+        if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+            return tokio::task::block_in_place(step);
+        }
+        step()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_step_that_does_not_end_delays_no_other_tenant() {
+        let pools = Arc::new(RunnerPools::open(&Pools::default()));
+        let run = |tenant: &'static str, step: Box<dyn FnOnce() + Send>| {
+            let pools = Arc::clone(&pools);
+            let work = Box::pin(async { step() });
+            Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
+        };
+        run("quiet", Box::new(|| ())).await.expect("done");
+
+        let (begin, begun) = tokio::sync::oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel();
+        let endless = move || {
+            begin.send(()).expect("awaited");
+            released.recv_timeout(std::time::Duration::from_secs(60)).expect("the other tenant runs meanwhile");
+        };
+        let rude = run("rude", Box::new(endless));
+        begun.await.expect("begun");
+
+        run("quiet", Box::new(move || release.send(()).expect("awaited"))).await.expect("done");
+        rude.await.expect("released");
     }
 }
