@@ -49,6 +49,7 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     gate::pools::QUICK_WORKERS,
     gate::pools::PAUSED,
     gate::pools::RESPONSES,
+    gate::pools::WATCH_STATE,
     kubernetes::WATCH_EVENTS,
     kubernetes::documents::DOCUMENTS,
     kubernetes::streaming::STREAMS,

@@ -24,6 +24,7 @@ const STEP_BYTES: usize = 128 << 10;
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// A request that has used more CPU time counts as long work.
 const QUICK_CPU_MAX: Duration = Duration::from_millis(50);
+pub(super) const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<Allowance>>> = const { RefCell::new(None) };
@@ -267,10 +268,26 @@ impl Usage {
             // A write that has taken effect should get its response, which takes no more than its plan did.
             self.memory.overdraw(lacking);
         } else {
+            self.wait_for_memory(gate, lacking);
             self.memory.grow(lacking)?;
             self.peak_bytes = self.peak_bytes.max(wanted);
         }
         Ok(())
+    }
+
+    /// Waits while the pool is full and another tenant holds more. That one is refused as soon as it needs more, so the common
+    /// part goes to the tenants with less.
+    fn wait_for_memory(&mut self, gate: &Gate, bytes: usize) {
+        let Some(step) = &mut self.step else { return };
+        let holder = self.memory.holder();
+
+        let until = Instant::now() + MEMORY_WAIT_MAX;
+        while gate.memory.take_if_free(holder, bytes).is_none() && Instant::now() < until {
+            let holds_most = gate.memory.measure().holders.first().is_none_or(|(name, _)| name == holder.name());
+            if holds_most || self.bounds == Bounds::Small || !step.turn.try_sleep(gate, holder, TIME_SLICE) {
+                return;
+            }
+        }
     }
 
     fn end_time_slice(&mut self, gate: &Gate) {

@@ -41,7 +41,7 @@ use self::meter::{Allowance, Bounds, Effect};
 pub use self::metrics::list_alarms;
 pub(crate) use self::metrics::register_metrics;
 pub use self::place::{Parsers, Place};
-use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WORKERS};
+use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WATCH_STATE, WORKERS};
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
 use crate::http::connection::ClientConnection;
@@ -76,7 +76,7 @@ impl Default for Resources {
             memory_bytes: (USUAL_MEMORY_MIB as u64) << 20,
             configured_memory_bytes: None,
             thread_memory: || 0,
-            cpu_time_max: Duration::from_secs(30),
+            cpu_time_max: Duration::from_secs(60),
         }
     }
 }
@@ -89,6 +89,7 @@ pub struct Gate {
     bodies: Arc<Pool>,
     memory: Arc<Pool>,
     responses: Arc<Pool>,
+    watch_state: Arc<Pool>,
     workers: Arc<Pool>,
     quick_workers: Arc<Pool>,
     paused: Arc<Pool>,
@@ -158,6 +159,7 @@ impl Gate {
             responses: open(RESPONSES, scale(RESPONSES.size)),
             workers: open(WORKERS, workers),
             quick_workers: open(QUICK_WORKERS, workers),
+            watch_state: pools.open(WATCH_STATE),
             paused: pools.open(PAUSED),
             load: Mutex::default(),
             unread: Arc::default(),

@@ -10,9 +10,9 @@ use quilt_shares::Holder;
 use quilt_shares::allowance::Meter;
 use tracing::Instrument;
 
+use super::Gate;
 use super::drive::{drive, move_if_needed};
-use super::meter::{Allowance, Bounds};
-use super::{Gate, WAIT_MAX};
+use super::meter::{Allowance, Bounds, MEMORY_WAIT_MAX};
 
 /// Parsing smaller bodies takes less time than moving them to another thread.
 const INLINE_BYTES_MAX: usize = 8 << 10;
@@ -72,7 +72,7 @@ async fn wait_for_memory(allowance: &Allowance) {
     let size = memory.spec().size;
     let has_begun = allowance.usage.lock().bytes > size.share / 4;
 
-    let until = Instant::now() + WAIT_MAX / 2;
+    let until = Instant::now() + MEMORY_WAIT_MAX;
     while !has_begun && memory.held_by(&holder) > size.most() / 2 && Instant::now() < until {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
     }

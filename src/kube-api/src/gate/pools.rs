@@ -17,7 +17,7 @@ pub(crate) const MEMORY: PoolSpec = PoolSpec {
     holds: "what requests allocate while they are worked on",
     unit: Unit::Bytes,
     size: Size { total: 1_024 * MIB, share: 32 * MIB, common: 704 * MIB, reserve: 64 * MIB },
-    beyond: "429; 413 if one request alone needs more",
+    beyond: "429, after up to 5 s unless the tenant holds most; 413 if one request alone needs more",
 };
 
 pub(crate) const RESPONSES: PoolSpec = PoolSpec {
@@ -26,6 +26,14 @@ pub(crate) const RESPONSES: PoolSpec = PoolSpec {
     unit: Unit::Bytes,
     size: Size { total: 272 * MIB, share: 16 * MIB, common: 128 * MIB, reserve: 16 * MIB },
     beyond: "lists and watches pause, and end after a minute; other requests wait for 10 s, then 429",
+};
+
+pub(crate) const WATCH_STATE: PoolSpec = PoolSpec {
+    name: "watch_state",
+    holds: "what a watch keeps beyond 64 KiB, such as a long selector",
+    unit: Unit::Bytes,
+    size: Size { total: 96 * MIB, share: 4 * MIB, common: 64 * MIB, reserve: 0 },
+    beyond: "429",
 };
 
 pub(crate) const WORKERS: PoolSpec = PoolSpec {

@@ -50,7 +50,7 @@ fn keep_memory(request: &Allowance) -> Result<(), Full> {
     usage.memory.shrink_to(0);
 
     if bytes > 0 {
-        usage.entry.memory = Some(request.gate.memory.try_take(usage.memory.holder(), bytes)?);
+        usage.entry.memory = Some(request.gate.watch_state.try_take(usage.memory.holder(), bytes)?);
     }
     Ok(())
 }

@@ -262,3 +262,21 @@ async fn anonymous_clients_with_large_headers_get_only_each_other_refused() {
     };
     assert_eq!(code(send(of_tenant.boxed()).await), 200);
 }
+
+#[tokio::test]
+async fn a_full_pool_of_memory_refuses_the_tenant_with_most_and_lets_another_wait() {
+    let gate = open();
+    let held = gate.memory.try_take(&Holder::tenant("rude"), MEMORY.size.most()).expect("room");
+    let (begin, begun) = oneshot::channel();
+    let work = on_worker(&gate, move || {
+        begin.send(()).expect("awaited");
+        let _ignored = allowance::charge_ahead(200 * MIB);
+    });
+    let quiet = tokio::spawn(serve(&gate, "quiet", work));
+    begun.await.expect("begun");
+
+    assert_eq!(code(serve(&gate, "rude", use_memory(MIB)).await), 429);
+
+    drop(held);
+    assert_eq!(code(quiet.await.expect("served")), 200);
+}

@@ -70,6 +70,17 @@ impl Turn {
         self.worker = Some(worker.unwrap_or_else(|| overdraw_worker(gate, holder)));
     }
 
+    /// Returns false at once if sleeping would keep the requests of other tenants waiting.
+    pub(super) fn try_sleep(&mut self, gate: &Gate, holder: &Holder, time: Duration) -> bool {
+        self.free_serving_thread(gate, holder);
+        if self.worker.is_none() {
+            return false;
+        }
+
+        block_in_place(|| std::thread::sleep(time));
+        true
+    }
+
     fn take_spare_thread(&mut self, gate: &Gate, holder: &Holder) -> bool {
         if self.spare_thread.is_none() {
             self.spare_thread = gate.paused.take_if_free(holder, 1);

@@ -133,6 +133,12 @@ pub(super) fn read_outline(record: &Record) -> Result<Value, Problem> {
             field::set(&mut outline, &[name], parse(text)?);
         }
     }
+    // It tells whether an APIService is the control plane's own.
+    if let Some(spec) = members.get("spec").filter(|text| text.starts_with(b"{"))
+        && let Some(text) = split_members(spec)?.get("service").filter(|text| text.len() < LARGE_BYTES)
+    {
+        field::set(&mut outline, &["spec", "service"], parse(text)?);
+    }
     for name in ["annotations", "deletionTimestamp", "labels", "ownerReferences"] {
         if let Some(text) = metadata.get(name) {
             field::set(&mut outline, &["metadata", name], parse(text)?);
