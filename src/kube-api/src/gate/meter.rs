@@ -12,6 +12,7 @@ use quilt_shares::{Claim, Holder};
 use quilt_values::status::Status;
 
 use super::counters::{CPU_RESOLUTION, CpuSpan};
+use super::response::Output;
 use super::turn::{Lane, Turn};
 use super::{Entry, Gate};
 use crate::http::problem::Problem;
@@ -64,6 +65,7 @@ pub(super) struct Usage {
     /// A watch or a poll lasts for long, so each of its steps has the whole allowance.
     pub(super) is_long_lived: bool,
     pub(super) effect: Effect,
+    pub(super) output: Output,
     pub(super) refusal: Option<Exceeded>,
     /// What the request has allocated and not freed.
     pub(super) bytes: usize,
@@ -89,6 +91,7 @@ impl Allowance {
             bounds,
             is_long_lived: false,
             effect: Effect::None,
+            output: Output::Response,
             refusal: None,
             bytes: 0,
             peak_bytes: 0,

@@ -30,7 +30,7 @@ use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{Extensions, Response};
 use parking_lot::{Mutex, MutexGuard};
-use quilt_shares::allowance::{self, Exceeded, Meter};
+use quilt_shares::allowance::{self, Exceeded};
 use quilt_shares::{Claim, Full, Holder, Pool, PoolSpec, Pools, Size};
 use quilt_values::status::{Reason, Status};
 use tokio::runtime::Handle;
@@ -126,6 +126,10 @@ impl Entry {
 #[derive(Clone, Copy)]
 pub(crate) struct Lasting;
 
+/// Marks a response whose stream calls [`wait_for_room`] itself, because it must not be paused while it has a seat.
+#[derive(Clone, Copy)]
+pub(crate) struct PausesItself;
+
 /// A request that has not begun yet.
 pub(crate) struct Arrival(Arc<Allowance>);
 
@@ -213,18 +217,6 @@ impl Gate {
 
     fn is_heavy(&self, holder: &Holder) -> bool {
         holder.is_tenant() && self.load.lock().is_heavy(holder.name(), Instant::now())
-    }
-
-    fn has_room_for_responses(&self, holder: &Holder) -> bool {
-        self.responses.held_by(holder) < self.responses.spec().size.share / 2
-    }
-
-    async fn wait_for_room(&self, holder: &Holder, bytes: usize) -> Result<Claim, Full> {
-        let timeout = async {
-            self.close_stalled_connections();
-            tokio::time::sleep(WAIT_MAX).await;
-        };
-        self.responses.take_until(holder, bytes, timeout).await
     }
 
     fn close_stalled_connections(&self) {
@@ -352,16 +344,17 @@ pub(crate) fn limit_body(bytes_max: usize) -> usize {
     if is_small { bytes_max.min(SMALL_BODY_BYTES) } else { bytes_max }
 }
 
-/// Waits while the clients of the current request's tenant have too much to read. The response to a write cannot be refused
-/// afterwards.
-pub(crate) async fn wait_for_readers() -> Result<(), Full> {
-    let Some(allowance) = Allowance::current() else { return Ok(()) };
-    let holder = allowance.holder();
-    // Paused streams wait for much room, and a request need not queue behind them.
-    if allowance.gate.has_room_for_responses(&holder) || allowance.gate.responses.take_if_free(&holder, 1).is_some() {
-        return Ok(());
+/// Whether the clients of the current request's tenant have read enough for it to go on.
+pub(crate) fn has_room() -> bool {
+    Allowance::current().is_none_or(|allowance| response::has_room(&allowance))
+}
+
+/// Waits until they have. The response to a write cannot be refused afterwards.
+pub(crate) async fn wait_for_room() -> Result<Option<Claim>, Full> {
+    match Allowance::current() {
+        Some(allowance) => Box::pin(response::wait_for_room(allowance)).await.map(Some),
+        None => Ok(None),
     }
-    Box::pin(allowance.gate.wait_for_room(&holder, 1)).await.map(drop)
 }
 
 /// Counts a response that the current request sends on a connection of another protocol.

@@ -9,14 +9,15 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
-use http::Response;
+use http::{Extensions, Response};
 use http_body::{Body as _, Frame, SizeHint};
+use quilt_shares::allowance::Meter;
 use quilt_shares::{Claim, Full};
 
 use super::drive::drive;
 use super::meter::{Allowance, Effect};
 use super::unread::UnreadChunks;
-use super::{Entry, Gate, Lasting};
+use super::{Entry, Lasting, PausesItself, WAIT_MAX};
 use crate::http::observed_body::Polled;
 use crate::http::problem::Problem;
 
@@ -24,10 +25,50 @@ use crate::http::problem::Problem;
 const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page, so that streams leave some to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A paused stream notices neither its timeout nor a revocation, so it ends after so many waits of [`super::WAIT_MAX`].
+/// A paused stream notices neither its timeout nor a revocation, so it ends after so many waits of [`WAIT_MAX`].
 const WAITS_MAX: usize = 6;
 /// An allocator's counters cannot tell so little from what the request has left in caches.
 const KEPT_BYTES_MIN: usize = 64 << 10;
+
+/// What the next step of a request adds to the unread responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Output {
+    Response,
+    NewChunk,
+    /// It passes on a chunk that counts already.
+    KeptChunk,
+}
+
+pub(super) fn has_room(allowance: &Allowance) -> bool {
+    let usage = allowance.usage.lock();
+    let bytes = match usage.output {
+        Output::Response => 1,
+        Output::NewChunk => ROOM_BYTES,
+        Output::KeptChunk => return true,
+    };
+
+    let pool = &allowance.gate.responses;
+    let holder = usage.memory.holder();
+    pool.held_by(holder) < pool.spec().size.share / 2 || pool.take_if_free(holder, bytes).is_some()
+}
+
+/// The room stays claimed until the result is dropped, so that those who wait do not all go on at once.
+pub(super) async fn wait_for_room(allowance: Arc<Allowance>) -> Result<Claim, Full> {
+    let gate = &allowance.gate;
+    let output = allowance.usage.lock().output;
+    let (bytes, waits) = match output {
+        Output::Response => (1, 1),
+        Output::NewChunk | Output::KeptChunk => (ROOM_BYTES, WAITS_MAX),
+    };
+
+    let timeout = async {
+        for _ in 0..waits {
+            gate.close_stalled_connections();
+            tokio::time::sleep(WAIT_MAX).await;
+        }
+    };
+    gate.responses.take_until(&allowance.holder(), bytes, timeout).await
+}
 
 /// Takes over the body of a request that has ended.
 ///
@@ -39,7 +80,8 @@ pub(super) fn count(request: &Allowance, response: Response<Body>) -> Result<Res
         keep_memory(request)?;
     }
 
-    let body = count_body(request, body).inspect_err(|_| request.gate.close_stalled_connections())?;
+    let body =
+        count_body(request, body, &parts.extensions).inspect_err(|_| request.gate.close_stalled_connections())?;
     Ok(Response::from_parts(parts, body))
 }
 
@@ -55,7 +97,7 @@ fn keep_memory(request: &Allowance) -> Result<(), Full> {
     Ok(())
 }
 
-fn count_body(request: &Allowance, body: Body) -> Result<Body, Full> {
+fn count_body(request: &Allowance, body: Body, extensions: &Extensions) -> Result<Body, Full> {
     let length = body.size_hint().exact().map(|length| usize::try_from(length).unwrap_or(usize::MAX));
     if length.is_some_and(|length| length <= SHORT_BYTES) {
         return Ok(body);
@@ -71,14 +113,19 @@ fn count_body(request: &Allowance, body: Body) -> Result<Body, Full> {
     }
     kept.overdraw(kept_bytes - kept.amount());
 
-    let entry = std::mem::take(&mut usage.entry);
-    let counted = CountedBody { body, gate: Arc::clone(gate), kept, room: None, entry };
+    let allowance = Allowance::new(gate, &holder, usage.bounds);
+    allowance.usage.lock().is_long_lived = true;
+    let counted = CountedBody {
+        body,
+        allowance: Arc::clone(&allowance),
+        kept,
+        may_pause: length.is_none() && extensions.get::<PausesItself>().is_none(),
+        pause: None,
+        entry: std::mem::take(&mut usage.entry),
+    };
     if length.is_some() {
         return Ok(Body::new(counted));
     }
-
-    let allowance = Allowance::new(gate, &holder, usage.bounds);
-    allowance.usage.lock().is_long_lived = true;
     Ok(Body::from_stream(produce_chunks(allowance, Body::new(counted))))
 }
 
@@ -94,43 +141,33 @@ fn produce_chunks(allowance: Arc<Allowance>, body: Body) -> impl Stream<Item = R
 
 struct CountedBody {
     body: Body,
-    gate: Arc<Gate>,
+    allowance: Arc<Allowance>,
     /// What the body had in memory when its request ended, and has not passed on yet.
     kept: Claim,
-    /// Set while the body is paused.
-    room: Option<BoxFuture<'static, Result<Claim, Full>>>,
+    may_pause: bool,
+    pause: Option<BoxFuture<'static, Result<Claim, Full>>>,
     entry: Entry,
 }
 
 impl CountedBody {
     /// Waits until the tenant has room for another chunk.
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Claim>, Full>> {
-        if self.room.is_none() && (self.kept.amount() > 0 || self.gate.has_room_for_responses(self.kept.holder())) {
+        self.allowance.usage.lock().output = if self.kept.amount() > 0 { Output::KeptChunk } else { Output::NewChunk };
+        if self.pause.is_none() && (!self.may_pause || has_room(&self.allowance)) {
             return Poll::Ready(Ok(None));
         }
 
-        let room = self.room.get_or_insert_with(|| {
-            let gate = Arc::clone(&self.gate);
-            let holder = self.kept.holder().clone();
-            Box::pin(async move {
-                for _ in 1..WAITS_MAX {
-                    if let Ok(room) = gate.wait_for_room(&holder, ROOM_BYTES).await {
-                        return Ok(room);
-                    }
-                }
-                gate.wait_for_room(&holder, ROOM_BYTES).await
-            })
-        });
-        let room = ready!(room.poll_unpin(context));
-        self.room = None;
-        Poll::Ready(room.map(Some))
+        let pause = self.pause.get_or_insert_with(|| wait_for_room(Arc::clone(&self.allowance)).boxed());
+        let waited = ready!(pause.poll_unpin(context));
+        self.pause = None;
+        Poll::Ready(waited.map(Some))
     }
 
     fn count_chunk(&mut self, chunk: Bytes) -> Bytes {
         let left = self.kept.amount().saturating_sub(chunk.len());
         let counted = if chunk.len() > SHORT_BYTES {
-            let claim = self.gate.responses.begin_claim(self.kept.holder());
-            UnreadChunks::follow(&self.gate.unread, chunk, claim, self.entry.disconnect.clone())
+            let claim = self.allowance.gate.responses.begin_claim(self.kept.holder());
+            UnreadChunks::follow(&self.allowance.gate.unread, chunk, claim, self.entry.disconnect.clone())
         } else {
             chunk
         };

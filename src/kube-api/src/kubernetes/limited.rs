@@ -46,7 +46,7 @@ pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Pro
 
     let (authorized, client) = match (authorized, client) {
         (Ok(authorized), Some(client)) => (authorized, client),
-        (Err(refusal), Some(identity)) if matches!(refusal.code(), 403 | 404) => {
+        (Err(refusal), Some(identity)) if refusal.code() == 403 => {
             return Ok(Sender { identity, forbidden: Some(refusal) });
         }
         (Err(refusal), _) => return Err(refusal),

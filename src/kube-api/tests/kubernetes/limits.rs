@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use axum::body::Body;
+use bytes::Bytes;
 use http::{Method, Request};
+use http_body::Frame;
 use http_body_util::BodyExt;
 use quilt_kube_api::authn::Digest;
 use quilt_kube_api::store::tenant_policy::{TenantPolicy, enforcement_key};
@@ -269,7 +271,9 @@ async fn full_lists_keep_nobody_out() {
     let lists = lists.await;
     assert!(lists.iter().all(|list| list.status() == 200));
     send(&plane, OTHER, Method::GET, "/clusters/c2/api/v1/namespaces", &Value::Null).await.expect(200);
-    let bodies = lists.into_iter().map(|list| list.into_body().collect());
+    // As a connection does, this frees each chunk that it has passed on.
+    let copy = |frame: Frame<Bytes>| frame.map_data(|chunk| Bytes::copy_from_slice(&chunk));
+    let bodies = lists.into_iter().map(|list| list.into_body().map_frame(copy).collect());
     for body in futures::future::join_all(bodies).await {
         let list: Value = serde_json::from_slice(&body.expect("a body").to_bytes()).expect("JSON");
         assert_eq!(list["items"].as_array().map(Vec::len), Some(50));

@@ -9,7 +9,7 @@ use http::Response;
 use http_body::Body as _;
 use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_raft::Stage;
-use quilt_shares::{Claim, Holder};
+use quilt_shares::{Claim, Full, Holder};
 use quilt_values::status::Status;
 
 use super::Limits;
@@ -232,13 +232,20 @@ impl Permit {
     /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
         let _stage = Stage::Queue.enter();
-        let working = match &self.place {
-            Some(place) => Some(place.queue.begin(&place.waiting).await?),
-            None => None,
-        };
+        loop {
+            let working = match &self.place {
+                Some(place) => Some(place.queue.begin(&place.waiting).await?),
+                None => None,
+            };
+            if gate::has_room() {
+                return Ok(working);
+            }
 
-        gate::wait_for_readers().await?;
-        Ok(working)
+            // Lists need the seat in order to send what they keep.
+            drop(working);
+            gate::wait_for_room().await?;
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Adds the headers to the response, and lets its body count for as long as it is sent.
@@ -256,7 +263,10 @@ impl Permit {
             });
         }
         match self.place.filter(|place| place.waiting.is_list && response.body().size_hint().exact().is_none()) {
-            Some(place) => response.map(|body| in_turn(body, place)),
+            Some(place) => {
+                response.extensions_mut().insert(gate::PausesItself);
+                response.map(|body| in_turn(body, place))
+            }
             None => response,
         }
     }
@@ -267,9 +277,22 @@ fn in_turn(body: Body, mut place: Place) -> Body {
     // The response has begun: it cannot be refused any more.
     place.waiting.queue = u32::MAX;
     let chunks = body.into_data_stream();
-    Body::from_stream(futures::stream::unfold((chunks, place), |(mut chunks, place)| async move {
-        let _working = place.queue.begin(&place.waiting).await;
-        let chunk = chunks.next().await?;
-        Some((chunk, (chunks, place)))
+    Body::from_stream(futures::stream::try_unfold((chunks, place), |(mut chunks, place)| async move {
+        let _turn = wait_for_turn(&place).await.map_err(axum::Error::new)?;
+        let chunk = chunks.next().await.transpose()?;
+        Ok::<_, axum::Error>(chunk.map(|chunk| (chunk, (chunks, place))))
     }))
+}
+
+/// Returns the seat for a chunk, and the room for it if the list had to wait for that.
+async fn wait_for_turn(place: &Place) -> Result<(Option<Working>, Option<Claim>), Full> {
+    let working = place.queue.begin(&place.waiting).await.ok();
+    if gate::has_room() {
+        return Ok((working, None));
+    }
+
+    // Other lists need the seat in order to send what they keep.
+    drop(working);
+    let room = gate::wait_for_room().await?;
+    Ok((place.queue.begin(&place.waiting).await.ok(), room))
 }
