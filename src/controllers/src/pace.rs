@@ -31,10 +31,17 @@ struct UsedTime {
     paused_until: Instant,
 }
 
+/// When a cluster may go on after a plan.
+pub(crate) struct Resumption {
+    pub(crate) any_plan: Instant,
+    /// When it may create large objects again, if this plan has created some.
+    pub(crate) large_plan: Option<Instant>,
+}
+
 impl WritePaces {
     /// Counts a plan that is written `now`, and returns when its cluster may go on. Later plans of other clusters do not
     /// move that time, so the clusters of a tenant take turns.
-    pub(crate) fn count_plan(&self, tenant: &Holder, plan: &Plan, now: Instant) -> Instant {
+    pub(crate) fn count_plan(&self, tenant: &Holder, plan: &Plan, now: Instant) -> Resumption {
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
             tenants.retain(|_, used| used.written_until.max(used.paused_until) > now);
@@ -42,13 +49,16 @@ impl WritePaces {
         let used = tenants.entry(tenant.clone()).or_insert(UsedTime { written_until: now, paused_until: now });
 
         used.written_until = used.written_until.max(now) + estimate_write_time(plan.writes.len(), plan.bytes);
-        let resume_at = now + (used.written_until - now).saturating_sub(BURST);
+        let backlog = used.written_until - now;
+        let any_plan = now + backlog.saturating_sub(BURST);
         if plan.pause.is_zero() {
-            return resume_at;
+            return Resumption { any_plan, large_plan: None };
         }
 
         used.paused_until = used.paused_until.max(now) + plan.pause;
-        resume_at.max(used.paused_until)
+        // Large objects leave half of the burst to other plans.
+        let large_plan = used.paused_until.max(now + backlog.saturating_sub(BURST / 2));
+        Resumption { any_plan, large_plan: Some(large_plan) }
     }
 }
 
@@ -58,7 +68,7 @@ fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
     divide(ordinary, BYTES_PER_SECOND) + divide(bytes - ordinary, LARGE_BYTES_PER_SECOND)
 }
 
-/// Returns how long the controllers wait after they have created this object. An ordinary object causes no
+/// Returns how long further large objects wait after the creation of this object. An ordinary object causes no
 /// pause. Unlike the time for writes, a pause cannot be saved up, so a long series of large objects begins without a burst.
 pub(crate) fn choose_pause(object: &Value) -> Duration {
     let weight = size(object) + count_fields(object) * BYTES_PER_FIELD;
@@ -88,11 +98,13 @@ mod tests {
         (0..count).map(|number| (format!("{number:016}"), "v")).collect()
     }
 
-    /// Returns the wait in milliseconds after each plan, if all are written at the same time.
-    fn list_waits<const N: usize>(plans: [(&str, &Plan); N]) -> [u128; N] {
+    /// Returns how many milliseconds any plan and a large plan wait after each plan, if all are written at the same time.
+    fn list_waits<const N: usize>(plans: [(&str, &Plan); N]) -> [(u128, Option<u128>); N] {
         let paces = WritePaces::default();
         let now = Instant::now();
-        plans.map(|(tenant, plan)| (paces.count_plan(&Holder::tenant(tenant), plan, now) - now).as_millis())
+        let count_millis = |until: Instant| (until - now).as_millis();
+        let resumptions = plans.map(|(tenant, plan)| paces.count_plan(&Holder::tenant(tenant), plan, now));
+        resumptions.map(|next| (count_millis(next.any_plan), next.large_plan.map(count_millis)))
     }
 
     #[test]
@@ -100,7 +112,8 @@ mod tests {
         let mut plan = Plan::nothing();
         plan.bytes = 3 << 19;
 
-        assert_eq!(list_waits(["a", "a", "a", "b", "a"].map(|tenant| (tenant, &plan))), [0, 0, 1_000, 0, 2_000]);
+        let waits = list_waits(["a", "a", "a", "b", "a"].map(|tenant| (tenant, &plan)));
+        assert_eq!(waits, [0, 0, 1_000, 0, 2_000].map(|wait| (wait, None)));
     }
 
     #[test]
@@ -109,7 +122,16 @@ mod tests {
         large.pause = Duration::from_millis(100);
 
         let waits = list_waits([("a", &large), ("b", &large), ("a", &large), ("a", &Plan::nothing())]);
-        assert_eq!(waits, [100, 100, 200, 0]);
+        assert_eq!(waits, [(0, Some(100)), (0, Some(100)), (0, Some(200)), (0, None)]);
+    }
+
+    #[test]
+    fn large_plans_wait_before_the_burst_is_used_up() {
+        let mut large = Plan::nothing();
+        large.bytes = 3 << 19;
+        large.pause = Duration::from_millis(100);
+
+        assert_eq!(list_waits([("a", &large); 2]), [(0, Some(100)), (0, Some(1_000))]);
     }
 
     #[test]

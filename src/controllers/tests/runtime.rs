@@ -556,3 +556,26 @@ async fn a_lasting_problem_keeps_its_event() {
     assert_eq!(count_reports(&bench).await.len(), 1);
     bench.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_deployment_overtakes_owners_of_large_pods() {
+    const OWNERS: usize = 12;
+    let bench = Bench::start().await;
+    bench.put(&key("", "nodes", "n1"), node()).await;
+    let mut large = deployment(1);
+    large["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["x".repeat(200_000)]);
+    let sets: Vec<Key> = (0..OWNERS).map(|number| key("apps", "replicasets", &format!("large-{number}"))).collect();
+    futures::future::join_all(sets.iter().map(|set| bench.put(set, large.clone()))).await;
+
+    bench.put(&key("apps", "deployments", "web"), deployment(1)).await;
+    let pods = KeyPrefix::resource("default", "", "pods").expect("valid");
+    let mut watch = bench.replica.watch(pods, Revision::new(1));
+    let mut created = Vec::new();
+    while created.len() <= OWNERS {
+        let batch = tokio::time::timeout(DEADLINE, watch.next()).await.expect("every owner has its turn");
+        created.extend(batch.expect("history").events.iter().map(|event| event.key.parts().name.to_owned()));
+    }
+
+    assert!(created[..OWNERS].iter().any(|name| name.starts_with("web-")), "{created:?}");
+    bench.end().await;
+}

@@ -5,6 +5,7 @@
 
 mod charges;
 mod index;
+mod large_plans;
 mod metrics;
 mod queue;
 mod refusals;

@@ -33,6 +33,7 @@ use crate::reconcile::Controller;
 use crate::route::Work;
 use crate::runtime::charges::Charges;
 use crate::runtime::index::{Cache, Index, Noted, RECENT};
+use crate::runtime::large_plans::LargePlans;
 use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
@@ -81,6 +82,8 @@ struct Proposed {
     work: Work,
     events: Vec<PendingEvent>,
     more: bool,
+    /// Whether it creates large objects.
+    is_large: bool,
     /// The number of its admitted objects; `None` if it was made in a pause after a refusal.
     admitted: Option<usize>,
     /// The span of the reconcile that has made the plan.
@@ -134,6 +137,7 @@ pub(super) struct Runner<'a> {
     refusals: Refusals,
     /// Nothing is reconciled before this time: see [`WritePaces::count_plan`].
     resume_at: Instant,
+    large_plans: LargePlans,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Keys that wait for a reviewer. They do not keep others from writing.
     in_review: FuturesUnordered<BoxFuture<'static, (Work, Result<Attempt, Unanswered>)>>,
@@ -167,6 +171,7 @@ impl<'a> Runner<'a> {
             charges: Charges::default(),
             refusals: Refusals::default(),
             resume_at: Instant::now(),
+            large_plans: LargePlans::default(),
             in_flight: FuturesUnordered::new(),
             in_review: FuturesUnordered::new(),
             reviewed: HashMap::new(),
@@ -179,7 +184,7 @@ impl<'a> Runner<'a> {
         loop {
             self.reconcile_ready(changes).await?;
             drop(turn.take());
-            if self.queue.is_quiet() {
+            if self.queue.is_quiet() && self.large_plans.is_empty() {
                 self.inbox.run_requests.answer(self.cache.cluster.revision());
             }
             if awaited_turn.is_none() && self.resync.as_ref().is_some_and(|resync| resync.is_due(&self.queue)) {
@@ -187,6 +192,7 @@ impl<'a> Runner<'a> {
             }
             // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
             let due = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
+            let due = due.into_iter().chain(self.large_plans.next_due(Instant::now())).min();
             let due = due.filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|due| due.max(self.resume_at));
             // The runner stays until then, because a new one would not wait.
             let due = due.or_else(|| (self.resume_at > Instant::now()).then_some(self.resume_at));
@@ -280,8 +286,12 @@ impl<'a> Runner<'a> {
             if is_over || self.in_flight.len() >= IN_FLIGHT_MAX {
                 break;
             }
+            if let Some(work) = self.large_plans.begin_turn(Instant::now()) {
+                self.queue.push(work);
+            }
             let Some(work) = self.queue.pop(Instant::now(), self.cache.cluster.revision()) else { break };
-            if !self.shared.enabled.contains(&work.0) {
+            let find_owner = || self.cache.cluster.get(&work.1).map(|owner| owner.revision);
+            if !self.shared.enabled.contains(&work.0) || self.large_plans.is_deferred(&work, find_owner) {
                 self.queue.done(&work);
                 continue;
             }
@@ -316,7 +326,7 @@ impl<'a> Runner<'a> {
                 Ok(attempt) => attempt,
                 Err(error) => {
                     tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
-                    self.queue.failed(&work, Instant::now());
+                    self.retry_planning(&work);
                     return false;
                 }
             };
@@ -337,7 +347,7 @@ impl<'a> Runner<'a> {
             Err(error) => {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "reconcile failed");
                 metrics.count(work.0, Counter::Failed);
-                self.queue.failed(&work, Instant::now());
+                self.retry_planning(&work);
                 return false;
             }
         };
@@ -355,8 +365,19 @@ impl<'a> Runner<'a> {
         may_rest
     }
 
+    fn retry_planning(&mut self, work: &Work) {
+        self.large_plans.end_turn(work);
+        self.queue.failed(work, Instant::now());
+    }
+
     /// Proposes a plan that was made at `now`, or leaves that for later.
     fn carry_out(&mut self, work: Work, plan: Plan, now: Instant) {
+        if !plan.pause.is_zero() && !self.large_plans.may_write(&work, Instant::now()) {
+            self.queue.done(&work);
+            return self.large_plans.defer_work(work, self.cache.cluster.revision());
+        }
+        self.large_plans.end_turn(&work);
+
         let paused_until = self.refusals.pause(&work, now).map(|pause| pause.until);
         if let Some(until) = paused_until {
             self.queue.push_at(work.clone(), until);
@@ -416,7 +437,7 @@ impl<'a> Runner<'a> {
 
     /// Reconciles a key again with the answers that it has waited for.
     fn resume(&mut self, work: Work, attempt: Result<Attempt, Unanswered>) {
-        let Ok(attempt) = attempt else { return self.queue.failed(&work, Instant::now()) };
+        let Ok(attempt) = attempt else { return self.retry_planning(&work) };
         self.reviewed.insert(work.clone(), attempt);
         self.queue.done(&work);
         self.queue.push(work);
@@ -424,9 +445,15 @@ impl<'a> Runner<'a> {
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
-        self.resume_at = self.shared.paces.count_plan(&self.inbox.holder, &plan, Instant::now());
+        let resumption = self.shared.paces.count_plan(&self.inbox.holder, &plan, Instant::now());
+        self.resume_at = resumption.any_plan;
+        if let Some(until) = resumption.large_plan {
+            self.large_plans.pause_until(until);
+        }
 
-        let proposed = Proposed { work, events: plan.events, more: plan.more, admitted, span: Span::current() };
+        let is_large = !plan.pause.is_zero();
+        let proposed =
+            Proposed { work, events: plan.events, more: plan.more, is_large, admitted, span: Span::current() };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
@@ -467,7 +494,7 @@ impl<'a> Runner<'a> {
     }
 
     fn settle(&mut self, done: Done) -> Result<(), RunnerError> {
-        let (Proposed { work, events, more, admitted, span }, result) = match done {
+        let (Proposed { work, events, more, is_large, admitted, span }, result) = match done {
             Done::Events(result) => {
                 self.writing_events = false;
                 // A lost Event is not worth a retry, but the end of the leadership must be noticed.
@@ -492,7 +519,9 @@ impl<'a> Runner<'a> {
                 }
                 self.inbox.run_requests.raise_barrier(last);
                 self.record(work.0, events);
-                if more {
+                if more && is_large {
+                    self.large_plans.defer_work(work, last);
+                } else if more {
                     self.queue.push(work);
                 }
             }

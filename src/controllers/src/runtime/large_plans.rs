@@ -1,0 +1,116 @@
+//! [`LargePlans`]: the owners of one cluster that wait to create large objects. They take turns, and other work goes on.
+
+use std::collections::{HashMap, VecDeque};
+
+use quilt_proto::Revision;
+use tokio::time::Instant;
+
+use crate::route::Work;
+
+#[derive(Debug, Default)]
+pub(super) struct LargePlans {
+    paused_until: Option<Instant>,
+    line: VecDeque<Work>,
+    /// For each work in the line, the revision at which it was last known to need large objects.
+    planned_at: HashMap<Work, Revision>,
+    /// The work that has left the line and has not made its plan yet.
+    turn: Option<Work>,
+}
+
+impl LargePlans {
+    pub(super) const fn pause_until(&mut self, until: Instant) {
+        self.paused_until = Some(until);
+    }
+
+    /// Whether the work may create large objects now.
+    pub(super) fn may_write(&self, work: &Work, now: Instant) -> bool {
+        self.turn.as_ref().map_or_else(|| self.next_due(now).is_none(), |turn| turn == work)
+    }
+
+    /// Puts the work at the end of the line, unless it has a place already.
+    pub(super) fn defer_work(&mut self, work: Work, planned_at: Revision) {
+        if self.planned_at.insert(work.clone(), planned_at).is_none() {
+            self.line.push_back(work);
+        }
+    }
+
+    /// Whether planning the work can wait for its turn. An owner that has changed may no longer need large objects.
+    pub(super) fn is_deferred(&self, work: &Work, owner: impl FnOnce() -> Option<Revision>) -> bool {
+        self.planned_at.get(work).is_some_and(|planned_at| owner().is_some_and(|changed_at| changed_at <= *planned_at))
+    }
+
+    /// Returns the work whose turn has come. To be followed by [`LargePlans::end_turn`].
+    pub(super) fn begin_turn(&mut self, now: Instant) -> Option<Work> {
+        if self.next_due(now)? > now {
+            return None;
+        }
+
+        let work = self.line.pop_front()?;
+        self.planned_at.remove(&work);
+        self.turn = Some(work.clone());
+        Some(work)
+    }
+
+    pub(super) fn end_turn(&mut self, work: &Work) {
+        self.turn.take_if(|turn| turn == work);
+    }
+
+    /// Returns when the pause ends or the next turn begins.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        let is_turn_due = self.turn.is_none() && !self.line.is_empty();
+        self.paused_until.filter(|until| *until > now).or_else(|| is_turn_due.then_some(now))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.turn.is_none() && self.line.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::reconcile::Controller;
+    use crate::world::World;
+
+    fn make_work(name: &str) -> Work {
+        (Controller::ReplicaSet, World::key("apps", "replicasets", "default", name))
+    }
+
+    #[test]
+    fn owners_take_turns_after_the_pause() {
+        let [first, second, newcomer] = ["a", "b", "c"].map(make_work);
+        let start = Instant::now();
+        let end = start + Duration::from_secs(1);
+        let mut plans = LargePlans::default();
+        assert!(plans.may_write(&first, start));
+
+        plans.pause_until(end);
+        assert!(!plans.may_write(&first, start));
+        for work in [&first, &second, &first] {
+            plans.defer_work(work.clone(), Revision::ZERO);
+        }
+        assert_eq!(plans.begin_turn(start), None);
+
+        for work in [&first, &second] {
+            assert!(!plans.may_write(&newcomer, end));
+            assert_eq!(plans.begin_turn(end).as_ref(), Some(work));
+            assert_eq!(plans.begin_turn(end), None);
+            assert!(!plans.may_write(&newcomer, end));
+            assert!(plans.may_write(work, end));
+            plans.end_turn(work);
+        }
+        assert!(plans.is_empty());
+    }
+
+    #[test]
+    fn a_waiting_owner_is_planned_again_only_if_it_has_changed() {
+        let work = make_work("a");
+        let mut plans = LargePlans::default();
+        plans.defer_work(work.clone(), Revision::new(5));
+
+        let deferred = [Some(5), Some(6), None].map(|owner| plans.is_deferred(&work, || owner.map(Revision::new)));
+        assert_eq!(deferred, [true, false, false]);
+    }
+}
