@@ -172,10 +172,25 @@ impl Reconciler<'_, '_> {
             self.plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
             return Ok(());
         }
+        if self.keep_claims()? {
+            // This is a plan of its own, because one that creates Pods may have to wait.
+            self.plan.more = true;
+            return Ok(());
+        }
         if self.fill(context)? && self.shrink(context)? && !self.desired.on_delete {
             self.update(context)?;
         }
         Ok(())
+    }
+
+    /// Sets the owners of the claims of all wanted Pods, in whatever state these are. A Pod that was surplus for a while
+    /// would otherwise take its claims with it. Returns whether any claim changes.
+    fn keep_claims(&mut self) -> Result<bool, LoadError> {
+        let writes_before = self.plan.writes.len();
+        for (ordinal, member) in self.members.range(self.desired.ordinals.clone()) {
+            self.claims.set_owners(self.plan, *ordinal, &member.pod, true)?;
+        }
+        Ok(self.plan.writes.len() > writes_before)
     }
 
     /// Creates missing Pods and replaces those that have ended. Returns whether Pods may be deleted now.
@@ -211,7 +226,6 @@ impl Reconciler<'_, '_> {
                 return Ok(false);
             }
             if !has_ended {
-                self.claims.set_owners(self.plan, ordinal, &pod, true)?;
                 self.identify(&pod, ordinal)?;
             }
         }

@@ -117,3 +117,25 @@ fn templates_of_one_name_share_a_claim() {
     let plan = world.plan(Controller::StatefulSet, &key);
     assert_eq!(plan.writes.iter().filter(|write| write.key().parts().resource == "persistentvolumeclaims").count(), 2);
 }
+
+#[test]
+fn pods_that_are_wanted_again_keep_their_claims_behind_an_unready_pod() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = with_claims(&mut world, "Retain", "Delete");
+    world.change(&key, |set| set["spec"]["podManagementPolicy"] = json!("OrderedReady"));
+    world.change(&key, |set| set["spec"]["replicas"] = json!(3));
+    run(&mut world);
+    let [unready, running, terminating] = ["db-0", "db-1", "db-2"].map(|name| World::key("", "pods", "default", name));
+
+    world.change(&key, |set| set["spec"]["replicas"] = json!(1));
+    world.settle();
+    world.change(&unready, |pod| pod["status"]["conditions"][0]["status"] = json!("False"));
+    world.change(&key, |set| set["spec"]["replicas"] = json!(3));
+    world.settle();
+
+    world.delete(&running);
+    world.delete(&terminating);
+    world.settle();
+    assert_eq!(claims(&world), ["data-db-0", "data-db-1", "data-db-2"]);
+}
