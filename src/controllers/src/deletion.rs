@@ -3,7 +3,7 @@
 
 use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;
-use quilt_proto::Key;
+use quilt_proto::{Key, Revision};
 use quilt_values::disruption::Disruption;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
@@ -55,13 +55,13 @@ fn delete_pod_with(
     let facts = pod.pod();
     let runs = facts.is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded);
     if !runs && pod.finalizers.is_empty() {
-        plan.delete(&pod.key, pod.revision);
+        plan.delete_cached(pod);
         return Ok(());
     }
     if let Some(mut loaded) = view.load_if_current(pod)? {
         let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30).max(0);
         if grace == 0 && pod.finalizers.is_empty() {
-            plan.delete(&pod.key, pod.revision);
+            plan.delete_cached(pod);
             return Ok(());
         }
         mark_deleted(&mut loaded.value, now, if runs { u64::try_from(grace).unwrap_or_default() } else { 0 });
@@ -95,6 +95,16 @@ pub fn delete_object(plan: &mut Plan, view: &View<'_>, loaded: StoredObject, now
     Ok(())
 }
 
+/// If the cache lacks this Node, the plan holds only while the state lacks it too. It may have been created again.
+pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str) {
+    if !node.is_empty()
+        && let Some(key) = cluster.key("", "nodes", "", node)
+        && cluster.get(&key).is_none()
+    {
+        plan.rely_on(&key, Revision::ZERO);
+    }
+}
+
 fn is_namespace(key: &Key) -> bool {
     let parts = key.parts();
     parts.group.is_empty() && parts.resource == "namespaces"
@@ -117,7 +127,7 @@ fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: StoredObject, 
 
 /// Removes a loaded object from storage, with the addresses and ports that a Service holds.
 pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
-    plan.delete(&loaded.key, loaded.revision);
+    plan.delete_loaded(loaded);
     let parts = loaded.key.parts();
     if parts.group.is_empty() && parts.resource == "services" {
         for key in held_by_service(cluster, &loaded.value) {

@@ -22,6 +22,8 @@ pub struct Object {
     /// For a Pod or a Node, the one in `facts`.
     summary: Arc<Summary<dyn Debug + Send + Sync>>,
     pub facts: Facts,
+    /// The size of the whole object.
+    pub(crate) stored_bytes: usize,
 }
 
 impl Deref for Object {

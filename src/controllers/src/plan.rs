@@ -11,6 +11,7 @@ use quilt_objects::codec::record::{put, put_back};
 use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
 
+use crate::object::Object;
 use crate::typed;
 pub use quilt_values::event::{EventType, ObjectReference, PendingEvent};
 use quilt_values::stored::StoredObject;
@@ -22,6 +23,8 @@ use serde_json::Value;
 pub const WRITES_MAX: usize = 200;
 /// A plan is full once its objects reach this size.
 const BYTES_MAX: usize = 1 << 20;
+/// It is also full once the objects that it removes reach this size. A watch loads all those of a transaction at once.
+const DELETED_BYTES_MAX: usize = 2 << 20;
 /// A plan admits no further object beyond this size. Such plans come in long rows, and other tenants wait for each.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
 /// Nor does it once its large objects have caused this [`Plan::pause`].
@@ -46,7 +49,9 @@ pub struct Plan {
     pub(crate) admitted: BTreeSet<Key>,
     /// The approximate size of the created and updated objects.
     pub(crate) bytes: usize,
-    /// How long the cluster's next plan waits at least, because of the admitted objects.
+    /// The approximate size of the removed objects. It does not count for the pace of writes.
+    deleted_bytes: usize,
+    /// How long the tenant's next plan with large objects waits at least, because of the admitted objects.
     pub(crate) pause: Duration,
     /// It counts as full.
     is_closed: bool,
@@ -88,9 +93,19 @@ impl Plan {
         self.writes.push(Write::Update(loaded));
     }
 
-    /// Removes the version `at` of `key`.
+    /// Removes the version `at` of `key`, without counting its size.
     pub fn delete(&mut self, key: &Key, at: Revision) {
         self.writes.push(Write::Delete { key: key.clone(), at });
+    }
+
+    pub(crate) fn delete_cached(&mut self, object: &Object) {
+        self.deleted_bytes += object.stored_bytes;
+        self.delete(&object.key, object.revision);
+    }
+
+    pub(crate) fn delete_loaded(&mut self, object: &StoredObject) {
+        self.deleted_bytes += size(&object.value) + object.sealed.len();
+        self.delete(&object.key, object.revision);
     }
 
     /// The plan holds only while `key` is at `revision`.
@@ -117,7 +132,8 @@ impl Plan {
 
     /// Whether the plan has as many writes as it may; sets [`Plan::more`] if so.
     pub fn is_full(&mut self) -> bool {
-        let full = self.is_closed || self.writes.len() >= WRITES_MAX || self.bytes >= BYTES_MAX;
+        let is_large = self.bytes >= BYTES_MAX || self.deleted_bytes >= DELETED_BYTES_MAX;
+        let full = self.is_closed || self.writes.len() >= WRITES_MAX || is_large;
         self.more |= full;
         full
     }

@@ -28,11 +28,11 @@ impl Object {
         match (parts.group, parts.resource) {
             ("", "pods") => {
                 let pod = PodFacts::read(key, revision, bytes)?;
-                Ok(Self { facts: Facts::Pod(Arc::clone(&pod)), summary: pod })
+                Ok(Self { facts: Facts::Pod(Arc::clone(&pod)), summary: pod, stored_bytes: bytes.len() })
             }
             ("", "nodes") => {
                 let node = NodeFacts::read(key, revision, bytes)?;
-                Ok(Self { facts: Facts::Node(Arc::clone(&node)), summary: node })
+                Ok(Self { facts: Facts::Node(Arc::clone(&node)), summary: node, stored_bytes: bytes.len() })
             }
             _ => Self::read_unshared(key, revision, bytes),
         }
@@ -77,7 +77,7 @@ impl Object {
             _ => Facts::Plain,
         };
         let summary = Arc::new(Summary::unshared(Meta::new(key, revision, raw.metadata.unwrap_or_default())));
-        Ok(Self { summary, facts })
+        Ok(Self { summary, facts, stored_bytes: bytes.len() })
     }
 }
 

@@ -10,7 +10,7 @@ use quilt_values::volumes::{attachment_name, name_in_use};
 use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
-use crate::deletion::delete_object;
+use crate::deletion::{delete_object, rely_on_absent_node};
 use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
 use crate::plan::{EventType, Plan};
 use crate::typed;
@@ -102,6 +102,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         } else if !plan.is_full()
             && let Some(attachment) = view.load(&object.key)?
         {
+            rely_on_absent_node(&mut plan, view.cluster, name);
             delete_object(&mut plan, view, attachment, context.now)?;
         }
     }

@@ -15,7 +15,7 @@ use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHED
 use serde_json::{Value, json};
 
 use crate::admission::Report;
-use crate::deletion::delete_pod;
+use crate::deletion::{delete_pod, rely_on_absent_node};
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
@@ -141,7 +141,7 @@ fn sites(
         let Some(facts) = pod.pod() else { continue };
         let node: &str =
             if facts.node.is_empty() { facts.only_node.as_deref().unwrap_or_default() } else { &facts.node };
-        let site = sites.entry(node.to_owned()).or_default();
+        let site = sites.entry(node.to_owned()).or_insert_with(|| Site { node: node.to_owned(), ..Site::default() });
         if pod.deletion.is_some() {
             site.is_ending |= facts.phase < Phase::Succeeded;
         } else {
@@ -225,7 +225,10 @@ impl Reconciler<'_, '_> {
             let is_surplus = kept.iter().any(|other| !surges || other.is_new == member.is_new);
             if !site.may_stay || has_ended || is_surplus {
                 site.is_ending = true;
-                self.delete(&member.pod, context)?;
+                if !self.plan.is_full() {
+                    rely_on_absent_node(self.plan, self.view.cluster, &site.node);
+                    self.delete(&member.pod, context)?;
+                }
             } else {
                 kept.push(member);
             }
@@ -262,6 +265,9 @@ impl Reconciler<'_, '_> {
         for site in sites {
             match (site.member(true), site.member(false)) {
                 (Some(new), Some(old)) if new.readiness.is_available || !old.readiness.is_ready => {
+                    if self.plan.is_full() {
+                        return Ok(());
+                    }
                     self.delete(&old.pod, context)?;
                 }
                 (Some(_), Some(_)) => left -= 1,

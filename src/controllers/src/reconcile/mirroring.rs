@@ -77,6 +77,9 @@ pub(super) fn mirror(
 /// Removes the slices that were mirrored from the Endpoints `uid`.
 pub(super) fn remove(plan: &mut Plan, view: &View<'_>, uid: &str, now: Timestamp) -> Result<(), LoadError> {
     for slice in slices::load(view, slices::cached(view, uid, MANAGER))? {
+        if plan.is_full() {
+            break;
+        }
         deletion::delete_object(plan, view, slice, now)?;
     }
     Ok(())

@@ -188,7 +188,10 @@ impl History {
                 Change::Created => plan.create(revision.object.key, revision.object.value),
                 _ if is_surplus => {
                     surplus -= 1;
-                    plan.delete(&revision.object.key, revision.object.revision);
+                    if !plan.is_full() {
+                        revision.folded.restore(&mut revision.object.value);
+                        plan.delete_loaded(&revision.object);
+                    }
                 }
                 Change::Updated if revision.has_wanted_template || !plan.is_full() => {
                     revision.folded.restore(&mut revision.object.value);

@@ -58,7 +58,7 @@ pub(super) fn evict(
         plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
         if is_silent_agent && pod.finalizers.is_empty() && !has_identity(pod) {
             // The agent cannot report its end, and stops Pods that are no longer assigned when it reconnects.
-            plan.delete(&pod.key, pod.revision);
+            plan.delete_cached(pod);
         } else {
             disrupt_pod(plan, view, pod, Disruption::Taint, context.now)?;
         }

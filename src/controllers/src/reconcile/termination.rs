@@ -12,7 +12,7 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{AGENT, POD_AGENT};
 
 use super::{job, taint};
-use crate::deletion::{mark_deleted, remove_finalizer};
+use crate::deletion::{mark_deleted, rely_on_absent_node, remove_finalizer};
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, Plan};
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
@@ -38,6 +38,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if (pod.deletion.is_some() || !is_kept_by_workload(view, pod))
             && end(&mut plan, view, pod, Some(Disruption::NodeGone), context.now)?
         {
+            rely_on_absent_node(&mut plan, view.cluster, &facts.node);
             let message = format!("Node {} is gone", facts.node);
             plan.record_event(pod.reference(), EventType::Warning, "NodeGone", message);
         }
@@ -105,7 +106,7 @@ fn end(
     now: Timestamp,
 ) -> Result<bool, LoadError> {
     if pod.finalizers.is_empty() {
-        plan.delete(&pod.key, pod.revision);
+        plan.delete_cached(pod);
         return Ok(true);
     }
     let has_ended = pod.pod().is_some_and(|facts| facts.phase >= Phase::Succeeded);

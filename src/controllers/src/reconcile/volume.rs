@@ -1,7 +1,7 @@
 //! PersistentVolumes: their phase, and what happens once their claim is gone. A directory with the policy `Delete` stays
 //! for as long as the history can bring its claim back. Then a Pod on its node removes it.
 
-use quilt_proto::Key;
+use quilt_proto::{Key, Revision};
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
@@ -10,7 +10,7 @@ use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
-use crate::deletion::{delete_pod, remove_finalizer};
+use crate::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
 use crate::object::{Facts, Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{controller_reference, from_template};
@@ -30,7 +30,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
     let relation = relation(view, &volume);
     // The cache may be older than the volume, and a driver deletes a released volume without asking again.
-    if matches!(relation, Relation::Left) && has_stored_claim(view, &volume)? {
+    if matches!(relation, Relation::Left) && !rely_on_absent_claim(&mut plan, view, &volume)? {
         plan.requeue(context.now.plus_secs(1));
         return Ok(plan);
     }
@@ -60,7 +60,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             "Released"
         }
         Relation::Unwanted | Relation::Left if is_deleted(&volume) => {
-            return clean(view, volume, kept_until.is_some(), context);
+            return clean(plan, view, volume, kept_until.is_some(), context);
         }
         Relation::Unwanted | Relation::Left => "Released",
     };
@@ -121,9 +121,12 @@ fn build_claim_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
     view.cluster.key("", "persistentvolumeclaims", volume.claim_ref_namespace(), volume.claim_ref_name())
 }
 
-fn has_stored_claim(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
-    let Some(key) = build_claim_key(view, volume) else { return Ok(false) };
-    Ok(view.load(&key)?.is_some_and(|claim| claim.uid() == typed::PersistentVolume(&volume.value).claim_ref_uid()))
+/// Returns whether the claim of a volume is gone. The plan then holds only until an undo brings it back.
+fn rely_on_absent_claim(plan: &mut Plan, view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+    let Some(key) = build_claim_key(view, volume) else { return Ok(true) };
+    let claim = view.load(&key)?;
+    plan.rely_on(&key, claim.as_ref().map_or(Revision::ZERO, |claim| claim.revision));
+    Ok(claim.is_none_or(|claim| claim.uid() != typed::PersistentVolume(&volume.value).claim_ref_uid()))
 }
 
 fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
@@ -195,18 +198,19 @@ fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObje
 /// Has the node remove the directory, and removes the volume after that, or at once if the node is gone or another volume
 /// has the directory. It `is_early` if a user or the node has deleted a volume that would still be kept.
 fn clean(
+    mut plan: Plan,
     view: &View<'_>,
     mut volume: StoredObject,
     is_early: bool,
     context: &mut ReconcileContext,
 ) -> Result<Plan, LoadError> {
-    let mut plan = Plan::nothing();
     let node = typed::PersistentVolume(&volume.value).csi_volume_attributes_node();
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
     let is_done =
         find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);
     let heir = find_heir(view, &volume)?.inspect(|heir| plan.rely_on(&heir.key, heir.revision));
     if is_done || heir.is_some() || view.cluster.node(node).is_none() {
+        rely_on_absent_node(&mut plan, view.cluster, node);
         // The Pod belongs to the volume and goes with it.
         plan.delete(&volume.key, volume.revision);
         return Ok(plan);

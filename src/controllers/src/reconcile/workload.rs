@@ -18,7 +18,7 @@ use quilt_values::{field, names};
 use serde_json::{Value, json};
 
 use crate::admission::Report;
-use crate::deletion::delete_pod;
+use crate::deletion::{delete_pod, rely_on_absent_node};
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::replicaset::note_refusal;
@@ -218,7 +218,8 @@ impl SlotReconciler<'_, '_> {
         let node = pod.pod().map(|facts| facts.node.clone()).unwrap_or_default();
         let node_removed = !node.is_empty() && self.view.cluster.node(&node).is_none();
         if node_removed || (node.is_empty() && !self.is_current(&pod)) {
-            self.plan.delete(&pod.key, pod.revision);
+            rely_on_absent_node(self.plan, self.view.cluster, &node);
+            self.plan.delete_cached(&pod);
             let message = format!("node {node} was removed");
             let message = [(MESSAGE, message.as_str())];
             let waiting = replacement.filter(|replacement| self.is_current(replacement));
@@ -238,17 +239,17 @@ impl SlotReconciler<'_, '_> {
             }
             // One that only spreads the Pods better may find no node.
             (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
-                self.plan.delete(&waiting.key, waiting.revision);
+                self.plan.delete_cached(&waiting);
                 self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
             }
             (None, Some(waiting)) if spreads(&waiting) => {
                 if waiting.pod().is_some_and(|facts| facts.unschedulable) {
-                    self.plan.delete(&waiting.key, waiting.revision);
+                    self.plan.delete_cached(&waiting);
                     self.moves_left = 0;
                 }
             }
             // The reason has passed and the replacement is not bound yet: the old Pod stays.
-            (None, Some(waiting)) => self.plan.delete(&waiting.key, waiting.revision),
+            (None, Some(waiting)) => self.plan.delete_cached(&waiting),
             (Some(_), Some(_)) | (None, None) => {}
         }
         Ok(slot)

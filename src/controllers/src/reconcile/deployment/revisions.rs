@@ -157,8 +157,12 @@ impl Rollout<'_> {
         let mut deleted: Vec<usize> = empty.into_iter().take(surplus).collect();
         deleted.sort_unstable_by_key(|index| Reverse(*index));
         for index in deleted {
-            let set = self.sets.remove(index);
-            self.plan.delete(&set.loaded.key, set.loaded.revision);
+            if self.plan.is_full() {
+                break;
+            }
+            let mut set = self.sets.remove(index);
+            set.folded.restore(&mut set.loaded.value);
+            self.plan.delete_loaded(&set.loaded);
             self.new = self.new.map(|new| if new > index { new - 1 } else { new });
         }
     }

@@ -206,7 +206,7 @@ impl<'a> JobSync<'a> {
             self.plan.update(loaded);
             self.terminating += 1;
         } else {
-            self.plan.delete(&pod.key, pod.revision);
+            self.plan.delete_cached(pod);
         }
         self.record("SuccessfulDelete", format!("Deleted pod: {}", pod.name()));
         Ok(true)

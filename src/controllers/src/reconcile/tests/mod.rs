@@ -9,6 +9,7 @@ mod cronjob;
 mod custom_objects;
 mod daemonset;
 mod definition;
+mod deletions;
 mod deployment;
 mod drain;
 mod finished_pods;
