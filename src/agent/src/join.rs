@@ -32,7 +32,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct NodeInfo {
     name: String,
     pub(crate) address: IpAddr,
-    kubelet_port: u16,
+    pub(crate) kubelet_port: u16,
     kubelet_cert_sha256: String,
     version: String,
     labels: Strings,
@@ -100,6 +100,7 @@ impl NodeInfo {
 }
 
 /// Resumes as the node in the data directory, or joins as a new one, which retries while no server responds.
+/// If the stored node was removed, its session is returned and says so.
 pub(crate) async fn join(
     options: &AgentOptions,
     data: &DataDirectory,
@@ -114,27 +115,23 @@ pub(crate) async fn join(
                 name: identity.name,
             });
         }
-        let name = identity.name.clone();
         let session = Session::new(control.clone(), &identity);
         let standing = ask_for_standing(&session).await;
+        if standing != Standing::Removed {
+            identity.check_name(options.name.as_deref())?;
+        }
+
         // Only under the same name does a registration prove that the node is gone.
+        let node = NodeInfo { name: identity.name, ..node.clone() };
         if standing == Standing::Refused
-            && node.name == name
-            && let Some(new) = try_to_rejoin(options, data, control, node).await
+            && let Some(new) = try_to_rejoin(options, data, control, &node).await
         {
             data.store_identity(&new)?;
             return Ok(Session::new(control.clone(), &new));
         }
-        if standing != Standing::Removed {
-            identity.check_name(options.name.as_deref())?;
-            return Ok(session);
-        }
-        if options.join_token_file.is_none() {
-            return Err(AgentError::NodeRemoved { name });
-        }
-        warn!(node = %name, "the node was removed from its cluster: joining as a new node");
-        data.retire_identity()?;
-    } else if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
+        return Ok(session);
+    }
+    if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
         // Its token is valid again after the cluster was undeleted.
         let session = Session::new(control.clone(), &identity);
         if session.allocation().await.is_ok() {

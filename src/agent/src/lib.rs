@@ -87,6 +87,7 @@ pub use stored_node::StoredNode;
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use futures::future::OptionFuture;
@@ -177,6 +178,82 @@ async fn open_runtime(
     Ok(Arc::new(ProcessRuntime::new(options, api)))
 }
 
+/// What the pods of this host need, whichever node it is.
+struct NodeSetup<'a> {
+    options: &'a AgentOptions,
+    data: &'a DataDirectory,
+    node: &'a NodeInfo,
+    replicas: &'a Replicas,
+    volumes: PathBuf,
+}
+
+impl NodeSetup<'_> {
+    async fn open_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<Arc<Pods>, AgentError> {
+        let Self { options, data, node, replicas, .. } = *self;
+        let (events, queued_events) = EventReporter::new();
+        tasks.spawn(events::run(session.clone(), queued_events));
+
+        let kubelet = SocketAddr::new(node.address, node.kubelet_port);
+        let plane = (session.clone(), replicas.clone());
+        let runtime = open_runtime(options, data, kubelet, plane, events.clone(), tasks).await?;
+        Ok(Arc::new(Pods {
+            runtime,
+            directory: data.join("pods"),
+            volumes: Directories::new(self.volumes.clone(), session.clone()),
+            sizes: Sizes::default(),
+            csi: Arc::new(
+                Csi::open(data.join(csi::RECORDS), session.clone())
+                    .map_err(AgentError::file(data.join(csi::RECORDS)))?,
+            ),
+            address: node.address,
+            allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
+            plugins: Arc::new(DevicePlugins::new(
+                data.join("devices.json"),
+                &data.read::<Vec<_>>("devices.json")?.unwrap_or_default(),
+            )),
+            allocating: tokio::sync::Mutex::new(()),
+            backoff: options.restart_backoff,
+            events,
+            by_name: Mutex::default(),
+            started: Instant::now(),
+            cleaning: RwLock::new(()),
+        }))
+    }
+
+    /// Stops the pods of a node that was removed while its agent did not run. Succeeds if the host may join again.
+    async fn retire_node(&self, session: &Session) -> Result<(), AgentError> {
+        let name = session.node_name().to_owned();
+        warn!(node = %name, "the node was removed from its cluster: stopping its pods");
+        let mut tasks = JoinSet::new();
+        if let Err(error) = self.stop_pods(session, &mut tasks).await {
+            warn!(%error, "cannot stop the pods gracefully: killing them");
+            let directory = self.data.join("pods");
+            let _killed = tokio::task::spawn_blocking(move || supervisor::kill_processes(&directory)).await;
+        }
+        tasks.shutdown().await;
+
+        if self.options.join_token_file.is_none() {
+            return Err(AgentError::NodeRemoved { name });
+        }
+        warn!(node = %name, "the node was removed from its cluster: joining as a new node");
+        remove_former_node(self.options, self.data).await?;
+        self.data.retire_identity()
+    }
+
+    async fn stop_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
+        // A service manager repeats the start, which must not set up the network each time.
+        if !self.data.join("pods").exists() {
+            return Ok(());
+        }
+
+        let pods = self.open_pods(session, tasks).await?;
+        let mut sync = Sync::new(session.clone(), pods, Finished(self.data.join("finished")));
+        sync.restore()?;
+        sync.stop_all(false).await;
+        Ok(())
+    }
+}
+
 /// Serves device plugins and CSI drivers until it is dropped, unless a kubelet or another agent of this host does.
 async fn serve_plugins(pods: Arc<Pods>) {
     match devices::listen().await {
@@ -219,10 +296,20 @@ async fn serve(
         has_containers.then(|| monitor.compute_allocatable(&node.capacity, &options.containers.reserved));
 
     tokio::pin!(shutdown);
-    let former = data.identity()?;
-    let session = tokio::select! {
-        session = join::join(options, data, &control, &node) => session?,
-        () = &mut shutdown => return Ok(()),
+    let setup = NodeSetup { options, data, node: &node, replicas: &control.replicas, volumes };
+    let (former, session) = loop {
+        let former = data.identity()?;
+        let session = tokio::select! {
+            session = join::join(options, data, &control, &node) => session?,
+            () = &mut shutdown => return Ok(()),
+        };
+        if !session.is_removed() {
+            break (former, session);
+        }
+        tokio::select! {
+            retired = Box::pin(setup.retire_node(&session)) => retired?,
+            () = &mut shutdown => return Ok(()),
+        }
     };
     info!(node = %session.node_name(), id = %session.node_id(), cluster = %options.cluster, "joined the cluster");
     if former.is_some_and(|former| former.node_id != session.node_id()) {
@@ -236,36 +323,12 @@ async fn serve(
         () = &mut shutdown => return Ok(()),
     }
 
-    let (events, queued_events) = EventReporter::new();
-    tasks.spawn(events::run(session.clone(), queued_events));
     let replicas = control.replicas.clone();
-    let (kubelet, plane) = (SocketAddr::new(address, kubelet_port), (session.clone(), replicas.clone()));
     tasks.spawn(async move { replicas.refresh(Refresh::InUse).await });
-    let runtime = tokio::select! {
-        runtime = open_runtime(options, data, kubelet, plane, events.clone(), tasks) => runtime?,
+    let pods = tokio::select! {
+        pods = setup.open_pods(&session, tasks) => pods?,
         () = &mut shutdown => return Ok(()),
     };
-    let pods = Arc::new(Pods {
-        runtime,
-        directory: data.join("pods"),
-        volumes: Directories::new(volumes, session.clone()),
-        sizes: Sizes::default(),
-        csi: Arc::new(
-            Csi::open(data.join(csi::RECORDS), session.clone()).map_err(AgentError::file(data.join(csi::RECORDS)))?,
-        ),
-        address,
-        allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
-        plugins: Arc::new(DevicePlugins::new(
-            data.join("devices.json"),
-            &data.read::<Vec<_>>("devices.json")?.unwrap_or_default(),
-        )),
-        allocating: tokio::sync::Mutex::new(()),
-        backoff: options.restart_backoff,
-        events,
-        by_name: Mutex::default(),
-        started: Instant::now(),
-        cleaning: RwLock::new(()),
-    });
     let metrics = NodeMetrics::new(options, session.clone(), pods.clone());
     let server = KubeletServer::new(
         &certificate,
