@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-use crate::client::RetryBackoff;
+use crate::client::{Doubt, RetryBackoff};
 use crate::pod::Pod;
 use crate::session::{Session, SessionError};
 
@@ -91,18 +91,26 @@ pub(crate) async fn run(session: Session, mut queued: mpsc::Receiver<Event>) {
             match session.report_events(&body).await {
                 Ok(()) => backoff.reset(),
                 Err(SessionError::Removed) => return,
-                Err(SessionError::Refused { status, message }) => debug!(status, %message, "events refused"),
-                // A proxy that dislikes the text of one Event must not hold up all later ones.
-                Err(SessionError::Unavailable(reason)) if !reason.doubts.is_empty() => {
-                    debug!(%reason, "events refused");
-                }
-                Err(SessionError::Unavailable(reason)) => {
+                Err(reason) if is_lasting_refusal(&reason) => debug!(%reason, "events refused"),
+                Err(reason) => {
                     debug!(%reason, "cannot send events yet: retrying");
                     backoff.wait().await;
                     continue;
                 }
             }
             break;
+        }
+    }
+}
+
+/// Whether the same Events would be refused again.
+fn is_lasting_refusal(error: &SessionError) -> bool {
+    match error {
+        SessionError::Removed => true,
+        SessionError::Refused { status, .. } => *status != 401,
+        // A proxy that dislikes the text of one Event must not hold up all later ones.
+        SessionError::Unavailable(reason) => {
+            reason.doubts.iter().any(|doubt| matches!(doubt, Doubt::Foreign(400 | 403 | 413)))
         }
     }
 }
