@@ -5,6 +5,9 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
+/// The name of the record in the directory of a Pod.
+pub(crate) const POD_RECORD: &str = "pod.json";
+
 #[derive(Debug, Error)]
 pub enum AgentError {
     #[error("invalid {option}: {reason}")]
@@ -85,6 +88,10 @@ impl AgentError {
                 Some("start the agent with those flags, or remove all that it has made with quiltd agent reset")
             }
             Self::NoDataDirectory { .. } => Some("pass the --data-dir with which the agent ran"),
+            Self::File { path, .. } if path.ends_with(POD_RECORD) => Some(
+                "this is the record of a Pod that may still run: repair its permissions or its disk; or, to give up that Pod \
+                 and its emptyDir volumes, delete only this file, and with --runtime process end the Pod's processes",
+            ),
             _ => None,
         }
     }

@@ -87,7 +87,9 @@ impl Evidence {
             return;
         }
 
-        *known = Some(control_plane.to_owned());
+        if let Some(former) = known.replace(control_plane.to_owned()) {
+            warn!(former, current = control_plane, "the control plane has a new id, as after a restore: following it");
+        }
         if let Err(error) = durable::replace(&self.file, control_plane.as_bytes()) {
             warn!(file = %self.file.display(), %error, "cannot store the id of the control plane");
         }

@@ -28,7 +28,7 @@ use crate::supervisor::sandbox::SandboxState;
 use crate::supervisor::volumes::{self, Volumes};
 use crate::supervisor::{Pods, RunningContainer};
 
-pub(super) const FILE: &str = "pod.json";
+pub(super) const FILE: &str = crate::error::POD_RECORD;
 
 /// The file `pod.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
