@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quilt_agent::{AgentError, AgentOptions};
+use quilt_agent::{AgentError, AgentOptions, OnShutdown};
 
 use crate::support::{Agent, FakeControlPlane, Fault, State, content};
 
@@ -177,4 +177,57 @@ async fn a_removed_node_can_join_again() {
     plane.until("a new heartbeat", |state| (state.heartbeats.len() > before).then_some(())).await;
     assert_eq!(plane.state(|state| state.names.clone()), ["other", "node-a"]);
     agent.stop().await.expect("stops");
+}
+
+#[tokio::test]
+async fn pods_end_after_a_removal_while_the_agent_was_stopped() {
+    for has_spent_token in [false, true] {
+        let plane = FakeControlPlane::start(1).await;
+        let agent = Agent::start(plane.options("data"));
+        let marker = plane.directory.path().join("marker");
+        let script =
+            format!("trap 'rm {0}; exit 0' TERM; echo up > {0}; while :; do sleep 0.1; done", marker.display());
+        plane.place("p", "Always", &["/bin/sh", "-c", &script]);
+        plane.report("p", "running", |report| report["state"] == "running").await;
+        content(&marker).await;
+        agent.stop().await.expect("stops");
+        assert!(marker.exists(), "the Pod outlives its agent");
+
+        plane.change(|state| state.removed = true);
+        let token = plane.directory.path().join("token");
+        std::fs::write(&token, "qj_spent").expect("writes");
+        let options = AgentOptions { join_token_file: has_spent_token.then_some(token), ..plane.options("data") };
+        Agent::start(options).result().await.expect_err("it cannot join");
+        assert!(!marker.exists(), "the Pod was stopped");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_node_joins_again_under_its_stored_name() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
+    agent.stop().await.expect("stops");
+    std::fs::write(plane.directory.path().join("data/control-plane"), "cp-0").expect("writes");
+    plane.change(|state| state.names.clear());
+
+    let agent = Agent::start(AgentOptions { name: None, ..plane.options("data") });
+    assert_eq!(plane.until("a registration", |state| state.names.first().cloned()).await, "node-a");
+    agent.stop().await.expect("stops");
+}
+
+#[tokio::test]
+async fn events_are_dropped_only_if_a_proxy_refuses_their_content() {
+    for (status, is_sent_again) in [(401, true), (403, false)] {
+        let plane = FakeControlPlane::start(1).await;
+        plane.change(|state| state.events_refusal = Some(status));
+        let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("data") });
+        plane.place("p", "Always", &["sleep", "1000"]);
+        let refused = plane.until("a refusal", |state| state.refused_events.first().cloned()).await;
+
+        plane.place("later", "Always", &["sleep", "1000"]);
+        let accepted = plane.until("an Event", |state| state.events.first().cloned()).await;
+        assert_eq!(accepted == refused, is_sent_again, "{status}");
+        agent.stop().await.expect("stops");
+    }
 }

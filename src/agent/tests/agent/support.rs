@@ -49,6 +49,10 @@ pub(crate) struct State {
     pub(crate) removed: bool,
     pub(crate) heartbeats: Vec<Value>,
     pub(crate) events: Vec<Value>,
+    /// The status with which a proxy answers the next request with Events.
+    pub(crate) events_refusal: Option<u16>,
+    /// The Events of that request.
+    pub(crate) refused_events: Vec<Value>,
     /// Placement id to entry.
     pub(crate) assignments: BTreeMap<String, Value>,
     /// Placement id to reports.
@@ -396,6 +400,14 @@ async fn answer(
         }
         version.send_modify(|version| *version += 1);
         return Some(answer);
+    }
+    if path.ends_with("/events") {
+        let mut state = state.lock().expect("lock");
+        if let Some(status) = state.events_refusal.take() {
+            state.refused_events = body["events"].as_array().cloned().unwrap_or_default();
+            version.send_modify(|version| *version += 1);
+            return json_answer(status, &json!("a page of the proxy"));
+        }
     }
     let header =
         |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();

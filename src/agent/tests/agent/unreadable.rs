@@ -32,4 +32,5 @@ async fn the_agent_does_not_start_without_the_record_of_a_pod() {
 
     let error = Agent::start(plane.options("data")).result().await.expect_err("an error");
     assert!(matches!(&error, AgentError::File { path, .. } if path.iter().any(|part| part == "uid-p")), "{error}");
+    assert!(error.hint().is_some_and(|hint| hint.contains("record of a Pod")));
 }
