@@ -117,6 +117,10 @@ impl Volume {
                     ];
                     let list: VolumeBackups =
                         read(&self.scope.connection, &self.find_id().await?, &format_query(&query)).await?;
+                    // Release 0.4.0 ignores the parameter, and names no repositories.
+                    if *deleted && list.backups.iter().any(|backup| backup.repository.is_empty()) {
+                        return refuse_earlier_release();
+                    }
                     output.show(&list, print_backups)
                 }
                 VolumeVerb::Undelete(undelete) => undelete.run(&self.scope.connection, &self.find_id().await?).await,
@@ -206,12 +210,14 @@ fn open_route(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Res
 
 fn explain_missing_route<T>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
     match answer {
-        Err(error) if is_missing(&error) && error.to_string().contains("route") => {
-            Err(Failure::Refused("this replica is of an earlier release, which does not have this command".into()))
-                .hint("upgrade all replicas; quiltd status shows their releases")
-        }
+        Err(error) if is_missing(&error) && error.to_string().contains("route") => refuse_earlier_release(),
         read => read,
     }
+}
+
+fn refuse_earlier_release<T>() -> anyhow::Result<T> {
+    Err(Failure::Refused("this replica is of an earlier release, which does not have this command".into()))
+        .hint("upgrade all replicas; quiltd status shows their releases")
 }
 
 async fn list_backups(
