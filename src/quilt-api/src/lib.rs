@@ -117,6 +117,8 @@ pub struct Quilt {
     backup_store: Option<Arc<dyn BackupStore>>,
     transfers: TransferPools,
     unrecorded_backups: UnrecordedBytes,
+    /// The epoch of the control plane, which does not change while a replica runs.
+    epoch: u64,
 }
 
 /// The Quilt API, for a server. Routes that are merged into its router go first.
@@ -148,6 +150,7 @@ impl Quilt {
     #[must_use]
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
+        let epoch = api.replica.status().epoch;
         let transfers = TransferPools::open(api.replica.pools());
         Self {
             api,
@@ -162,6 +165,7 @@ impl Quilt {
             backup_store: None,
             transfers,
             unrecorded_backups: UnrecordedBytes::default(),
+            epoch,
         }
     }
 

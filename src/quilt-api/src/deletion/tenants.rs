@@ -79,10 +79,13 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
     let keep_since = keep_since(call, query).await?;
     commit(call, |view| {
         let mut deletion = Deletion { compares: call.operator(view)?, ops: Vec::new(), answer: Vec::new() };
-        match find(call.api, view, id)? {
-            Some(kept) if keep_since.is_none() => kept.remove(&mut deletion),
-            _ => remove(view, id, keep_since, &mut deletion)?,
-        }
+        let created_at = if let Some(kept) = find(call.api, view, id)?.filter(|_| keep_since.is_none()) {
+            kept.remove(&mut deletion);
+            kept.value.tenant.created_at
+        } else {
+            remove(view, id, keep_since, &mut deletion)?;
+            tenants::find(view, id)?.0.created_at
+        };
         for cluster in kept::clusters_of(call.api, view, id)? {
             match keep_since {
                 // If it is undeleted meanwhile, it has to go with the others.
@@ -90,7 +93,7 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
                 None => cluster.delete_for_good(&mut deletion),
             }
         }
-        deletion.ops.extend(PurgeOrder::plan(call.api, view, id)?);
+        deletion.ops.extend(PurgeOrder::plan(call.api, view, id, created_at)?);
         Ok(deletion)
     })
     .await?;

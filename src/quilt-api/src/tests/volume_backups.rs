@@ -3,6 +3,8 @@
 mod customer;
 mod lifetime;
 mod memory;
+mod races;
+mod restored;
 mod transfers;
 
 use std::sync::Arc;

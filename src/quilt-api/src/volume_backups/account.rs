@@ -1,8 +1,9 @@
 //! [`Account`]: the size of a tenant's backups, and whether its budget has room for another file.
 //!
-//! A replica adds a file to the account before the file appears. Only a measurement of the bucket lowers the account.
+//! A replica adds a file to the account before the file appears. Only a measurement of the bucket and the deletion of a lock
+//! lower the account.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use futures::TryStreamExt;
@@ -19,6 +20,7 @@ use quilt_values::size::format_size;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::notes;
 use super::records::{self, BACKED_UP_CLUSTERS};
 use super::store::BackupStore;
 use crate::admin::{policies, tenants};
@@ -27,6 +29,10 @@ use crate::refuse;
 
 /// A smaller file counts as this much, so that the budget also limits the number of files.
 const FILE_BYTES_MIN: i64 = 4 << 10;
+/// A lock of restic has about 200 bytes. With this limit, each counts as [`FILE_BYTES_MIN`].
+pub(super) const LOCK_BYTES_MAX: usize = 4 << 10;
+/// A replica remembers so many locks of each tenant.
+const LOCKS_MAX: usize = 256;
 /// A replica adds small files up to this size, or to one part in [`UNRECORDED_PARTS`] of the budget, in one write.
 const UNRECORDED_BYTES_MAX: i64 = 1 << 20;
 const UNRECORDED_PARTS: i64 = 64;
@@ -64,7 +70,7 @@ pub(super) struct NewFile<'a> {
     pub(super) purpose: Purpose,
 }
 
-fn count_file(bytes: u64) -> i64 {
+pub(super) fn count_file(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX).max(FILE_BYTES_MIN)
 }
 
@@ -145,16 +151,60 @@ impl NewFile<'_> {
 /// The bytes of small files that this replica has not added to the account of each tenant yet. The lock of a tenant keeps its
 /// uploads from competing for the record.
 #[derive(Clone, Default)]
-pub(crate) struct UnrecordedBytes(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<i64>>>>>);
+pub(crate) struct UnrecordedBytes(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<LocalAccount>>>>>);
+
+#[derive(Default)]
+struct LocalAccount {
+    unrecorded: i64,
+    /// The paths of the last locks that this replica has stored. It refunds only those, so that none is refunded twice.
+    locks: VecDeque<String>,
+}
 
 impl UnrecordedBytes {
+    async fn open_account(&self, tenant: &str) -> tokio::sync::OwnedMutexGuard<LocalAccount> {
+        let local = Arc::clone(self.0.lock().entry(tenant.to_owned()).or_default());
+        local.lock_owned().await
+    }
+
+    /// Remembers a lock that was charged and stored.
+    pub(super) async fn remember_lock(&self, tenant: &str, path: String) {
+        let mut local = self.open_account(tenant).await;
+        local.locks.push_front(path);
+        local.locks.truncate(LOCKS_MAX);
+    }
+
+    /// Deletes a lock, and takes back its charge.
+    pub(super) async fn delete_lock(
+        &self,
+        api: &Api,
+        store: &dyn BackupStore,
+        tenant: &str,
+        path: String,
+    ) -> Result<(), Problem> {
+        let mut local = self.open_account(tenant).await;
+        let position = local.locks.iter().position(|known| *known == path);
+        let charged = position.and_then(|position| local.locks.remove(position));
+        drop(local);
+
+        store.delete(path).await?;
+        if charged.is_none() {
+            return Ok(());
+        }
+
+        let mut local = self.open_account(tenant).await;
+        if local.unrecorded < FILE_BYTES_MIN {
+            return adjust(api, tenant, -FILE_BYTES_MIN).await;
+        }
+        local.unrecorded -= FILE_BYTES_MIN;
+        Ok(())
+    }
+
     /// Counts a file against the budget of its tenant, or refuses it.
     pub(super) async fn charge(&self, api: &Api, file: NewFile<'_>) -> Result<(), Problem> {
         let NewFile { tenant, cluster, .. } = file;
-        let own = Arc::clone(self.0.lock().entry(tenant.to_owned()).or_default());
-        let mut unrecorded = own.lock().await;
+        let mut local = self.open_account(tenant).await;
 
-        let before = *unrecorded;
+        let before = local.unrecorded;
         let after = before + count_file(file.bytes);
         let plan = |view: &View| {
             let account = file.admit(view, before)?;
@@ -164,13 +214,30 @@ impl UnrecordedBytes {
             }
             Ok(account.plan_with_cluster(view, tenant, cluster)?.map(|()| 0))
         };
-        *unrecorded = records::commit(api, plan).await?;
+        local.unrecorded = records::commit(api, plan).await?;
         Ok(())
     }
 }
 
+/// Adds `bytes`, which may be negative, to the account of a tenant, whatever its budget is.
+pub(super) async fn adjust(api: &Api, tenant: &str, bytes: i64) -> Result<(), Problem> {
+    let plan = |view: &View| {
+        let mut account = Account::read(view, tenant)?;
+        account.bytes = (account.bytes + bytes).max(0);
+        account.added_bytes += bytes.max(0);
+        Ok(WritePlan::Commit(account.plan_write(view, tenant)?))
+    };
+    records::commit(api, plan).await
+}
+
 /// Sets the account of a tenant to what the bucket has.
-pub(super) async fn measure(api: &Api, store: &dyn BackupStore, tenant: &str, now_ms: u64) -> Result<(), Problem> {
+pub(super) async fn measure(
+    api: &Api,
+    store: &dyn BackupStore,
+    tenant: &str,
+    epoch: u64,
+    now_ms: u64,
+) -> Result<(), Problem> {
     let before = Account::read(&api.replica.own_view(), tenant)?;
     let clusters = records::list_backed_up_clusters(&api.replica.own_view(), tenant)?;
 
@@ -188,12 +255,14 @@ pub(super) async fn measure(api: &Api, store: &dyn BackupStore, tenant: &str, no
         measured += bytes;
     }
 
+    // A restored state lacks the files that an earlier epoch has counted since. Those are not from before the upgrade.
+    let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;
         // The list may lack the files that were added while it was read.
         let bytes = measured + (account.added_bytes - before.added_bytes).max(0);
         let mut change = Account { bytes, measured_at_ms: Some(now_ms), ..account }.plan_write(view, tenant)?;
-        if account.measured_at_ms.is_none() {
+        if account.measured_at_ms.is_none() && !had_budget {
             exempt_earlier_backups(view, tenant, measured - account.added_bytes, &mut change)?;
         }
         Ok(WritePlan::Commit(change))

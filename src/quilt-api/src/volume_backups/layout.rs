@@ -2,14 +2,16 @@
 //!
 //! ```text
 //! CLUSTER/NAMESPACE/.owner                 the uid of the first namespace with this name that had backups
+//! CLUSTER/NAMESPACE/.owner.EPOCH           the owner that this epoch presumes for a directory of release 0.4.0
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
 //! CLUSTER/DIRECTORY/CLAIM/times/ID/SECS    when a backup was taken that has been moved, which gives it a new time
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
+//! .tenants/TENANT/inactive                 the last day on which the tenant was disabled or deleted in any epoch
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use futures::TryStreamExt;
 use quilt_kube_api::http::problem::Problem;
@@ -18,7 +20,7 @@ use quilt_raft::View;
 
 use super::store::{BackupStore, read_text};
 
-pub(super) const OWNER_FILE: &str = ".owner";
+const OWNER_FILE: &str = ".owner";
 /// It is listed after all of restic's directories, so a measurement misses no file that is deleted meanwhile.
 pub(super) const TRASH: &str = "trash";
 pub(super) const TIMES: &str = "times";
@@ -41,13 +43,16 @@ impl Day {
     pub(super) const fn is_expired(self, today: Self) -> bool {
         today.0.saturating_sub(self.0) > KEPT_DAYS
     }
-}
 
-/// The day on which a file was deleted, if it is in the trash.
-pub(super) fn find_deletion_day(path: &str) -> Option<Day> {
-    let mut segments = path.split('/').skip(3);
-    segments.next().filter(|segment| *segment == TRASH)?;
-    Day::parse(segments.next()?)
+    /// Whether no replica can still be moving a file into the trash of this day.
+    pub(super) const fn is_closed(self, today: Self) -> bool {
+        today.0.saturating_sub(self.0) > 1
+    }
+
+    /// Returns the day of a directory in the trash.
+    pub(super) fn of_trash(directory: &str) -> Option<Self> {
+        Self::parse(directory.rsplit('/').next()?)
+    }
 }
 
 /// The name of the namespace whose repositories a directory has.
@@ -56,7 +61,7 @@ pub(super) fn namespace_of(directory: &str) -> &str {
 }
 
 /// Returns when the backups below `parent` were taken, by their ID, as far as they have been moved.
-pub(super) async fn read_times(store: &dyn BackupStore, parent: &str) -> Result<HashMap<String, u64>, Problem> {
+async fn read_times(store: &dyn BackupStore, parent: &str) -> Result<HashMap<String, u64>, Problem> {
     let mut times = HashMap::new();
     let mut files = store.list(format!("{parent}/{TIMES}"));
     while let Some(file) = files.try_next().await? {
@@ -71,6 +76,24 @@ pub(super) async fn read_times(store: &dyn BackupStore, parent: &str) -> Result<
     Ok(times)
 }
 
+/// Returns when each backup below one of `parents` was taken, by its ID.
+pub(super) async fn list_snapshots(
+    store: &dyn BackupStore,
+    parents: Vec<String>,
+) -> Result<BTreeMap<String, u64>, Problem> {
+    let mut snapshots = BTreeMap::new();
+    for parent in parents {
+        let times = read_times(store, &parent).await?;
+        let mut files = store.list(format!("{parent}/snapshots"));
+        while let Some(file) = files.try_next().await? {
+            quilt_shares::allowance::charge_step()?;
+            let taken_at = times.get(file.name()).copied().unwrap_or(file.written_at);
+            snapshots.entry(file.name().to_owned()).or_insert(taken_at);
+        }
+    }
+    Ok(snapshots)
+}
+
 /// A namespace that exists.
 pub(super) struct Namespace {
     pub(super) name: String,
@@ -83,7 +106,7 @@ impl Namespace {
         Ok(found.map(|found| Self { name: name.to_owned(), uid: found.uid().to_owned() }))
     }
 
-    /// `owner` is what [`read_owner`] returns for its name.
+    /// `owner` is what [`OwnerFiles::read`] returns for its name.
     pub(super) fn choose_directory(&self, owner: Option<&str>) -> String {
         if owner.is_none_or(|owner| owner == self.uid) {
             self.name.clone()
@@ -93,10 +116,25 @@ impl Namespace {
     }
 }
 
-pub(super) async fn read_owner(store: &dyn BackupStore, cluster: &str, name: &str) -> Result<Option<String>, Problem> {
-    read_text(store, format!("{cluster}/{name}/{OWNER_FILE}")).await
+/// The files that say which namespace has the directory with its plain name.
+///
+/// The state of a restored control plane may be out of date. So what the leader presumes holds only for its epoch, until a node
+/// stores a file.
+pub(super) struct OwnerFiles {
+    pub(super) confirmed: String,
+    pub(super) presumed: String,
 }
 
-pub(super) async fn write_owner(store: &dyn BackupStore, cluster: &str, name: &str, uid: &str) -> Result<(), Problem> {
-    store.write(format!("{cluster}/{name}/{OWNER_FILE}"), vec![uid.to_owned().into()]).await
+impl OwnerFiles {
+    pub(super) fn locate(cluster: &str, name: &str, epoch: u64) -> Self {
+        let confirmed = format!("{cluster}/{name}/{OWNER_FILE}");
+        Self { presumed: format!("{confirmed}.{epoch}"), confirmed }
+    }
+
+    pub(super) async fn read(&self, store: &dyn BackupStore) -> Result<Option<String>, Problem> {
+        match read_text(store, self.confirmed.clone()).await? {
+            None => read_text(store, self.presumed.clone()).await,
+            confirmed => Ok(confirmed),
+        }
+    }
 }

@@ -1,15 +1,15 @@
 //! `GET /api/clusters/{c}/volume-backups` and `.../password`: what the bucket has of a cluster, and how restic reads it.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use quilt_api_types::volume_backups::{BackupPassword, VolumeBackup, VolumeBackups};
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Problem;
-use quilt_shares::allowance;
 
-use super::layout::{namespace_of, read_times};
+use super::layout::{list_snapshots, namespace_of};
 use super::open_store;
 use super::selection::{SelectedRepository, Selection, authorize, check_name, list_trash};
-use super::store::BackupStore;
 use crate::call::Call;
 use crate::reply::Reply;
 use crate::{Quilt, query_value, refuse};
@@ -44,9 +44,14 @@ pub(crate) async fn list(
         let grant = into.map(|reader| keys.derive_grant(&repository, reader));
         async move {
             let _room = quilt.transfers.wait_for_room(holder).await?;
-            let parents =
-                if wants_deleted { list_trash(store, &repository.path).await? } else { vec![repository.path.clone()] };
-            list_snapshots(store, &repository, parents, grant).await
+            let mut snapshots = list_snapshots(store, vec![repository.path.clone()]).await?;
+            if wants_deleted {
+                // An undeleted backup may still have its copy in the trash.
+                let mut deleted = list_snapshots(store, list_trash(store, &repository.path).await?).await?;
+                deleted.retain(|id, _| !snapshots.contains_key(id));
+                snapshots = deleted;
+            }
+            Ok::<_, Problem>(describe_backups(&repository, snapshots, grant.as_deref()))
         }
     });
     let mut backups = lists.buffer_unordered(LISTS_AT_ONCE).try_concat().await?;
@@ -57,31 +62,22 @@ pub(crate) async fn list(
     Ok(Reply::ok(&VolumeBackups { backups, deleted_clusters: access.deleted_clusters }))
 }
 
-async fn list_snapshots(
-    store: &dyn BackupStore,
+fn describe_backups(
     repository: &SelectedRepository,
-    parents: Vec<String>,
-    grant: Option<String>,
-) -> Result<Vec<VolumeBackup>, Problem> {
+    snapshots: BTreeMap<String, u64>,
+    grant: Option<&str>,
+) -> Vec<VolumeBackup> {
     let SelectedRepository { directory, claim, .. } = repository;
-    let mut backups = Vec::new();
-    for parent in parents {
-        let times = read_times(store, &parent).await?;
-        let mut files = store.list(format!("{parent}/snapshots"));
-        while let Some(file) = files.try_next().await? {
-            allowance::charge_step()?;
-            backups.push(VolumeBackup {
-                namespace: namespace_of(directory).to_owned(),
-                claim: claim.clone(),
-                id: file.name().to_owned(),
-                taken_at: times.get(file.name()).copied().unwrap_or(file.written_at),
-                grant: grant.clone(),
-                repository: format!("{directory}/{claim}"),
-                is_of_earlier_namespace: repository.is_of_earlier_namespace,
-            });
-        }
-    }
-    Ok(backups)
+    let describe = |(id, taken_at)| VolumeBackup {
+        namespace: namespace_of(directory).to_owned(),
+        claim: claim.clone(),
+        id,
+        taken_at,
+        grant: grant.map(str::to_owned),
+        repository: format!("{directory}/{claim}"),
+        is_of_earlier_namespace: repository.is_of_earlier_namespace,
+    };
+    snapshots.into_iter().map(describe).collect()
 }
 
 pub(crate) async fn show_password(

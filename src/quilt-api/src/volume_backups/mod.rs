@@ -12,6 +12,7 @@
 //! sweep       the leader empties the trash, measures, and purges
 //! account     the budget
 //! records     whose backups the bucket has, and whose have to go
+//! notes       what control planes with the same bucket tell each other
 //! layout      the paths in the bucket
 //! store       the bucket
 //! ```
@@ -19,6 +20,7 @@
 pub(crate) mod account;
 mod layout;
 pub(crate) mod listing;
+mod notes;
 mod policy;
 pub(crate) mod records;
 pub(crate) mod removal;

@@ -29,7 +29,10 @@ const DEADLINE: Duration = Duration::from_secs(10);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PurgeOrder {
     /// The epoch in which the tenant was deleted. A restored control plane cannot know whether it was undeleted later.
-    pub(super) epoch: u64,
+    epoch: u64,
+    /// When the tenant was created, in Unix seconds.
+    #[serde(default)]
+    created_at: u64,
     /// In Unix milliseconds.
     pub(super) ordered_at_ms: u64,
     /// The clusters that the tenant had then. Those with backups of release 0.4.0 may have no record yet.
@@ -45,15 +48,22 @@ impl PurgeOrder {
         Ok(typed_record(view, &Self::key(tenant)?)?.map(|(order, _)| order))
     }
 
+    /// Whether the tenant is older than `epoch`, so that the original of this restored control plane may still have it. An epoch
+    /// is the time of its restore in microseconds, or 0.
+    pub(super) const fn is_inherited(&self, epoch: u64) -> bool {
+        self.epoch != epoch || self.created_at.saturating_mul(1_000_000) < epoch
+    }
+
     /// Returns what the deletion of a tenant has to write.
-    pub(crate) fn plan(api: &Api, view: &View, tenant: &str) -> Result<Option<Op>, Problem> {
+    pub(crate) fn plan(api: &Api, view: &View, tenant: &str, created_at: u64) -> Result<Option<Op>, Problem> {
         if !are_backups_managed(api, view)? {
             return Ok(None);
         }
 
         let own = list_stored_clusters(view)?.into_iter().filter(|(owner, _)| owner == tenant);
         let clusters = own.map(|(_, cluster)| cluster).collect();
-        let order = Self { epoch: api.replica.status().epoch, ordered_at_ms: api.replica.wall_ms(), clusters };
+        let order =
+            Self { epoch: api.replica.status().epoch, created_at, ordered_at_ms: api.replica.wall_ms(), clusters };
         Ok(Some(put_record(&Self::key(tenant)?, &json!(order))))
     }
 }
@@ -101,7 +111,7 @@ pub(super) async fn delete_record(api: &Api, key: &Key) -> Result<(), Problem> {
 }
 
 /// It has a deadline of its own, because that of a request may have passed during a transfer.
-pub(super) async fn commit<T>(
+pub(crate) async fn commit<T>(
     api: &Api,
     plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
 ) -> Result<T, Problem> {

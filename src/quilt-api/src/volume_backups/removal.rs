@@ -1,16 +1,18 @@
 //! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: an owner takes back what nodes have deleted, or removes
 //! backups for good. A request that is interrupted continues when it is repeated.
 
-use futures::{TryStreamExt, future};
+use futures::{TryFutureExt, TryStreamExt, future};
 use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
 use quilt_kube_api::access::authn::Role;
+use quilt_kube_api::gate;
 use quilt_kube_api::http::problem::Problem;
 use quilt_raft::Feature;
+use quilt_shares::allowance;
 use serde_json::{Map, Value};
 
-use super::layout::{TIMES, TRASH};
+use super::layout::{Day, TIMES, TRASH};
 use super::selection::{Selection, authorize, list_trash};
-use super::store::{BackupStore, StoreItems, StoredFile, move_file};
+use super::store::{BackupStore, StoreItems, StoredFile};
 use super::{account, conflict, open_store, records};
 use crate::call::Call;
 use crate::reply::Reply;
@@ -38,21 +40,46 @@ pub(crate) async fn undelete(
     let store = open_managed_store(quilt, call).await?;
     let _room = quilt.transfers.wait_for_room(&access.holder).await?;
 
-    let mut total = ChangedBackups::default();
-    for repository in selection.find_repositories(call, store).await? {
+    let today = Day::of(call.replica().wall_ms());
+    let mut total = ChangedFiles::default();
+    for repository in selection.require_repositories(call, store, &access).await? {
         let days = list_trash(store, &repository.path).await?;
         // A file comes back after those that it refers to.
         for kind in ["data", "index", TIMES, "snapshots"] {
             for day in &days {
-                let move_back = |from: String| {
-                    let to = from.replacen(day, &repository.path, 1);
-                    move_file(store, from, to)
-                };
-                total = add(total, change_files(store.list(format!("{day}/{kind}")), move_back).await?);
+                let bring_back = |path| undelete_file(store, path, day, &repository.path, today);
+                total.add(change_files(store.list(format!("{day}/{kind}")), bring_back).await?);
             }
         }
     }
-    Ok(Reply::ok(&total))
+
+    if let Some(tenant) = access.tenant.as_ref().filter(|_| total.files > 0) {
+        // A measurement that is under way may have missed the files.
+        account::adjust(call.api, tenant, total.counted_bytes).await?;
+        account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
+    }
+    Ok(Reply::ok(&total.summary))
+}
+
+/// Copies a file from the directory `trash` into its repository. Returns whether it was missing there.
+async fn undelete_file(
+    store: &dyn BackupStore,
+    path: String,
+    trash: &str,
+    repository: &str,
+    today: Day,
+) -> Result<bool, Problem> {
+    let original = path.replacen(trash, repository, 1);
+    let is_missing = store.measure(original.clone()).await?.is_none();
+    if is_missing {
+        store.copy(path.clone(), original).await?;
+    }
+
+    // A recent copy stays: a node's request may have just made it, and be about to delete the original.
+    if Day::of_trash(trash).is_some_and(|day| day.is_closed(today)) {
+        store.delete(path).await?;
+    }
+    Ok(is_missing)
 }
 
 pub(crate) async fn erase(
@@ -69,7 +96,7 @@ pub(crate) async fn erase(
     let _room = quilt.transfers.wait_for_room(&access.holder).await?;
 
     let mut directories = Vec::new();
-    for repository in selection.find_repositories(call, store).await? {
+    for repository in selection.require_repositories(call, store, &access).await? {
         let path = repository.path;
         if which == BackupSet::Earlier && !repository.is_of_earlier_namespace {
             continue;
@@ -97,48 +124,101 @@ pub(crate) async fn erase(
         directories.push(cluster.to_owned());
     }
 
-    let mut total = ChangedBackups::default();
+    let mut total = ChangedFiles::default();
     for directory in directories {
-        total = add(total, delete_files(store, store.list(directory)).await?);
+        total.add(delete_files(store, store.list(directory)).await?);
     }
 
     if let Some(tenant) = &access.tenant {
-        account::measure(call.api, store, tenant, call.replica().wall_ms()).await?;
+        account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
     }
-    Ok(Reply::ok(&total))
+    Ok(Reply::ok(&total.summary))
 }
 
 pub(super) async fn delete_files(
     store: &dyn BackupStore,
     files: StoreItems<StoredFile>,
-) -> Result<ChangedBackups, Problem> {
-    change_files(files, |path| store.delete(path)).await
+) -> Result<ChangedFiles, Problem> {
+    change_files(files, |path| store.delete(path).map_ok(|()| true)).await
 }
 
-/// Calls `change` with the path of each file, and counts the files.
-async fn change_files<F>(
-    mut files: StoreItems<StoredFile>,
-    change: impl Fn(String) -> F,
-) -> Result<ChangedBackups, Problem>
+/// Calls `change` with the path of each file, and counts the files for which it returns `true`.
+async fn change_files<F>(files: StoreItems<StoredFile>, change: impl Fn(String) -> F) -> Result<ChangedFiles, Problem>
 where
-    F: Future<Output = Result<(), Problem>>,
+    F: Future<Output = Result<bool, Problem>>,
 {
-    let mut total = ChangedBackups::default();
-    let mut batch = Vec::new();
-    while let Some(file) = files.try_next().await? {
-        let is_backup = file.path.split('/').skip(3).any(|segment| segment == "snapshots");
-        total = add(total, ChangedBackups { backups: is_backup.into(), bytes: file.bytes });
+    let mut total = ChangedFiles::default();
+    let mut batches = files.try_chunks(FILES_AT_ONCE);
+    while let Some(batch) = batches.try_next().await.map_err(|error| error.1)? {
+        let mut changes = Vec::new();
+        for file in &batch {
+            allowance::charge_step()?;
+            changes.push(change(file.path.clone()));
+        }
 
-        batch.push(change(file.path));
-        if batch.len() == FILES_AT_ONCE {
-            future::try_join_all(std::mem::take(&mut batch)).await?;
+        gate::note_effect();
+        let results = future::try_join_all(changes).await?;
+        for (file, is_changed) in batch.iter().zip(results) {
+            if is_changed {
+                total.add(ChangedFiles::of(file));
+            }
         }
     }
-
-    future::try_join_all(batch).await?;
     Ok(total)
 }
 
-const fn add(total: ChangedBackups, more: ChangedBackups) -> ChangedBackups {
-    ChangedBackups { backups: total.backups + more.backups, bytes: total.bytes + more.bytes }
+#[derive(Clone, Copy, Default)]
+pub(super) struct ChangedFiles {
+    pub(super) files: usize,
+    /// Their size as the budget counts it.
+    counted_bytes: i64,
+    summary: ChangedBackups,
+}
+
+impl ChangedFiles {
+    fn of(file: &StoredFile) -> Self {
+        let is_backup = file.path.split('/').skip(3).any(|segment| segment == "snapshots");
+        let summary = ChangedBackups { backups: is_backup.into(), bytes: file.bytes };
+        Self { files: 1, counted_bytes: account::count_file(file.bytes), summary }
+    }
+
+    const fn add(&mut self, more: Self) {
+        self.files += more.files;
+        self.counted_bytes += more.counted_bytes;
+        self.summary.backups += more.summary.backups;
+        self.summary.bytes += more.summary.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::{FutureExt, StreamExt, stream};
+    use quilt_shares::Holder;
+    use quilt_shares::allowance::{Event, Exceeded, Meter};
+
+    use super::*;
+
+    struct AbandonedMeter;
+
+    impl Meter for AbandonedMeter {
+        fn holder(&self) -> Holder {
+            Holder::operators()
+        }
+
+        fn charge(&self, _: usize) -> Result<(), Exceeded> {
+            Err(Exceeded::ClientLeft)
+        }
+
+        fn note(&self, _: Event) {}
+    }
+
+    #[test]
+    fn the_work_on_many_files_stops_with_its_request() {
+        let files = stream::repeat(StoredFile { path: String::new(), bytes: 1, written_at: 0 });
+        let work = change_files(files.take(1_000).map(Ok).boxed(), |_| future::ok(true));
+        let outcome = allowance::enter(Arc::new(AbandonedMeter), || work.now_or_never());
+        assert!(matches!(outcome, Some(Err(_))));
+    }
 }

@@ -20,9 +20,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::account::{NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
-use super::layout::{self, Day, Namespace, TIMES, TRASH};
-use super::store::{BackupStore, StoreItems, StoredFile, move_file};
+use super::account::{LOCK_BYTES_MAX, NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
+use super::layout::{self, Day, Namespace, OwnerFiles, TIMES, TRASH};
+use super::store::{BackupStore, StoreItems, StoredFile, move_file, read_text};
 use super::tasks::read_policy;
 use super::transfer::{TransferPools, Upload, send_chunks};
 use super::{StoreKeys, conflict, find_claim, is_segment, open_store, read_source};
@@ -143,6 +143,7 @@ pub(crate) async fn serve(
         store: Arc::clone(store),
         pools: quilt.transfers.clone(),
         unrecorded: quilt.unrecorded_backups.clone(),
+        epoch: quilt.epoch,
         holder: Holder::tenant(target.tenant.as_str()),
         is_managed: call.replica().is_active(Feature::BackupBudgets),
         target,
@@ -164,6 +165,7 @@ struct FileRequest {
     store: Arc<dyn BackupStore>,
     pools: TransferPools,
     unrecorded: UnrecordedBytes,
+    epoch: u64,
     holder: Holder,
     /// Whether [`Feature::BackupBudgets`] is active.
     is_managed: bool,
@@ -188,6 +190,10 @@ impl FileRequest {
         self.file.split('/').next().unwrap_or_default()
     }
 
+    fn is_counted_lock(&self) -> bool {
+        self.is_managed && self.kind() == "locks"
+    }
+
     fn place(&self) -> Result<String, Problem> {
         find_place(&self.file).ok_or_else(|| refuse::not_found("file"))
     }
@@ -197,18 +203,24 @@ impl FileRequest {
             return Ok(path.clone());
         }
 
-        let Target { cluster, namespace, .. } = &self.target;
-        let owner = layout::read_owner(&*self.store, cluster, &namespace.name).await?;
-        Ok(self.target.locate_in(&namespace.choose_directory(owner.as_deref())))
+        let owner = self.locate_owner().read(&*self.store).await?;
+        Ok(self.target.locate_in(&self.target.namespace.choose_directory(owner.as_deref())))
     }
 
-    /// As [`FileRequest::locate_repository`], and gives a directory without an owner to the namespace.
+    fn locate_owner(&self) -> OwnerFiles {
+        OwnerFiles::locate(&self.target.cluster, &self.target.namespace.name, self.epoch)
+    }
+
+    /// As [`FileRequest::locate_repository`], and confirms the owner of the directory. One without any goes to the namespace.
     async fn prepare_repository(&self) -> Result<String, Problem> {
-        let Target { cluster, namespace, .. } = &self.target;
-        let owner = layout::read_owner(&*self.store, cluster, &namespace.name).await?;
+        let namespace = &self.target.namespace;
+        let OwnerFiles { confirmed, presumed } = self.locate_owner();
+        let mut owner = read_text(&*self.store, confirmed.clone()).await?;
         if owner.is_none() && self.is_managed {
+            let uid = read_text(&*self.store, presumed).await?.unwrap_or_else(|| namespace.uid.clone());
             self.unrecorded.charge(&self.api, self.describe_file(0)).await?;
-            layout::write_owner(&*self.store, cluster, &namespace.name, &namespace.uid).await?;
+            self.store.write(confirmed, vec![uid.clone().into()]).await?;
+            owner = Some(uid);
         }
         Ok(self.target.locate_in(&namespace.choose_directory(owner.as_deref())))
     }
@@ -252,7 +264,8 @@ impl FileRequest {
     }
 
     async fn receive(&self, body: Body) -> Result<(), Problem> {
-        let mut upload = Upload::new(&self.pools, &self.holder, body, FILE_BYTES_MAX);
+        let bytes_max = if self.is_counted_lock() { LOCK_BYTES_MAX } else { FILE_BYTES_MAX };
+        let mut upload = Upload::new(&self.pools, &self.holder, body, bytes_max);
         let Err(problem) = self.store_file(&mut upload).await else { return Ok(()) };
 
         if problem.envelope().code == Code::BudgetExceeded {
@@ -274,10 +287,16 @@ impl FileRequest {
 
         if upload.has_ended {
             self.accept_file(upload, &repository).await?;
-            return self.store.write(path, part).await;
+            if !self.is_stored_snapshot(&path).await? {
+                self.store.write(path.clone(), part).await?;
+            }
+            if self.is_counted_lock() {
+                self.unrecorded.remember_lock(&self.target.tenant, path).await;
+            }
+            return Ok(());
         }
 
-        let mut file = self.store.begin_file(path).await?;
+        let mut file = self.store.begin_file(path.clone()).await?;
         while !upload.has_ended {
             if self.is_managed {
                 self.describe_file(upload.received_bytes).admit(&self.api.replica.own_view(), 0)?;
@@ -291,7 +310,12 @@ impl FileRequest {
 
         file.append(part).await?;
         self.accept_file(upload, &repository).await?;
-        file.complete().await
+        if self.is_stored_snapshot(&path).await? { Ok(()) } else { file.complete().await }
+    }
+
+    /// A snapshot is not written again, because its new time would make it the newest backup.
+    async fn is_stored_snapshot(&self, path: &str) -> Result<bool, Problem> {
+        Ok(self.kind() == "snapshots" && self.store.measure(path.to_owned()).await?.is_some())
     }
 
     /// Makes the last checks before a file appears, and counts it.
@@ -333,8 +357,10 @@ impl FileRequest {
 
         check_tenant_is_active(&self.api.replica.own_view(), &self.target.tenant)?;
         self.protect_keys(&repository).await?;
-        if matches!(self.kind(), "locks" | "keys") {
-            return self.store.delete(path).await;
+        match self.kind() {
+            "locks" => return self.unrecorded.delete_lock(&self.api, &*self.store, &self.target.tenant, path).await,
+            "keys" => return self.store.delete(path).await,
+            _ => {}
         }
 
         // restic repeats a request whose answer was lost.

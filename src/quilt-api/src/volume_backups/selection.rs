@@ -1,12 +1,14 @@
 //! [`Selection`]: the repositories that a request of a user is about.
 
+use std::collections::BTreeMap;
+
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::directory;
 use quilt_raft::View;
 use quilt_shares::Holder;
 
-use super::layout::{self, Namespace};
+use super::layout::{self, Namespace, OwnerFiles};
 use super::store::BackupStore;
 use super::{is_segment, records};
 use crate::call::Call;
@@ -95,35 +97,89 @@ impl<'a> Selection<'a> {
         store: &dyn BackupStore,
     ) -> Result<Vec<SelectedRepository>, Problem> {
         let cluster = self.cluster;
-        let mut found = Vec::new();
+        let mut by_name = BTreeMap::<String, Vec<String>>::new();
         for directory in store.list_directories(cluster.to_owned()).await? {
-            let name = layout::namespace_of(&directory);
-            if self.namespace.is_some_and(|wanted| wanted != name) {
-                continue;
+            let name = layout::namespace_of(&directory).to_owned();
+            if self.namespace.is_none_or(|wanted| wanted == name) {
+                by_name.entry(name).or_default().push(directory);
             }
+        }
 
-            let owner = layout::read_owner(store, cluster, name).await?;
-            let present = self.find_namespace(&call.replica().own_view(), name)?;
-            let is_of_earlier_namespace =
-                present.is_some_and(|present| present.choose_directory(owner.as_deref()) != directory);
-
-            let claims = match self.claim {
-                Some(claim) => vec![claim.to_owned()],
-                None => store.list_directories(format!("{cluster}/{directory}")).await?,
+        let epoch = call.replica().status().epoch;
+        let mut found = Vec::new();
+        for (name, directories) in by_name {
+            let present = self.find_namespace(&call.replica().own_view(), &name)?;
+            let latest = if let Some(present) = present {
+                let owner = OwnerFiles::locate(cluster, &name, epoch).read(store).await?;
+                present.choose_directory(owner.as_deref())
+            } else {
+                self.find_last_used_directory(store, &directories).await?
             };
-            for claim in claims {
-                let path = format!("{cluster}/{directory}/{claim}");
-                found.push(SelectedRepository { path, directory: directory.clone(), claim, is_of_earlier_namespace });
+
+            for directory in directories {
+                let mut claims = store.list_directories(format!("{cluster}/{directory}")).await?;
+                claims.retain(|claim| self.claim.is_none_or(|wanted| wanted == claim));
+                found.extend(claims.into_iter().map(|claim| SelectedRepository {
+                    path: format!("{cluster}/{directory}/{claim}"),
+                    directory: directory.clone(),
+                    claim,
+                    is_of_earlier_namespace: directory != latest,
+                }));
             }
         }
         Ok(found)
     }
 
+    /// A deleted cluster has its namespaces for as long as it can be undeleted.
     fn find_namespace(&self, view: &View, name: &str) -> Result<Option<Namespace>, Problem> {
-        if directory::find(view, self.cluster)?.is_none() {
-            return Ok(None);
+        match Namespace::find(view, self.cluster, name) {
+            Err(no_cluster) if no_cluster.code() == 404 => Ok(None),
+            found => found,
         }
-        Namespace::find(view, self.cluster, name)
+    }
+
+    /// As [`Selection::find_repositories`], but a name that matches nothing is an error.
+    pub(super) async fn require_repositories(
+        &self,
+        call: &Call<'_>,
+        store: &dyn BackupStore,
+        access: &Access,
+    ) -> Result<Vec<SelectedRepository>, Problem> {
+        if access.tenant.is_none() && store.list_directories(self.cluster.to_owned()).await?.is_empty() {
+            return Err(refuse::not_found("cluster"));
+        }
+
+        let found = self.find_repositories(call, store).await?;
+        if found.is_empty() && self.claim.or(self.namespace).is_some() {
+            let what = if self.claim.is_some() { "backups of this claim" } else { "backups of this namespace" };
+            return Err(refuse::not_found(what).hint("quiltd backup volume list shows the backups"));
+        }
+        Ok(found)
+    }
+
+    /// Returns the directory with the newest backup. Deleted backups count, so that a deletion does not change the answer.
+    async fn find_last_used_directory(
+        &self,
+        store: &dyn BackupStore,
+        directories: &[String],
+    ) -> Result<String, Problem> {
+        if let [only] = directories {
+            return Ok(only.clone());
+        }
+
+        let mut last = (None, String::new());
+        for directory in directories {
+            let path = format!("{}/{directory}", self.cluster);
+            for claim in store.list_directories(path.clone()).await? {
+                let repository = format!("{path}/{claim}");
+                let mut parents = list_trash(store, &repository).await?;
+                parents.push(repository);
+
+                let newest = layout::list_snapshots(store, parents).await?.into_values().max();
+                last = last.max((newest, directory.clone()));
+            }
+        }
+        Ok(last.1)
     }
 }
 

@@ -13,10 +13,12 @@ use quilt_kube_api::store::tenant_policy::BACKUP_ACCOUNTS;
 use quilt_raft::View;
 
 use super::account::{self, Account, check_tenant_is_active};
-use super::layout::{self, Day, Namespace};
+use super::layout::{self, Day, Namespace, OwnerFiles};
+use super::notes::{self, Note};
 use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
 use super::removal::delete_files;
-use super::store::{BackupStore, read_text};
+use super::selection::list_trash;
+use super::store::BackupStore;
 use crate::deletion::tenants::DELETED_TENANTS;
 use crate::deletion::{kept, record_key};
 
@@ -24,6 +26,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
+/// A round deletes at most so many files of one tenant.
+pub(crate) const FILES_PER_ROUND: usize = 1_000;
 /// The owner of a directory whose namespace was deleted before owners were recorded.
 const NO_OWNER: &str = "none";
 
@@ -31,25 +35,49 @@ const NO_OWNER: &str = "none";
 pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: impl Future<Output = ()>) {
     let api = &*api;
     let store = &*store;
-    let lead = |_| async move {
+    let repeat = |job| async move {
         let mut schedule = SweepSchedule::default();
         loop {
-            tokio::time::sleep(INTERVAL).await;
             let sweep = Sweep { api, store, epoch: api.replica.status().epoch, now_ms: api.replica.wall_ms() };
-            if let Err(error) = sweep.run(&mut schedule).await {
-                tracing::warn!(%error, "cannot measure or purge the backups of volumes; retrying later");
+            if let Err(error) = sweep.run(job, &mut schedule).await {
+                tracing::warn!(%error, ?job, "cannot maintain the backups of volumes; retrying later");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+            tokio::time::sleep(INTERVAL).await;
         }
+    };
+    let lead = |_| async move {
+        let _: Vec<()> = future::join_all(SweepJob::ALL.map(repeat)).await;
     };
     api.replica.while_leading(stop, lead).await;
 }
 
-/// What this leader has done in the current hour.
+/// Each has its own rounds, so that none waits for another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SweepJob {
+    WriteNotes,
+    ExpireAndMeasure,
+    Purge,
+}
+
+impl SweepJob {
+    pub(crate) const ALL: [Self; 3] = [Self::WriteNotes, Self::ExpireAndMeasure, Self::Purge];
+}
+
+/// What this leader has done of a job in the current hour. It is not stored, so a restored control plane begins at once.
 #[derive(Default)]
 pub(crate) struct SweepSchedule {
     began_at_ms: Option<u64>,
-    purged: HashSet<String>,
+    /// Each tenant, and whether it was active. A change of that makes it due again.
+    finished: HashSet<(String, bool)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SweepProgress {
+    /// Nothing is left for this hour.
+    Finished,
+    /// The next round continues.
+    Unfinished,
 }
 
 /// One round of the work that is due.
@@ -64,7 +92,7 @@ pub(crate) struct Sweep<'a> {
 
 impl Sweep<'_> {
     /// An error with one tenant does not keep the others waiting.
-    pub(crate) async fn run(self, schedule: &mut SweepSchedule) -> Result<(), Problem> {
+    pub(crate) async fn run(self, job: SweepJob, schedule: &mut SweepSchedule) -> Result<(), Problem> {
         if !records::are_backups_managed(self.api, &self.view())? {
             return Ok(());
         }
@@ -74,23 +102,33 @@ impl Sweep<'_> {
         }
 
         if self.is_due(schedule.began_at_ms) {
-            self.record_earlier_clusters().await?;
-            *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), purged: HashSet::new() };
+            if job == SweepJob::WriteNotes {
+                self.record_earlier_clusters().await?;
+            }
+            *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), finished: HashSet::new() };
         }
 
-        let accounts = records::list_names(&self.view(), &kept::prefix(BACKUP_ACCOUNTS)?)?;
-        let swept = stream::iter(accounts).map(|tenant| self.sweep_tenant(tenant));
-        let mut results: Vec<_> = swept.buffer_unordered(TENANTS_AT_ONCE).collect().await;
+        let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
+        let tenants = records::list_names(&self.view(), &kept::prefix(resource)?)?;
+        let mut due = Vec::from_iter(tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))));
+        due.retain(|entry| !schedule.finished.contains(entry));
 
-        for tenant in records::list_names(&self.view(), &kept::prefix(PURGE_ORDERS)?)? {
-            let order = read_final_order(&self.view(), &tenant)?;
-            let Some(order) = order.filter(|_| !schedule.purged.contains(&tenant)) else { continue };
-            match self.purge_tenant(&tenant, order).await {
-                Ok(()) => drop(schedule.purged.insert(tenant)),
-                failed => results.push(failed),
+        let swept = stream::iter(due).map(|entry| async move { (self.sweep_tenant(job, &entry.0).await, entry) });
+        let results: Vec<_> = swept.buffer_unordered(TENANTS_AT_ONCE).collect().await;
+
+        let mut outcome = Ok(());
+        for (result, entry) in results {
+            match result {
+                Ok(SweepProgress::Finished) => drop(schedule.finished.insert(entry)),
+                Ok(SweepProgress::Unfinished) => {}
+                Err(problem) => outcome = Err(problem),
             }
         }
-        results.into_iter().collect()
+        outcome
+    }
+
+    fn is_active(self, tenant: &str) -> bool {
+        check_tenant_is_active(&self.view(), tenant).is_ok()
     }
 
     fn view(self) -> View {
@@ -113,88 +151,141 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    async fn sweep_tenant(self, tenant: String) -> Result<(), Problem> {
-        let exists = self.view().revision_of(&record_key("tenants", "", &tenant)?)?.is_some();
-        if !exists || !self.is_due(Account::read(&self.view(), &tenant)?.measured_at_ms) {
-            return Ok(());
+    async fn sweep_tenant(self, job: SweepJob, tenant: &str) -> Result<SweepProgress, Problem> {
+        let order = read_final_order(&self.view(), tenant)?;
+        let exists = self.view().revision_of(&record_key("tenants", "", tenant)?)?.is_some();
+        match (job, order) {
+            (SweepJob::WriteNotes, None) => self.write_notes(tenant).await,
+            (SweepJob::ExpireAndMeasure, None) if exists => self.expire_and_measure(tenant).await,
+            (SweepJob::Purge, Some(order)) => self.purge_tenant(tenant, order).await,
+            _ => Ok(SweepProgress::Unfinished),
         }
-
-        let today = Day::of(self.now_ms);
-        self.store.write(format!(".tenants/{tenant}/{}", self.epoch), vec![today.0.to_string().into()]).await?;
-
-        for cluster in records::list_backed_up_clusters(&self.view(), &tenant)? {
-            if records::is_cluster_stored(&self.view(), &tenant, &cluster)? {
-                self.record_earlier_owners(&cluster).await?;
-            }
-            // The owner of a disabled tenant could not undelete anything.
-            if check_tenant_is_active(&self.view(), &tenant).is_ok() {
-                let expired = self.store.list(cluster).try_filter(move |file| {
-                    future::ready(layout::find_deletion_day(&file.path).is_some_and(|day| day.is_expired(today)))
-                });
-                delete_files(self.store, expired.boxed()).await?;
-            }
-        }
-        account::measure(self.api, self.store, &tenant, self.now_ms).await
     }
 
-    /// Gives each directory of release 0.4.0 to the namespace that has its name now.
-    async fn record_earlier_owners(self, cluster: &str) -> Result<(), Problem> {
+    async fn write_notes(self, tenant: &str) -> Result<SweepProgress, Problem> {
+        let today = Day::of(self.now_ms);
+        Note::Epoch(self.epoch).write(self.store, tenant, today).await?;
+        if !self.is_active(tenant) {
+            Note::Inactive.write(self.store, tenant, today).await?;
+        }
+        Ok(SweepProgress::Finished)
+    }
+
+    async fn expire_and_measure(self, tenant: &str) -> Result<SweepProgress, Problem> {
+        let mut expired = Vec::new();
+        for cluster in records::list_backed_up_clusters(&self.view(), tenant)? {
+            if records::is_cluster_stored(&self.view(), tenant, &cluster)? {
+                self.presume_earlier_owners(&cluster).await?;
+            }
+            expired.extend(self.list_expired_trash(&cluster).await?);
+        }
+        if self.is_trash_held(tenant).await? {
+            expired.clear();
+        }
+
+        let progress = self.delete_directories(expired).await?;
+        if progress == SweepProgress::Finished || self.is_due(Account::read(&self.view(), tenant)?.measured_at_ms) {
+            account::measure(self.api, self.store, tenant, self.epoch, self.now_ms).await?;
+        }
+        Ok(progress)
+    }
+
+    /// An owner has a week to undelete after a restore, and after its tenant was inactive in any epoch.
+    async fn is_trash_held(self, tenant: &str) -> Result<bool, Problem> {
+        let today = Day::of(self.now_ms);
+        let is_newly_restored = !Day::of(self.epoch / 1_000).is_expired(today);
+        Ok(is_newly_restored || !self.is_active(tenant) || Note::Inactive.is_recent(self.store, tenant, today).await?)
+    }
+
+    async fn list_expired_trash(self, cluster: &str) -> Result<Vec<String>, Problem> {
+        let mut days = Vec::new();
+        for directory in self.store.list_directories(cluster.to_owned()).await? {
+            for claim in self.store.list_directories(format!("{cluster}/{directory}")).await? {
+                days.extend(list_trash(self.store, &format!("{cluster}/{directory}/{claim}")).await?);
+            }
+        }
+
+        days.retain(|path| Day::of_trash(path).is_some_and(|day| day.is_expired(Day::of(self.now_ms))));
+        Ok(days)
+    }
+
+    /// Deletes up to [`FILES_PER_ROUND`] files.
+    async fn delete_directories(self, directories: Vec<String>) -> Result<SweepProgress, Problem> {
+        let mut left = FILES_PER_ROUND;
+        for directory in directories {
+            let files = self.store.list(directory).take(left).boxed();
+            left -= delete_files(self.store, files).await?.files;
+            if left == 0 {
+                return Ok(SweepProgress::Unfinished);
+            }
+        }
+        Ok(SweepProgress::Finished)
+    }
+
+    /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
+    async fn presume_earlier_owners(self, cluster: &str) -> Result<(), Problem> {
         for name in self.store.list_directories(cluster.to_owned()).await? {
-            if layout::namespace_of(&name) == name && layout::read_owner(self.store, cluster, &name).await?.is_none() {
+            let owner = OwnerFiles::locate(cluster, &name, self.epoch);
+            if layout::namespace_of(&name) == name && owner.read(self.store).await?.is_none() {
                 let namespace = Namespace::find(&self.view(), cluster, &name)?;
-                let uid = namespace.as_ref().map_or(NO_OWNER, |namespace| &namespace.uid);
-                layout::write_owner(self.store, cluster, &name, uid).await?;
+                let uid = namespace.map_or_else(|| NO_OWNER.to_owned(), |namespace| namespace.uid);
+                self.store.write(owner.presumed, vec![uid.into()]).await?;
             }
         }
         Ok(())
     }
 
-    async fn purge_tenant(self, tenant: &str, order: PurgeOrder) -> Result<(), Problem> {
+    async fn purge_tenant(self, tenant: &str, order: PurgeOrder) -> Result<SweepProgress, Problem> {
         let recorded = records::list_backed_up_clusters(&self.view(), tenant)?;
-        let clusters = BTreeSet::from_iter(order.clusters.into_iter().chain(recorded.clone()));
-        let mut remaining = self.store.list_directories(String::new()).await?;
-        remaining.retain(|cluster| clusters.contains(cluster));
+        let clusters = BTreeSet::from_iter([order.clusters.as_slice(), &recorded].concat());
+        let mut remaining = Vec::new();
+        for cluster in clusters {
+            if self.store.list(cluster.clone()).try_next().await?.is_some() {
+                remaining.push(cluster);
+            }
+        }
 
-        self.store.delete(format!(".tenants/{tenant}/{}", self.epoch)).await?;
+        let clusters = remaining.join(",");
+        if order.is_inherited(self.epoch) && !remaining.is_empty() {
+            tracing::warn!(
+                tenant,
+                clusters,
+                "this deleted tenant is older than the last restore, so its backups stay; if no other control plane needs them, \
+                 run 'quiltd backup volume erase --cluster ID --all-claims --which all' for each cluster"
+            );
+            return Ok(SweepProgress::Finished);
+        }
         if self.is_used_elsewhere(tenant).await? {
             tracing::info!(
                 tenant,
                 "the backups of a deleted tenant stay for now: another epoch has had it within a week"
             );
-            return Ok(());
-        }
-        if order.epoch != self.epoch && !remaining.is_empty() {
-            tracing::warn!(
-                tenant,
-                clusters = remaining.join(","),
-                "this tenant was deleted before the restore, so its backups stay; quiltd backup volume erase removes them"
-            );
-            return Ok(());
+            return Ok(SweepProgress::Finished);
         }
 
-        for cluster in remaining {
-            let purged = delete_files(self.store, self.store.list(cluster.clone())).await?;
-            tracing::info!(tenant, cluster, bytes = purged.bytes, "purged the backups of a deleted tenant");
+        remaining.push(notes::locate_notes(tenant));
+        if self.delete_directories(remaining).await? == SweepProgress::Unfinished {
+            return Ok(SweepProgress::Unfinished);
         }
-        delete_files(self.store, self.store.list(format!(".tenants/{tenant}"))).await?;
+        if !clusters.is_empty() {
+            tracing::info!(tenant, clusters, "purged the backups of a deleted tenant");
+        }
 
         // A file that was admitted just before the deletion may still appear.
-        if !self.is_due(Some(order.ordered_at_ms)) {
-            return Ok(());
+        if self.is_due(Some(order.ordered_at_ms)) {
+            for cluster in recorded {
+                records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
+            }
+            records::delete_record(self.api, &record_key(BACKUP_ACCOUNTS, "", tenant)?).await?;
+            records::delete_record(self.api, &PurgeOrder::key(tenant)?).await?;
         }
-        for cluster in recorded {
-            records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
-        }
-        records::delete_record(self.api, &record_key(BACKUP_ACCOUNTS, "", tenant)?).await?;
-        records::delete_record(self.api, &PurgeOrder::key(tenant)?).await
+        Ok(SweepProgress::Finished)
     }
 
-    /// A control plane that was restored for a rehearsal has the tenants and the bucket of one that still runs.
+    /// A control plane that was restored from this one may have taken over the tenant.
     async fn is_used_elsewhere(self, tenant: &str) -> Result<bool, Problem> {
-        let mut files = self.store.list(format!(".tenants/{tenant}"));
-        while let Some(file) = files.try_next().await? {
-            let text = read_text(self.store, file.path).await?.unwrap_or_default();
-            if !Day::parse(&text).is_some_and(|day| day.is_expired(Day::of(self.now_ms))) {
+        for epoch in notes::list_epochs(self.store, tenant).await? {
+            if epoch != self.epoch && Note::Epoch(epoch).is_recent(self.store, tenant, Day::of(self.now_ms)).await? {
                 return Ok(true);
             }
         }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::bind;
 use super::memory::Memory;
 use crate::tests::{Joined, LONG, Plane};
-use crate::volume_backups::sweep::{Sweep, SweepSchedule};
+use crate::volume_backups::sweep::{Sweep, SweepJob, SweepSchedule};
 use crate::{BACKUP_SECRET, Quilt};
 
 pub(super) struct Customer {
@@ -93,12 +93,25 @@ impl Customer {
         self.plane.operator(method, &format!("/api/admin/tenants/{}{rest}", self.id), body).await.expect(200)
     }
 
-    /// Does the leader's work as it would be done in `days`, after so many `restores`.
-    pub(super) async fn try_sweep(&self, days: u64, restores: u64) -> Result<(), Problem> {
+    pub(super) async fn read_usage(&self) -> Value {
+        self.administer("PATCH", "/budget", json!({})).await["usage"]["backup_bytes"].take()
+    }
+
+    /// Stores a file that was deleted so many `days` ago.
+    pub(super) fn put_in_trash(&self, file: &str, days: u64) {
+        let day = self.plane.replica.wall_ms() / 86_400_000 - days;
+        self.store.put(format!("{}/default/data/trash/{day}/{file}", self.node.cluster), "x".into());
+    }
+
+    /// Does the leader's work as it would be done in `days`, in this `epoch`.
+    pub(super) async fn try_sweep(&self, days: u64, epoch: u64) -> Result<(), Problem> {
         let api = &*self.plane.quilt.api;
         let now_ms = api.replica.wall_ms() + days * 86_400_000;
-        let sweep = Sweep { api, store: &self.store, epoch: api.replica.status().epoch + restores, now_ms };
-        sweep.run(&mut SweepSchedule::default()).await
+        let sweep = Sweep { api, store: &self.store, epoch, now_ms };
+        for job in SweepJob::ALL {
+            sweep.run(job, &mut SweepSchedule::default()).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn sweep(&self, days: u64) {

@@ -1,21 +1,24 @@
 //! The budget of backups, and what deletions of files, namespaces, clusters and tenants do to them.
 
 use quilt_kube_api::store::NAMESPACES;
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_proto::Op;
 use quilt_values::volumes::SOURCE;
 use serde_json::{Value, json};
 
 use super::customer::{Customer, name_file};
 use super::{HASH, bind, send};
-use crate::volume_backups::records::PurgeOrder;
+use crate::volume_backups::records::{self, PurgeOrder};
+use crate::volume_backups::sweep::FILES_PER_ROUND;
 
-async fn start_with_backup() -> Customer {
+pub(super) async fn start_with_backup() -> Customer {
     let customer = Customer::start().await;
     assert_eq!(customer.send("POST", "snapshots", b"x").await, 200);
     customer
 }
 
 /// Stores a backup as release 0.4.0 did, without any record.
-async fn start_with_earlier_backup(bytes: u64) -> Customer {
+pub(super) async fn start_with_earlier_backup(bytes: u64) -> Customer {
     let customer = Customer::start().await;
     customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());
     customer.store.0.lock().files.values_mut().for_each(|(file, _)| file.bytes = bytes);
@@ -23,7 +26,7 @@ async fn start_with_earlier_backup(bytes: u64) -> Customer {
 }
 
 /// Gives the namespace `default` another uid, and returns the former one.
-async fn replace_namespace(customer: &Customer, uid: Value) -> Value {
+pub(super) async fn replace_namespace(customer: &Customer, uid: Value) -> Value {
     let found = NAMESPACES.get(&customer.plane.view().await, &customer.node.cluster, "", "default");
     let mut namespace = found.expect("read").expect("the namespace");
     let former = std::mem::replace(&mut namespace.value["metadata"]["uid"], uid);
@@ -186,8 +189,8 @@ async fn backups_go_with_the_final_deletion_of_their_tenant() {
 async fn only_the_epoch_that_deleted_a_tenant_purges_its_backups() {
     let customer = start_with_earlier_backup(1).await;
     customer.administer("DELETE", "?now=true", Value::Null).await;
-    for (restores, left) in [(1, 1), (0, 0)] {
-        customer.try_sweep(30, restores).await.expect("swept");
+    for (epoch, left) in [(1, 1), (0, 0)] {
+        customer.try_sweep(30, epoch).await.expect("swept");
         assert_eq!(customer.store.count_paths_with(HASH), left);
     }
 }
@@ -200,5 +203,101 @@ async fn a_purge_waits_while_another_control_plane_has_the_tenant() {
     for (days, left) in [(6, 1), (8, 0)] {
         customer.sweep(days).await;
         assert_eq!(customer.store.count_paths_with(HASH), left);
+    }
+}
+
+#[tokio::test]
+async fn an_undelete_leaves_only_recent_copies_in_the_trash() {
+    for (days, copies) in [(0, 2), (2, 1)] {
+        let customer = Customer::start().await;
+        customer.put_in_trash(&name_file("snapshots", b"x"), days);
+        for backups in [1, 0] {
+            assert_eq!(customer.ask("POST", "/undelete", json!({})).await["backups"], backups);
+        }
+        assert_eq!(customer.store.count_paths_with(HASH), copies);
+        assert_eq!(customer.list("?deleted=true").await, json!([]));
+    }
+}
+
+#[tokio::test]
+async fn an_erase_does_not_delay_the_expiry() {
+    let customer = start_with_backup().await;
+    customer.put_in_trash("data/old", 30);
+    customer.ask("POST", "/erase", json!({"which": "earlier"})).await;
+    customer.sweep(0).await;
+    assert_eq!(customer.store.count_paths_with("data/old"), 0);
+}
+
+#[tokio::test]
+async fn backups_stay_earlier_after_the_deletion_of_their_cluster() {
+    let customer = start_with_backup().await;
+    replace_namespace(&customer, json!("second")).await;
+    customer.plane.tenant("DELETE", &format!("/api/clusters/{}", customer.node.cluster), Value::Null).await.expect(200);
+    assert_eq!(customer.list("").await[0]["is_of_earlier_namespace"], true);
+}
+
+#[tokio::test]
+async fn backups_stay_earlier_after_the_deletion_of_the_later_namespace() {
+    let customer = start_with_backup().await;
+    for uid in ["second", "last"] {
+        replace_namespace(&customer, json!(uid)).await;
+        assert_eq!(customer.send("POST", "snapshots", b"y").await, 200);
+    }
+
+    let key = NAMESPACES.key(&customer.node.cluster, "", "default").expect("a key");
+    let api = &customer.plane.quilt.api;
+    records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ()))).await.expect("deleted");
+    assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 2);
+    assert_eq!(customer.list("").await[0]["repository"], "default_last/data");
+}
+
+#[tokio::test]
+async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
+    let customer = start_with_backup().await;
+    for number in 0..2 * FILES_PER_ROUND {
+        customer.put_in_trash(&format!("data/{number}"), 30);
+    }
+
+    // The other two files are the backup and the owner.
+    customer.sweep(0).await;
+    assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 2);
+
+    customer.administer("DELETE", "?now=true", Value::Null).await;
+    for left in [2, 0] {
+        customer.sweep(1).await;
+        assert_eq!(customer.store.count_paths_with(&customer.node.cluster), left);
+    }
+}
+
+#[tokio::test]
+async fn a_mistyped_name_is_not_found() {
+    let customer = start_with_backup().await;
+    let own = customer.node.cluster.as_str();
+    for (cluster, namespace, claim) in [(own, None, Some("typo")), (own, Some("typo"), None), ("typo", None, None)] {
+        for verb in ["undelete", "erase"] {
+            let path = format!("/api/admin/clusters/{cluster}/volume-backups/{verb}");
+            let body = json!({"which": "all", "namespace": namespace, "claim": claim});
+            customer.plane.operator("POST", &path, body).await.refused(404, "NOT_FOUND");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_backup_that_is_uploaded_again_keeps_its_time() {
+    let customer = start_with_backup().await;
+    let listed = customer.list("").await;
+    assert_eq!(customer.send("POST", "snapshots", b"x").await, 200);
+    assert_eq!(customer.list("").await, listed);
+}
+
+#[tokio::test]
+async fn a_lock_is_small_and_is_refunded_once() {
+    let customer = start_with_backup().await;
+    customer.administer("PATCH", "/budget", json!({"backup_bytes": 0})).await;
+    assert_eq!(customer.send("POST", "locks", &[0; 4_097]).await, 413);
+
+    for (method, files) in [("POST", 3), ("DELETE", 2), ("DELETE", 2)] {
+        assert_eq!(customer.send(method, "locks", b"y").await, 200);
+        assert_eq!(customer.read_usage().await, files * 4_096, "after {method}");
     }
 }

@@ -9,6 +9,7 @@ use futures::future::{FutureExt, err, ok};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use quilt_kube_api::http::problem::Problem;
+use tokio::sync::Barrier;
 
 use crate::{BackupStore, StoreAnswer, StoreItems, StoreKeys, StoredFile, UnfinishedFile};
 
@@ -19,6 +20,7 @@ pub(super) struct Memory(pub(super) Arc<Mutex<State>>);
 pub(super) struct State {
     pub(super) files: BTreeMap<String, (StoredFile, Bytes)>,
     pub(super) fails_to_delete: bool,
+    pause: Option<(String, Arc<Barrier>)>,
     /// It advances with each write.
     clock: u64,
 }
@@ -33,6 +35,27 @@ impl Memory {
 
     pub(super) fn count_paths_with(&self, part: &str) -> usize {
         self.0.lock().files.keys().filter(|path| path.contains(part)).count()
+    }
+
+    /// Runs `first` until it has copied or listed `path`, then all of `second`, and then the rest of `first`.
+    pub(super) async fn interleave(&self, path: String, first: impl Future, second: impl Future) {
+        let barrier = Arc::new(Barrier::new(2));
+        self.0.lock().pause = Some((path, Arc::clone(&barrier)));
+        tokio::join!(first, async {
+            barrier.wait().await;
+            second.await;
+            barrier.wait().await;
+        });
+    }
+
+    fn pause_at(&self, path: &str) -> impl Future<Output = ()> + use<> {
+        let pause = self.0.lock().pause.take_if(|(wanted, _)| wanted == path);
+        async move {
+            if let Some((_, barrier)) = pause {
+                barrier.wait().await;
+                barrier.wait().await;
+            }
+        }
     }
 
     fn get(&self, path: &str) -> Option<(StoredFile, Bytes)> {
@@ -82,7 +105,8 @@ impl BackupStore for Memory {
     }
 
     fn copy(&self, from: String, to: String) -> StoreAnswer<'_, ()> {
-        self.write(to, vec![self.get(&from).expect("the file").1])
+        self.put(to, self.get(&from).expect("the file").1);
+        self.pause_at(&from).map(Ok).boxed()
     }
 
     fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
@@ -97,7 +121,7 @@ impl BackupStore for Memory {
     fn list(&self, directory: String) -> StoreItems<StoredFile> {
         let mut files = Vec::from_iter(self.0.lock().files.values().map(|(file, _)| file.clone()));
         files.retain(|file| file.path.starts_with(&format!("{directory}/")));
-        stream::iter(files).map(Ok).boxed()
+        self.pause_at(&directory).map(|()| stream::iter(files).map(Ok)).flatten_stream().boxed()
     }
 
     fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>> {

@@ -1,0 +1,46 @@
+//! A restored control plane has the tenants and the bucket of its original, and both may run. Each notes in the bucket what the
+//! other must not delete. A note can only prevent a deletion: release 0.4.0 writes none, so a missing one proves nothing.
+
+use futures::TryStreamExt;
+use quilt_kube_api::http::problem::Problem;
+
+use super::layout::Day;
+use super::store::{BackupStore, read_text};
+
+#[derive(Clone, Copy)]
+pub(super) enum Note {
+    /// The control plane in this epoch has the tenant.
+    Epoch(u64),
+    /// The tenant is disabled or deleted, so its owner cannot undelete any backup.
+    Inactive,
+}
+
+impl Note {
+    fn locate(self, tenant: &str) -> String {
+        let directory = locate_notes(tenant);
+        match self {
+            Self::Epoch(epoch) => format!("{directory}/{epoch}"),
+            Self::Inactive => format!("{directory}/inactive"),
+        }
+    }
+
+    pub(super) async fn write(self, store: &dyn BackupStore, tenant: &str, today: Day) -> Result<(), Problem> {
+        store.write(self.locate(tenant), vec![today.0.to_string().into()]).await
+    }
+
+    /// Whether it was written within the last week. One that cannot be parsed counts as recent.
+    pub(super) async fn is_recent(self, store: &dyn BackupStore, tenant: &str, today: Day) -> Result<bool, Problem> {
+        let text = read_text(store, self.locate(tenant)).await?;
+        Ok(text.is_some_and(|text| Day::parse(&text).is_none_or(|day| !day.is_expired(today))))
+    }
+}
+
+pub(super) fn locate_notes(tenant: &str) -> String {
+    format!(".tenants/{tenant}")
+}
+
+/// Returns the epochs that have noted the tenant at any time.
+pub(super) async fn list_epochs(store: &dyn BackupStore, tenant: &str) -> Result<Vec<u64>, Problem> {
+    let files: Vec<_> = store.list(locate_notes(tenant)).try_collect().await?;
+    Ok(files.iter().filter_map(|file| file.name().parse().ok()).collect())
+}
