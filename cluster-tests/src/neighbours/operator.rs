@@ -29,7 +29,7 @@ impl Operator {
                 let quoted = labels.split(',').find_map(|label| label.strip_prefix(start));
                 quoted.unwrap_or_default().trim_matches('"').to_owned()
             };
-            samples.push(Sample { pool: find_label("pool="), tenant: find_label("tenant="), value: value.parse()? });
+            samples.push(Sample { pool: find_label("pool="), tenant: find_label("holder="), value: value.parse()? });
         }
         Ok(samples)
     }

@@ -30,8 +30,8 @@ pub(crate) fn register_metrics(pools: &Pools, registry: &mut Registry) {
         waiting.get_or_create(&pool).set(usage.waiting as u64);
         refusals.get_or_create(&pool).inc_by(usage.refusals);
 
-        for (tenant, amount) in usage.holders.iter().filter(|(name, _)| !is_address(name)).take(HOLDERS_MAX) {
-            let labels = [("pool", usage.spec.name.to_owned()), ("tenant", tenant.to_string())];
+        for (holder, amount) in usage.holders.iter().filter(|(name, _)| !is_address(name)).take(HOLDERS_MAX) {
+            let labels = [("pool", usage.spec.name.to_owned()), ("holder", holder.to_string())];
             held.get_or_create(&labels).set(*amount as u64);
         }
     }
