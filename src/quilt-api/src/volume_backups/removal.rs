@@ -102,16 +102,13 @@ pub(crate) async fn erase(
             continue;
         }
 
-        // A file goes before those that it refers to, so that no backup is listed without its data.
         let mut parents = list_trash(store, &path).await?;
         let mut rest = vec![format!("{path}/{TRASH}")];
         if which != BackupSet::Deleted {
             rest.extend([format!("{path}/data"), path.clone()]);
             parents.push(path);
         }
-        for kind in ["snapshots", "index"] {
-            directories.extend(parents.iter().map(|parent| format!("{parent}/{kind}")));
-        }
+        directories.extend(locate_referring_files(&parents));
         directories.extend(rest);
     }
 
@@ -133,6 +130,16 @@ pub(crate) async fn erase(
         account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
     }
     Ok(Reply::ok(&total.summary))
+}
+
+/// Returns the directories in `parents` that must be deleted first, in order. A file goes before those that it refers to, so
+/// that an interrupted deletion leaves no backup and no index without its data.
+pub(super) fn locate_referring_files(parents: &[String]) -> Vec<String> {
+    let mut directories = Vec::new();
+    for kind in ["snapshots", "index"] {
+        directories.extend(parents.iter().map(|parent| format!("{parent}/{kind}")));
+    }
+    directories
 }
 
 pub(super) async fn delete_files(

@@ -16,7 +16,7 @@ use super::account::{self, Account, check_tenant_is_active};
 use super::layout::{self, Day, Namespace, OwnerFiles};
 use super::notes::{self, Note};
 use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
-use super::removal::delete_files;
+use super::removal::{delete_files, locate_referring_files};
 use super::selection::list_trash;
 use super::store::BackupStore;
 use crate::deletion::tenants::DELETED_TENANTS;
@@ -197,6 +197,7 @@ impl Sweep<'_> {
         Ok(is_newly_restored || !self.is_active(tenant) || Note::Inactive.is_recent(self.store, tenant, today).await?)
     }
 
+    /// Returns the directories in the order in which they must be deleted.
     async fn list_expired_trash(self, cluster: &str) -> Result<Vec<String>, Problem> {
         let mut days = Vec::new();
         for directory in self.store.list_directories(cluster.to_owned()).await? {
@@ -206,7 +207,7 @@ impl Sweep<'_> {
         }
 
         days.retain(|path| Day::of_trash(path).is_some_and(|day| day.is_expired(Day::of(self.now_ms))));
-        Ok(days)
+        Ok([locate_referring_files(&days), days].concat())
     }
 
     /// Deletes up to [`FILES_PER_ROUND`] files.

@@ -270,6 +270,20 @@ async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
 }
 
 #[tokio::test]
+async fn an_unfinished_expiry_leaves_no_index_without_its_packs() {
+    let customer = start_with_backup().await;
+    for number in 0..FILES_PER_ROUND {
+        customer.put_in_trash(&format!("data/pack-{number}"), 30);
+    }
+    customer.put_in_trash("index/expired", 30);
+    customer.put_in_trash("snapshots/expired", 29);
+
+    customer.sweep(0).await;
+    assert_eq!(customer.store.count_paths_with("/expired"), 0);
+    assert_eq!(customer.store.count_paths_with("/pack-"), 2);
+}
+
+#[tokio::test]
 async fn a_mistyped_name_is_not_found() {
     let customer = start_with_backup().await;
     let own = customer.node.cluster.as_str();
