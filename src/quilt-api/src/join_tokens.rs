@@ -3,7 +3,7 @@
 use quilt_api_types::clusters::{
     JOIN_TOKEN_TTL_SECS, JOIN_TOKEN_USES, JoinToken, JoinTokenInfo, JoinTokens, NewJoinToken,
 };
-use quilt_kube_api::access::authn::credential::TenantRecord;
+use quilt_kube_api::access::authn::credential::active_tenant;
 use quilt_kube_api::access::authn::role::{KeyKind, KeyRecord};
 use quilt_kube_api::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use quilt_kube_api::access::authn::token::{self, INTERNAL_GROUP, internal};
@@ -119,9 +119,8 @@ pub(crate) fn find_usable(
         return Ok(Some(token));
     }
 
-    let Some(key) = tenant_range("tenants", "", &cluster.tenant_id) else { return Ok(None) };
-    let Some((TenantRecord { disabled: false, .. }, revision)) = typed_record(view, &key)? else { return Ok(None) };
-    token.guards.push(Compare::at(&key, revision));
+    let Some(tenant) = active_tenant(view, &cluster.tenant_id)? else { return Ok(None) };
+    token.guards.push(tenant.unchanged);
 
     if let Some(key) = token.record["key_digest"].as_str().and_then(|digest| tenant_range(CREDENTIALS, "", digest)) {
         let creator = typed_record::<KeyRecord>(view, &key)?.filter(|(creator, _)| creator.kind != KeyKind::Revoked);

@@ -10,6 +10,7 @@ use futures::TryStreamExt;
 use parking_lot::Mutex;
 use quilt_api_types::tenants::UNLIMITED;
 use quilt_kube_api::Api;
+use quilt_kube_api::access::authn::credential::active_tenant;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::commit::{Change, WritePlan};
 use quilt_kube_api::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, are_budgets_enforced};
@@ -117,10 +118,9 @@ fn read_limit(view: &View, tenant: &str) -> Result<i64, Problem> {
 
 /// Fails if the tenant is disabled or deleted.
 pub(super) fn check_tenant_is_active(view: &View, tenant: &str) -> Result<(), Problem> {
-    match tenants::find(view, tenant) {
-        Ok((record, ..)) if !record.disabled => Ok(()),
-        Err(problem) if problem.code() != 404 => Err(problem),
-        _ => Err(refuse::with(Code::Forbidden, "the tenant is disabled, so its backups cannot be changed")),
+    match active_tenant(view, tenant)? {
+        Some(_) => Ok(()),
+        None => Err(refuse::with(Code::Forbidden, "the tenant is disabled, so its backups cannot be changed")),
     }
 }
 

@@ -308,7 +308,8 @@ pub struct TenantRecord {
 }
 
 /// A tenant whose credentials are accepted.
-pub(crate) struct ActiveTenant {
+#[derive(Debug)]
+pub struct ActiveTenant {
     /// Tokens of earlier epochs are revoked.
     pub(super) token_epoch: u64,
     /// Precondition of a write: the tenant has not changed.
@@ -316,7 +317,7 @@ pub(crate) struct ActiveTenant {
 }
 
 /// `None` if the tenant does not exist or is disabled.
-pub(crate) fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, ReadError> {
+pub fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, ReadError> {
     let Some(key) = tenant_range("tenants", "", id) else { return Ok(None) };
     let Some(tenant) = view.get_cached(&key)? else { return Ok(None) };
     let (TenantRecord { disabled, token_epoch, .. }, revision) = parse_record(&key, &tenant)?;
