@@ -32,16 +32,13 @@ enum Origin {
 }
 
 impl Reply {
+    const fn new(status: StatusCode, body: Option<Value>) -> Self {
+        Self { status, body, text: None, etag: None, control_plane: None, origin: Origin::Fresh }
+    }
+
     /// 200 with a body.
     pub(crate) fn ok(body: &impl Serialize) -> Self {
-        Self {
-            status: StatusCode::OK,
-            body: Some(json!(body)),
-            text: None,
-            etag: None,
-            control_plane: None,
-            origin: Origin::Fresh,
-        }
+        Self::new(StatusCode::OK, Some(json!(body)))
     }
 
     /// 200 with a body that is JSON text already, which avoids encoding a long document. Only for GET requests, because
@@ -51,39 +48,18 @@ impl Reply {
     }
 
     /// The same from the parts of a [`Document`].
-    pub(crate) const fn parts(document: Vec<Bytes>) -> Self {
-        Self {
-            status: StatusCode::OK,
-            body: None,
-            text: Some(document),
-            etag: None,
-            control_plane: None,
-            origin: Origin::Fresh,
-        }
+    pub(crate) fn parts(document: Vec<Bytes>) -> Self {
+        Self { text: Some(document), ..Self::new(StatusCode::OK, None) }
     }
 
     /// 201 with a body.
     pub(crate) fn created(body: &impl Serialize) -> Self {
-        Self {
-            status: StatusCode::CREATED,
-            body: Some(json!(body)),
-            text: None,
-            etag: None,
-            control_plane: None,
-            origin: Origin::Fresh,
-        }
+        Self::new(StatusCode::CREATED, Some(json!(body)))
     }
 
     /// 202 with a body.
     pub(crate) fn accepted(body: &impl Serialize) -> Self {
-        Self {
-            status: StatusCode::ACCEPTED,
-            body: Some(json!(body)),
-            text: None,
-            etag: None,
-            control_plane: None,
-            origin: Origin::Fresh,
-        }
+        Self::new(StatusCode::ACCEPTED, Some(json!(body)))
     }
 
     /// The response of DELETE requests and actions.
@@ -92,21 +68,14 @@ impl Reply {
     }
 
     /// 304: the client has the current version.
-    pub(crate) const fn not_modified(etag: String) -> Self {
-        Self {
-            status: StatusCode::NOT_MODIFIED,
-            body: None,
-            text: None,
-            etag: Some(etag),
-            control_plane: None,
-            origin: Origin::Fresh,
-        }
+    pub(crate) fn not_modified(etag: String) -> Self {
+        Self::new(StatusCode::NOT_MODIFIED, None).with_etag(etag)
     }
 
     /// A recorded reply; `None` if `status` is invalid.
     pub(crate) fn replayed(status: u16, body: Value) -> Option<Self> {
         let status = StatusCode::from_u16(status).ok()?;
-        Some(Self { status, body: Some(body), text: None, etag: None, control_plane: None, origin: Origin::Replayed })
+        Some(Self { origin: Origin::Replayed, ..Self::new(status, Some(body)) })
     }
 
     pub(crate) fn status(&self) -> u16 {
