@@ -69,7 +69,7 @@ pub(super) struct Case {
     /// Requests that create what this one uses up. What they keep lasts for this case.
     pub(super) before: Vec<Self>,
 
-    /// Of the answer to a polite request. The default is 200.
+    /// The status of the answer to a polite request. The default is 200.
     pub(super) status: Option<u16>,
     /// A part of that answer.
     pub(super) says: String,

@@ -324,7 +324,9 @@ impl ControlPlane {
 
         let (body, refusal) =
             self.parse_response(request, status, &bytes).map_err(|doubt| self.ignore_response(replica, doubt))?;
-        if let Some(control_plane) = control_plane.filter(|_| !status.is_client_error()) {
+        if let Some(control_plane) = control_plane
+            && !status.is_client_error()
+        {
             self.evidence.record_acceptance(&control_plane);
         }
         Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, restart, body, refusal })
@@ -346,7 +348,9 @@ impl ControlPlane {
             304 if request.headers.iter().any(|(name, _)| *name == header::IF_NONE_MATCH) => Ok(Default::default()),
             400..500 => {
                 let refusal = parse_refusal(bytes).ok_or(foreign)?;
-                if let Some(node) = request.node.as_ref().filter(|_| status == StatusCode::UNAUTHORIZED) {
+                if let Some(node) = &request.node
+                    && status == StatusCode::UNAUTHORIZED
+                {
                     self.evidence.check_removal(&refusal, node)?;
                 }
                 Ok((T::default(), refusal))

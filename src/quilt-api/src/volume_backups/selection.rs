@@ -15,7 +15,7 @@ use crate::call::Call;
 use crate::fields::clip;
 use crate::refuse;
 
-/// Somebody who may use the backups of a cluster.
+/// A caller that may use the backups of a cluster.
 pub(super) struct Access {
     pub(super) holder: Holder,
     /// It is unknown to an operator if the cluster has no record of backups.

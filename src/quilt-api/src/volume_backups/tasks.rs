@@ -85,7 +85,9 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str
         let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
         let mut planned = plan_tasks(view, agent, &names, now)?;
         // The node then reports the cause, and pauses no application for a backup that cannot be stored.
-        if let Some(refusal) = refusal.filter(|_| call.replica().is_active(Feature::BackupBudgets)) {
+        if let Some(refusal) = refusal
+            && call.replica().is_active(Feature::BackupBudgets)
+        {
             planned.tasks.iter_mut().for_each(|(_, task)| task.error = Some(refusal.to_string()));
         }
         Ok(planned)

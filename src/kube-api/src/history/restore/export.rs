@@ -63,7 +63,9 @@ fn read_export(
 ) -> Result<(Export, impl Iterator<Item = Result<Value, Problem>> + use<>), Problem> {
     let source = Source::stored(view, root, &cluster.id)?;
     let selection = Selection::read(&source, scope, reader, None)?;
-    if let Some(namespace) = scope.namespace.as_ref().filter(|_| selection.objects.is_empty()) {
+    if let Some(namespace) = &scope.namespace
+        && selection.objects.is_empty()
+    {
         return Err(Problem::not_found(crate::store::NAMESPACES.kind(), namespace));
     }
 

@@ -122,7 +122,8 @@ pub(crate) async fn export(request: ClusterRequest) -> Result<Response<Body>, Pr
 
     let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
     let response = place.run(async move {
-        let (api, cluster) = (&request.api, &authorized.cluster);
+        let api = &request.api;
+        let cluster = &authorized.cluster;
         let at = request.query.get("at").map(|at| revision_at(&view, &cluster.id, at, api.replica.wall_ms()));
         let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
         let slot = Slot::new(api, &cluster.tenant_id);
