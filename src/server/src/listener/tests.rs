@@ -54,16 +54,21 @@ impl Fixture {
     }
 
     async fn connect(&self) -> Option<DuplexStream> {
+        Some(self.connect_with_task().await?.0)
+    }
+
+    /// Also returns the task that serves the connection.
+    async fn connect_with_task(&self) -> Option<(DuplexStream, JoinHandle<()>)> {
         let connection = self.connections.admit().await?;
         let (client, stream) = tokio::io::duplex(64 << 10);
         let (services, stop) = (self.services.clone(), self.stop.subscribe());
         let builder = builder(&self.connections.limits);
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let peer = Client { address, certificate: PeerCertificate::default(), http2: false };
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             serve_stream(&builder, stream, services, peer, connection, stop).await;
         });
-        Some(client)
+        Some((client, task))
     }
 
     async fn send(&self, text: &str) -> DuplexStream {
@@ -238,6 +243,24 @@ async fn floods_of_frames_end_their_connection() {
         let request = Request::builder().uri("http://x/version").body(Body::empty()).expect("a request");
         assert_eq!(other.send_request(request).await.expect("an answer").status(), StatusCode::OK);
     }
+}
+
+/// The request is unfinished, so the stream's reset waits behind the response. See the profile of h2 in `Cargo.toml`.
+#[tokio::test]
+async fn a_client_can_leave_before_it_has_read_an_early_response() {
+    const WINDOW_OF_8_BYTES: [u8; 6] = [0, 4, 0, 0, 0, 8];
+    /// `GET http://x/`, in HPACK.
+    const HEADER: [u8; 6] = [0x82, 0x86, 0x84, 0x01, 0x01, b'x'];
+    let long = Duration::from_secs(3600);
+    let fixture = Fixture::start(ConnectionLimits { header: long, idle: long, ..limits() }).await;
+    let (mut client, task) = fixture.connect_with_task().await.expect("admitted");
+
+    let request = [start(), frame(4, 0, 0, &WINDOW_OF_8_BYTES), frame(1, 0x4, 1, &HEADER)];
+    client.write_all(&request.concat()).await.expect("sent");
+    read_until(&mut client, "{\"").await;
+
+    drop(client);
+    task.await.expect("no panic");
 }
 
 /// A client that asks for answers and reads none of them is not read any further, and then disconnected.
