@@ -82,6 +82,8 @@ impl RunnerPools {
     }
 
     /// A tenant can make one reconcile take minutes. So the tasks of other tenants go to another thread meanwhile.
+    ///
+    /// The only tenant is spared that cost. The runtime must have one thread more than a tenant can use, for the next tenant.
     fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
         let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
         if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
@@ -95,7 +97,7 @@ impl RunnerPools {
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_step_that_does_not_end_delays_no_other_tenant() {
         let pools = Arc::new(RunnerPools::open(&Pools::default()));
         let run = |tenant: &'static str, step: Box<dyn FnOnce() + Send>| {
@@ -103,18 +105,26 @@ mod tests {
             let work = Box::pin(async { step() });
             Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
         };
+
+        // The first of them begins as the only tenant. Together they would occupy all threads.
+        let mut releases = Vec::new();
+        let mut rude = Vec::new();
+        for tenant in ["first", "second", "third"] {
+            let (begin, begun) = tokio::sync::oneshot::channel();
+            let (release, released) = std::sync::mpsc::channel();
+            let endless = move || {
+                begin.send(()).expect("awaited");
+                released.recv_timeout(std::time::Duration::from_secs(60)).expect("the other tenant runs meanwhile");
+            };
+            rude.push(run(tenant, Box::new(endless)));
+            releases.push(release);
+            begun.await.expect("begun");
+        }
+
         run("quiet", Box::new(|| ())).await.expect("done");
-
-        let (begin, begun) = tokio::sync::oneshot::channel();
-        let (release, released) = std::sync::mpsc::channel();
-        let endless = move || {
-            begin.send(()).expect("awaited");
-            released.recv_timeout(std::time::Duration::from_secs(60)).expect("the other tenant runs meanwhile");
-        };
-        let rude = run("rude", Box::new(endless));
-        begun.await.expect("begun");
-
-        run("quiet", Box::new(move || release.send(()).expect("awaited"))).await.expect("done");
-        rude.await.expect("released");
+        for release in releases {
+            release.send(()).expect("awaited");
+        }
+        futures::future::try_join_all(rude).await.expect("released");
     }
 }

@@ -11,7 +11,7 @@ use openraft::type_config::TypeConfigExt;
 use prometheus_client::metrics::gauge::Gauge;
 use quilt_proto::{KeyPrefix, Revision};
 use quilt_shares::Claim;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
 use crate::error::{ReadError, WatchError};
@@ -234,12 +234,15 @@ impl Followed {
 
 /// Releases the claim when `work` completes, or after [`CHECK_TURN`].
 async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
-    let mut work = pin!(work);
-    if let Some(_claim) = claim
-        && let Ok(done) = TypeConfig::timeout(CHECK_TURN, &mut work).await
-    {
-        return done;
+    // Another task keeps the claim, because a single poll of `work` can take minutes.
+    let (_working, ended) = oneshot::channel::<()>();
+    if let Some(claim) = claim {
+        TypeConfig::spawn(async move {
+            let _either_way = TypeConfig::timeout(CHECK_TURN, ended).await;
+            drop(claim);
+        });
     }
+
     work.await
 }
 

@@ -21,7 +21,7 @@ use quilt_host::machine;
 use quilt_host::options::Options;
 use quilt_raft::OpenError;
 use quilt_storage::{Home, HomeError};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 
 use crate::connections::ConnectionLimits;
 
@@ -35,6 +35,9 @@ const REPAIR_HOLDS_AFTER: Duration = Duration::from_secs(3_600);
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How long the work on the threads of a runtime may take to end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
 /// within this process: starting repairs both.
 pub fn run(options: &Options) -> anyhow::Result<()> {
@@ -42,14 +45,29 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
     // The gate starts the blocking threads of this runtime for long requests. The objects that controllers read can be as large.
     let parsers = tokio::runtime::Builder::new_current_thread().thread_name("parse").build()?;
-    let controllers = threads("controllers")?;
+    let controllers = start_controller_threads()?;
+
+    let result = serve_with_repairs(options, parsers.handle(), controllers.handle(), connections);
+
+    // Dropping a runtime would wait for a reconcile, which can take minutes.
+    controllers.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    parsers.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    result
+}
+
+fn serve_with_repairs(
+    options: &Options,
+    parsers: &Handle,
+    controllers: &Handle,
+    connections: ConnectionLimits,
+) -> anyhow::Result<()> {
     let mut repairs = 0;
     let mut restarted: Option<std::time::Instant> = None;
     loop {
         let started = std::time::Instant::now();
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("api").build()?;
-        let result = runtime.block_on(phases::serve(options, parsers.handle(), controllers.handle(), connections));
-        runtime.shutdown_timeout(Duration::from_secs(2));
+        let result = runtime.block_on(phases::serve(options, parsers, controllers, connections));
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         if started.elapsed() > REPAIR_HOLDS_AFTER {
             repairs = 0;
         }
@@ -75,8 +93,9 @@ fn is_refused(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
 }
 
-/// Threads for work that takes long: as many as half of the CPUs, which leaves the others to connections.
-fn threads(name: &str) -> std::io::Result<Runtime> {
+/// One tenant can use half of the CPUs, which leaves the others to connections. One more thread is always left for other tenants.
+fn start_controller_threads() -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    tokio::runtime::Builder::new_multi_thread().worker_threads(cpus.div_ceil(2)).enable_all().thread_name(name).build()
+    let threads = cpus.div_ceil(2) + 1;
+    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().thread_name("controllers").build()
 }
