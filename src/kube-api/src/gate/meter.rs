@@ -71,6 +71,8 @@ pub(super) struct Usage {
     pub(super) bytes: usize,
     peak_bytes: usize,
     cpu: Duration,
+    /// How long the request has waited for memory in all.
+    waited: Duration,
     exemptions: u32,
     step: Option<Step>,
 }
@@ -96,6 +98,7 @@ impl Allowance {
             bytes: 0,
             peak_bytes: 0,
             cpu: Duration::ZERO,
+            waited: Duration::ZERO,
             exemptions: 0,
             step: None,
         };
@@ -107,7 +110,7 @@ impl Allowance {
         })
     }
 
-    /// That of the request which this thread works for.
+    /// Returns the allowance of the request that this thread works for.
     pub(super) fn current() -> Option<Arc<Self>> {
         CURRENT.with_borrow(Clone::clone)
     }
@@ -137,6 +140,7 @@ impl Allowance {
         if usage.is_long_lived {
             usage.bytes = 0;
             usage.cpu = Duration::ZERO;
+            usage.waited = Duration::ZERO;
         }
 
         let Usage { entry, memory, refusal, .. } = &mut *usage;
@@ -284,12 +288,12 @@ impl Usage {
         let Some(step) = &mut self.step else { return };
         let holder = self.memory.holder();
 
-        let until = Instant::now() + MEMORY_WAIT_MAX;
-        while gate.memory.take_if_free(holder, bytes).is_none() && Instant::now() < until {
+        while gate.memory.take_if_free(holder, bytes).is_none() && self.waited < MEMORY_WAIT_MAX {
             let holds_most = gate.memory.measure().holders.first().is_none_or(|(name, _)| name == holder.name());
             if holds_most || self.bounds == Bounds::Small || !step.turn.try_sleep(gate, holder, TIME_SLICE) {
                 return;
             }
+            self.waited += TIME_SLICE;
         }
     }
 

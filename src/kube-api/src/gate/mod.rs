@@ -350,9 +350,11 @@ pub(crate) fn has_room() -> bool {
 }
 
 /// Waits until they have. The response to a write cannot be refused afterwards.
-pub(crate) async fn wait_for_room() -> Result<Option<Claim>, Full> {
+///
+/// Another request can take the room first. The timeout counts from `since`, so that repeated waits have one deadline.
+pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<Claim>, Full> {
     match Allowance::current() {
-        Some(allowance) => Box::pin(response::wait_for_room(allowance)).await.map(Some),
+        Some(allowance) => Box::pin(response::wait_for_room(allowance, since)).await.map(Some),
         None => Ok(None),
     }
 }

@@ -13,6 +13,7 @@ use http::{Extensions, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use quilt_shares::allowance::Meter;
 use quilt_shares::{Claim, Full};
+use tokio::time::Instant;
 
 use super::drive::drive;
 use super::meter::{Allowance, Effect};
@@ -26,7 +27,7 @@ const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page, so that streams leave some to other requests.
 const ROOM_BYTES: usize = 4 << 20;
 /// A paused stream notices neither its timeout nor a revocation, so it ends after so many waits of [`WAIT_MAX`].
-const WAITS_MAX: usize = 6;
+const WAITS_MAX: u32 = 6;
 /// An allocator's counters cannot tell so little from what the request has left in caches.
 const KEPT_BYTES_MIN: usize = 64 << 10;
 
@@ -53,7 +54,7 @@ pub(super) fn has_room(allowance: &Allowance) -> bool {
 }
 
 /// The room stays claimed until the result is dropped, so that those who wait do not all go on at once.
-pub(super) async fn wait_for_room(allowance: Arc<Allowance>) -> Result<Claim, Full> {
+pub(super) async fn wait_for_room(allowance: Arc<Allowance>, since: Instant) -> Result<Claim, Full> {
     let gate = &allowance.gate;
     let output = allowance.usage.lock().output;
     let (bytes, waits) = match output {
@@ -62,9 +63,9 @@ pub(super) async fn wait_for_room(allowance: Arc<Allowance>) -> Result<Claim, Fu
     };
 
     let timeout = async {
-        for _ in 0..waits {
+        for wait in 1..=waits {
             gate.close_stalled_connections();
-            tokio::time::sleep(WAIT_MAX).await;
+            tokio::time::sleep_until(since + WAIT_MAX * wait).await;
         }
     };
     gate.responses.take_until(&allowance.holder(), bytes, timeout).await
@@ -157,7 +158,8 @@ impl CountedBody {
             return Poll::Ready(Ok(None));
         }
 
-        let pause = self.pause.get_or_insert_with(|| wait_for_room(Arc::clone(&self.allowance)).boxed());
+        let pause =
+            self.pause.get_or_insert_with(|| wait_for_room(Arc::clone(&self.allowance), Instant::now()).boxed());
         let waited = ready!(pause.poll_unpin(context));
         self.pause = None;
         Poll::Ready(waited.map(Some))

@@ -11,6 +11,7 @@ use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_raft::Stage;
 use quilt_shares::{Claim, Full, Holder};
 use quilt_values::status::Status;
+use tokio::time::Instant;
 
 use super::Limits;
 use super::class::Class;
@@ -232,6 +233,7 @@ impl Permit {
     /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
         let _stage = Stage::Queue.enter();
+        let mut first_wait = None;
         loop {
             let working = match &self.place {
                 Some(place) => Some(place.queue.begin(&place.waiting).await?),
@@ -243,7 +245,7 @@ impl Permit {
 
             // Lists need the seat in order to send what they keep.
             drop(working);
-            gate::wait_for_room().await?;
+            gate::wait_for_room(*first_wait.get_or_insert_with(Instant::now)).await?;
             tokio::task::yield_now().await;
         }
     }
@@ -293,6 +295,6 @@ async fn wait_for_turn(place: &Place) -> Result<(Option<Working>, Option<Claim>)
 
     // Other lists need the seat in order to send what they keep.
     drop(working);
-    let room = gate::wait_for_room().await?;
+    let room = gate::wait_for_room(Instant::now()).await?;
     Ok((place.queue.begin(&place.waiting).await.ok(), room))
 }
