@@ -169,6 +169,7 @@ impl UnrecordedBytes {
     /// Remembers a lock that was charged and stored.
     pub(super) async fn remember_lock(&self, tenant: &str, path: String) {
         let mut local = self.open_account(tenant).await;
+        local.locks.retain(|known| *known != path);
         local.locks.push_front(path);
         local.locks.truncate(LOCKS_MAX);
     }

@@ -22,7 +22,7 @@ use tracing::Instrument;
 
 use super::account::{LOCK_BYTES_MAX, NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
 use super::layout::{self, Day, Namespace, OwnerFiles, TIMES, TRASH};
-use super::store::{BackupStore, StoreItems, StoredFile, move_file, read_text};
+use super::store::{BackupStore, StoreItems, StoredFile, move_file};
 use super::tasks::read_policy;
 use super::transfer::{TransferPools, Upload, send_chunks};
 use super::{StoreKeys, conflict, find_claim, is_segment, open_store, read_source};
@@ -214,15 +214,17 @@ impl FileRequest {
     /// As [`FileRequest::locate_repository`], and confirms the owner of the directory. One without any goes to the namespace.
     async fn prepare_repository(&self) -> Result<String, Problem> {
         let namespace = &self.target.namespace;
-        let OwnerFiles { confirmed, presumed } = self.locate_owner();
-        let mut owner = read_text(&*self.store, confirmed.clone()).await?;
-        if owner.is_none() && self.is_managed {
-            let uid = read_text(&*self.store, presumed).await?.unwrap_or_else(|| namespace.uid.clone());
+        let files = self.locate_owner();
+        let owner = files.read_state(&*self.store).await?;
+        let uid = owner.uid.as_ref().unwrap_or(&namespace.uid);
+
+        if self.is_managed
+            && let Some(file) = owner.missing
+        {
             self.unrecorded.charge(&self.api, self.describe_file(0)).await?;
-            self.store.write(confirmed, vec![uid.clone().into()]).await?;
-            owner = Some(uid);
+            files.write(&*self.store, file, uid).await?;
         }
-        Ok(self.target.locate_in(&namespace.choose_directory(owner.as_deref())))
+        Ok(self.target.locate_in(&namespace.choose_directory(Some(uid))))
     }
 
     async fn locate_file(&self) -> Result<String, Problem> {

@@ -13,7 +13,7 @@ use quilt_kube_api::store::tenant_policy::BACKUP_ACCOUNTS;
 use quilt_raft::View;
 
 use super::account::{self, Account, check_tenant_is_active};
-use super::layout::{self, Day, Namespace, OwnerFiles};
+use super::layout::{self, Day, Namespace, OwnerFile, OwnerFiles};
 use super::notes::{self, Note};
 use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
 use super::removal::{delete_files, locate_referring_files};
@@ -28,6 +28,8 @@ const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
 /// A round deletes at most so many files of one tenant.
 pub(crate) const FILES_PER_ROUND: usize = 1_000;
+/// A round skips at most so many repositories of one tenant in which a deletion fails. Each failure can take a timeout.
+const FAILURES_PER_ROUND: usize = 8;
 /// The owner of a directory whose namespace was deleted before owners were recorded.
 const NO_OWNER: &str = "none";
 
@@ -68,6 +70,7 @@ impl SweepJob {
 #[derive(Default)]
 pub(crate) struct SweepSchedule {
     began_at_ms: Option<u64>,
+    has_recorded_clusters: bool,
     /// Each tenant, and whether it was active. A change of that makes it due again.
     finished: HashSet<(String, bool)>,
 }
@@ -102,10 +105,13 @@ impl Sweep<'_> {
         }
 
         if self.is_due(schedule.began_at_ms) {
-            if job == SweepJob::WriteNotes {
-                self.record_earlier_clusters().await?;
-            }
-            *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), finished: HashSet::new() };
+            *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
+        }
+
+        let mut outcome = Ok(());
+        if job == SweepJob::WriteNotes && !schedule.has_recorded_clusters {
+            outcome = self.record_earlier_clusters().await;
+            schedule.has_recorded_clusters = outcome.is_ok();
         }
 
         let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
@@ -116,7 +122,6 @@ impl Sweep<'_> {
         let swept = stream::iter(due).map(|entry| async move { (self.sweep_tenant(job, &entry.0).await, entry) });
         let results: Vec<_> = swept.buffer_unordered(TENANTS_AT_ONCE).collect().await;
 
-        let mut outcome = Ok(());
         for (result, entry) in results {
             match result {
                 Ok(SweepProgress::Finished) => drop(schedule.finished.insert(entry)),
@@ -172,22 +177,44 @@ impl Sweep<'_> {
     }
 
     async fn expire_and_measure(self, tenant: &str) -> Result<SweepProgress, Problem> {
-        let mut expired = Vec::new();
-        for cluster in records::list_backed_up_clusters(&self.view(), tenant)? {
-            if records::is_cluster_stored(&self.view(), tenant, &cluster)? {
-                self.presume_earlier_owners(&cluster).await?;
+        let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
+        for cluster in &clusters {
+            if records::is_cluster_stored(&self.view(), tenant, cluster)? {
+                self.presume_earlier_owners(cluster).await?;
             }
-            expired.extend(self.list_expired_trash(&cluster).await?);
-        }
-        if self.is_trash_held(tenant).await? {
-            expired.clear();
         }
 
-        let progress = self.delete_directories(expired).await?;
-        if progress == SweepProgress::Finished || self.is_due(Account::read(&self.view(), tenant)?.measured_at_ms) {
+        let progress = self.expire_trash(tenant, &clusters).await;
+        let is_finished = matches!(progress, Ok(SweepProgress::Finished));
+        if is_finished || self.is_due(Account::read(&self.view(), tenant)?.measured_at_ms) {
             account::measure(self.api, self.store, tenant, self.epoch, self.now_ms).await?;
         }
-        Ok(progress)
+        progress
+    }
+
+    /// A file that cannot be deleted keeps the rest of its repository's trash, to which it may refer, but no other trash.
+    async fn expire_trash(self, tenant: &str, clusters: &[String]) -> Result<SweepProgress, Problem> {
+        let mut files_left = FILES_PER_ROUND;
+        let mut failures = 0;
+        let mut outcome = Ok(SweepProgress::Finished);
+
+        for repository in self.list_repositories(clusters).await? {
+            let expired = self.list_expired_trash(&repository).await?;
+            if !expired.is_empty() && self.is_trash_held(tenant).await? {
+                break;
+            }
+
+            match self.delete_directories(expired, &mut files_left).await {
+                Ok(SweepProgress::Finished) => {}
+                Ok(SweepProgress::Unfinished) => return outcome.and(Ok(SweepProgress::Unfinished)),
+                Err(problem) if failures == FAILURES_PER_ROUND => return Err(problem),
+                Err(problem) => {
+                    failures += 1;
+                    outcome = Err(problem);
+                }
+            }
+        }
+        outcome
     }
 
     /// An owner has a week to undelete after a restore, and after its tenant was inactive in any epoch.
@@ -197,26 +224,34 @@ impl Sweep<'_> {
         Ok(is_newly_restored || !self.is_active(tenant) || Note::Inactive.is_recent(self.store, tenant, today).await?)
     }
 
-    /// Returns the directories in the order in which they must be deleted.
-    async fn list_expired_trash(self, cluster: &str) -> Result<Vec<String>, Problem> {
-        let mut days = Vec::new();
-        for directory in self.store.list_directories(cluster.to_owned()).await? {
-            for claim in self.store.list_directories(format!("{cluster}/{directory}")).await? {
-                days.extend(list_trash(self.store, &format!("{cluster}/{directory}/{claim}")).await?);
+    async fn list_repositories(self, clusters: &[String]) -> Result<Vec<String>, Problem> {
+        let mut repositories = Vec::new();
+        for cluster in clusters {
+            for directory in self.store.list_directories(cluster.clone()).await? {
+                let claims = self.store.list_directories(format!("{cluster}/{directory}")).await?;
+                repositories.extend(claims.iter().map(|claim| format!("{cluster}/{directory}/{claim}")));
             }
         }
+        Ok(repositories)
+    }
 
+    /// Returns the directories in the order in which they must be deleted.
+    async fn list_expired_trash(self, repository: &str) -> Result<Vec<String>, Problem> {
+        let mut days = list_trash(self.store, repository).await?;
         days.retain(|path| Day::of_trash(path).is_some_and(|day| day.is_expired(Day::of(self.now_ms))));
         Ok([locate_referring_files(&days), days].concat())
     }
 
-    /// Deletes up to [`FILES_PER_ROUND`] files.
-    async fn delete_directories(self, directories: Vec<String>) -> Result<SweepProgress, Problem> {
-        let mut left = FILES_PER_ROUND;
+    /// Deletes up to `files_left` files, and subtracts them.
+    async fn delete_directories(
+        self,
+        directories: Vec<String>,
+        files_left: &mut usize,
+    ) -> Result<SweepProgress, Problem> {
         for directory in directories {
-            let files = self.store.list(directory).take(left).boxed();
-            left -= delete_files(self.store, files).await?.files;
-            if left == 0 {
+            let files = self.store.list(directory).take(*files_left).boxed();
+            *files_left -= delete_files(self.store, files).await?.files;
+            if *files_left == 0 {
                 return Ok(SweepProgress::Unfinished);
             }
         }
@@ -230,7 +265,7 @@ impl Sweep<'_> {
             if layout::namespace_of(&name) == name && owner.read(self.store).await?.is_none() {
                 let namespace = Namespace::find(&self.view(), cluster, &name)?;
                 let uid = namespace.map_or_else(|| NO_OWNER.to_owned(), |namespace| namespace.uid);
-                self.store.write(owner.presumed, vec![uid.into()]).await?;
+                owner.write(self.store, OwnerFile::Presumed, &uid).await?;
             }
         }
         Ok(())
@@ -265,7 +300,8 @@ impl Sweep<'_> {
         }
 
         remaining.push(notes::locate_notes(tenant));
-        if self.delete_directories(remaining).await? == SweepProgress::Unfinished {
+        let mut files_left = FILES_PER_ROUND;
+        if self.delete_directories(remaining, &mut files_left).await? == SweepProgress::Unfinished {
             return Ok(SweepProgress::Unfinished);
         }
         if !clusters.is_empty() {

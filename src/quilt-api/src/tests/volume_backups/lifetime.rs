@@ -175,10 +175,10 @@ async fn backups_go_with_the_final_deletion_of_their_tenant() {
     }
 
     customer.administer("DELETE", "?now=true", Value::Null).await;
-    customer.store.0.lock().fails_to_delete = true;
+    customer.store.0.lock().undeletable = Some("/");
     assert!(customer.try_sweep(1, 0).await.is_err());
 
-    customer.store.0.lock().fails_to_delete = false;
+    customer.store.0.lock().undeletable = None;
     customer.sweep(1).await;
     assert_eq!(customer.store.count_paths_with(cluster), 0);
     assert_eq!(customer.store.count_paths_with(HASH), 2);
@@ -281,6 +281,20 @@ async fn an_unfinished_expiry_leaves_no_index_without_its_packs() {
     customer.sweep(0).await;
     assert_eq!(customer.store.count_paths_with("/expired"), 0);
     assert_eq!(customer.store.count_paths_with("/pack-"), 2);
+}
+
+#[tokio::test]
+async fn an_undeletable_file_keeps_only_the_trash_of_its_repository() {
+    let customer = start_with_backup().await;
+    customer.put_in_trash("index/stuck", 30);
+    customer.put_in_trash("data/needed", 30);
+    customer.store.put(format!("{}/default/later/trash/1/data/other", customer.node.cluster), "x".into());
+    customer.store.0.lock().undeletable = Some("/stuck");
+
+    assert!(customer.try_sweep(0, 0).await.is_err());
+    assert_eq!(customer.store.count_paths_with("/needed"), 1);
+    assert_eq!(customer.store.count_paths_with("/other"), 0);
+    assert_eq!(customer.read_usage().await, 4 * 4_096);
 }
 
 #[tokio::test]

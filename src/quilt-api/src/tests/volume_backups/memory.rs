@@ -19,7 +19,9 @@ pub(super) struct Memory(pub(super) Arc<Mutex<State>>);
 #[derive(Default)]
 pub(super) struct State {
     pub(super) files: BTreeMap<String, (StoredFile, Bytes)>,
-    pub(super) fails_to_delete: bool,
+    /// No file whose path contains this can be deleted.
+    pub(super) undeletable: Option<&'static str>,
+    pub(super) fails_to_list_directories: bool,
     pause: Option<(String, Arc<Barrier>)>,
     /// It advances with each write.
     clock: u64,
@@ -111,7 +113,7 @@ impl BackupStore for Memory {
 
     fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
         let mut state = self.0.lock();
-        if state.fails_to_delete {
+        if state.undeletable.is_some_and(|part| path.contains(part)) {
             return err(Problem::unavailable("the bucket has failed")).boxed();
         }
         state.files.remove(&path);
@@ -125,6 +127,10 @@ impl BackupStore for Memory {
     }
 
     fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>> {
+        if self.0.lock().fails_to_list_directories {
+            return err(Problem::unavailable("the bucket has failed")).boxed();
+        }
+
         let prefix = if parent.is_empty() { parent } else { format!("{parent}/") };
         let find_name = |path: &String| Some(path.strip_prefix(&prefix)?.split_once('/')?.0.to_owned());
         let names = BTreeSet::from_iter(self.0.lock().files.keys().filter_map(find_name));

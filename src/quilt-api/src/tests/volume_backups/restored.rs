@@ -1,5 +1,7 @@
 //! A control plane and its restored copy, which have the same bucket. The original has the epoch 0.
 
+use std::sync::Arc;
+
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{put_record, typed_record};
 use serde_json::{Value, json};
@@ -7,11 +9,19 @@ use serde_json::{Value, json};
 use super::HASH;
 use super::customer::Customer;
 use super::lifetime::{replace_namespace, start_with_backup, start_with_earlier_backup};
+use crate::Quilt;
 use crate::volume_backups::records::{self, PurgeOrder};
 
 /// Returns the epoch of a restore in so many `minutes`.
 fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
     customer.plane.replica.wall_ms().saturating_add_signed(minutes * 60_000) * 1_000
+}
+
+/// Serves the requests of nodes in `epoch` from now on.
+fn serve_nodes_in(customer: &mut Customer, epoch: u64) {
+    let backup_store = customer.plane.quilt.backup_store.clone();
+    let api = Arc::clone(&customer.plane.quilt.api);
+    customer.plane.quilt = Arc::new(Quilt { backup_store, epoch, ..Quilt::new(api) });
 }
 
 async fn delete_tenant_in(customer: &Customer, epoch: u64) {
@@ -68,6 +78,40 @@ async fn a_copy_takes_no_backups_from_a_namespace_that_it_does_not_know() {
 
     replace_namespace(&customer, json!("later")).await;
     assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
+}
+
+#[tokio::test]
+async fn the_node_of_a_copy_takes_no_backups_from_the_original() {
+    let mut customer = start_with_earlier_backup(1).await;
+    serve_nodes_in(&mut customer, 1);
+    assert_eq!(customer.send("POST", "snapshots", b"y").await, 200);
+
+    serve_nodes_in(&mut customer, 0);
+    replace_namespace(&customer, json!("later")).await;
+    assert_eq!(customer.send("POST", "snapshots", b"z").await, 200);
+    assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 0);
+    assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
+
+    replace_namespace(&customer, json!("last")).await;
+    assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
+}
+
+#[tokio::test]
+async fn a_copy_keeps_the_owners_that_its_original_has_confirmed() {
+    let mut customer = start_with_backup().await;
+    replace_namespace(&customer, json!("later")).await;
+
+    serve_nodes_in(&mut customer, 1);
+    assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
+}
+
+#[tokio::test]
+async fn a_copy_protects_its_tenants_although_it_cannot_list_the_clusters() {
+    let customer = start_with_backup().await;
+    customer.store.0.lock().fails_to_list_directories = true;
+
+    assert!(customer.try_sweep(0, 1).await.is_err());
+    assert_eq!(customer.store.count_paths_with(&format!(".tenants/{}/1", customer.id)), 1);
 }
 
 #[tokio::test]
