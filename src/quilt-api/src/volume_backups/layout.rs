@@ -1,7 +1,7 @@
 //! Where the files are in the bucket.
 //!
 //! ```text
-//! CLUSTER/NAMESPACE/.owner                 the uid of the first namespace with this name that had backups, and the epoch of that
+//! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
 //! CLUSTER/NAMESPACE/.owner.EPOCH           the owner that this epoch presumes for a directory of release 0.4.0
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
@@ -18,9 +18,8 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NAMESPACES;
 use quilt_raft::View;
 
-use super::store::{BackupStore, read_text};
+use super::store::BackupStore;
 
-const OWNER_FILE: &str = ".owner";
 /// It is listed after all of restic's directories, so a measurement misses no file that is deleted meanwhile.
 pub(super) const TRASH: &str = "trash";
 pub(super) const TIMES: &str = "times";
@@ -104,72 +103,5 @@ impl Namespace {
     pub(super) fn find(view: &View, cluster: &str, name: &str) -> Result<Option<Self>, Problem> {
         let found = NAMESPACES.get(view, cluster, "", name)?;
         Ok(found.map(|found| Self { name: name.to_owned(), uid: found.uid().to_owned() }))
-    }
-
-    /// `owner` is what [`OwnerFiles::read`] returns for its name.
-    pub(super) fn choose_directory(&self, owner: Option<&str>) -> String {
-        if owner.is_none_or(|owner| owner == self.uid) {
-            self.name.clone()
-        } else {
-            format!("{}_{}", self.name, self.uid)
-        }
-    }
-}
-
-/// The files that say which namespace has the directory with its plain name.
-///
-/// The state of a restored control plane may be out of date. So what the leader presumes holds only for its epoch, until a node
-/// stores a file. That confirms the owner for later epochs too, but not for earlier ones, which may still run.
-pub(super) struct OwnerFiles {
-    confirmed: String,
-    presumed: String,
-    epoch: u64,
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum OwnerFile {
-    Confirmed,
-    Presumed,
-}
-
-pub(super) struct OwnerState {
-    pub(super) uid: Option<String>,
-    /// What has to be written before a node stores a file.
-    pub(super) missing: Option<OwnerFile>,
-}
-
-impl OwnerFiles {
-    pub(super) fn locate(cluster: &str, name: &str, epoch: u64) -> Self {
-        let confirmed = format!("{cluster}/{name}/{OWNER_FILE}");
-        Self { presumed: format!("{confirmed}.{epoch}"), confirmed, epoch }
-    }
-
-    pub(super) async fn read(&self, store: &dyn BackupStore) -> Result<Option<String>, Problem> {
-        Ok(self.read_state(store).await?.uid)
-    }
-
-    pub(super) async fn read_state(&self, store: &dyn BackupStore) -> Result<OwnerState, Problem> {
-        let confirmed = read_text(store, self.confirmed.clone()).await?;
-        if let Some((uid, epoch)) = confirmed.as_ref().and_then(|text| text.split_once(' '))
-            && epoch.parse().is_ok_and(|epoch: u64| epoch <= self.epoch)
-        {
-            return Ok(OwnerState { uid: Some(uid.to_owned()), missing: None });
-        }
-
-        let uid = read_text(store, self.presumed.clone()).await?;
-        let missing = match (&confirmed, &uid) {
-            (None, _) => Some(OwnerFile::Confirmed),
-            (Some(_), None) => Some(OwnerFile::Presumed),
-            (Some(_), Some(_)) => None,
-        };
-        Ok(OwnerState { uid, missing })
-    }
-
-    pub(super) async fn write(&self, store: &dyn BackupStore, file: OwnerFile, uid: &str) -> Result<(), Problem> {
-        let (path, text) = match file {
-            OwnerFile::Confirmed => (&self.confirmed, format!("{uid} {}", self.epoch)),
-            OwnerFile::Presumed => (&self.presumed, uid.to_owned()),
-        };
-        store.write(path.clone(), vec![text.into()]).await
     }
 }

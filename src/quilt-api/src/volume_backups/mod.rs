@@ -21,6 +21,7 @@ pub(crate) mod account;
 mod layout;
 pub(crate) mod listing;
 mod notes;
+mod owners;
 mod policy;
 pub(crate) mod records;
 pub(crate) mod removal;

@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::account::{LOCK_BYTES_MAX, NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
-use super::layout::{self, Day, Namespace, OwnerFiles, TIMES, TRASH};
+use super::layout::{self, Day, Namespace, TIMES, TRASH};
+use super::owners::Owners;
 use super::store::{BackupStore, StoreItems, StoredFile, move_file};
 use super::tasks::read_policy;
 use super::transfer::{TransferPools, Upload, send_chunks};
@@ -203,28 +204,23 @@ impl FileRequest {
             return Ok(path.clone());
         }
 
-        let owner = self.locate_owner().read(&*self.store).await?;
-        Ok(self.target.locate_in(&self.target.namespace.choose_directory(owner.as_deref())))
+        let owners = self.read_owners().await?;
+        Ok(self.target.locate_in(&owners.choose_directory(&self.target.namespace)))
     }
 
-    fn locate_owner(&self) -> OwnerFiles {
-        OwnerFiles::locate(&self.target.cluster, &self.target.namespace.name, self.epoch)
+    async fn read_owners(&self) -> Result<Owners, Problem> {
+        Owners::read(&*self.store, &self.target.cluster, &self.target.namespace.name, self.epoch).await
     }
 
     /// As [`FileRequest::locate_repository`], and confirms the owner of the directory. One without any goes to the namespace.
     async fn prepare_repository(&self) -> Result<String, Problem> {
         let namespace = &self.target.namespace;
-        let files = self.locate_owner();
-        let owner = files.read_state(&*self.store).await?;
-        let uid = owner.uid.as_ref().unwrap_or(&namespace.uid);
-
-        if self.is_managed
-            && let Some(file) = owner.missing
-        {
+        let owners = self.read_owners().await?;
+        if self.is_managed && !owners.is_confirmed() {
             self.unrecorded.charge(&self.api, self.describe_file(0)).await?;
-            files.write(&*self.store, file, uid).await?;
+            owners.confirm(&*self.store, namespace).await?;
         }
-        Ok(self.target.locate_in(&namespace.choose_directory(Some(uid))))
+        Ok(self.target.locate_in(&owners.choose_directory(namespace)))
     }
 
     async fn locate_file(&self) -> Result<String, Problem> {

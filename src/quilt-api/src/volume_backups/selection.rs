@@ -8,7 +8,8 @@ use quilt_kube_api::store::directory;
 use quilt_raft::View;
 use quilt_shares::Holder;
 
-use super::layout::{self, Namespace, OwnerFiles};
+use super::layout::{self, Namespace};
+use super::owners::Owners;
 use super::store::BackupStore;
 use super::{is_segment, records};
 use crate::call::Call;
@@ -110,8 +111,7 @@ impl<'a> Selection<'a> {
         for (name, directories) in by_name {
             let present = self.find_namespace(&call.replica().own_view(), &name)?;
             let latest = if let Some(present) = present {
-                let owner = OwnerFiles::locate(cluster, &name, epoch).read(store).await?;
-                present.choose_directory(owner.as_deref())
+                Owners::read(store, cluster, &name, epoch).await?.choose_directory(&present)
             } else {
                 self.find_last_used_directory(store, &directories).await?
             };

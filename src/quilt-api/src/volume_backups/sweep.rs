@@ -2,7 +2,7 @@
 //!
 //! Each step can be repeated, and a record goes only after its files. So a bucket that is down only delays the work.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use quilt_kube_api::store::tenant_policy::BACKUP_ACCOUNTS;
 use quilt_raft::View;
 
 use super::account::{self, Account, check_tenant_is_active};
-use super::layout::{self, Day, Namespace, OwnerFile, OwnerFiles};
+use super::layout::{self, Day, Namespace};
 use super::notes::{self, Note};
+use super::owners::Owners;
 use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
 use super::removal::{delete_files, locate_referring_files};
 use super::selection::list_trash;
@@ -23,7 +24,8 @@ use crate::deletion::tenants::DELETED_TENANTS;
 use crate::deletion::{kept, record_key};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// A tenant whose work has failed is left out of the rounds for this long.
+const RETRY_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
 /// A round deletes at most so many files of one tenant.
@@ -43,7 +45,6 @@ pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: imp
             let sweep = Sweep { api, store, epoch: api.replica.status().epoch, now_ms: api.replica.wall_ms() };
             if let Err(error) = sweep.run(job, &mut schedule).await {
                 tracing::warn!(%error, ?job, "cannot maintain the backups of volumes; retrying later");
-                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             tokio::time::sleep(INTERVAL).await;
         }
@@ -73,6 +74,7 @@ pub(crate) struct SweepSchedule {
     has_recorded_clusters: bool,
     /// Each tenant, and whether it was active. A change of that makes it due again.
     finished: HashSet<(String, bool)>,
+    failed_at_ms: HashMap<String, u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -117,7 +119,8 @@ impl Sweep<'_> {
         let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
         let tenants = records::list_names(&self.view(), &kept::prefix(resource)?)?;
         let mut due = Vec::from_iter(tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))));
-        due.retain(|entry| !schedule.finished.contains(entry));
+        schedule.failed_at_ms.retain(|_, at_ms| self.now_ms.abs_diff(*at_ms) < RETRY_MS);
+        due.retain(|entry| !schedule.finished.contains(entry) && !schedule.failed_at_ms.contains_key(&entry.0));
 
         let swept = stream::iter(due).map(|entry| async move { (self.sweep_tenant(job, &entry.0).await, entry) });
         let results: Vec<_> = swept.buffer_unordered(TENANTS_AT_ONCE).collect().await;
@@ -126,7 +129,10 @@ impl Sweep<'_> {
             match result {
                 Ok(SweepProgress::Finished) => drop(schedule.finished.insert(entry)),
                 Ok(SweepProgress::Unfinished) => {}
-                Err(problem) => outcome = Err(problem),
+                Err(problem) => {
+                    schedule.failed_at_ms.insert(entry.0, self.now_ms);
+                    outcome = Err(problem);
+                }
             }
         }
         outcome
@@ -178,9 +184,12 @@ impl Sweep<'_> {
 
     async fn expire_and_measure(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
+
+        // A full bucket refuses these files until the trash has expired.
+        let mut presumed = Ok(());
         for cluster in &clusters {
-            if records::is_cluster_stored(&self.view(), tenant, cluster)? {
-                self.presume_earlier_owners(cluster).await?;
+            if presumed.is_ok() && records::is_cluster_stored(&self.view(), tenant, cluster)? {
+                presumed = self.presume_earlier_owners(cluster).await;
             }
         }
 
@@ -189,7 +198,7 @@ impl Sweep<'_> {
         if is_finished || self.is_due(Account::read(&self.view(), tenant)?.measured_at_ms) {
             account::measure(self.api, self.store, tenant, self.epoch, self.now_ms).await?;
         }
-        progress
+        presumed.and(progress)
     }
 
     /// A file that cannot be deleted keeps the rest of its repository's trash, to which it may refer, but no other trash.
@@ -198,23 +207,30 @@ impl Sweep<'_> {
         let mut failures = 0;
         let mut outcome = Ok(SweepProgress::Finished);
 
-        for repository in self.list_repositories(clusters).await? {
-            let expired = self.list_expired_trash(&repository).await?;
-            if !expired.is_empty() && self.is_trash_held(tenant).await? {
-                break;
-            }
+        // Each round begins elsewhere, so that repositories which always fail cannot keep the later ones waiting.
+        let mut repositories = self.list_repositories(clusters).await?;
+        let first = usize::try_from(self.now_ms).unwrap_or_default() % repositories.len().max(1);
+        repositories.rotate_left(first);
 
-            match self.delete_directories(expired, &mut files_left).await {
-                Ok(SweepProgress::Finished) => {}
-                Ok(SweepProgress::Unfinished) => return outcome.and(Ok(SweepProgress::Unfinished)),
-                Err(problem) if failures == FAILURES_PER_ROUND => return Err(problem),
-                Err(problem) => {
-                    failures += 1;
-                    outcome = Err(problem);
-                }
+        for repository in repositories {
+            if let Err(error) = self.expire_repository(tenant, &repository, &mut files_left).await {
+                tracing::warn!(%error, tenant, repository, "cannot empty the trash of a repository");
+                failures += 1;
+                outcome = Err(error);
+            }
+            if files_left == 0 || failures == FAILURES_PER_ROUND {
+                return outcome.and(Ok(SweepProgress::Unfinished));
             }
         }
         outcome
+    }
+
+    async fn expire_repository(self, tenant: &str, repository: &str, files_left: &mut usize) -> Result<(), Problem> {
+        let expired = self.list_expired_trash(repository).await?;
+        if !expired.is_empty() && !self.is_trash_held(tenant).await? {
+            self.delete_directories(expired, files_left).await?;
+        }
+        Ok(())
     }
 
     /// An owner has a week to undelete after a restore, and after its tenant was inactive in any epoch.
@@ -261,11 +277,15 @@ impl Sweep<'_> {
     /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
     async fn presume_earlier_owners(self, cluster: &str) -> Result<(), Problem> {
         for name in self.store.list_directories(cluster.to_owned()).await? {
-            let owner = OwnerFiles::locate(cluster, &name, self.epoch);
-            if layout::namespace_of(&name) == name && owner.read(self.store).await?.is_none() {
+            if layout::namespace_of(&name) != name {
+                continue;
+            }
+
+            let owners = Owners::read(self.store, cluster, &name, self.epoch).await?;
+            if !owners.is_known() {
                 let namespace = Namespace::find(&self.view(), cluster, &name)?;
                 let uid = namespace.map_or_else(|| NO_OWNER.to_owned(), |namespace| namespace.uid);
-                owner.write(self.store, OwnerFile::Presumed, &uid).await?;
+                owners.presume(self.store, uid).await?;
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::customer::{Customer, name_file};
 use super::{HASH, bind, send};
 use crate::volume_backups::records::{self, PurgeOrder};
-use crate::volume_backups::sweep::FILES_PER_ROUND;
+use crate::volume_backups::sweep::{FILES_PER_ROUND, Sweep, SweepJob, SweepSchedule};
 
 pub(super) async fn start_with_backup() -> Customer {
     let customer = Customer::start().await;
@@ -295,6 +295,28 @@ async fn an_undeletable_file_keeps_only_the_trash_of_its_repository() {
     assert_eq!(customer.store.count_paths_with("/needed"), 1);
     assert_eq!(customer.store.count_paths_with("/other"), 0);
     assert_eq!(customer.read_usage().await, 4 * 4_096);
+}
+
+#[tokio::test]
+async fn only_the_tenant_whose_expiry_has_failed_waits_for_a_minute() {
+    let customer = start_with_backup().await;
+    customer.put_in_trash("index/stuck", 30);
+    customer.store.0.lock().undeletable = Some("/stuck");
+
+    let other = Customer::join(&customer.plane, &customer.store, "other").await;
+    assert_eq!(other.send("POST", "snapshots", b"x").await, 200);
+    for number in 0..=FILES_PER_ROUND {
+        other.put_in_trash(&format!("data/pack-{number}"), 30);
+    }
+
+    let api = &*customer.plane.quilt.api;
+    let start_ms = api.replica.wall_ms();
+    let mut schedule = SweepSchedule::default();
+    for (seconds, fails, packs) in [(0, true, 1), (10, false, 0), (60, true, 0)] {
+        let sweep = Sweep { api, store: &customer.store, epoch: 0, now_ms: start_ms + seconds * 1_000 };
+        assert_eq!(sweep.run(SweepJob::ExpireAndMeasure, &mut schedule).await.is_err(), fails, "after {seconds} s");
+        assert_eq!(customer.store.count_paths_with("/pack-"), packs, "after {seconds} s");
+    }
 }
 
 #[tokio::test]

@@ -92,6 +92,10 @@ async fn the_node_of_a_copy_takes_no_backups_from_the_original() {
     assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 0);
     assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
 
+    // The original is recovered, so its epoch is now the later one.
+    serve_nodes_in(&mut customer, 2);
+    assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
+
     replace_namespace(&customer, json!("last")).await;
     assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
 }
