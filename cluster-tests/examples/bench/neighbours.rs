@@ -4,12 +4,14 @@ use anyhow::{Context, Result};
 use cluster_tests::bench::histogram::Histogram;
 use cluster_tests::bench::options::Common;
 use cluster_tests::bench::pairs::{Pair, Row};
-use cluster_tests::neighbours::{self, Plan, Report};
+use cluster_tests::neighbours::{self, Phase, Plan, Report};
 use serde_json::json;
 
 /// The quiet tenant's p99 beside the offenders should be at most this multiple of its p99 alone.
 const RATIO_GOAL: f64 = 3.0;
 const ROUNDS_QUICK: usize = 50;
+/// A replica collects heartbeats for 250 ms. Among the other requests, they would be the p99 and hide every shorter delay.
+const BATCHED_REQUEST: &str = "heartbeat";
 
 /// Measure a quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
 ///
@@ -29,6 +31,7 @@ pub(crate) async fn run(Arguments { quick, common }: Arguments) -> Result<()> {
 
     let short = Plan { quiet_rounds: ROUNDS_QUICK, quiet_interval: Plan::LONG.quiet_interval, ..Plan::SHORT };
     let plan = if quick { short } else { Plan::LONG };
+    let plan = Plan { agents_yield: true, ..plan };
     // The cluster deletes its directory, unless the run fails.
     let report = neighbours::run(plan, Some(common.directory()?.keep()), |line| println!("{line}")).await?;
 
@@ -46,12 +49,12 @@ pub(crate) async fn run(Arguments { quick, common }: Arguments) -> Result<()> {
 fn list_rows(Report { alone, beside, .. }: &Report) -> Option<Vec<Row>> {
     let compare = |name: String, ours: f64, alone: f64| Row::of(name, "ms", &[Pair { ours, peer: Some(alone) }]);
 
-    let all_alone = find_p99_ms(alone.latencies.values())?;
-    let all_beside = find_p99_ms(beside.iter().flat_map(|phase| phase.latencies.values()))?;
+    let all_alone = find_p99_ms(list_unbatched(alone))?;
+    let all_beside = find_p99_ms(beside.iter().flat_map(list_unbatched))?;
     let mut rows = vec![compare("p99-beside-offenders".to_owned(), all_beside, all_alone)?];
 
     for phase in beside {
-        rows.push(compare(format!("p99-beside-{}", phase.name), find_p99_ms(phase.latencies.values())?, all_alone)?);
+        rows.push(compare(format!("p99-beside-{}", phase.name), find_p99_ms(list_unbatched(phase))?, all_alone)?);
     }
     for (request, latencies) in &alone.latencies {
         let ours = find_p99_ms(beside.iter().filter_map(|phase| phase.latencies.get(request)))?;
@@ -59,6 +62,11 @@ fn list_rows(Report { alone, beside, .. }: &Report) -> Option<Vec<Row>> {
     }
 
     Some(rows)
+}
+
+fn list_unbatched(phase: &Phase) -> impl Iterator<Item = &Histogram> {
+    let unbatched = phase.latencies.iter().filter(|(request, _)| *request != BATCHED_REQUEST);
+    unbatched.map(|(_, latencies)| latencies)
 }
 
 fn find_p99_ms<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> Option<f64> {

@@ -97,6 +97,15 @@ pub fn cap_memory(pid: u32, more_bytes: u64) -> Result<()> {
     Ok(())
 }
 
+/// Gives the lowest priority to all threads of a process, and to the processes that they start from now on.
+pub(crate) fn lower_priority(pid: u32) -> Result<()> {
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        let id = thread?.file_name().to_string_lossy().parse()?;
+        let _may_have_ended = rustix::process::setpriority_process(Pid::from_raw(id), 19);
+    }
+    Ok(())
+}
+
 /// Raises the limit of open files for this process and the servers that it starts.
 pub fn allow_connections(connections: usize) -> Result<()> {
     let needed = connections as u64 + OTHER_FILES;

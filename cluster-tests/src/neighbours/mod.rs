@@ -44,6 +44,8 @@ pub struct Plan {
     pub quiet_rounds: usize,
     /// The time from one of these rounds to the next.
     pub quiet_interval: Duration,
+    /// Whether the offenders' agents and Pods get only CPU time that nobody else needs, because they stand for other hosts.
+    pub agents_yield: bool,
 }
 
 impl Plan {
@@ -55,6 +57,7 @@ impl Plan {
         often: 4,
         quiet_rounds: 4,
         quiet_interval: Duration::from_millis(250),
+        agents_yield: false,
     };
 
     pub const LONG: Self = Self {
@@ -65,6 +68,7 @@ impl Plan {
         often: 64,
         quiet_rounds: 400,
         quiet_interval: Duration::from_millis(100),
+        agents_yield: false,
     };
 
     /// Returns the costly items that fall to the offender with this index.

@@ -68,6 +68,9 @@ pub async fn run(plan: Plan, directory: Option<PathBuf>, say: fn(&str)) -> Resul
         let (caller, agent) = service.add_offender(&format!("offender-{number}"), &table.setup).await?;
         offenders.push(Offender::new(caller, &answers));
         agents.push(agent);
+        if plan.agents_yield {
+            usage::lower_priority(agent)?;
+        }
     }
 
     let (quiet, _) = service.add_tenant("quiet", &table.setup).await?;
