@@ -3,11 +3,12 @@
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use quilt_host::allocator::AllocatorUsage;
 use quilt_host::options::Servers;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
-use tikv_jemalloc_ctl::{epoch, stats};
+use tikv_jemalloc_ctl::{Access, AsName, epoch, stats};
 
 /// All memory, also that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
 #[global_allocator]
@@ -18,6 +19,7 @@ fn main() -> ExitCode {
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
     quilt_host::allocator::set_reader(read_allocator_usage);
     quilt_host::allocator::set_thread_reader(read_thread_bytes);
+    quilt_host::allocator::set_arena_switch(use_shared_arena);
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
 }
 
@@ -38,6 +40,13 @@ fn read_thread_bytes() -> u64 {
     ALLOCATED.with(|bytes| bytes.get()).wrapping_sub(FREED.with(|bytes| bytes.get()))
 }
 
+fn use_shared_arena() {
+    static ARENA: LazyLock<Option<u32>> = LazyLock::new(|| b"arenas.create\0".name().read().ok());
+    if let Some(arena) = *ARENA {
+        let _only_saves_memory = b"thread.arena\0".name().write(arena);
+    }
+}
+
 /// Makes every build end as a release does. With unwinding, a panic would end only its thread or task, and a replica would go
 /// on without it.
 fn abort_on_panic() {
@@ -53,7 +62,22 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
+    use tikv_jemalloc_ctl::{Access, AsName};
+
     const SIGABRT: i32 = 6;
+
+    #[test]
+    fn threads_can_share_an_arena_that_no_cpu_has() {
+        let switch = || -> u32 {
+            super::use_shared_arena();
+            drop(std::hint::black_box(vec![0_u8; 1 << 20]));
+            b"thread.arena\0".name().read().unwrap()
+        };
+
+        let arena = std::thread::spawn(switch).join().unwrap();
+        assert!(arena >= tikv_jemalloc_ctl::opt::narenas::read().unwrap());
+        assert_eq!(std::thread::spawn(switch).join().unwrap(), arena);
+    }
 
     #[test]
     fn the_memory_of_a_thread_is_counted_until_it_is_freed() {

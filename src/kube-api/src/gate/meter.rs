@@ -269,6 +269,10 @@ impl Usage {
             return Err(Exceeded::Memory { bytes_max });
         }
 
+        if needed > size.share && self.step.as_ref().is_some_and(|step| step.turn.lane != Lane::Serving) {
+            (gate.resources.use_shared_arena)();
+        }
+
         let wanted = needed.next_multiple_of(STEP_BYTES).min(bytes_max);
         let lacking = wanted - self.memory.amount();
         if self.effect == Effect::Applied && wanted <= self.peak_bytes + STEP_BYTES {
@@ -276,6 +280,9 @@ impl Usage {
             self.memory.overdraw(lacking);
         } else {
             self.wait_for_memory(gate, lacking);
+            if !gate.has_headroom(self.memory.holder(), lacking) {
+                return Err(gate.memory.refuse(self.memory.holder()).into());
+            }
             self.memory.grow(lacking)?;
             self.peak_bytes = self.peak_bytes.max(wanted);
         }
@@ -288,7 +295,8 @@ impl Usage {
         let Some(step) = &mut self.step else { return };
         let holder = self.memory.holder();
 
-        while gate.memory.take_if_free(holder, bytes).is_none() && self.waited < MEMORY_WAIT_MAX {
+        let has_room = || gate.has_headroom(holder, bytes) && gate.memory.take_if_free(holder, bytes).is_some();
+        while !has_room() && self.waited < MEMORY_WAIT_MAX {
             let holds_most = gate.memory.measure().holders.first().is_none_or(|(name, _)| name == holder.name());
             if holds_most || self.bounds == Bounds::Small || !step.turn.try_sleep(gate, holder, TIME_SLICE) {
                 return;

@@ -65,6 +65,8 @@ pub struct Resources {
     /// The memory that the operator has given the replica.
     pub configured_memory_bytes: Option<u64>,
     pub thread_memory: ThreadMemory,
+    /// Lets the current worker reuse the memory that large requests have freed on any CPU.
+    pub use_shared_arena: fn(),
     /// The most CPU time of one request.
     pub cpu_time_max: Duration,
 }
@@ -76,6 +78,7 @@ impl Default for Resources {
             memory_bytes: (USUAL_MEMORY_MIB as u64) << 20,
             configured_memory_bytes: None,
             thread_memory: || 0,
+            use_shared_arena: || (),
             cpu_time_max: Duration::from_secs(60),
         }
     }
@@ -209,6 +212,29 @@ impl Gate {
     /// Whether so little memory is in use that a request may keep some only to save time.
     pub(crate) fn has_spare_memory(&self) -> bool {
         self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
+    }
+
+    /// Whether `holder` may have so many more bytes of memory.
+    ///
+    /// Each tenant has its own threads, on which its controllers load the large objects that it writes, and its requests exceed
+    /// their claims by a step. So what tenants hold beyond their shares counts twice, except for the tenant with most.
+    fn has_headroom(&self, holder: &Holder, bytes: usize) -> bool {
+        let Size { share, common, .. } = self.memory.spec().size;
+        let own = (self.memory.held_by(holder) + bytes).saturating_sub(share);
+        if own == 0 || holder.has_reserve() {
+            return true;
+        }
+
+        let mut sum = own;
+        let mut most = own;
+        for (name, held) in self.memory.measure().holders {
+            if name != *holder.name() {
+                let borrowed = held.saturating_sub(share);
+                sum += borrowed;
+                most = most.max(borrowed);
+            }
+        }
+        2 * sum - most <= common
     }
 
     pub(crate) fn is_shared(&self, tenant: &Holder) -> bool {

@@ -280,3 +280,12 @@ async fn a_full_pool_of_memory_refuses_the_tenant_with_most_and_lets_another_wai
     drop(held);
     assert_eq!(code(quiet.await.expect("served")), 200);
 }
+
+#[tokio::test]
+async fn several_tenants_together_get_less_memory_than_one() {
+    let gate = open();
+    let _held = ["a", "b", "c"].map(|tenant| gate.memory.try_take(&Holder::tenant(tenant), 132 * MIB).expect("room"));
+
+    assert_eq!(code(serve(&gate, "d", use_memory(132 * MIB)).await), 200);
+    assert_eq!(code(serve(&gate, "d", use_memory(140 * MIB)).await), 429);
+}

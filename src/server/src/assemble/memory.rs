@@ -16,6 +16,7 @@ pub(super) fn describe_resources(options: &Options) -> Resources {
         memory_bytes: limit_bytes(options).unwrap_or(usual.memory_bytes),
         configured_memory_bytes: options.memory_limit_bytes,
         thread_memory: quilt_host::allocator::read_thread_bytes,
+        use_shared_arena: quilt_host::allocator::use_shared_arena,
         ..usual
     }
 }

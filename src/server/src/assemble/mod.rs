@@ -38,6 +38,10 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the work on the threads of a runtime may take to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// One for each share of the pool `controller_threads`. Without a limit, short steps start new threads faster than those begin
+/// to run on a busy host.
+const SPARE_CONTROLLER_THREADS: usize = 32;
+
 /// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
 /// within this process: starting repairs both.
 pub fn run(options: &Options) -> anyhow::Result<()> {
@@ -97,5 +101,10 @@ fn is_refused(error: &anyhow::Error) -> bool {
 fn start_controller_threads() -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     let threads = cpus.div_ceil(2) + 1;
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().thread_name("controllers").build()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .max_blocking_threads(threads + SPARE_CONTROLLER_THREADS)
+        .enable_all()
+        .thread_name("controllers")
+        .build()
 }
