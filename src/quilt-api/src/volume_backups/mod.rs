@@ -9,7 +9,8 @@
 //! selection   the repositories that a user names
 //! listing     the backups and their password, for users
 //! removal     users undelete and erase backups
-//! sweep       the leader empties the trash, measures, and purges
+//! sweep       the leader presumes owners, empties the trash, measures, and purges
+//! owners      which namespace has a directory
 //! account     the budget
 //! records     whose backups the bucket has, and whose have to go
 //! notes       what control planes with the same bucket tell each other

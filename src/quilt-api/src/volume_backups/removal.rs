@@ -1,6 +1,7 @@
 //! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: an owner takes back what nodes have deleted, or removes
 //! backups for good. A request that is interrupted continues when it is repeated.
 
+use futures::stream::BoxStream;
 use futures::{TryFutureExt, TryStreamExt, future};
 use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
 use quilt_kube_api::access::authn::Role;
@@ -12,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::layout::{Day, TIMES, TRASH};
 use super::selection::{Selection, authorize, list_trash};
-use super::store::{BackupStore, StoreItems, StoredFile};
+use super::store::{BackupStore, StoredFile};
 use super::{account, conflict, open_store, records};
 use crate::call::Call;
 use crate::reply::Reply;
@@ -142,15 +143,14 @@ pub(super) fn locate_referring_files(parents: &[String]) -> Vec<String> {
     directories
 }
 
-pub(super) async fn delete_files(
-    store: &dyn BackupStore,
-    files: StoreItems<StoredFile>,
-) -> Result<ChangedFiles, Problem> {
+type ListedFiles<'a> = BoxStream<'a, Result<StoredFile, Problem>>;
+
+pub(super) async fn delete_files(store: &dyn BackupStore, files: ListedFiles<'_>) -> Result<ChangedFiles, Problem> {
     change_files(files, |path| store.delete(path).map_ok(|()| true)).await
 }
 
 /// Calls `change` with the path of each file, and counts the files for which it returns `true`.
-async fn change_files<F>(files: StoreItems<StoredFile>, change: impl Fn(String) -> F) -> Result<ChangedFiles, Problem>
+async fn change_files<F>(files: ListedFiles<'_>, change: impl Fn(String) -> F) -> Result<ChangedFiles, Problem>
 where
     F: Future<Output = Result<bool, Problem>>,
 {
@@ -176,7 +176,7 @@ where
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct ChangedFiles {
-    pub(super) files: usize,
+    files: usize,
     /// Their size as the budget counts it.
     counted_bytes: i64,
     summary: ChangedBackups,

@@ -1,4 +1,4 @@
-//! The leader's part: empties the trash, measures the backups of each tenant, and purges those of deleted tenants.
+//! The leader's part: presumes owners, empties the trash, measures each tenant's backups, and purges those of deleted tenants.
 //!
 //! Each step can be repeated, and a record goes only after its files. So a bucket that is down only delays the work.
 
@@ -24,13 +24,13 @@ use crate::deletion::tenants::DELETED_TENANTS;
 use crate::deletion::{kept, record_key};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A tenant whose work has failed is left out of the rounds for this long.
+/// Work that has failed is left out of the rounds for this long.
 const RETRY_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
 /// A round deletes at most so many files of one tenant.
 pub(crate) const FILES_PER_ROUND: usize = 1_000;
-/// A round skips at most so many repositories of one tenant in which a deletion fails. Each failure can take a timeout.
+/// A round skips at most so many repositories or owners of one tenant that fail. Each failure can take a timeout.
 const FAILURES_PER_ROUND: usize = 8;
 /// The owner of a directory whose namespace was deleted before owners were recorded.
 const NO_OWNER: &str = "none";
@@ -59,25 +59,28 @@ pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: imp
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SweepJob {
     WriteNotes,
+    PresumeOwners,
     ExpireAndMeasure,
     Purge,
 }
 
 impl SweepJob {
-    pub(crate) const ALL: [Self; 3] = [Self::WriteNotes, Self::ExpireAndMeasure, Self::Purge];
+    pub(crate) const ALL: [Self; 4] = [Self::WriteNotes, Self::PresumeOwners, Self::ExpireAndMeasure, Self::Purge];
 }
 
 /// What this leader has done of a job in the current hour. It is not stored, so a restored control plane begins at once.
 #[derive(Default)]
 pub(crate) struct SweepSchedule {
     began_at_ms: Option<u64>,
+    opening_failed_at_ms: Option<u64>,
     has_recorded_clusters: bool,
+    recording_failed_at_ms: Option<u64>,
     /// Each tenant, and whether it was active. A change of that makes it due again.
     finished: HashSet<(String, bool)>,
     failed_at_ms: HashMap<String, u64>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum SweepProgress {
     /// Nothing is left for this hour.
     Finished,
@@ -98,28 +101,33 @@ pub(crate) struct Sweep<'a> {
 impl Sweep<'_> {
     /// An error with one tenant does not keep the others waiting.
     pub(crate) async fn run(self, job: SweepJob, schedule: &mut SweepSchedule) -> Result<(), Problem> {
-        if !records::are_backups_managed(self.api, &self.view())? {
+        if self.must_wait(schedule.opening_failed_at_ms) {
             return Ok(());
         }
-        match self.store.open().await {
-            Err(no_bucket) if no_bucket.code() == 409 => return Ok(()),
-            opened => drop(opened?),
+
+        let opened = self.open_bucket().await;
+        schedule.opening_failed_at_ms = opened.is_err().then_some(self.now_ms);
+        if !opened? {
+            return Ok(());
         }
 
         if self.is_due(schedule.began_at_ms) {
             *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
         }
 
+        // No job leaves this to another: it could finish a tenant for this hour before all its clusters are recorded.
+        let lacks_clusters = job != SweepJob::Purge && !schedule.has_recorded_clusters;
         let mut outcome = Ok(());
-        if job == SweepJob::WriteNotes && !schedule.has_recorded_clusters {
+        if lacks_clusters && !self.must_wait(schedule.recording_failed_at_ms) {
             outcome = self.record_earlier_clusters().await;
             schedule.has_recorded_clusters = outcome.is_ok();
+            schedule.recording_failed_at_ms = outcome.is_err().then_some(self.now_ms);
         }
 
         let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
         let tenants = records::list_names(&self.view(), &kept::prefix(resource)?)?;
         let mut due = Vec::from_iter(tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))));
-        schedule.failed_at_ms.retain(|_, at_ms| self.now_ms.abs_diff(*at_ms) < RETRY_MS);
+        schedule.failed_at_ms.retain(|_, at_ms| self.must_wait(Some(*at_ms)));
         due.retain(|entry| !schedule.finished.contains(entry) && !schedule.failed_at_ms.contains_key(&entry.0));
 
         let swept = stream::iter(due).map(|entry| async move { (self.sweep_tenant(job, &entry.0).await, entry) });
@@ -138,6 +146,18 @@ impl Sweep<'_> {
         outcome
     }
 
+    /// Returns whether there is a bucket with backups to maintain.
+    async fn open_bucket(self) -> Result<bool, Problem> {
+        if !records::are_backups_managed(self.api, &self.view())? {
+            return Ok(false);
+        }
+
+        match self.store.open().await {
+            Err(no_bucket) if no_bucket.code() == 409 => Ok(false),
+            opened => opened.map(|_| true),
+        }
+    }
+
     fn is_active(self, tenant: &str) -> bool {
         check_tenant_is_active(&self.view(), tenant).is_ok()
     }
@@ -148,6 +168,16 @@ impl Sweep<'_> {
 
     fn is_due(self, last_ms: Option<u64>) -> bool {
         last_ms.is_none_or(|last_ms| self.now_ms.abs_diff(last_ms) >= HOUR_MS)
+    }
+
+    fn must_wait(self, failed_at_ms: Option<u64>) -> bool {
+        failed_at_ms.is_some_and(|at_ms| self.now_ms.abs_diff(at_ms) < RETRY_MS)
+    }
+
+    /// Lets each round begin elsewhere, so that items which always fail cannot keep the later ones waiting.
+    fn rotate<T>(self, items: &mut [T]) {
+        let first = usize::try_from(self.now_ms).unwrap_or_default() % items.len().max(1);
+        items.rotate_left(first);
     }
 
     /// Records the clusters whose backups the state does not know: release 0.4.0 wrote them, or the state was restored.
@@ -167,6 +197,7 @@ impl Sweep<'_> {
         let exists = self.view().revision_of(&record_key("tenants", "", tenant)?)?.is_some();
         match (job, order) {
             (SweepJob::WriteNotes, None) => self.write_notes(tenant).await,
+            (SweepJob::PresumeOwners, None) if exists => self.presume_earlier_owners(tenant).await,
             (SweepJob::ExpireAndMeasure, None) if exists => self.expire_and_measure(tenant).await,
             (SweepJob::Purge, Some(order)) => self.purge_tenant(tenant, order).await,
             _ => Ok(SweepProgress::Unfinished),
@@ -184,21 +215,13 @@ impl Sweep<'_> {
 
     async fn expire_and_measure(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
-
-        // A full bucket refuses these files until the trash has expired.
-        let mut presumed = Ok(());
-        for cluster in &clusters {
-            if presumed.is_ok() && records::is_cluster_stored(&self.view(), tenant, cluster)? {
-                presumed = self.presume_earlier_owners(cluster).await;
-            }
-        }
-
         let progress = self.expire_trash(tenant, &clusters).await;
+
         let is_finished = matches!(progress, Ok(SweepProgress::Finished));
         if is_finished || self.is_due(Account::read(&self.view(), tenant)?.measured_at_ms) {
             account::measure(self.api, self.store, tenant, self.epoch, self.now_ms).await?;
         }
-        presumed.and(progress)
+        progress
     }
 
     /// A file that cannot be deleted keeps the rest of its repository's trash, to which it may refer, but no other trash.
@@ -207,10 +230,8 @@ impl Sweep<'_> {
         let mut failures = 0;
         let mut outcome = Ok(SweepProgress::Finished);
 
-        // Each round begins elsewhere, so that repositories which always fail cannot keep the later ones waiting.
         let mut repositories = self.list_repositories(clusters).await?;
-        let first = usize::try_from(self.now_ms).unwrap_or_default() % repositories.len().max(1);
-        repositories.rotate_left(first);
+        self.rotate(&mut repositories);
 
         for repository in repositories {
             if let Err(error) = self.expire_repository(tenant, &repository, &mut files_left).await {
@@ -258,37 +279,66 @@ impl Sweep<'_> {
         Ok([locate_referring_files(&days), days].concat())
     }
 
-    /// Deletes up to `files_left` files, and subtracts them.
-    async fn delete_directories(
-        self,
-        directories: Vec<String>,
-        files_left: &mut usize,
-    ) -> Result<SweepProgress, Problem> {
+    /// Deletes up to `files_left` files, and subtracts each attempt: a deletion that fails may still take effect.
+    async fn delete_directories(self, directories: Vec<String>, files_left: &mut usize) -> Result<(), Problem> {
         for directory in directories {
-            let files = self.store.list(directory).take(*files_left).boxed();
-            *files_left -= delete_files(self.store, files).await?.files;
+            let files = self.store.list(directory).take(*files_left).inspect_ok(|_| *files_left -= 1).boxed();
+            delete_files(self.store, files).await?;
             if *files_left == 0 {
-                return Ok(SweepProgress::Unfinished);
-            }
-        }
-        Ok(SweepProgress::Finished)
-    }
-
-    /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
-    async fn presume_earlier_owners(self, cluster: &str) -> Result<(), Problem> {
-        for name in self.store.list_directories(cluster.to_owned()).await? {
-            if layout::namespace_of(&name) != name {
-                continue;
-            }
-
-            let owners = Owners::read(self.store, cluster, &name, self.epoch).await?;
-            if !owners.is_known() {
-                let namespace = Namespace::find(&self.view(), cluster, &name)?;
-                let uid = namespace.map_or_else(|| NO_OWNER.to_owned(), |namespace| namespace.uid);
-                owners.presume(self.store, uid).await?;
+                break;
             }
         }
         Ok(())
+    }
+
+    /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
+    ///
+    /// Until then, a new namespace with that name would get the directory. So one that fails does not keep the others waiting.
+    async fn presume_earlier_owners(self, tenant: &str) -> Result<SweepProgress, Problem> {
+        let mut directories = self.list_plain_directories(tenant).await?;
+        self.rotate(&mut directories);
+
+        let mut failures = 0;
+        let mut outcome = Ok(SweepProgress::Finished);
+        for (cluster, namespace) in directories {
+            if let Err(error) = self.presume_owner(&cluster, &namespace).await {
+                tracing::warn!(%error, tenant, cluster, namespace, "cannot record the owner of a directory");
+                failures += 1;
+                outcome = Err(error);
+            }
+            if failures == FAILURES_PER_ROUND {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Returns the cluster and the name of each directory without a uid, in the clusters that can still have namespaces.
+    async fn list_plain_directories(self, tenant: &str) -> Result<Vec<(String, String)>, Problem> {
+        let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
+
+        let mut directories = Vec::new();
+        for cluster in clusters {
+            if !records::is_cluster_stored(&self.view(), tenant, &cluster)? {
+                continue;
+            }
+
+            let mut names = self.store.list_directories(cluster.clone()).await?;
+            names.retain(|name| layout::namespace_of(name) == name);
+            directories.extend(names.into_iter().map(|name| (cluster.clone(), name)));
+        }
+        Ok(directories)
+    }
+
+    async fn presume_owner(self, cluster: &str, name: &str) -> Result<(), Problem> {
+        let owners = Owners::read(self.store, cluster, name, self.epoch).await?;
+        if owners.is_known() {
+            return Ok(());
+        }
+
+        let namespace = Namespace::find(&self.view(), cluster, name)?;
+        let uid = namespace.map_or_else(|| NO_OWNER.to_owned(), |namespace| namespace.uid);
+        owners.presume(self.store, uid).await
     }
 
     async fn purge_tenant(self, tenant: &str, order: PurgeOrder) -> Result<SweepProgress, Problem> {
@@ -321,7 +371,8 @@ impl Sweep<'_> {
 
         remaining.push(notes::locate_notes(tenant));
         let mut files_left = FILES_PER_ROUND;
-        if self.delete_directories(remaining, &mut files_left).await? == SweepProgress::Unfinished {
+        self.delete_directories(remaining, &mut files_left).await?;
+        if files_left == 0 {
             return Ok(SweepProgress::Unfinished);
         }
         if !clusters.is_empty() {

@@ -1,15 +1,20 @@
 //! The budget of backups, and what deletions of files, namespaces, clusters and tenants do to them.
 
+use std::sync::Arc;
+
 use quilt_kube_api::store::NAMESPACES;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_proto::Op;
 use quilt_values::volumes::SOURCE;
 use serde_json::{Value, json};
+use tokio::task::yield_now;
+use tokio::time::timeout;
 
 use super::customer::{Customer, name_file};
 use super::{HASH, bind, send};
+use crate::tests::LONG;
 use crate::volume_backups::records::{self, PurgeOrder};
-use crate::volume_backups::sweep::{FILES_PER_ROUND, Sweep, SweepJob, SweepSchedule};
+use crate::volume_backups::sweep::{FILES_PER_ROUND, Sweep, SweepJob, SweepSchedule, sweep_backups};
 
 pub(super) async fn start_with_backup() -> Customer {
     let customer = Customer::start().await;
@@ -23,6 +28,32 @@ pub(super) async fn start_with_earlier_backup(bytes: u64) -> Customer {
     customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());
     customer.store.0.lock().files.values_mut().for_each(|(file, _)| file.bytes = bytes);
     customer
+}
+
+/// A leader that remembers its earlier rounds.
+struct Leader<'a> {
+    customer: &'a Customer,
+    start_ms: u64,
+    jobs: Vec<(SweepJob, SweepSchedule)>,
+}
+
+impl<'a> Leader<'a> {
+    fn new(customer: &'a Customer) -> Self {
+        let jobs = Vec::from(SweepJob::ALL.map(|job| (job, SweepSchedule::default())));
+        Self { customer, start_ms: customer.plane.replica.wall_ms(), jobs }
+    }
+
+    /// Runs a round of each job as it would be run after so many `seconds`. Returns whether one has failed.
+    async fn fails_after(&mut self, seconds: u64) -> bool {
+        let api = &*self.customer.plane.quilt.api;
+        let sweep = Sweep { api, store: &self.customer.store, epoch: 0, now_ms: self.start_ms + seconds * 1_000 };
+
+        let mut has_failed = false;
+        for (job, schedule) in &mut self.jobs {
+            has_failed |= sweep.run(*job, schedule).await.is_err();
+        }
+        has_failed
+    }
 }
 
 /// Gives the namespace `default` another uid, and returns the former one.
@@ -317,6 +348,126 @@ async fn only_the_tenant_whose_expiry_has_failed_waits_for_a_minute() {
         assert_eq!(sweep.run(SweepJob::ExpireAndMeasure, &mut schedule).await.is_err(), fails, "after {seconds} s");
         assert_eq!(customer.store.count_paths_with("/pack-"), packs, "after {seconds} s");
     }
+}
+
+#[tokio::test]
+async fn a_round_with_failures_expires_only_so_many_files() {
+    let customer = start_with_backup().await;
+    for claim in ["one", "two"] {
+        let trash = format!("{}/default/{claim}/trash/1/data", customer.node.cluster);
+        for number in 1..FILES_PER_ROUND {
+            customer.store.put(format!("{trash}/pack-{number}"), "x".into());
+        }
+        customer.store.put(format!("{trash}/stuck"), "x".into());
+    }
+    customer.store.0.lock().undeletable = Some("/stuck");
+
+    assert!(customer.try_sweep(0, 0).await.is_err());
+    assert_eq!(customer.store.count_paths_with("/pack-"), FILES_PER_ROUND - 1);
+}
+
+#[tokio::test]
+async fn the_files_behind_an_undeletable_one_do_not_use_up_a_round() {
+    let customer = start_with_backup().await;
+    for claim in ["one", "two"] {
+        let trash = format!("{}/default/{claim}/trash/1/data", customer.node.cluster);
+        customer.store.put(format!("{trash}/first"), "x".into());
+        for number in 0..FILES_PER_ROUND {
+            customer.store.put(format!("{trash}/stuck-{number}"), "x".into());
+        }
+    }
+    customer.store.0.lock().undeletable = Some("/stuck");
+
+    assert!(customer.try_sweep(0, 0).await.is_err());
+    assert_eq!(customer.store.count_paths_with("/first"), 0);
+}
+
+#[tokio::test]
+async fn a_bucket_that_cannot_be_opened_is_tried_once_a_minute() {
+    let customer = start_with_backup().await;
+    customer.store.0.lock().fails_to_open = true;
+
+    let mut leader = Leader::new(&customer);
+    for (seconds, fails) in [(0, true), (10, false), (60, true), (70, false)] {
+        assert_eq!(leader.fails_after(seconds).await, fails, "after {seconds} s");
+    }
+
+    customer.store.0.lock().fails_to_open = false;
+    assert!(!leader.fails_after(120).await);
+    assert_eq!(customer.store.count_paths_with(".tenants/"), 1);
+}
+
+#[tokio::test]
+async fn clusters_that_cannot_be_listed_are_tried_once_a_minute() {
+    let customer = start_with_earlier_backup(1).await;
+    customer.store.0.lock().fails_to_list_directories = true;
+
+    let mut leader = Leader::new(&customer);
+    for (seconds, fails) in [(0, true), (10, false), (60, true), (70, false)] {
+        assert_eq!(leader.fails_after(seconds).await, fails, "after {seconds} s");
+    }
+
+    customer.store.0.lock().fails_to_list_directories = false;
+    assert!(!leader.fails_after(120).await);
+    assert_eq!(customer.store.count_paths_with(".tenants/"), 1);
+}
+
+#[tokio::test]
+async fn an_unreadable_owner_causes_no_further_measurement() {
+    let customer = start_with_backup().await;
+    customer.store.0.lock().unreadable = Some("/.owner");
+
+    let mut leader = Leader::new(&customer);
+    assert!(leader.fails_after(0).await);
+
+    // Only a measurement finds this file.
+    customer.put_in_trash("data/uncounted", 0);
+    for (seconds, files) in [(60, 2), (3_600, 3)] {
+        assert!(leader.fails_after(seconds).await);
+        assert_eq!(customer.read_usage().await, files * 4_096, "after {seconds} s");
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_owner_leaves_no_other_directory_to_a_new_namespace() {
+    let customer = start_with_earlier_backup(1).await;
+    customer.store.put(format!("{}/broken/data/config", customer.node.cluster), "x".into());
+    customer.store.0.lock().unreadable = Some("/broken/.owner");
+    assert!(customer.try_sweep(0, 0).await.is_err());
+
+    replace_namespace(&customer, json!("second")).await;
+    assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
+}
+
+#[tokio::test]
+async fn the_first_round_covers_all_earlier_clusters_in_any_order_of_the_jobs() {
+    let customer = start_with_backup().await;
+    let idle = customer.plane.cluster("idle", "10.43.0.0/16", 24).await;
+    let path = format!("{idle}/default/data/snapshots/{HASH}");
+    customer.store.put(path.clone(), "x".into());
+    customer.store.0.lock().files.get_mut(&path).expect("the file").0.bytes = 200 << 30;
+
+    let mut leader = Leader::new(&customer);
+    leader.jobs.reverse();
+    assert!(!leader.fails_after(0).await);
+
+    assert_eq!(customer.administer("PATCH", "/budget", json!({})).await["budget"]["backup_bytes"], -1);
+    assert_eq!(customer.store.count_paths_with(&format!("{idle}/default/.owner")), 1);
+}
+
+#[tokio::test]
+async fn jobs_that_record_a_cluster_at_the_same_time_do_not_fail() {
+    let customer = start_with_earlier_backup(1).await;
+    let store = customer.store.clone();
+    let written = async move {
+        while store.count_paths_with("/.owner") == 0 || store.count_paths_with(".tenants/") == 0 {
+            yield_now().await;
+        }
+    };
+
+    let api = Arc::clone(&customer.plane.quilt.api);
+    let sweeping = tokio::spawn(sweep_backups(api, Arc::new(customer.store.clone()), written));
+    timeout(3 * LONG, sweeping).await.expect("no job waits for a minute").expect("no panic");
 }
 
 #[tokio::test]

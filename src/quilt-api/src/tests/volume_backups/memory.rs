@@ -21,6 +21,9 @@ pub(super) struct State {
     pub(super) files: BTreeMap<String, (StoredFile, Bytes)>,
     /// No file whose path contains this can be deleted.
     pub(super) undeletable: Option<&'static str>,
+    /// No file whose path contains this can be read.
+    pub(super) unreadable: Option<&'static str>,
+    pub(super) fails_to_open: bool,
     pub(super) fails_to_list_directories: bool,
     pause: Option<(String, Arc<Barrier>)>,
     /// It advances with each write.
@@ -85,10 +88,16 @@ impl UnfinishedFile for Parts {
 
 impl BackupStore for Memory {
     fn open(&self) -> StoreAnswer<'_, StoreKeys> {
+        if self.0.lock().fails_to_open {
+            return err(Problem::unavailable("the bucket has failed")).boxed();
+        }
         ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32] }).boxed()
     }
 
     fn read(&self, path: String, _: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>> {
+        if self.0.lock().unreadable.is_some_and(|part| path.contains(part)) {
+            return err(Problem::unavailable("the bucket has failed")).boxed();
+        }
         ok(self.get(&path).map(|(file, content)| (file.bytes, stream::iter([Ok(content)]).boxed()))).boxed()
     }
 
