@@ -22,6 +22,8 @@ pub use self::quiet::Latencies;
 pub use self::run::{Phase, Report, check_cases, run};
 
 const OFFENDERS: usize = 4;
+/// The most memory that a replica may ever have, its program included.
+const RESIDENT_MIB_MAX: u64 = 2 << 10;
 
 /// Which number counts where the cases have a pair, such as `4|32`.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +48,9 @@ pub struct Plan {
     pub quiet_interval: Duration,
     /// Whether the offenders' agents and Pods get only CPU time that nobody else needs, because they stand for other hosts.
     pub agents_yield: bool,
+    /// How much more address space a replica may map. That also counts stacks, and the pages that each arena of the allocator
+    /// has returned to the system.
+    pub address_space_mib: u64,
 }
 
 impl Plan {
@@ -58,6 +63,7 @@ impl Plan {
         quiet_rounds: 4,
         quiet_interval: Duration::from_millis(250),
         agents_yield: false,
+        address_space_mib: RESIDENT_MIB_MAX,
     };
 
     pub const LONG: Self = Self {
@@ -69,6 +75,7 @@ impl Plan {
         quiet_rounds: 400,
         quiet_interval: Duration::from_millis(100),
         agents_yield: false,
+        address_space_mib: 2 * RESIDENT_MIB_MAX,
     };
 
     /// Returns the costly items that fall to the offender with this index.

@@ -13,7 +13,7 @@ use super::offender::{Answers, Offender, enlarge};
 use super::quiet::{Latencies, QuietTenant};
 use super::service::Service;
 use super::table::{Case, Table};
-use super::{OFFENDERS, Plan, Sizes};
+use super::{OFFENDERS, Plan, RESIDENT_MIB_MAX, Sizes};
 use crate::bench::usage;
 use crate::process;
 use crate::wait::until;
@@ -34,7 +34,7 @@ pub struct Phase {
 /// Fails unless each route has a case, and each case gets its expected answer when it is sent politely.
 pub async fn check_cases() -> Result<()> {
     let table = Table::load(Sizes::Reduced)?;
-    let mut service = Service::start(1, None).await?;
+    let mut service = Service::start(Plan::SHORT, None).await?;
     let (mut caller, _) = service.add_offender("polite", &table.setup).await?;
     service.check_routes_have_cases(&caller, &table.cases).await?;
 
@@ -59,7 +59,7 @@ async fn check_answers(caller: &Caller, cases: Vec<&Case>) -> Result<()> {
 /// Runs all phases, by default in a temporary directory, and describes each to `say`.
 pub async fn run(plan: Plan, directory: Option<PathBuf>, say: fn(&str)) -> Result<Report> {
     let table = Table::load(plan.sizes)?;
-    let mut service = Service::start(plan.replicas, directory).await?;
+    let mut service = Service::start(plan, directory).await?;
 
     let answers = Answers::default();
     let mut offenders = Vec::new();
@@ -190,6 +190,8 @@ impl<'a> NeighboursRun<'a> {
             began.elapsed(),
             self.answers.counts.take(),
         ));
+
+        ensure!(peak_mib <= RESIDENT_MIB_MAX, "in the phase {name}, a replica had {peak_mib} MiB of resident memory");
 
         let internal_errors = self.answers.internal_errors.take();
         ensure!(internal_errors.is_empty(), "in the phase {name}, offenders got 500: {internal_errors:#?}");

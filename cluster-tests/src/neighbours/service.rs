@@ -16,7 +16,6 @@ use crate::bench::usage;
 use crate::bucket::Mock;
 use crate::cluster::{Cluster, Plan, Shape, text};
 
-const MEMORY_CAP_BYTES: u64 = 2 << 30;
 const CONNECTIONS: usize = 3_000;
 
 pub(super) struct Service {
@@ -26,13 +25,13 @@ pub(super) struct Service {
 }
 
 impl Service {
-    pub(super) async fn start(replicas: u16, directory: Option<PathBuf>) -> Result<Self> {
+    pub(super) async fn start(run: super::Plan, directory: Option<PathBuf>) -> Result<Self> {
         usage::allow_connections(CONNECTIONS)?;
-        let plan = Plan { shape: Shape { replicas, agents: 0 }, directory, ..Plan::default() };
+        let plan = Plan { shape: Shape { replicas: run.replicas, agents: 0 }, directory, ..Plan::default() };
         let cluster = Cluster::launch(plan).await?;
         cluster.wait_for_features().await?;
         for pid in cluster.pids() {
-            usage::cap_memory(pid, MEMORY_CAP_BYTES)?;
+            usage::cap_memory(pid, run.address_space_mib << 20)?;
         }
 
         // Requests take turns as usual, but no limit of their rate keeps the offenders from the handlers.
