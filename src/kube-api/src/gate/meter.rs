@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quilt_shares::allowance::{self, Event, Exceeded, Meter};
-use quilt_shares::{Claim, Holder};
+use quilt_shares::{Claim, Full, Holder};
 use quilt_values::status::Status;
 
 use super::counters::{CPU_RESOLUTION, CpuSpan};
@@ -279,30 +279,36 @@ impl Usage {
             // A write that has taken effect should get its response, which takes no more than its plan did.
             self.memory.overdraw(lacking);
         } else {
-            self.wait_for_memory(gate, lacking);
-            if !gate.has_headroom(self.memory.holder(), lacking) {
-                return Err(gate.memory.refuse(self.memory.holder()).into());
-            }
-            self.memory.grow(lacking)?;
+            self.take_memory(gate, lacking)?;
             self.peak_bytes = self.peak_bytes.max(wanted);
         }
         Ok(())
     }
 
-    /// Waits while the pool is full and another tenant holds more. That one is refused as soon as it needs more, so the common
-    /// part goes to the tenants with less.
-    fn wait_for_memory(&mut self, gate: &Gate, bytes: usize) {
-        let Some(step) = &mut self.step else { return };
-        let holder = self.memory.holder();
-
-        let has_room = || gate.has_headroom(holder, bytes) && gate.memory.take_if_free(holder, bytes).is_some();
-        while !has_room() && self.waited < MEMORY_WAIT_MAX {
-            let holds_most = gate.memory.measure().holders.first().is_none_or(|(name, _)| name == holder.name());
-            if holds_most || self.bounds == Bounds::Small || !step.turn.try_sleep(gate, holder, TIME_SLICE) {
-                return;
+    fn take_memory(&mut self, gate: &Gate, bytes: usize) -> Result<(), Full> {
+        while !self.memory.grow_if_free(bytes) {
+            if !self.wait_for_memory(gate) {
+                // This tenant may hold most only because another one has just returned its memory.
+                return self.memory.grow(bytes);
             }
-            self.waited += TIME_SLICE;
         }
+        Ok(())
+    }
+
+    /// Waits a moment and returns true, if another tenant holds more. That one is refused as soon as it needs more, so the common
+    /// part goes to the tenants with less.
+    fn wait_for_memory(&mut self, gate: &Gate) -> bool {
+        let Some(step) = &mut self.step else { return false };
+        let holder = self.memory.holder();
+        let holds_most = gate.memory.measure().holders.first().is_none_or(|(name, _)| name == holder.name());
+        if holds_most || self.bounds == Bounds::Small || self.waited >= MEMORY_WAIT_MAX {
+            return false;
+        }
+
+        let began = Instant::now();
+        let has_slept = step.turn.try_sleep(gate, holder, TIME_SLICE);
+        self.waited += began.elapsed();
+        has_slept
     }
 
     fn end_time_slice(&mut self, gate: &Gate) {

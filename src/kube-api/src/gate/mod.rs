@@ -162,7 +162,9 @@ impl Gate {
             threads,
             requests: open(REQUESTS, REQUESTS.size.scale(host_mib.max(USUAL_MEMORY_MIB), USUAL_MEMORY_MIB)),
             bodies,
-            memory: open(MEMORY, scale(MEMORY.size)),
+            // Each tenant has its own threads, on which its controllers load the large objects that it writes. And its requests
+            // exceed their claims by a step.
+            memory: pools.open_with_headroom(PoolSpec { size: scale(MEMORY.size), ..MEMORY }),
             responses: open(RESPONSES, scale(RESPONSES.size)),
             workers: open(WORKERS, workers),
             quick_workers: open(QUICK_WORKERS, workers),
@@ -212,29 +214,6 @@ impl Gate {
     /// Whether so little memory is in use that a request may keep some only to save time.
     pub(crate) fn has_spare_memory(&self) -> bool {
         self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
-    }
-
-    /// Whether `holder` may have so many more bytes of memory.
-    ///
-    /// Each tenant has its own threads, on which its controllers load the large objects that it writes, and its requests exceed
-    /// their claims by a step. So what tenants hold beyond their shares counts twice, except for the tenant with most.
-    fn has_headroom(&self, holder: &Holder, bytes: usize) -> bool {
-        let Size { share, common, .. } = self.memory.spec().size;
-        let own = (self.memory.held_by(holder) + bytes).saturating_sub(share);
-        if own == 0 || holder.has_reserve() {
-            return true;
-        }
-
-        let mut sum = own;
-        let mut most = own;
-        for (name, held) in self.memory.measure().holders {
-            if name != *holder.name() {
-                let borrowed = held.saturating_sub(share);
-                sum += borrowed;
-                most = most.max(borrowed);
-            }
-        }
-        2 * sum - most <= common
     }
 
     pub(crate) fn is_shared(&self, tenant: &Holder) -> bool {

@@ -39,9 +39,18 @@ pub(super) enum Lack {
     Total,
 }
 
+/// How much of the common part several tenants get together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lending {
+    Whole,
+    /// What tenants borrow counts twice, except for the tenant that borrows most.
+    WithHeadroom,
+}
+
 #[derive(Debug)]
 pub(super) struct Ledger {
     size: Size,
+    lending: Lending,
     held: BTreeMap<Arc<str>, Units>,
     /// The sum of what holders have within their shares.
     within_shares: usize,
@@ -52,8 +61,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) const fn new(size: Size) -> Self {
-        Self { size, held: BTreeMap::new(), within_shares: 0, borrowed: 0, reserved: [0; 2] }
+    pub(super) const fn new(size: Size, lending: Lending) -> Self {
+        Self { size, lending, held: BTreeMap::new(), within_shares: 0, borrowed: 0, reserved: [0; 2] }
     }
 
     pub(super) fn held_by(&self, holder: &Holder) -> Units {
@@ -94,8 +103,11 @@ impl Ledger {
         }
 
         let to_borrow = (held + amount).saturating_sub(share.max(held));
-        if to_borrow > 0 && (self.borrowed + to_borrow > common || awaited >= Some(Lack::Common)) {
-            return Some(Lack::Common);
+        if to_borrow > 0 {
+            let needed = self.borrowed + to_borrow + self.find_headroom(holder, held + amount - share, to_borrow);
+            if needed > common || awaited >= Some(Lack::Common) {
+                return Some(Lack::Common);
+            }
         }
 
         // An overdraft of the common part takes nothing from the shares of others.
@@ -104,6 +116,17 @@ impl Ledger {
             return Some(Lack::Total);
         }
         None
+    }
+
+    /// Returns how much of the common part must stay free once `holder` has borrowed `more`, and so `in_all`.
+    fn find_headroom(&self, holder: &Holder, in_all: usize, more: usize) -> usize {
+        if self.lending == Lending::Whole || holder.has_reserve() {
+            return 0;
+        }
+
+        let borrowed_by_each = self.held.values().map(|units| units.ordinary.saturating_sub(self.size.share));
+        let most = borrowed_by_each.fold(in_all, usize::max);
+        self.borrowed + more - most
     }
 
     pub(super) fn add(&mut self, holder: &Holder, units: Units) {

@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use self::ledger::{Lack, Ledger, Units};
+use self::ledger::{Lack, Ledger, Lending, Units};
 use self::queue::{Queue, Ticket};
 use crate::holder::Holder;
 use crate::spec::{PoolSpec, Unit};
@@ -83,8 +83,16 @@ pub struct PoolUsage {
 impl Pools {
     /// Creates a pool that is listed for as long as it exists.
     pub fn open(&self, spec: PoolSpec) -> Arc<Pool> {
-        let pool = Pool::new(spec);
+        self.list(Pool::new(spec))
+    }
 
+    /// As [`Pools::open`], where each tenant that borrows also causes a use that the pool cannot count. What tenants hold
+    /// beyond their shares counts twice, except for the tenant with most. So a single tenant still gets the whole common part.
+    pub fn open_with_headroom(&self, spec: PoolSpec) -> Arc<Pool> {
+        self.list(Pool::with_lending(spec, Lending::WithHeadroom))
+    }
+
+    fn list(&self, pool: Arc<Pool>) -> Arc<Pool> {
         let mut pools = self.0.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         pools.push(Arc::downgrade(&pool));
@@ -99,7 +107,12 @@ impl Pools {
 impl Pool {
     /// Creates a pool without metrics. What tenants share is created by [`Pools::open`].
     pub fn new(spec: PoolSpec) -> Arc<Self> {
-        let state = State { ledger: Ledger::new(spec.size), queue: Queue::default(), refusals: 0, last_shortage: None };
+        Self::with_lending(spec, Lending::Whole)
+    }
+
+    fn with_lending(spec: PoolSpec, lending: Lending) -> Arc<Self> {
+        let ledger = Ledger::new(spec.size, lending);
+        let state = State { ledger, queue: Queue::default(), refusals: 0, last_shortage: None };
         Arc::new(Self { spec, state: Mutex::new(state) })
     }
 
@@ -125,8 +138,7 @@ impl Pool {
     /// As [`Pool::try_take`], for a caller that can do without it. A failure does not count as a refusal.
     pub fn take_if_free(self: &Arc<Self>, holder: &Holder, amount: usize) -> Option<Claim> {
         let mut claim = self.begin_claim(holder);
-        claim.take_more(&mut self.state.lock().ledger, amount).ok()?;
-        Some(claim)
+        claim.grow_if_free(amount).then_some(claim)
     }
 
     /// Waits for `amount`, or for the most that a holder can have if that is less. The caller must not wait while it has a
@@ -262,9 +274,13 @@ impl Claim {
     /// # Errors
     /// The pool has no room. That counts as a refusal, and the claim stays as it was.
     pub fn grow(&mut self, amount: usize) -> Result<(), Full> {
+        if self.grow_if_free(amount) { Ok(()) } else { Err(self.pool.refuse(&self.holder)) }
+    }
+
+    /// As [`Claim::grow`], for a caller that can wait or do without it. A failure does not count as a refusal.
+    pub fn grow_if_free(&mut self, amount: usize) -> bool {
         let pool = Arc::clone(&self.pool);
-        let taken = self.take_more(&mut pool.state.lock().ledger, amount);
-        taken.map_err(|_| pool.refuse(&self.holder))
+        self.take_more(&mut pool.state.lock().ledger, amount).is_ok()
     }
 
     /// Counts `amount` more even if the pool has no room, because it is in use already.

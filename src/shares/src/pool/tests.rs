@@ -69,6 +69,19 @@ fn an_overdraft_stops_only_those_beyond_their_share() {
 }
 
 #[test]
+fn with_headroom_only_a_single_tenant_gets_the_whole_common_part() {
+    let pool = Pools::default().open_with_headroom(*open(SIZE).spec());
+    let mut first = take(&pool, "first", SIZE.most());
+    first.shrink_to(SIZE.share + 20);
+
+    let mut second = take(&pool, "second", SIZE.share + 10);
+
+    assert!(!first.grow_if_free(1));
+    assert!(!second.grow_if_free(1));
+    assert!(pool.try_take(&Holder::tenant("quiet"), SIZE.share).is_ok());
+}
+
+#[test]
 fn the_tenant_with_least_is_served_next() {
     let pool = open(ONLY_COMMON);
     let mut held = take(&pool, "rude", 4);
