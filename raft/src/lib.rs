@@ -100,6 +100,8 @@ pub use admin::Admin;
 #[cfg(not(simulated))]
 pub use cluster_memory::{CacheSize, ClusterMemory};
 #[cfg(not(simulated))]
+pub use cluster_runners::pools::CONTROLLER_THREADS;
+#[cfg(not(simulated))]
 pub use cluster_runners::{
     Audit, AuditStep, Changes, ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox, Turn,
 };
@@ -138,7 +140,7 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     queue_pools::BACKGROUND_WRITES,
     queue_pools::OPEN_READS,
     #[cfg(not(simulated))]
-    cluster_runners::pools::CONTROLLER_THREADS,
+    CONTROLLER_THREADS,
     #[cfg(not(simulated))]
     cluster_runners::pools::CLUSTER_CHECKS,
     #[cfg(not(simulated))]

@@ -11,7 +11,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::host;
 
-pub(crate) const CONTROLLER_THREADS: PoolSpec = PoolSpec {
+pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
     name: "controller_threads",
     holds: "threads for the controllers and the scheduler; every two further cores add one to the common part",
     unit: Unit::Count,

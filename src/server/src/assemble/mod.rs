@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use quilt_host::machine;
 use quilt_host::options::Options;
-use quilt_raft::OpenError;
+use quilt_raft::{CONTROLLER_THREADS, OpenError};
 use quilt_storage::{Home, HomeError};
 use tokio::runtime::{Handle, Runtime};
 
@@ -37,10 +37,6 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the work on the threads of a runtime may take to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// One for each share of the pool `controller_threads`. Without a limit, short steps start new threads faster than those begin
-/// to run on a busy host.
-const SPARE_CONTROLLER_THREADS: usize = 32;
 
 /// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
 /// within this process: starting repairs both.
@@ -103,7 +99,8 @@ fn start_controller_threads() -> std::io::Result<Runtime> {
     let threads = cpus.div_ceil(2) + 1;
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
-        .max_blocking_threads(threads + SPARE_CONTROLLER_THREADS)
+        // Without a limit, short steps start new threads faster than those begin to run on a busy host.
+        .max_blocking_threads(threads + CONTROLLER_THREADS.size.total)
         .enable_all()
         .thread_name("controllers")
         .build()
