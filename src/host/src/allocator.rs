@@ -2,9 +2,7 @@
 
 use std::sync::OnceLock;
 
-static READER: OnceLock<fn() -> Option<AllocatorUsage>> = OnceLock::new();
-static THREAD_READER: OnceLock<fn() -> u64> = OnceLock::new();
-static ARENA_SWITCH: OnceLock<fn()> = OnceLock::new();
+static INSTALLED: OnceLock<AllocatorControl> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug)]
 pub struct AllocatorUsage {
@@ -14,35 +12,31 @@ pub struct AllocatorUsage {
     pub resident_bytes: usize,
 }
 
-/// Only the first call counts.
-pub fn set_reader(reader: fn() -> Option<AllocatorUsage>) {
-    READER.get_or_init(|| reader);
+#[derive(Clone, Copy, Debug)]
+pub struct AllocatorControl {
+    pub read_usage: fn() -> Option<AllocatorUsage>,
+    /// Returns the bytes that the current thread has allocated, less those that it has freed. The number wraps around.
+    pub read_thread_bytes: fn() -> u64,
+    /// Moves the current thread from the arena of its CPU to one that all callers share, until the thread ends (decision 33).
+    pub use_shared_arena: fn(),
+}
+
+impl AllocatorControl {
+    /// For a program with another allocator, such as a test.
+    const NONE: Self = Self { read_usage: || None, read_thread_bytes: || 0, use_shared_arena: || () };
+
+    /// Only the first call counts.
+    pub fn install(self) {
+        INSTALLED.get_or_init(|| self);
+    }
+
+    #[must_use]
+    pub fn get() -> Self {
+        INSTALLED.get().copied().unwrap_or(Self::NONE)
+    }
 }
 
 #[must_use]
 pub fn read_usage() -> Option<AllocatorUsage> {
-    READER.get()?()
-}
-
-/// Only the first call counts.
-pub fn set_thread_reader(reader: fn() -> u64) {
-    THREAD_READER.get_or_init(|| reader);
-}
-
-/// Returns the bytes that the current thread has allocated, less those that it has freed. The number wraps around.
-#[must_use]
-pub fn read_thread_bytes() -> u64 {
-    THREAD_READER.get().map_or(0, |read| read())
-}
-
-/// Only the first call counts.
-pub fn set_arena_switch(switch: fn()) {
-    ARENA_SWITCH.get_or_init(|| switch);
-}
-
-/// Moves the current thread from the arena of its CPU to the one that all callers share, until the thread ends (decision 33).
-pub fn use_shared_arena() {
-    if let Some(switch) = ARENA_SWITCH.get() {
-        switch();
-    }
+    (AllocatorControl::get().read_usage)()
 }

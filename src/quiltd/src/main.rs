@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
-use quilt_host::allocator::AllocatorUsage;
+use quilt_host::allocator::{AllocatorControl, AllocatorUsage};
 use quilt_host::options::Servers;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 use tikv_jemalloc_ctl::{Access, AsName, epoch, stats};
@@ -17,13 +17,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     abort_on_panic();
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
-    quilt_host::allocator::set_reader(read_allocator_usage);
-    quilt_host::allocator::set_thread_reader(read_thread_bytes);
-    quilt_host::allocator::set_arena_switch(use_shared_arena);
+    AllocatorControl { read_usage, read_thread_bytes, use_shared_arena }.install();
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
 }
 
-fn read_allocator_usage() -> Option<AllocatorUsage> {
+fn read_usage() -> Option<AllocatorUsage> {
     // jemalloc adds up its statistics only when it is asked to.
     epoch::advance().ok()?;
     Some(AllocatorUsage {

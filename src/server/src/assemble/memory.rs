@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quilt_host::allocator::AllocatorControl;
 use quilt_host::options::Options;
 use quilt_kube_api::gate::Resources;
 
@@ -12,11 +13,12 @@ pub(super) fn limit_bytes(options: &Options) -> Option<u64> {
 
 pub(super) fn describe_resources(options: &Options) -> Resources {
     let usual = Resources::default();
+    let allocator = AllocatorControl::get();
     Resources {
         memory_bytes: limit_bytes(options).unwrap_or(usual.memory_bytes),
         configured_memory_bytes: options.memory_limit_bytes,
-        thread_memory: quilt_host::allocator::read_thread_bytes,
-        use_shared_arena: quilt_host::allocator::use_shared_arena,
+        thread_memory: allocator.read_thread_bytes,
+        use_shared_arena: allocator.use_shared_arena,
         ..usual
     }
 }
