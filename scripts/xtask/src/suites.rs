@@ -16,9 +16,20 @@ struct Suite {
     name: &'static str,
     /// CPU-seconds on an AMD EPYC of the third generation.
     budget: u32,
+    phase: Phase,
     tests: &'static [Tests],
     /// `./scripts/test` runs it if a file has changed that one of these patterns matches.
     paths: &'static str,
+}
+
+/// When `.config/nextest.toml` runs the costly tests of a suite. The load differs between the phases, and so can the speed of a
+/// virtual machine. So only suites of the same phase can be compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Tests run one or two at a time.
+    Early,
+    /// Tests run three or four at a time.
+    Late,
 }
 
 /// The program of the tests with real processes.
@@ -32,12 +43,14 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
         budget: 150,
+        phase: Phase::Late,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_tests_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
         budget: 340,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -46,18 +59,21 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "kubelet",
         budget: 140,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
         paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
     },
     Suite {
         name: "conformance",
         budget: 185,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::conformance::*")],
         paths: "cluster-tests/conformance/*",
     },
     Suite {
         name: "storage",
         budget: 105,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
@@ -65,12 +81,14 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "containers",
         budget: 290,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
         budget: 65,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
             docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
@@ -79,18 +97,21 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "browser",
         budget: 220,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
         budget: 55,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
     },
     Suite {
         name: "neighbours",
         budget: 80,
+        phase: Phase::Early,
         tests: &[(CLUSTER, "neighbours::*")],
         paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
             cluster-tests/src/neighbours/* docs/reference/limits.md",
@@ -98,6 +119,7 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "pages",
         budget: 85,
+        phase: Phase::Late,
         tests: &[(CLUSTER, "documentation::*")],
         paths: "src/cli/src/* src/cli/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
             cluster-tests/src/reader.rs cluster-tests/src/rules.rs",
@@ -105,6 +127,7 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "operation",
         budget: 180,
+        phase: Phase::Late,
         tests: &[(
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
@@ -118,18 +141,20 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "scripts",
         budget: 15,
+        phase: Phase::Late,
         tests: &[(CLUSTER, "packages::* proxy::* scripts::* shim::*")],
         paths: ALWAYS,
     },
     Suite {
         name: "clients",
         budget: 280,
+        phase: Phase::Late,
         tests: &[(CLUSTER, "*")],
         paths: "src/kube-api/* src/controllers/* src/objects/* src/quilt-api/* src/scheduler/* src/quilt-api-types/* src/values/* \
             cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 210, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 210, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One real case of each kind, which `./scripts/test` runs if its needs are at hand.
@@ -281,22 +306,36 @@ pub(crate) fn check_names(tests: &[Test]) -> Result<()> {
     fail_on(errors)
 }
 
-/// Checks the budgets after a run of all tests. A slower machine is no failure, so the budgets grow by the factor of the
-/// median suite.
+/// Checks the budgets after a run of all tests. A slower machine is no failure, so a budget grows by the factor of the
+/// median suite of its phase.
 pub(crate) fn check_times(tests: &[Timing]) -> Result<()> {
     fail_on(check_budgets(&add_up(tests)))
 }
 
 fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
-    let shares: Vec<f64> = SUITES.iter().zip(sums).map(|(suite, sum)| sum.1 / f64::from(suite.budget)).collect();
-    let mut sorted = shares.clone();
-    sorted.sort_by(f64::total_cmp);
-    let most = EXCESS_MAX * sorted[sorted.len() / 2].max(1.0);
-    let exceeded = SUITES.iter().zip(shares).filter(|(_, share)| *share > most);
-    let remedy = "make it cheaper, or move further seeds and long forms to the night";
-    exceeded
-        .map(|(suite, share)| format!("the suite {} took {share:.1} times its budget: {remedy}", suite.name))
-        .collect()
+    let factors = SUITES.iter().zip(sums).map(|(suite, (_, seconds))| (suite, seconds / f64::from(suite.budget)));
+    let factors = Vec::from_iter(factors);
+
+    let mut errors = Vec::new();
+    for (suite, factor) in &factors {
+        let peers = factors.iter().filter(|(other, _)| other.phase == suite.phase);
+        let median = find_median(peers.map(|(_, factor)| *factor).collect());
+
+        if *factor > EXCESS_MAX * median.max(1.0) {
+            errors.push(format!(
+                "the suite {} took {factor:.1} times its budget, and the median of its phase is {median:.1}: \
+                 make it cheaper, or move further seeds and long forms to the night",
+                suite.name
+            ));
+        }
+    }
+    errors
+}
+
+/// Of two middle values, this returns the lower one.
+fn find_median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[(values.len() - 1) / 2]
 }
 
 #[cfg(test)]
@@ -369,5 +408,25 @@ mod tests {
         };
         let cases = [(1.0, 1.4), (1.0, 1.6), (3.0, 1.4), (3.0, 1.6), (0.5, 2.9)];
         assert_eq!(cases.map(|(machine, first)| count_errors(machine, first)), [0, 1, 0, 1, 0]);
+    }
+
+    #[test]
+    fn a_slow_phase_fails_no_suite_and_hides_no_growth() {
+        let check = |grown: &str| {
+            let measure = |suite: &Suite| {
+                let machine = if suite.phase == Phase::Late { 2.4 } else { 1.4 };
+                let growth = if suite.name == grown { 1.6 } else { 1.0 };
+                (1, f64::from(suite.budget) * machine * growth)
+            };
+            check_budgets(&Vec::from_iter(SUITES.iter().map(measure)))
+        };
+
+        assert_eq!(check("none"), [""; 0]);
+
+        for suite in SUITES {
+            let errors = check(suite.name);
+            assert_eq!(errors.len(), 1, "{errors:?}");
+            assert!(errors[0].starts_with(&format!("the suite {} took", suite.name)), "{errors:?}");
+        }
     }
 }
