@@ -29,5 +29,9 @@ pub(crate) const ERRORS: [(Code, &str); 20] = [
     (Code::RateLimited, "a limit of this replica is reached for the moment"),
     (Code::HeaderTooLarge, "the header is larger than its limit"),
     (Code::Internal, "a bug; the log of the replica has the cause under the request id"),
-    (Code::NoLeader, "no leader responded in time; nothing was changed"),
+    (
+        Code::NoLeader,
+        "no leader responded in time; nothing was changed. On the routes for backups of volumes, the bucket may have \
+         failed instead, and a change may be partly done",
+    ),
 ];
