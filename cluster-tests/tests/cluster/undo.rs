@@ -3,6 +3,7 @@
 mod backups;
 mod clones;
 mod commands;
+mod sizes;
 
 use std::fs;
 
