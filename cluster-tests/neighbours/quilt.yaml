@@ -6,8 +6,12 @@
     GET /api/admin/ca
     GET /api/admin/endpoint
     GET /api/console/info
+    GET /ui
     GET /ui/
   as: anonymous
+- send: GET /
+  as: anonymous
+  status: 401
 - send: |
     GET /api/clusters
     GET /api/clusters/{cluster}

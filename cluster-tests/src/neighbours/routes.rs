@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use quilt_test_support::page;
+use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
 use super::table::Case;
@@ -12,8 +13,12 @@ use crate::cluster::{elements, text};
 
 /// Unit tests keep these files equal to the tables by which requests are routed.
 const PATHS_FILE: &str = "cluster-tests/neighbours/paths.txt";
-const CONSOLE_FILE: &str = "cluster-tests/neighbours/console.txt";
+const CONSOLE_FILES: [&str; 2] = ["cluster-tests/neighbours/console.txt", "cluster-tests/neighbours/pages.txt"];
 const CLUSTER: &str = "/clusters/{cluster}";
+
+/// A value that exists for each variable in [`PATHS_FILE`].
+const EXAMPLES: [(&str, &str); 4] =
+    [("{version}", "v1"), ("{group}", "apps"), ("{check}", "ping"), ("{document...}", "api/v1")];
 
 /// The name of each route, with the requests of which any one covers it.
 #[derive(Default)]
@@ -23,8 +28,8 @@ impl Routes {
     pub(super) async fn fetch(client: &Client, cluster: &str) -> Result<Self> {
         let mut routes = Self::default();
         routes.add_operations(&client.get("/openapi/quilt.json").await?.expect(200)?)?;
-        routes.add_paths(&page::read(PATHS_FILE))?;
-        for request in page::read(CONSOLE_FILE).lines() {
+        routes.add_paths(client, cluster).await?;
+        for request in CONSOLE_FILES.map(page::read).concat().lines() {
             routes.add_request(request.to_owned());
         }
 
@@ -63,12 +68,23 @@ impl Routes {
         Ok(())
     }
 
-    fn add_paths(&mut self, list: &str) -> Result<()> {
+    /// The table has no methods, so each one that the replica does not refuse with 405 counts as a route.
+    async fn add_paths(&mut self, client: &Client, cluster: &str) -> Result<()> {
+        let list = page::read(PATHS_FILE);
         ensure!(!list.is_empty(), "{PATHS_FILE} lists no paths");
 
         // Discovery says which resources there are.
         for path in list.lines().filter(|path| !path.ends_with("{resource...}")) {
             self.add_request(format!("GET {CLUSTER}{path}"));
+
+            let example = EXAMPLES.iter().fold(path.to_owned(), |path, (name, value)| path.replace(name, value));
+            for method in [Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {
+                let request = client.request(method.clone(), &format!("/clusters/{cluster}{example}"));
+                let reply = client.send(request).await?;
+                if reply.status != StatusCode::METHOD_NOT_ALLOWED {
+                    self.add_request(format!("{method} {CLUSTER}{path}"));
+                }
+            }
         }
         Ok(())
     }

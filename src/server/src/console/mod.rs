@@ -33,6 +33,25 @@ const OF_ORIGIN: [&str; 9] = [
     "strict-transport-security",
 ];
 
+/// What the console serves itself, for GET and HEAD. None of it costs enough to need the gate, and so an operator can still
+/// load the console while anonymous clients have used up their share.
+///
+/// `cluster-tests/neighbours/pages.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+const PAGES: [(&str, Page); 4] =
+    [("/", Page::Root), ("/ui", Page::Redirect), (FILES_PATH, Page::File), (INFO_PATH, Page::Info)];
+
+const FILES_PATH: &str = "/ui/";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Page {
+    /// It belongs to the Kubernetes API, except in a browser's first visit.
+    Root,
+    Redirect,
+    /// Any path below this one.
+    File,
+    Info,
+}
+
 /// A page goes on with the same port of other replicas: a browser may trust the certificates of only one.
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
@@ -56,19 +75,21 @@ impl Console {
             || headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
         let is_known = |origin: &&HeaderValue| origin.to_str().is_ok_and(|origin| self.origins.contains(origin));
         let allowed = headers.get(header::ORIGIN).filter(is_known).cloned();
-        let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-        let mut response = match request.uri().path() {
+
+        let path = request.uri().path();
+        let mut response = match find_page(request.method(), path) {
             _ if allowed.is_some() && request.method() == Method::OPTIONS => answer_preflight(headers),
-            "/ui" if reads => Redirect::temporary("/ui/").into_response(),
-            "/" if reads && is_first_visit(headers) => Redirect::temporary("/ui/").into_response(),
-            path if reads && path.starts_with("/ui/") => self.serve_file(&path["/ui/".len()..], headers),
-            INFO_PATH if reads => Box::pin(describe(api, self.list_replicas(headers))).await,
-            _ => {
+            Some(Page::Root) if is_first_visit(headers) => Redirect::temporary(FILES_PATH).into_response(),
+            Some(Page::Redirect) => Redirect::temporary(FILES_PATH).into_response(),
+            Some(Page::File) => self.serve_file(&path[FILES_PATH.len()..], headers),
+            Some(Page::Info) => Box::pin(describe(api, self.list_replicas(headers))).await,
+            Some(Page::Root) | None => {
                 let mut response = server.handle(request).await?;
                 confine(response.headers_mut(), is_browser);
                 response
             }
         };
+
         let headers = response.headers_mut();
         if is_browser {
             headers.insert(REPLICA_HEADER, api.replica.id().0.into());
@@ -105,6 +126,15 @@ impl Console {
         ];
         (protection, files::serve(path, headers)).into_response()
     }
+}
+
+fn find_page(method: &Method, path: &str) -> Option<Page> {
+    if !matches!(*method, Method::GET | Method::HEAD) {
+        return None;
+    }
+
+    let found = PAGES.iter().find(|(known, page)| path == *known || *page == Page::File && path.starts_with(known));
+    found.map(|(_, page)| *page)
 }
 
 /// Whether somebody has typed the replica's address into a browser.
@@ -155,6 +185,13 @@ fn set(headers: &mut HeaderMap, name: HeaderName, value: &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_list_has_every_page() {
+        let list = PAGES.map(|(path, _)| format!("GET {path}\n")).concat();
+
+        quilt_test_support::page::check("cluster-tests/neighbours/pages.txt", &list);
+    }
 
     #[test]
     fn a_pod_does_not_speak_for_the_origin() {
