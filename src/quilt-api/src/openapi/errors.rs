@@ -31,7 +31,7 @@ pub(crate) const ERRORS: [(Code, &str); 20] = [
     (Code::Internal, "a bug; the log of the replica has the cause under the request id"),
     (
         Code::NoLeader,
-        "no leader responded in time; nothing was changed. On the routes for backups of volumes, the bucket may have \
-         failed instead, and a change may be partly done",
+        "no leader responded in time, or the request cannot be served now for the reason in the message. Nothing was \
+         changed, unless the bucket for backups of volumes has failed during a change",
     ),
 ];
