@@ -421,6 +421,8 @@ pub struct Settings {
     pub storage_protocol: bool,
     /// Whether every replica updates upstream's built-in objects, and the zones of slices.
     pub upstream_objects: bool,
+    /// Whether every replica takes back the conditions that controllers write about lost nodes and about the brake.
+    pub written_conditions: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,
     /// For how long the data of a deleted claim is kept.
@@ -441,6 +443,7 @@ impl Default for Settings {
             rules: Rules::LATEST,
             storage_protocol: true,
             upstream_objects: true,
+            written_conditions: true,
             pod_security_floor: Some(Level::Privileged),
             history_window_secs: 3_600,
             finished_pods_max: Some(finished_pods::KEPT_MAX),

@@ -99,10 +99,13 @@ pub enum Feature {
     BackupBudgets,
     /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting it.
     RevocableJoinTokens,
+    /// Controllers write what they have only derived before, such as that the Pods of a lost node are not ready. Earlier
+    /// releases would not take that back.
+    WrittenConditions,
 }
 
 impl Feature {
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::LevelInData,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
@@ -139,6 +142,7 @@ impl Feature {
         Self::FinishedPods,
         Self::BackupBudgets,
         Self::RevocableJoinTokens,
+        Self::WrittenConditions,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -173,7 +177,11 @@ impl Feature {
             | Self::ClusterTtl
             | Self::ConsoleTokens => 2,
             Self::StrictRules | Self::Commands | Self::VolumeBackups | Self::ServiceRanges | Self::AddOns => 3,
-            Self::ForgottenClusters | Self::FinishedPods | Self::BackupBudgets | Self::RevocableJoinTokens => 4,
+            Self::ForgottenClusters
+            | Self::FinishedPods
+            | Self::BackupBudgets
+            | Self::RevocableJoinTokens
+            | Self::WrittenConditions => 4,
         }
     }
 

@@ -590,6 +590,7 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
         rules: Rules::at(replica.feature_level()),
         storage_protocol: replica.is_active(Feature::StorageProtocol),
         upstream_objects: replica.is_active(Feature::UpstreamObjects),
+        written_conditions: replica.is_active(Feature::WrittenConditions),
         pod_security_floor: replica
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
