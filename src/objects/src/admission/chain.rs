@@ -415,6 +415,13 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     }
     *object = changed;
     set_defaults(request, object)?;
+
+    // The class of service and the scheduling gates in the status follow from the spec.
+    if matches!(request.author, Author::Controller) && request.old.is_none() && Resource::from(request.kind).is("pods")
+    {
+        let status = hooks::initial_pod_status(object);
+        field::set(object, &["status"], status);
+    }
     Ok(true)
 }
 

@@ -27,6 +27,8 @@ pub const GROUP: &str = "admissionregistration.k8s.io";
 /// What webhooks and policies say about a request, besides their verdict.
 #[derive(Debug, Default)]
 pub struct Remarks {
+    /// The webhooks and policies that have changed the object.
+    pub mutators: Vec<String>,
     pub warnings: Vec<String>,
     /// For the audit log. A key may have several values.
     pub annotations: Vec<(String, String)>,

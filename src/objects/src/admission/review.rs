@@ -12,6 +12,7 @@ use quilt_values::field;
 use quilt_values::status::Status;
 use serde_json::Value;
 
+use super::Resource;
 use super::chain::{Part, Request};
 use crate::kinds::Kind;
 
@@ -25,6 +26,14 @@ pub trait Reviewer: fmt::Debug + Send + Sync {
 
     /// Answers each question, in their order. It has its own timeout.
     fn review<'a>(&'a self, questions: &'a [Question]) -> Pin<Box<dyn Future<Output = Vec<Answer>> + Send + 'a>>;
+
+    /// Returns the served versions of a custom resource, for authors who know only the built-in kinds.
+    ///
+    /// # Errors
+    /// Its definition could not be read.
+    fn find_custom_kinds(&self, _resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
+        Ok(Vec::new())
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,11 +121,13 @@ pub struct Answer {
     /// Allows the request, with another object or as it is; or refuses it.
     pub verdict: Result<Option<Value>, Status>,
     pub warnings: Vec<String>,
+    /// The webhooks and policies that have changed the object, as a message names them.
+    pub mutators: Vec<String>,
 }
 
 impl From<Result<Option<Value>, Status>> for Answer {
     fn from(verdict: Result<Option<Value>, Status>) -> Self {
-        Self { verdict, warnings: Vec::new() }
+        Self { verdict, warnings: Vec::new(), mutators: Vec::new() }
     }
 }
 
@@ -169,6 +180,27 @@ impl Reviews {
     #[must_use]
     pub fn are_incomplete(&self) -> bool {
         self.are_on() && !self.lock().open.is_empty()
+    }
+
+    /// Returns the webhooks and policies that have changed an object of this kind and name.
+    #[must_use]
+    pub fn list_mutators(&self, kind: &Kind, name: &str) -> Vec<String> {
+        let questions = self.lock();
+        let is_about_it = |question: &Question| question.name == name && question.kind.plural == kind.plural;
+        let answers = questions.answered.iter().filter(|(question, _)| is_about_it(question));
+
+        let mut mutators: Vec<String> = answers.flat_map(|(_, answer)| answer.mutators.clone()).collect();
+        mutators.sort();
+        mutators.dedup();
+        mutators
+    }
+
+    /// See [`Reviewer::find_custom_kinds`].
+    ///
+    /// # Errors
+    /// The definition could not be read.
+    pub fn find_custom_kinds(&self, resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
+        self.reviewer.as_ref().map_or_else(|| Ok(Vec::new()), |reviewer| reviewer.find_custom_kinds(resource))
     }
 
     /// Gets the answers that the last plan lacked.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use quilt_objects::admission::Resource;
 use quilt_objects::admission::dynamic::{
     AdmissionRequest, Author, Binding, Configuration, Criteria, Failure, Parameters, Policy, Remarks, Webhook,
 };
@@ -112,6 +113,13 @@ impl Reviewer for ClusterReviewer {
         let answers: Vec<_> = questions.iter().map(|question| self.answer_apart(question.clone())).collect();
         Box::pin(futures::stream::iter(answers).buffered(QUESTIONS_AT_ONCE).collect::<Vec<Answer>>())
     }
+
+    fn find_custom_kinds(&self, resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
+        let store = &self.writer.store;
+        let kinds =
+            kinds_of_group(store, &store.replica.own_view(), &self.cluster, resource.group).map_err(status_of)?;
+        Ok(kinds.into_iter().map(|(kind, _)| kind).filter(|kind| kind.plural == resource.plural).collect())
+    }
 }
 
 /// One step of the mutating phase.
@@ -119,6 +127,15 @@ impl Reviewer for ClusterReviewer {
 enum Mutator<'a> {
     Policy(&'a Policy, &'a Binding),
     Webhook(usize, &'a Webhook),
+}
+
+impl fmt::Display for Mutator<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Policy(policy, _) => write!(f, "MutatingAdmissionPolicy {:?}", policy.name),
+            Self::Webhook(_, webhook) => write!(f, "admission webhook {:?}", webhook.name),
+        }
+    }
 }
 
 impl ClusterReviewer {
@@ -159,7 +176,7 @@ impl ClusterReviewer {
         for (key, values) in annotations {
             self.audit_event.annotate_once(key, values.join(", "));
         }
-        Answer { verdict, warnings: remarks.warnings }
+        Answer { verdict, warnings: remarks.warnings, mutators: remarks.mutators }
     }
 
     async fn mutate(&self, sent: &AdmissionRequest, remarks: &mut Remarks) -> Result<Option<Value>, Status> {
@@ -218,6 +235,7 @@ impl ClusterReviewer {
             self.convert(&mut object, &matched, &request.version).await?;
         }
         request.object = object;
+        remarks.mutators.push(step.to_string());
         Ok(Some(true))
     }
 
