@@ -59,8 +59,8 @@ pub(super) struct ClusterReviewer {
     audit_event: PendingEvent,
 }
 
-/// The reviewer for a controller, which appears as the service account `kube-system/{account}`. `None` if the cluster has
-/// no webhooks and no policies.
+/// The reviewer for a controller, which appears as the service account `kube-system/{account}`, or as the user `account`
+/// if that begins with `system:`. `None` if the cluster has no webhooks and no policies.
 ///
 /// # Errors
 /// They could not be read.
@@ -70,7 +70,11 @@ pub fn reviewer_of_controller(
     account: &str,
 ) -> Result<Option<Arc<dyn Reviewer>>, ReadError> {
     let Some(configuration) = configured::in_force(writer, cluster)? else { return Ok(None) };
-    let identity = service_account(cluster, "kube-system", account);
+    let identity = if account.starts_with("system:") {
+        identify_component(cluster, account)
+    } else {
+        service_account(cluster, "kube-system", account)
+    };
     Ok(Some(Arc::new(ClusterReviewer {
         writer: Arc::clone(writer),
         cluster: cluster.into(),
@@ -79,6 +83,22 @@ pub fn reviewer_of_controller(
         identity: Arc::new(identity),
         audit_event: PendingEvent::default(),
     })))
+}
+
+/// Returns the identity of a part of Kubernetes that has no service account, such as the scheduler.
+fn identify_component(cluster: &str, user: &str) -> Identity {
+    let mut groups = vec![AUTHENTICATED.to_owned()];
+    if user == "system:apiserver" {
+        groups.push(identity::MASTERS.to_owned());
+    }
+
+    Identity {
+        user: user.to_owned(),
+        groups,
+        scope: Scope::Cluster(cluster.to_owned()),
+        kind: IdentityKind::User,
+        ..Identity::control_plane()
+    }
 }
 
 fn service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
