@@ -1,5 +1,5 @@
 //! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
-//! timestamp, the rest at once.
+//! timestamp, the rest at once. Each deletion is admitted at once, and its refusal is returned.
 
 use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;
@@ -13,6 +13,7 @@ pub use quilt_values::stored::mark_deleted;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
+use crate::admission::Refusal;
 use crate::object::{Object, Phase};
 use crate::plan::{Plan, Write};
 use crate::view::{Cluster, LoadError, View};
@@ -24,8 +25,15 @@ const INTERNAL: &str = quilt_values::well_known::INTERNAL_GROUP;
 ///
 /// # Errors
 /// The Pod cannot be loaded.
-pub fn delete_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> Result<(), LoadError> {
-    delete_pod_with(plan, view, pod, now, |_| {})
+pub fn delete_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    delete_pod_with(plan, view, pod, now, |_| {})?;
+    plan.admit_group(group, view, now)
 }
 
 /// Deletes a Pod like [`delete_pod`]. While it still exists, its status says why.
@@ -38,8 +46,10 @@ pub fn disrupt_pod(
     pod: &Object,
     disruption: Disruption<'_>,
     now: Timestamp,
-) -> Result<(), LoadError> {
-    delete_pod_with(plan, view, pod, now, |pod| disruption.record(pod, &now.rfc3339()))
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    delete_pod_with(plan, view, pod, now, |pod| disruption.record(pod, &now.rfc3339()))?;
+    plan.admit_group(group, view, now)
 }
 
 fn delete_pod_with(
@@ -52,47 +62,58 @@ fn delete_pod_with(
     if pod.deletion.is_some() {
         return Ok(());
     }
-    let facts = pod.pod();
-    let runs = facts.is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded);
-    if !runs && pod.finalizers.is_empty() {
+
+    if !is_running(pod) && pod.finalizers.is_empty() {
         plan.delete_cached(pod);
-        return Ok(());
-    }
-    if let Some(mut loaded) = view.load_if_current(pod)? {
-        let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30).max(0);
-        if grace == 0 && pod.finalizers.is_empty() {
-            plan.delete_cached(pod);
-            return Ok(());
-        }
-        mark_deleted(&mut loaded.value, now, if runs { u64::try_from(grace).unwrap_or_default() } else { 0 });
+    } else if let Some(mut loaded) = view.load_if_current(pod)? {
         change(&mut loaded.value);
-        plan.update(loaded);
+        delete_loaded_pod(plan, pod, loaded, now);
     }
     Ok(())
 }
 
-/// Deletes any loaded object: at once, together with the addresses it holds, or when its last finalizer is removed.
+/// Whether a node may run containers of the Pod.
+fn is_running(pod: &Object) -> bool {
+    pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded)
+}
+
+fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: StoredObject, now: Timestamp) {
+    let wanted_secs = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30);
+    let grace_secs = if is_running(pod) { u64::try_from(wanted_secs).unwrap_or_default() } else { 0 };
+
+    if grace_secs == 0 && !loaded.has_finalizers() {
+        plan.delete_cached(pod);
+    } else {
+        mark_deleted(&mut loaded.value, now, grace_secs);
+        plan.update(loaded);
+    }
+}
+
+/// Deletes any loaded object: at once, together with the addresses it holds, or when its last finalizer is removed. A
+/// Pod gets its grace period in any case.
 ///
 /// # Errors
-/// A Pod cannot be loaded.
-pub fn delete_object(plan: &mut Plan, view: &View<'_>, loaded: StoredObject, now: Timestamp) -> Result<(), LoadError> {
-    if is_namespace(&loaded.key) {
-        delete_namespace(plan, view, loaded, now);
-        return Ok(());
-    }
-    if typed::Metadata(&loaded.value).finalizers().is_empty() {
-        if let Some(pod) = view.cluster.get(&loaded.key).filter(|object| object.pod().is_some()) {
-            return if pod.revision == loaded.revision { delete_pod(plan, view, pod, now) } else { Ok(()) };
+/// State could not be read.
+pub fn delete_object(
+    plan: &mut Plan,
+    view: &View<'_>,
+    mut loaded: StoredObject,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    if let Some(pod) = view.cluster.get(&loaded.key).filter(|object| object.pod().is_some()) {
+        if pod.revision == loaded.revision && pod.deletion.is_none() {
+            delete_loaded_pod(plan, pod, loaded, now);
         }
+    } else if is_namespace(&loaded.key) {
+        delete_namespace(plan, view, loaded, now);
+    } else if !loaded.has_finalizers() {
         remove(plan, view.cluster, &loaded);
-        return Ok(());
-    }
-    if typed::Metadata(&loaded.value).deletion_timestamp().is_none() {
-        let mut loaded = loaded;
+    } else if typed::Metadata(&loaded.value).deletion_timestamp().is_none() {
         mark_deleted(&mut loaded.value, now, 0);
         plan.update(loaded);
     }
-    Ok(())
+    plan.admit_group(group, view, now)
 }
 
 /// If the cache lacks this Node, the plan holds only while the state lacks it too. It may have been created again.

@@ -20,6 +20,7 @@ pub mod plan;
 pub mod pods;
 pub mod reconcile;
 pub mod route;
+pub mod runaway;
 pub mod runtime;
 pub mod scaling;
 mod tally;

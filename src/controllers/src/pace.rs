@@ -48,14 +48,14 @@ impl WritePaces {
         }
         let used = tenants.entry(tenant.clone()).or_insert(UsedTime { written_until: now, paused_until: now });
 
-        used.written_until = used.written_until.max(now) + estimate_write_time(plan.writes.len(), plan.bytes);
+        used.written_until = used.written_until.max(now) + estimate_write_time(plan.writes.len(), plan.size.bytes);
         let backlog = used.written_until - now;
         let any_plan = now + backlog.saturating_sub(BURST);
-        if plan.pause.is_zero() {
+        if plan.size.pause.is_zero() {
             return Resumption { any_plan, large_plan: None };
         }
 
-        used.paused_until = used.paused_until.max(now) + plan.pause;
+        used.paused_until = used.paused_until.max(now) + plan.size.pause;
         // Large objects leave half of the burst to other plans.
         let large_plan = used.paused_until.max(now + backlog.saturating_sub(BURST / 2));
         Resumption { any_plan, large_plan: Some(large_plan) }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn each_tenant_has_one_burst() {
         let mut plan = Plan::nothing();
-        plan.bytes = 3 << 19;
+        plan.size.bytes = 3 << 19;
 
         let waits = list_waits(["a", "a", "a", "b", "a"].map(|tenant| (tenant, &plan)));
         assert_eq!(waits, [0, 0, 1_000, 0, 2_000].map(|wait| (wait, None)));
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn the_pauses_of_a_tenant_add_up_without_a_burst() {
         let mut large = Plan::nothing();
-        large.pause = Duration::from_millis(100);
+        large.size.pause = Duration::from_millis(100);
 
         let waits = list_waits([("a", &large), ("b", &large), ("a", &large), ("a", &Plan::nothing())]);
         assert_eq!(waits, [(0, Some(100)), (0, Some(100)), (0, Some(200)), (0, None)]);
@@ -128,8 +128,8 @@ mod tests {
     #[test]
     fn large_plans_wait_before_the_burst_is_used_up() {
         let mut large = Plan::nothing();
-        large.bytes = 3 << 19;
-        large.pause = Duration::from_millis(100);
+        large.size.bytes = 3 << 19;
+        large.size.pause = Duration::from_millis(100);
 
         assert_eq!(list_waits([("a", &large); 2]), [(0, Some(100)), (0, Some(1_000))]);
     }

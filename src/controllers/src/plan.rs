@@ -1,7 +1,7 @@
 //! [`Plan`]: the result of a reconcile. A plan is one transaction, and each write has the version it was decided on as
-//! its precondition: a plan made from an outdated view is rejected as a whole.
+//! its precondition: a plan made from an outdated view is rejected as a whole. A write that [admission](crate::admission)
+//! refuses is taken out of the plan before that.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use quilt_objects::codec::record::{put, put_back};
 use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
 
+use crate::admission::Decisions;
 use crate::object::Object;
+use crate::runaway::SpecVersion;
 use crate::typed;
 pub use quilt_values::event::{EventType, ObjectReference, PendingEvent};
 use quilt_values::stored::StoredObject;
@@ -27,7 +29,7 @@ const BYTES_MAX: usize = 1 << 20;
 const DELETED_BYTES_MAX: usize = 2 << 20;
 /// A plan admits no further object beyond this size. Such plans come in long rows, and other tenants wait for each.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
-/// Nor does it once its large objects have caused this [`Plan::pause`].
+/// Nor does it once its large objects have caused this [`Size::pause`].
 const PAUSE_MAX: Duration = Duration::from_millis(125);
 
 #[derive(Debug, Default)]
@@ -45,16 +47,31 @@ pub struct Plan {
     pub can_wait: bool,
     /// Why the plan does not create all that it should: admission has refused an object.
     pub refusal: Option<String>,
-    /// Created objects that have passed admission.
-    pub(crate) admitted: BTreeSet<Key>,
+    pub(crate) size: Size,
+    pub(crate) decisions: Decisions,
+    /// The spec that the plan was made for, if [the brake](crate::runaway) has to follow the plan.
+    pub(crate) owner_spec: Option<SpecVersion>,
+    /// It counts as full.
+    is_closed: bool,
+}
+
+/// What the writes of a plan add up to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    /// The number of objects that [`Plan::admit`] has created.
+    pub(crate) admitted: usize,
     /// The approximate size of the created and updated objects.
     pub(crate) bytes: usize,
     /// The approximate size of the removed objects. It does not count for the pace of writes.
     deleted_bytes: usize,
     /// How long the tenant's next plan with large objects waits at least, because of the admitted objects.
     pub(crate) pause: Duration,
-    /// It counts as full.
-    is_closed: bool,
+}
+
+impl Size {
+    pub(crate) const fn count_bytes(&self) -> usize {
+        self.bytes + self.deleted_bytes
+    }
 }
 
 /// One change of one object.
@@ -66,9 +83,9 @@ pub enum Write {
     Update(StoredObject),
     /// Removes the version `at`.
     Delete { key: Key, at: Revision },
-    /// Allocates a service address to an object of the same plan, unless it is taken.
+    /// Allocates a service address to the object of the next write, unless it is taken.
     Claim { key: Key, holder: Value },
-    /// Releases a service address that an object of the same plan held.
+    /// Releases a service address that the object of the previous write held.
     Free { key: Key },
 }
 
@@ -80,7 +97,7 @@ impl Plan {
 
     /// Creates `value`, whose name and namespace are those of `key`, if it is admitted after the reconcile.
     pub fn create(&mut self, key: Key, value: Value) {
-        self.bytes += size(&value);
+        self.size.bytes += size(&value);
         self.writes.push(Write::Create { key, value });
     }
 
@@ -89,7 +106,7 @@ impl Plan {
         if let Some(kind) = registry().stored(key.group, key.resource) {
             apply::own_status(kind, &mut loaded.value);
         }
-        self.bytes += size(&loaded.value);
+        self.size.bytes += size(&loaded.value);
         self.writes.push(Write::Update(loaded));
     }
 
@@ -99,12 +116,12 @@ impl Plan {
     }
 
     pub(crate) fn delete_cached(&mut self, object: &Object) {
-        self.deleted_bytes += object.stored_bytes;
+        self.size.deleted_bytes += object.stored_bytes;
         self.delete(&object.key, object.revision);
     }
 
     pub(crate) fn delete_loaded(&mut self, object: &StoredObject) {
-        self.deleted_bytes += size(&object.value) + object.sealed.len();
+        self.size.deleted_bytes += size(&object.value) + object.sealed.len();
         self.delete(&object.key, object.revision);
     }
 
@@ -132,16 +149,21 @@ impl Plan {
 
     /// Whether the plan has as many writes as it may; sets [`Plan::more`] if so.
     pub fn is_full(&mut self) -> bool {
-        let is_large = self.bytes >= BYTES_MAX || self.deleted_bytes >= DELETED_BYTES_MAX;
-        let full = self.is_closed || self.writes.len() >= WRITES_MAX || is_large;
+        let is_large = self.size.bytes >= BYTES_MAX || self.size.deleted_bytes >= DELETED_BYTES_MAX;
+        let is_long = self.writes.len() >= WRITES_MAX || self.decisions.has_too_many_refusals();
+        let full = self.is_closed || is_long || is_large;
         self.more |= full;
         full
     }
 
+    pub(crate) const fn close(&mut self) {
+        self.is_closed = true;
+    }
+
     /// Whether the plan may admit one more of at most `objects`. If not, it is full.
     pub(crate) fn may_admit(&mut self, objects: usize) -> bool {
-        let is_large = self.bytes >= ADMITTED_BYTES_MAX || self.pause >= PAUSE_MAX;
-        self.is_closed |= !self.admitted.is_empty() && (self.admitted.len() >= objects || is_large);
+        let is_large = self.size.bytes >= ADMITTED_BYTES_MAX || self.size.pause >= PAUSE_MAX;
+        self.is_closed |= self.size.admitted > 0 && (self.size.admitted >= objects || is_large);
         self.more |= self.is_closed;
         !self.is_closed
     }
@@ -217,11 +239,15 @@ impl fmt::Display for Plan {
 
 impl Write {
     /// The object that it stores.
-    pub(crate) const fn value_mut(&mut self) -> Option<&mut Value> {
+    pub(crate) const fn value(&self) -> Option<&Value> {
         match self {
             Self::Create { value, .. } | Self::Update(StoredObject { value, .. }) => Some(value),
             Self::Delete { .. } | Self::Claim { .. } | Self::Free { .. } => None,
         }
+    }
+
+    pub(crate) fn count_bytes(&self) -> usize {
+        self.value().map_or(0, size)
     }
 
     /// The key this write is about.

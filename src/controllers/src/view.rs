@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quilt_objects::admission::pod_security::Level;
-use quilt_objects::admission::review::Reviews;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Scope, Verb, split_api_version};
 use quilt_objects::rules::hooks;
@@ -21,15 +20,17 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
+use crate::admission::AccountReviews;
 use crate::brake::Brake;
 use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::label_index::LabelIndex;
 use crate::object::{Object, Owner};
-use crate::plan::WRITES_MAX;
+use crate::plan::{ObjectReference, WRITES_MAX};
 use crate::reconcile::addresses::Range;
 use crate::reconcile::finished_pods;
+use crate::runaway::Pause;
 use crate::scaling::ScalingHistory;
 use crate::tally::{self, Tallies};
 
@@ -275,6 +276,23 @@ impl Cluster {
         Key::new(&self.id, group, resource, namespace, name).ok()
     }
 
+    /// Returns a cached object as the subject of an Event.
+    pub(crate) fn refer_to(&self, key: &Key) -> Option<ObjectReference> {
+        let parts = key.parts();
+        let uid = &self.get(key)?.uid;
+        if let Some(kind) = registry().stored(parts.group, parts.resource) {
+            return Some(kind.refer_to(parts.namespace, parts.name, uid));
+        }
+
+        let definition = self.definition(parts.group, parts.resource)?.definition()?;
+        let version = definition.versions.iter().find(|version| version.served)?;
+        Some(ObjectReference {
+            api_version: format!("{}/{}", parts.group, version.name).into(),
+            kind: definition.names.kind.clone().into(),
+            ..ObjectReference::pod(parts.namespace, parts.name, uid)
+        })
+    }
+
     /// Whether `namespace` is being deleted, so that nothing may be created in it.
     #[must_use]
     pub fn is_terminating(&self, namespace: &str) -> bool {
@@ -363,6 +381,8 @@ pub trait Source: Send + Sync {
 pub enum LoadError {
     #[error("reading {key:?} failed: {reason}")]
     Read { key: Bytes, reason: String },
+    #[error("webhooks and policies could not be read: {reason}")]
+    Admission { reason: String },
     #[error("{key:?} is corrupt")]
     Corrupt {
         key: Key,
@@ -381,8 +401,10 @@ pub struct View<'a> {
     pub brake: &'a Brake,
     pub scaling: &'a ScalingHistory,
     pub urgency: Urgency,
-    pub reviews: &'a Reviews,
+    pub reviews: &'a AccountReviews,
     pub allowance: Allowance<'a>,
+    /// The pause that the reconciled object is in, because it does not converge.
+    pub pause: Option<&'a Pause>,
 }
 
 /// What a plan may create, after earlier ones were refused as a whole.
@@ -421,7 +443,7 @@ pub struct Settings {
     pub storage_protocol: bool,
     /// Whether every replica updates upstream's built-in objects, and the zones of slices.
     pub upstream_objects: bool,
-    /// Whether every replica takes back the conditions that controllers write about lost nodes and about the brake.
+    /// Whether every replica takes back the conditions that controllers write about lost nodes.
     pub written_conditions: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,

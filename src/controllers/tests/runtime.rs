@@ -377,7 +377,8 @@ impl Reviewer for Stamper {
     }
 }
 
-/// What controllers create and update is reviewed, all Pods of a plan at once. Other controllers go on meanwhile.
+/// What controllers create and update is reviewed, the first Pod of a plan alone and the others at once.
+/// Other controllers go on meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn controllers_wait_for_a_reviewer() {
     let reviewer = Arc::new(Stamper { pods: Semaphore::new(0), asked_about_pods: AtomicUsize::new(0) });
@@ -388,13 +389,14 @@ async fn controllers_wait_for_a_reviewer() {
     );
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.put(&key("apps", "deployments", "web"), deployment(3)).await;
-    bench.until("asked about three Pods", async |_| reviewer.asked_about_pods.load(Ordering::Relaxed) == 3).await;
+    bench.until("asked about one Pod", async |_| reviewer.asked_about_pods.load(Ordering::Relaxed) == 1).await;
     let service = json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
     bench.put(&key("", "services", "web"), service).await;
     bench.until("Endpoints", async |bench| bench.get(&key("", "endpoints", "web")).await.is_some()).await;
     assert!(bench.list("", "pods").await.is_empty());
     reviewer.pods.add_permits(1);
     bench.until("three Pods available", async |bench| rolled_out(bench, 3, "web:1").await).await;
+    assert_eq!(reviewer.asked_about_pods.load(Ordering::Relaxed), 2);
     let (pods, sets) = (bench.list("", "pods").await, bench.list("apps", "replicasets").await);
     assert_eq!(pods[0].2["metadata"]["generateName"], format!("{}-", sets[0].0.parts().name));
     for (objects, field) in [(&pods, "created"), (&sets, "created"), (&sets, "updated")] {

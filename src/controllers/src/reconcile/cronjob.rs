@@ -148,7 +148,7 @@ fn delete(plan: &mut Plan, view: &View<'_>, cron: &Value, job: &StoredObject, no
     record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.key.parts().name));
     // The plan fails if the Job has changed since the decision.
     let whole = view.load(&job.key)?.unwrap_or_else(|| job.clone());
-    delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now)
+    delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now).map(drop)
 }
 
 /// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.

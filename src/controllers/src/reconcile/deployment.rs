@@ -171,7 +171,7 @@ fn claim(
 }
 
 /// The template of a set or a Deployment, without what differs between the two.
-fn comparable_template(object: &Value) -> Value {
+pub(crate) fn comparable_template(object: &Value) -> Value {
     let mut template = typed::Deployment(object).template().cloned().unwrap_or_default();
     field::remove(&mut template, &["metadata", "labels", HASH]);
     if let Some(spec) = field::get_mut(&mut template, &["spec"]) {

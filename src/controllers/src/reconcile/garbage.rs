@@ -109,7 +109,7 @@ fn delete_with_dependents(
 ) -> Result<(), LoadError> {
     let blocks = |of: &Object| of.owners.iter().any(|owner| owner.uid == dependent.uid && owner.blocks);
     if dependent.pod().is_some() || !view.cluster.owned_by(&dependent.uid).any(|of| blocks(of)) {
-        return delete_object(plan, view, loaded, context.now);
+        return delete_object(plan, view, loaded, context.now).map(drop);
     }
     if view.cluster.owned_by(&dependent.uid).any(|of| waits_for_dependents(of)) {
         // Objects that own each other would wait for each other forever.
@@ -118,7 +118,7 @@ fn delete_with_dependents(
         }
     }
     field::push(&mut loaded.value, &["metadata", "finalizers"], FOREGROUND);
-    delete_object(plan, view, loaded, context.now)
+    delete_object(plan, view, loaded, context.now).map(drop)
 }
 
 fn waits_for_dependents(object: &Object) -> bool {
@@ -166,7 +166,7 @@ pub(super) fn follow_owners(
             report_invalid(plan, view, object, owner);
         }
     }
-    delete_object(plan, view, loaded, context.now)
+    delete_object(plan, view, loaded, context.now).map(drop)
 }
 
 /// Looks up all owners of an object. `None` when one of the references proves nothing: its owner may exist, so nothing is

@@ -39,7 +39,8 @@ pub mod workload;
 use quilt_proto::Key;
 
 use crate::plan::{PendingEvent, Plan};
-use crate::view::{LoadError, ReconcileContext, View};
+use crate::runaway::SpecVersion;
+use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Controller {
@@ -191,10 +192,25 @@ impl Controller {
     /// # Errors
     /// State could not be read.
     pub fn reconcile(self, view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
-        let plan = self.plan(view, key, context)?;
+        let view = &match view.pause {
+            Some(pause) if pause.spec == SpecVersion::load(view, key)? => {
+                View { allowance: Allowance::Refused(&pause.message), ..*view }
+            }
+            _ => View { pause: None, ..*view },
+        };
+
+        let mut plan = self.plan(view, key, context)?;
         // The API refuses this to clients too: a namespace that is being deleted would never become empty.
-        let refused = plan.creates_objects() && view.cluster.is_terminating(key.parts().namespace);
-        if refused { Ok(Plan::nothing()) } else { plan.admit_others(view, context.now) }
+        if plan.creates_objects() && view.cluster.is_terminating(key.parts().namespace) {
+            return Ok(Plan::nothing());
+        }
+        plan.finish_admission(view, key, context.now)?;
+
+        plan.owner_spec = SpecVersion::find_in_plan(&plan, view, key)?;
+        if let Some(pause) = view.pause {
+            plan.requeue(context.after_ms(pause.until_ms.saturating_sub(context.cluster_ms)));
+        }
+        Ok(plan)
     }
 
     fn plan(self, view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {

@@ -105,7 +105,7 @@ impl Content {
             }
             self.count("", "pods", pod.finalizers.iter().map(String::as_str));
             match pod.deletion {
-                None => delete_pod(plan, view, pod, now)?,
+                None => drop(delete_pod(plan, view, pod, now)?),
                 Some(due) if pod.finalizers.is_empty() && due.plus_secs(REPORT_SECS) <= now => {
                     self.failures.insert(format!(
                         "unexpected items still remain in namespace: {namespace} for gvr: /v1, Resource=pods"

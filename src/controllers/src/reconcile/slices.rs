@@ -85,7 +85,7 @@ impl Slices<'_> {
                         unchanged.push(Unchanged { key: known.key, revision: known.revision, group, listed: members });
                     }
                 }
-                (Some(surplus), None) => deletion::delete_object(plan, view, surplus, context.now)?,
+                (Some(surplus), None) => drop(deletion::delete_object(plan, view, surplus, context.now)?),
                 (None, Some((_, content))) => self.create(plan, view, content, context),
                 (None, None) => {}
             }

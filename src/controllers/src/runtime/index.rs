@@ -42,7 +42,7 @@ pub(super) struct Noted {
     key: Key,
     revision: Revision,
     /// `None` for an object that is neither cached nor followed.
-    change: Option<Change>,
+    pub(super) change: Option<Change>,
     deleted_uid: Option<Text>,
 }
 

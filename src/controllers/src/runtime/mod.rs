@@ -31,6 +31,7 @@ pub use metrics::{Counter, Metrics};
 use quilt_objects::admission::review::Reviewer;
 
 use crate::adapters::MetricReader;
+use crate::admission::Reviewers;
 use crate::heartbeats::Heartbeats;
 use crate::heartbeats::copy::CopyRequest;
 use crate::pace::WritePaces;
@@ -51,7 +52,6 @@ const COPY_DEADLINE_MIN: Duration = Duration::from_secs(2);
 const COPY_DEADLINE_MAX: Duration = Duration::from_secs(120);
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
-type Reviewers = Arc<dyn Fn(&str, &str) -> FoundReviewer + Send + Sync>;
 type FinishedPodsShare = Arc<dyn Fn(&str) -> Option<usize> + Send + Sync>;
 type RootCa = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quilt_objects::admission::pod_security::Level;
-use quilt_objects::admission::review::{Reviews, Unanswered};
-use quilt_objects::kinds::registry::registry;
+use quilt_objects::admission::review::Unanswered;
 use quilt_objects::rules::system_objects;
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::{Event, Key, KeyPrefix, Record};
@@ -24,6 +23,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::adapters::MetricReader;
+use crate::admission::{AccountReviews, Reviewers};
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
@@ -31,6 +31,7 @@ use crate::pace::WritePaces;
 use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::Work;
+use crate::runaway::Runaways;
 use crate::runtime::charges::Charges;
 use crate::runtime::index::{Cache, Index, Noted, RECENT};
 use crate::runtime::large_plans::LargePlans;
@@ -65,7 +66,7 @@ pub(super) struct Shared {
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) metric_reader: Option<MetricReader>,
-    pub(super) reviewers: super::Reviewers,
+    pub(super) reviewers: Reviewers,
     pub(super) root_ca: super::RootCa,
     pub(super) finished_pods_share: super::FinishedPodsShare,
     pub(super) history_window: Option<Duration>,
@@ -74,7 +75,7 @@ pub(super) struct Shared {
 /// What stays the same while a key is reconciled again for the answers of a reviewer: time, names and uids.
 struct Attempt {
     context: ReconcileContext,
-    reviews: Reviews,
+    reviews: AccountReviews,
 }
 
 /// What is kept of a plan while it is written.
@@ -98,6 +99,7 @@ enum Done {
 /// What is kept for a whole leadership, also through an error.
 pub(super) struct Memory {
     brake: Brake,
+    runaways: Runaways,
     scaling: ScalingHistory,
     recorder: Recorder,
     /// Events that nodes report.
@@ -110,6 +112,7 @@ impl Memory {
     fn new(shared: &Shared, cluster: &str) -> Self {
         Self {
             brake: Brake::default(),
+            runaways: Runaways::default(),
             scaling: ScalingHistory::new(shared.metric_reader.clone()),
             recorder: Recorder::new(cluster),
             node_recorder: Recorder::new(cluster),
@@ -267,6 +270,10 @@ impl<'a> Runner<'a> {
     fn take(&mut self, event: &Event) {
         let Some(noted) = self.cache.take(event, self.shared, &mut self.inbox.cache_size) else { return };
         self.cache.find_work(&noted).into_iter().for_each(|work| self.queue.push(work));
+        if let Some(change) = &noted.change {
+            self.memory.runaways.note_change(&self.cache.cluster, change, || self.shared.replica.cluster_time_ms());
+        }
+
         let parts = event.key.parts();
         if event.record.is_none() && (parts.group, parts.resource) == ("", "nodes") {
             self.memory.brake.forget(parts.name);
@@ -312,24 +319,15 @@ impl<'a> Runner<'a> {
     fn step(&mut self, work: Work, source: &Applied) -> bool {
         let Shared { replica, heartbeats, metrics, reviewers, .. } = self.shared;
         metrics.count(work.0, Counter::Reconciles);
-        let fresh = |reviewer| Attempt {
+        let mut attempt = self.reviewed.remove(&work).unwrap_or_else(|| Attempt {
             context: ReconcileContext {
                 now: Timestamp(replica.wall_ms()),
                 cluster_ms: replica.cluster_time_ms(),
                 entropy: Entropy::new(uuid::Uuid::new_v4().as_u128()),
             },
-            reviews: work.0.reviews(reviewer),
-        };
-        let attempt = self.reviewed.remove(&work);
-        let attempt =
-            match attempt.map_or_else(|| reviewers(self.cache.cluster.id(), work.0.account(&work.1)).map(fresh), Ok) {
-                Ok(attempt) => attempt,
-                Err(error) => {
-                    tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
-                    self.retry_planning(&work);
-                    return false;
-                }
-            };
+            reviews: AccountReviews::new(work.clone(), Arc::clone(reviewers)),
+        });
+
         let (mut context, now) = (attempt.context.clone(), Instant::now());
         let view = View {
             cluster: &self.cache.cluster,
@@ -341,6 +339,7 @@ impl<'a> Runner<'a> {
             urgency: if self.inbox.run_requests.is_waiting() { Urgency::Now } else { Urgency::Normal },
             reviews: &attempt.reviews,
             allowance: self.refusals.allowance(&work, now),
+            pause: self.memory.runaways.find_pause(&work, context.cluster_ms),
         };
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
             Ok(plan) => plan,
@@ -351,7 +350,7 @@ impl<'a> Runner<'a> {
                 return false;
             }
         };
-        if attempt.reviews.are_incomplete() {
+        if plan.lacks_answers() {
             self.in_review.push(Box::pin(async move { (work, attempt.reviews.fetch().await.map(|()| attempt)) }));
             return false;
         }
@@ -372,7 +371,7 @@ impl<'a> Runner<'a> {
 
     /// Proposes a plan that was made at `now`, or leaves that for later.
     fn carry_out(&mut self, work: Work, plan: Plan, now: Instant) {
-        if !plan.pause.is_zero() && !self.large_plans.may_write(&work, Instant::now()) {
+        if !plan.size.pause.is_zero() && !self.large_plans.may_write(&work, Instant::now()) {
             self.queue.done(&work);
             return self.large_plans.defer_work(work, self.cache.cluster.revision());
         }
@@ -382,7 +381,7 @@ impl<'a> Runner<'a> {
         if let Some(until) = paused_until {
             self.queue.push_at(work.clone(), until);
         }
-        let admitted = paused_until.is_none().then_some(plan.admitted.len());
+        let admitted = paused_until.is_none().then_some(plan.size.admitted);
         if plan.writes.is_empty() {
             if admitted.is_some() {
                 self.refusals.accept(&work, 0);
@@ -423,11 +422,7 @@ impl<'a> Runner<'a> {
             if pause.count == 1 {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
             }
-            let parts = work.1.parts();
-            if let Some((kind, object)) =
-                registry().stored(parts.group, parts.resource).zip(self.cache.cluster.get(&work.1))
-            {
-                let regarding = kind.refer_to(parts.namespace, parts.name, &object.uid);
+            if let Some(regarding) = self.cache.cluster.refer_to(&work.1) {
                 let event = PendingEvent { regarding, kind: EventType::Warning, reason, message: pause.why.clone() };
                 self.memory.refusal_recorder.add(work.0.component(&event), event);
             }
@@ -444,6 +439,8 @@ impl<'a> Runner<'a> {
     }
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
+        self.memory.runaways.note_proposal(&self.cache.cluster, &work, &plan, self.shared.replica.cluster_time_ms());
+
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
         let resumption = self.shared.paces.count_plan(&self.inbox.holder, &plan, Instant::now());
         self.resume_at = resumption.any_plan;
@@ -451,7 +448,7 @@ impl<'a> Runner<'a> {
             self.large_plans.pause_until(until);
         }
 
-        let is_large = !plan.pause.is_zero();
+        let is_large = !plan.size.pause.is_zero();
         let proposed =
             Proposed { work, events: plan.events, more: plan.more, is_large, admitted, span: Span::current() };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
@@ -514,6 +511,7 @@ impl<'a> Runner<'a> {
                 tracing::debug!(revision = last.get(), "plan applied");
                 metrics.count(work.0, Counter::Applied);
                 self.queue.wrote(&work, last);
+                self.memory.runaways.note_success(&work, self.shared.replica.cluster_time_ms());
                 if let Some(admitted) = admitted {
                     self.refusals.accept(&work, admitted);
                 }

@@ -80,7 +80,7 @@ fn one_plan_deletes_few_large_pods() {
 
         let plan = world.plan(Controller::ReplicaSet, &set);
         assert_eq!(count_deletions(&plan), deleted);
-        assert!(plan.bytes < 8 << 10, "deletions do not count for the pace");
+        assert!(plan.size.bytes < 8 << 10, "deletions do not count for the pace");
     }
 }
 

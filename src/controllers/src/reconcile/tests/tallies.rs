@@ -1,16 +1,15 @@
 //! What controllers remember of Pods changes what a reconcile costs, and not what it writes.
 
-use quilt_objects::admission::review::Reviews;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_test_support::Rng;
 use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{deployment, status};
-use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::reconcile::Controller;
 use crate::view::{LoadError, ReconcileContext, Source, Urgency, View};
+use crate::world::reviewer::make_reviews;
 use crate::world::{Records, World};
 
 const NODES: [&str; 3] = ["n0", "n1", "n2"];
@@ -184,17 +183,9 @@ fn settle_counting(world: &mut World) -> Vec<String> {
     let mut done = Vec::new();
     while let Some((controller, key)) = world.work.pop_first() {
         let source = Counting(&world.records, parking_lot::Mutex::default());
-        let view = View {
-            cluster: &world.cluster,
-            source: &source,
-            settings: world.settings,
-            heartbeats: &world.heartbeats,
-            brake: &Brake::default(),
-            scaling: &world.scaling,
-            urgency: world.urgency,
-            reviews: &Reviews::default(),
-            allowance: world.allowance,
-        };
+        let work = (controller, key.clone());
+        let reviews = make_reviews(&work, None);
+        let view = View { source: &source, ..world.make_view(&work, &reviews) };
         let mut context = ReconcileContext { now: world.now, cluster_ms: world.cluster_ms, entropy: Entropy::new(1) };
         let plan = controller.reconcile(&view, &key, &mut context).expect("readable");
         done.extend(source.1.into_inner());

@@ -56,7 +56,7 @@ impl Leader {
         let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else {
             return Ok(0);
         };
-        let plan = self.cache.plan_with(work.0, &work.1, random.entropy());
+        let plan = self.cache.plan_under(None, &work, &random.entropy());
         let evicted = outages.check(&self.cache, &plan)?;
         if let Some(at) = plan.requeue_at {
             self.queue.push_at(work.clone(), self.instant(at));

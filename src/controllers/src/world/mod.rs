@@ -1,31 +1,39 @@
 //! A whole cluster in memory for tests: records, the view over them, and a loop that reconciles until nothing changes.
 
+pub(crate) mod reviewer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_objects::admission::review::Reviews;
 use quilt_proto::leader_service::{decode, encode};
 use quilt_proto::{Key, KeyPrefix, Record, Revision, Txn, compare, op};
 use quilt_values::canonical;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
+use self::reviewer::Webhook;
+use crate::admission::AccountReviews;
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::heartbeats::copy::CopyRequest;
 use crate::object::Object;
-use crate::plan::Plan;
+use crate::plan::{PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::{Work, is_cached, is_ignored, work_of, work_of_uncached};
+use crate::runaway::Runaways;
 use crate::scaling::ScalingHistory;
-use crate::view::{Allowance, Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
+use crate::view::{Allowance, Change, Cluster, LoadError, Settings, Source, Urgency, View};
 
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) records: Records,
     pub(crate) heartbeats: Heartbeats,
     brake: Brake,
+    pub(crate) runaways: Runaways,
+    pub(crate) webhook: Option<Webhook>,
+    /// The Events of all plans that [`World::step`] has applied.
+    pub(crate) events: Vec<PendingEvent>,
     pub(crate) scaling: ScalingHistory,
     pub(crate) now: Timestamp,
     pub(crate) cluster_ms: u64,
@@ -73,6 +81,9 @@ impl World {
             records: Records::default(),
             heartbeats,
             brake: Brake::default(),
+            runaways: Runaways::default(),
+            webhook: None,
+            events: Vec::new(),
             scaling: ScalingHistory::default(),
             now: START,
             cluster_ms: 0,
@@ -126,6 +137,7 @@ impl World {
         let object = Object::read(key, Revision::new(self.revision), &record.value).expect("an object");
         let change = if is_cached(&object) { self.cluster.put(object) } else { self.cluster.remove(key) };
         self.heartbeats.observe("c", &change, || self.cluster_ms);
+        self.runaways.note_change(&self.cluster, &change, || self.cluster_ms);
         work_of(&self.cluster, &change, None, &mut self.work);
         work_of_uncached(&self.cluster, key, &mut self.work);
         self.cluster.advance_to(Revision::new(self.revision));
@@ -137,6 +149,7 @@ impl World {
         let Some(record) = self.records.0.remove(key) else { return };
         let change = self.cluster.remove(key);
         let value: Value = serde_json::from_slice(&record.value).expect("json");
+        self.runaways.note_change(&self.cluster, &change, || self.cluster_ms);
         work_of(&self.cluster, &change, value["metadata"]["uid"].as_str(), &mut self.work);
         work_of_uncached(&self.cluster, key, &mut self.work);
         self.cluster.advance_to(Revision::new(self.revision));
@@ -160,13 +173,22 @@ impl World {
         found.map(|(key, record)| (key.clone(), serde_json::from_slice(&record.value).expect("json"))).collect()
     }
 
-    /// Reconciles without applying the plan.
+    /// Reconciles without applying the plan. In this way every test also shows that a webhook that allows all has no effect.
     pub(crate) fn plan(&self, controller: Controller, key: &Key) -> Plan {
-        self.plan_with(controller, key, Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0)))
+        let work = (controller, key.clone());
+        let entropy = Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0));
+        let plan = self.plan_under(self.webhook.clone(), &work, &entropy);
+
+        if self.webhook.is_none()
+            && let Some(effect) = self.find_effect_of_review(&plan, &work, &entropy)
+        {
+            panic!("a webhook that allows everything changes the plan of {effect}");
+        }
+        plan
     }
 
-    pub(crate) fn plan_with(&self, controller: Controller, key: &Key, entropy: Entropy) -> Plan {
-        let view = View {
+    pub(crate) fn make_view<'a>(&'a self, work: &Work, reviews: &'a AccountReviews) -> View<'a> {
+        View {
             cluster: &self.cluster,
             source: &self.records,
             settings: self.settings,
@@ -174,11 +196,10 @@ impl World {
             brake: &self.brake,
             scaling: &self.scaling,
             urgency: self.urgency,
-            reviews: &Reviews::default(),
+            reviews,
             allowance: self.allowance,
-        };
-        let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy };
-        controller.reconcile(&view, key, &mut context).expect("readable")
+            pause: self.runaways.find_pause(work, self.cluster_ms),
+        }
     }
 
     /// Applies a plan whose compares have to hold.
@@ -268,8 +289,11 @@ impl World {
         }
         let writes = !plan.writes.is_empty();
         if writes {
+            self.runaways.note_proposal(&self.cluster, &work, &plan, self.cluster_ms);
             self.apply(&plan);
+            self.runaways.note_success(&work, self.cluster_ms);
         }
+        self.events.extend(plan.events.iter().cloned());
         if plan.more {
             self.work.insert(work);
         }
@@ -291,6 +315,7 @@ impl World {
     /// Keeps only the records, like a change of the leader.
     pub(crate) fn restart(&mut self) {
         self.cluster = Cluster::new("c");
+        self.runaways = Runaways::default();
         (self.work, self.later) = (BTreeSet::new(), BTreeMap::new());
         for (key, record) in self.records.0.iter().filter(|(key, _)| !is_ignored(key)) {
             let object = Object::read(key, Revision::new(record.mod_revision), &record.value).expect("an object");

@@ -1,0 +1,105 @@
+//! Webhooks for a [`World`], and the reconcile that waits for them.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use quilt_objects::admission::Resource;
+use quilt_objects::admission::review::{Action, Answer, Phase, Question, Reviewer};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_values::status::Status;
+use serde_json::Value;
+
+use super::World;
+use crate::admission::{AccountReviews, Reviewers};
+use crate::entropy::Entropy;
+use crate::plan::Plan;
+use crate::route::Work;
+use crate::view::ReconcileContext;
+
+/// Answers the question of an account. It may return another object in the phase [`Phase::Mutate`].
+pub(crate) type Webhook = Arc<dyn Fn(&str, &Question) -> Result<Option<Value>, Status> + Send + Sync>;
+
+struct WebhookOfAccount {
+    webhook: Webhook,
+    account: String,
+}
+
+impl fmt::Debug for WebhookOfAccount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.account)
+    }
+}
+
+impl Reviewer for WebhookOfAccount {
+    fn wants(&self, _: Phase, _: Action<'_>) -> bool {
+        true
+    }
+
+    fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
+        let answer = |question| {
+            let mut answer = Answer::from((self.webhook)(&self.account, question));
+            if matches!(answer.verdict, Ok(Some(_))) {
+                answer.mutators.push("admission webhook \"test\"".to_owned());
+            }
+            answer
+        };
+        Box::pin(std::future::ready(questions.iter().map(answer).collect::<Vec<_>>()))
+    }
+
+    /// Every custom resource has the subresources `status` and `scale` here, as a ReplicaSet does.
+    fn find_custom_kinds(&self, resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
+        let mut kind = registry().stored("apps", "replicasets").expect("built in").clone();
+        kind.group = resource.group.to_owned().into();
+        kind.storage_group = kind.group.clone();
+        kind.plural = resource.plural.to_owned().into();
+        kind.kind = "Custom".into();
+        Ok(vec![Arc::new(kind)])
+    }
+}
+
+pub(crate) fn make_reviews(work: &Work, webhook: Option<Webhook>) -> AccountReviews {
+    let reviewers: Reviewers = Arc::new(move |_, account| {
+        let Some(webhook) = webhook.clone() else { return Ok(None) };
+        Ok(Some(Arc::new(WebhookOfAccount { webhook, account: account.to_owned() })))
+    });
+    AccountReviews::new(work.clone(), reviewers)
+}
+
+impl World {
+    /// Sends all writes of controllers to this webhook.
+    pub(crate) fn review(
+        &mut self,
+        webhook: impl Fn(&str, &Question) -> Result<Option<Value>, Status> + Send + Sync + 'static,
+    ) {
+        self.webhook = Some(Arc::new(webhook));
+    }
+
+    pub(crate) fn stop_reviewing(&mut self) {
+        self.webhook = None;
+    }
+
+    /// Reconciles until the plan has all its answers, as the runtime does.
+    pub(crate) fn plan_under(&self, webhook: Option<Webhook>, work: &Work, entropy: &Entropy) -> Plan {
+        let mut reviews = make_reviews(work, webhook);
+        loop {
+            let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy: entropy.clone() };
+            let plan = work.0.reconcile(&self.make_view(work, &reviews), &work.1, &mut context).expect("readable");
+            if !plan.lacks_answers() {
+                return plan;
+            }
+            reviews.fetch().now_or_never().expect("it answers at once").expect("the questions end");
+        }
+    }
+
+    /// Repeats the reconcile of `plan` under a webhook that allows everything. Describes the result if it is another one.
+    pub(crate) fn find_effect_of_review(&self, plan: &Plan, work: &Work, entropy: &Entropy) -> Option<String> {
+        let reviewed = self.plan_under(Some(Arc::new(|_, _| Ok(None))), work, entropy);
+        let describe = |plan: &Plan| (plan.to_string(), plan.more, plan.txn().ops);
+
+        let (expected, found) = (describe(plan), describe(&reviewed));
+        (expected != found).then(|| format!("{work:?}\nalone:    {expected:?}\nreviewed: {found:?}"))
+    }
+}
