@@ -14,6 +14,7 @@ use quilt_proto::{Compare, Key, Op, Revision, Txn};
 use crate::admission::Decisions;
 use crate::object::Object;
 use crate::runaway::SpecVersion;
+use crate::scaling::HistoryChange;
 use crate::typed;
 pub use quilt_values::event::{EventType, ObjectReference, PendingEvent};
 use quilt_values::stored::StoredObject;
@@ -41,6 +42,8 @@ pub struct Plan {
     pub events: Vec<PendingEvent>,
     /// When to reconcile this key again even if nothing changes.
     pub requeue_at: Option<Timestamp>,
+    /// What an autoscaler remembers once the writes are applied.
+    pub(crate) scaling: Option<HistoryChange>,
     /// More is left to do than fits into one plan: reconcile again as soon as the view shows the writes.
     pub more: bool,
     /// The writes only count what others have done. Several such plans for one key in a row may become one.

@@ -1,5 +1,8 @@
 //! [`ScalingHistory`]: what autoscalers have recommended and done, in the leader's memory. As in upstream, a new leader
 //! starts with the present number of replicas.
+//!
+//! A reconcile may be repeated or rejected, so it changes only a copy of its history. Its plan carries that copy as a
+//! [`HistoryChange`], which counts once the plan has been carried out.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,23 +17,29 @@ const KEPT_MS: u64 = 3_600_000;
 
 #[derive(Default)]
 pub struct ScalingHistory {
-    /// By the key of the autoscaler. Times are cluster time.
+    /// By the key of the autoscaler.
     histories: Mutex<HashMap<Key, History>>,
     pub(crate) adapters: Adapters,
 }
 
+/// The history of one autoscaler. Times are cluster time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// When each number of replicas was last recommended.
     recommended: BTreeMap<i64, u64>,
     /// How many replicas were added at what time, negative if they were removed.
     changes: Vec<(u64, i64)>,
-    /// A change that was planned: the replicas before and after it. It counts once the replicas have changed.
-    planned: Option<(u64, i64, i64)>,
     /// When the metrics were last looked at, and for which spec.
-    evaluated: Option<(u64, String)>,
-    /// Of the Pods of its target.
-    selector: Option<LabelSelector>,
+    pub(crate) evaluated: Option<(u64, String)>,
+    /// The selector of its target's Pods.
+    pub(crate) selector: Option<LabelSelector>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum HistoryChange {
+    Replace(Key, Box<History>),
+    /// The autoscaler was deleted.
+    Forget(Key),
 }
 
 impl ScalingHistory {
@@ -38,83 +47,61 @@ impl ScalingHistory {
         Self { histories: Mutex::default(), adapters: Adapters::new(reader) }
     }
 
-    /// Has an autoscaler look at its metrics again without waiting for its interval.
-    pub(crate) fn repeat(&self, key: &Key) {
-        self.histories.lock().entry(key.clone()).or_default().evaluated = None;
-    }
+    /// Returns a copy of what still matters of an autoscaler's history.
+    pub(crate) fn copy_history(&self, key: &Key, now_ms: u64) -> History {
+        let mut history = self.histories.lock().get(key).cloned().unwrap_or_default();
 
-    pub(crate) fn select(&self, key: &Key, selector: Option<LabelSelector>) {
-        self.histories.lock().entry(key.clone()).or_default().selector = selector;
-    }
-
-    /// The autoscalers of a namespace whose selectors `matches` accepts, as `namespace/name` and in order.
-    pub(crate) fn selecting(&self, namespace: &str, matches: impl Fn(&LabelSelector) -> bool) -> Vec<String> {
-        let all = self.histories.lock();
-        let found = all
-            .iter()
-            .filter(|(key, own)| key.parts().namespace == namespace && own.selector.as_ref().is_some_and(&matches));
-        let mut names: Vec<String> = found.map(|(key, _)| format!("{namespace}/{}", key.parts().name)).collect();
-        names.sort();
-        names
-    }
-
-    /// How long an autoscaler with this spec has to wait until `interval_ms` have passed since it last looked at its
-    /// metrics. If that is over, it looks at them now.
-    pub(crate) fn wait_ms(&self, key: &Key, spec: &str, interval_ms: u64, now_ms: u64) -> Option<u64> {
-        let mut all = self.histories.lock();
-        let evaluated = &mut all.entry(key.clone()).or_default().evaluated;
-        if let Some((at, known)) = evaluated
-            && known == spec
-            && now_ms < *at + interval_ms
-        {
-            return Some(*at + interval_ms - now_ms);
-        }
-        *evaluated = Some((now_ms, spec.to_owned()));
-        None
-    }
-
-    /// The history of an autoscaler whose target has `replicas` now.
-    pub(crate) fn of(&self, key: &Key, replicas: i64, now_ms: u64) -> History {
-        let mut all = self.histories.lock();
-        let history = all.entry(key.clone()).or_default();
-        if history.recommended.is_empty() {
-            history.recommended.insert(replicas, now_ms);
-        }
-        if let Some((at, before, after)) = history.planned.take()
-            && after == replicas
-        {
-            history.changes.push((at, after - before));
-        }
         let oldest = now_ms.saturating_sub(KEPT_MS);
         history.changes.retain(|(at, _)| *at >= oldest);
         history.recommended.retain(|_, at| *at >= oldest);
-        history.clone()
+        history
     }
 
-    pub(crate) fn recommend(&self, key: &Key, replicas: i64, now_ms: u64) {
-        self.histories.lock().entry(key.clone()).or_default().recommended.insert(replicas, now_ms);
+    /// Returns the other autoscalers in the namespace of `own` whose selectors `matches` accepts.
+    pub(crate) fn find_rivals(&self, own: &Key, matches: impl Fn(&LabelSelector) -> bool) -> Vec<Key> {
+        let all = self.histories.lock();
+        let others = all.iter().filter(|(key, _)| *key != own && key.parts().namespace == own.parts().namespace);
+        let rivals = others.filter(|(_, history)| history.selector.as_ref().is_some_and(&matches));
+        rivals.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Records that `before` replicas are to become `after`.
-    pub(crate) fn plan(&self, key: &Key, before: i64, after: i64, now_ms: u64) {
-        self.histories.lock().entry(key.clone()).or_default().planned = Some((now_ms, before, after));
-    }
-
-    /// Forgets an autoscaler that was deleted.
-    pub(crate) fn forget(&self, key: &Key) {
-        self.histories.lock().remove(key);
+    /// Applies the change of a plan that has been carried out.
+    pub(crate) fn apply_change(&self, change: Option<HistoryChange>) {
+        match change {
+            Some(HistoryChange::Replace(key, history)) => self.histories.lock().insert(key, *history),
+            Some(HistoryChange::Forget(key)) => self.histories.lock().remove(&key),
+            None => None,
+        };
     }
 }
 
 impl History {
-    /// The numbers of replicas that were recommended since `after_ms`.
-    pub(crate) fn recommended_since(&self, after_ms: u64) -> impl Iterator<Item = i64> {
-        self.recommended.iter().filter(move |(_, at)| **at >= after_ms).map(|(replicas, _)| *replicas)
+    /// Without earlier recommendations, the present number of replicas counts as one.
+    pub(crate) fn note_replicas(&mut self, replicas: i64, now_ms: u64) {
+        if self.recommended.is_empty() {
+            self.note_recommendation(replicas, now_ms);
+        }
     }
 
-    /// How many replicas were added since `after_ms`, and how many were removed.
-    pub(crate) fn changed_since(&self, after_ms: u64) -> (i64, i64) {
-        let changes = self.changes.iter().filter(|(at, _)| *at > after_ms).map(|(_, change)| *change);
-        changes.fold((0, 0), |(added, removed), change| (added + change.max(0), removed + (-change).max(0)))
+    pub(crate) fn note_recommendation(&mut self, replicas: i64, now_ms: u64) {
+        self.recommended.insert(replicas, now_ms);
     }
+
+    pub(crate) fn note_change(&mut self, added: i64, now_ms: u64) {
+        self.changes.push((now_ms, added));
+    }
+
+    /// Returns the numbers of replicas that were recommended in the last `secs`.
+    pub(crate) fn list_recommendations(&self, secs: i64, now_ms: u64) -> impl Iterator<Item = i64> {
+        self.recommended.iter().filter(move |(_, at)| is_within(**at, secs, now_ms)).map(|(replicas, _)| *replicas)
+    }
+
+    /// Returns how many replicas were added in the last `secs`, less those that were removed.
+    pub(crate) fn sum_changes(&self, secs: i64, now_ms: u64) -> i64 {
+        self.changes.iter().filter(|(at, _)| is_within(*at, secs, now_ms)).map(|(_, added)| added).sum()
+    }
+}
+
+fn is_within(at_ms: u64, secs: i64, now_ms: u64) -> bool {
+    now_ms.saturating_sub(at_ms) < u64::try_from(secs).unwrap_or_default().saturating_mul(1000)
 }

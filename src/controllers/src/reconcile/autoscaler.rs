@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use self::limits::Range;
 use self::metrics::{Subject, recommend};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::scaling::{History, HistoryChange};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
@@ -33,40 +34,49 @@ const ANSWER_MS: u64 = 250;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else {
-        view.scaling.forget(key);
+    let Some(object) = view.cluster.get(key) else {
+        plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
     };
-    let Some(mut scaler) = view.load_if_current(object)? else { return Ok(plan) };
-    let spec = typed::Autoscaler(&scaler.value).spec().cloned().unwrap_or_default();
-    let wait = view.scaling.wait_ms(key, &spec.to_string(), INTERVAL_MS, context.cluster_ms);
-    let mut next = context.now;
-    next.0 += wait.unwrap_or(INTERVAL_MS);
-    plan.requeue(next);
-    if wait.is_some() && view.urgency == Urgency::Normal {
+    let Some(mut stored) = view.load_if_current(object)? else { return Ok(plan) };
+
+    let spec = typed::Autoscaler(&stored.value).spec().cloned().unwrap_or_default();
+    let spec_text = spec.to_string();
+    let mut history = view.scaling.copy_history(key, context.cluster_ms);
+    if let Some((at, known)) = &history.evaluated
+        && *known == spec_text
+        && context.cluster_ms < at + INTERVAL_MS
+        && view.urgency == Urgency::Normal
+    {
+        plan.requeue(context.after_ms(at + INTERVAL_MS - context.cluster_ms));
         return Ok(plan);
     }
-    let mut changed = Scaler { value: scaler.value.clone(), context, plan, is_waiting: false };
-    changed.evaluate(view, key, &spec)?;
-    if changed.is_waiting {
-        view.scaling.repeat(key);
-        let mut plan = Plan::nothing();
+    history.evaluated = Some((context.cluster_ms, spec_text));
+
+    let mut scaler = Scaler { view, key, value: stored.value.clone(), context, plan, history, is_waiting: false };
+    scaler.evaluate(&spec)?;
+    let Scaler { value, mut plan, mut history, is_waiting, .. } = scaler;
+
+    if is_waiting {
+        history.evaluated = None;
         plan.requeue(context.after_ms(ANSWER_MS));
-        return Ok(plan);
+    } else if value != stored.value {
+        stored.value = value;
+        plan.update(stored);
     }
-    let Scaler { value, mut plan, .. } = changed;
-    if value != scaler.value {
-        scaler.value = value;
-        plan.update(scaler);
-    }
+    plan.requeue(context.after_ms(INTERVAL_MS));
+    plan.scaling = Some(HistoryChange::Replace(key.clone(), Box::new(history)));
     Ok(plan)
 }
 
 /// An autoscaler that is being evaluated.
 struct Scaler<'a> {
+    view: &'a View<'a>,
+    key: &'a Key,
     value: Value,
     context: &'a ReconcileContext,
     plan: Plan,
+    history: History,
     /// Whether an adapter has yet to answer. Then nothing is written.
     is_waiting: bool,
 }
@@ -80,12 +90,11 @@ struct Target {
 }
 
 impl Scaler<'_> {
-    fn evaluate(&mut self, view: &View<'_>, key: &Key, spec: &Value) -> Result<(), LoadError> {
-        let namespace = key.parts().namespace;
-        view.scaling.select(key, None);
-        let target = match find_target(view, namespace, spec)? {
+    fn evaluate(&mut self, spec: &Value) -> Result<(), LoadError> {
+        let target = match find_target(self.view, self.key.parts().namespace, spec)? {
             Ok(target) => target,
             Err(error) => {
+                self.history.selector = None;
                 let message = format!("the HPA controller was unable to get the target's current scale: {error}");
                 self.set("AbleToScale", false, "FailedGetScale", &message);
                 self.warn("FailedGetScale", error);
@@ -94,97 +103,123 @@ impl Scaler<'_> {
         };
         let found = "the HPA controller was able to get the target's current scale";
         self.set("AbleToScale", true, "SucceededGetScale", found);
-        let now_ms = self.context.cluster_ms;
+
         let current = typed::Scale(&target.scale).replicas().unwrap_or_default();
-        let history = view.scaling.of(key, current, now_ms);
+        self.history.note_replicas(current, self.context.cluster_ms);
+        self.reset_status(current);
+
         let least = typed::AutoscalerSpec(spec).min_replicas().unwrap_or(1);
         let most = typed::AutoscalerSpec(spec).max_replicas().unwrap_or(least);
-        let mut statuses = Vec::new();
-        let (desired, reason) = if current == 0 && least != 0 {
+        let decision = if current == 0 && least != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", false, "ScalingDisabled", message);
-            (current, String::new())
+            Some((current, String::new()))
         } else if current > most {
-            (most, "Current number of replicas above Spec.MaxReplicas".to_owned())
+            Some((most, "Current number of replicas above Spec.MaxReplicas".to_owned()))
         } else if current < least {
-            (least, "Current number of replicas below Spec.MinReplicas".to_owned())
+            Some((least, "Current number of replicas below Spec.MinReplicas".to_owned()))
         } else {
-            let Some(selector) = self.selector(&target.scale).filter(|own| self.is_alone(view, key, own)) else {
-                self.report(current, None, statuses);
-                return Ok(());
-            };
-            let observed = typed::Scale(&target.scale).status_replicas().unwrap_or_default();
-            let subject = Subject { view, namespace, selector: &selector, replicas: current, observed };
-            let Some(mut recommendation) = recommend(&subject, spec, self.context)? else {
-                self.is_waiting = true;
-                return Ok(());
-            };
-            for failure in &recommendation.failures {
-                self.warn(failure.reason, failure.message.clone());
-            }
-            let error = recommendation.error(current);
-            statuses = std::mem::take(&mut recommendation.statuses);
-            let highest = recommendation.highest.as_ref().filter(|_| error.is_none());
-            let Some((recommended, metric)) = highest else {
-                if let Some(first) = recommendation.failures.first() {
-                    let message = format!("the HPA was unable to compute the replica count: {}", first.message);
-                    self.set("ScalingActive", false, first.reason, &message);
-                }
-                self.warn("FailedComputeMetricsReplicas", error.unwrap_or_default());
-                self.report(current, None, statuses);
-                return Ok(());
-            };
-            let message = format!("the HPA was able to successfully calculate a replica count from {metric}");
-            self.set("ScalingActive", true, "ValidMetricFound", &message);
-            view.scaling.recommend(key, *recommended, now_ms);
-            let range = Range { current, least, most };
-            let decision = limits::limit(*recommended, range, typed::AutoscalerSpec(spec).behavior(), &history, now_ms);
-            for (kind, (status, reason, message)) in
-                [("AbleToScale", decision.able_to_scale), ("ScalingLimited", decision.limited)]
-            {
-                self.set(kind, status, reason, message);
-            }
-            let grows = *recommended > current;
-            let reason = if grows { format!("{metric} above target") } else { "All metrics below target".to_owned() };
-            (decision.replicas, reason)
+            self.follow_metrics(spec, &target.scale, Range { current, least, most })?
         };
+        let Some((desired, reason)) = decision else { return Ok(()) };
+
         if desired != current {
             self.rescale(target, desired);
-            view.scaling.plan(key, current, desired, now_ms);
+
+            self.history.note_change(desired - current, self.context.cluster_ms);
             let message = format!("the HPA controller was able to update the target scale to {desired}");
             self.set("AbleToScale", true, "SucceededRescale", &message);
             field::set(&mut self.value, &["status", "lastScaleTime"], self.context.now);
             self.record(EventType::Normal, "SuccessfulRescale", format!("New size: {desired}; reason: {reason}"));
         }
-        self.report(current, Some(desired), statuses);
+        field::set(&mut self.value, &["status", "desiredReplicas"], desired);
         Ok(())
     }
 
-    /// The selector of the target's Pods.
-    fn selector(&mut self, scale: &Value) -> Option<LabelSelector> {
-        let text = typed::Scale(scale).status_selector();
-        let (error, message) = match LabelSelector::parse(text) {
-            Ok(selector) if !selector.is_everything() => return Some(selector),
-            Ok(_) => ("selector is required".to_owned(), "the HPA target's scale is missing a selector".to_owned()),
-            Err(error) => (error.to_string(), format!("the HPA target's scale has an invalid selector: {error}")),
+    /// Returns the replicas that the metrics lead to, and the reason. Returns `None` if the metrics say nothing.
+    fn follow_metrics(
+        &mut self,
+        spec: &Value,
+        scale: &Value,
+        range: Range,
+    ) -> Result<Option<(i64, String)>, LoadError> {
+        let Some(selector) = self.read_selector(scale).filter(|own| self.is_alone(own)) else { return Ok(None) };
+        let subject = Subject {
+            view: self.view,
+            namespace: self.key.parts().namespace,
+            selector: &selector,
+            replicas: range.current,
+            observed: typed::Scale(scale).status_replicas().unwrap_or_default(),
         };
+        let Some(recommendation) = recommend(&subject, spec, self.context)? else {
+            self.is_waiting = true;
+            return Ok(None);
+        };
+
+        for failure in &recommendation.failures {
+            self.warn(failure.reason, failure.message.clone());
+        }
+        let error = recommendation.error(range.current);
+        if !recommendation.statuses.is_empty() {
+            field::set(&mut self.value, &["status", "currentMetrics"], recommendation.statuses);
+        }
+        let Some((recommended, metric)) = recommendation.highest.filter(|_| error.is_none()) else {
+            if let Some(first) = recommendation.failures.first() {
+                let message = format!("the HPA was unable to compute the replica count: {}", first.message);
+                self.set("ScalingActive", false, first.reason, &message);
+            }
+            self.warn("FailedComputeMetricsReplicas", error.unwrap_or_default());
+            return Ok(None);
+        };
+        let message = format!("the HPA was able to successfully calculate a replica count from {metric}");
+        self.set("ScalingActive", true, "ValidMetricFound", &message);
+
+        let now_ms = self.context.cluster_ms;
+        let decision = limits::limit(recommended, range, typed::AutoscalerSpec(spec).behavior(), &self.history, now_ms);
+        self.history.note_recommendation(recommended, now_ms);
+        for (kind, (status, reason, message)) in
+            [("AbleToScale", decision.able_to_scale), ("ScalingLimited", decision.limited)]
+        {
+            self.set(kind, status, reason, message);
+        }
+
+        let grows = recommended > range.current;
+        let reason = if grows { format!("{metric} above target") } else { "All metrics below target".to_owned() };
+        Ok(Some((decision.replicas, reason)))
+    }
+
+    /// Returns the selector of the target's Pods, or reports why there is none.
+    fn read_selector(&mut self, scale: &Value) -> Option<LabelSelector> {
+        let (reason, message) = match LabelSelector::parse(typed::Scale(scale).status_selector()) {
+            Ok(selector) if !selector.is_everything() => return Some(selector),
+            Ok(_) => ("SelectorRequired", "the HPA target's scale is missing a selector".to_owned()),
+            Err(error) => ("InvalidSelector", format!("the HPA target's scale has an invalid selector: {error}")),
+        };
+
         self.set("ScalingActive", false, "InvalidSelector", &message);
-        self.warn("InvalidSelector", error);
+        self.warn(reason, message.clone());
+        self.warn("FailedComputeMetricsReplicas", message);
         None
     }
 
     /// Whether no other autoscaler has one of its Pods. Two would undo each other's changes.
-    fn is_alone(&mut self, view: &View<'_>, key: &Key, selector: &LabelSelector) -> bool {
-        view.scaling.select(key, Some(selector.clone()));
-        let namespace = key.parts().namespace;
-        let pods = view.cluster.pods_matching(namespace, selector);
-        let all = view.scaling.selecting(namespace, |other| pods.iter().any(|pod| other.matches_labels(&pod.labels)));
-        if all.len() < 2 || view.settings.rules < Rules::LEVEL_2 {
+    fn is_alone(&mut self, selector: &LabelSelector) -> bool {
+        self.history.selector = Some(selector.clone());
+        let namespace = self.key.parts().namespace;
+        let pods = self.view.cluster.pods_matching(namespace, selector);
+        let shares_pods = |other: &LabelSelector| pods.iter().any(|pod| other.matches_labels(&pod.labels));
+        let rivals = self.view.scaling.find_rivals(self.key, shares_pods);
+        if rivals.is_empty() || self.view.settings.rules < Rules::LEVEL_2 {
             return true;
         }
+
+        let mut all: Vec<String> =
+            rivals.iter().chain([self.key]).map(|key| format!("{namespace}/{}", key.parts().name)).collect();
+        all.sort();
         let message = format!("pods by selector {selector} are controlled by multiple HPAs: [{}]", all.join(" "));
         self.set("ScalingActive", false, "AmbiguousSelector", &message);
-        self.warn("AmbiguousSelector", message);
+        self.warn("AmbiguousSelector", message.clone());
+        self.warn("FailedComputeMetricsReplicas", message);
         false
     }
 
@@ -204,14 +239,12 @@ impl Scaler<'_> {
         self.plan.update(object);
     }
 
-    /// Writes the status. Without a decision, the desired replicas are those of the last one.
-    fn report(&mut self, current: i64, desired: Option<i64>, metrics: Vec<Value>) {
-        let known = typed::Autoscaler(&self.value).status_desired_replicas().unwrap_or_default();
-        let current = Some(current).filter(|current| *current != 0).map(Value::from);
-        field::set_or_remove(&mut self.value, &["status", "currentReplicas"], current);
-        field::set(&mut self.value, &["status", "desiredReplicas"], desired.unwrap_or(known));
-        let metrics = (!metrics.is_empty()).then(|| Value::from(metrics));
-        field::set_or_remove(&mut self.value, &["status", "currentMetrics"], metrics);
+    /// Begins a new status. Until there is a decision, the desired replicas are those of the last one.
+    fn reset_status(&mut self, current: i64) {
+        let desired = typed::Autoscaler(&self.value).status_desired_replicas().unwrap_or_default();
+        field::set(&mut self.value, &["status", "desiredReplicas"], desired);
+        field::set_or_remove(&mut self.value, &["status", "currentReplicas"], (current != 0).then(|| current.into()));
+        field::remove(&mut self.value, &["status", "currentMetrics"]);
     }
 
     fn set(&mut self, kind: &str, status: bool, reason: &str, message: &str) {
@@ -232,18 +265,18 @@ impl Scaler<'_> {
     }
 }
 
-/// Finds `spec.scaleTargetRef`. The inner error is for the user.
+/// Finds `spec.scaleTargetRef`, whatever version it names. The inner error is for the user.
 fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<Target, String>, LoadError> {
     let (api_version, name, target) = (
         typed::AutoscalerSpec(spec).scale_target_ref_api_version(),
         typed::AutoscalerSpec(spec).scale_target_ref_kind(),
         typed::AutoscalerSpec(spec).scale_target_ref_name(),
     );
-    let (group, version) = split_api_version(api_version);
+    let (group, _) = split_api_version(api_version);
     let unknown = || Ok(Err(format!("no matches for kind \"{name}\" in group \"{group}\"")));
-    let kind = match registry().kind(group, version, name) {
-        Some(kind) => registry().resource(group, version, &kind.plural).cloned(),
-        None => custom_kind(view, group, version, name)?,
+    let kind = match registry().kinds().iter().find(|known| known.group == group && known.kind == name) {
+        Some(kind) => Some(Arc::clone(kind)),
+        None => custom_kind(view, group, name)?,
     };
     let Some(kind) = kind.filter(|kind| kind.is_namespaced()) else { return unknown() };
     if kind.subresource("scale").is_none() {
@@ -263,13 +296,13 @@ fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<
 }
 
 /// The kind of a custom resource, in the version in which its objects are stored.
-fn custom_kind(view: &View<'_>, group: &str, version: &str, name: &str) -> Result<Option<Arc<Kind>>, LoadError> {
+fn custom_kind(view: &View<'_>, group: &str, name: &str) -> Result<Option<Arc<Kind>>, LoadError> {
     let is_named = |definition: &crate::definition::Definition| {
-        definition.group == group && definition.accepted.kind == name && definition.serves(version)
+        definition.group == group && definition.accepted.kind == name && definition.is_established()
     };
     let found = view.cluster.definitions().find(|(_, definition)| is_named(definition));
     let Some((object, definition)) = found else { return Ok(None) };
     let Some(loaded) = view.load(&object.key)? else { return Ok(None) };
-    let stored = definition.storage_version().unwrap_or(version);
+    let stored = definition.storage_version().unwrap_or_default();
     Ok(custom::kind::kinds(&loaded.value).into_iter().find(|kind| kind.version == stored))
 }

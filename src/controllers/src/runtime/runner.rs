@@ -39,7 +39,7 @@ use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
 use crate::runtime::resync::Resync;
-use crate::scaling::ScalingHistory;
+use crate::scaling::{HistoryChange, ScalingHistory};
 use crate::view::{LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 /// Transactions of one cluster in flight at once.
@@ -82,6 +82,7 @@ struct Attempt {
 struct Proposed {
     work: Work,
     events: Vec<PendingEvent>,
+    scaling: Option<HistoryChange>,
     more: bool,
     /// Whether it creates large objects.
     is_large: bool,
@@ -390,6 +391,7 @@ impl<'a> Runner<'a> {
                 self.reporting_until = Some(now + REPORTING);
             }
             self.record(work.0, plan.events);
+            self.memory.scaling.apply_change(plan.scaling);
             self.queue.done(&work);
             if plan.more {
                 self.queue.push(work);
@@ -449,8 +451,15 @@ impl<'a> Runner<'a> {
         }
 
         let is_large = !plan.size.pause.is_zero();
-        let proposed =
-            Proposed { work, events: plan.events, more: plan.more, is_large, admitted, span: Span::current() };
+        let proposed = Proposed {
+            work,
+            events: plan.events,
+            scaling: plan.scaling,
+            more: plan.more,
+            is_large,
+            admitted,
+            span: Span::current(),
+        };
         let (replica, leader) = (self.shared.replica.clone(), self.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
@@ -491,7 +500,7 @@ impl<'a> Runner<'a> {
     }
 
     fn settle(&mut self, done: Done) -> Result<(), RunnerError> {
-        let (Proposed { work, events, more, is_large, admitted, span }, result) = match done {
+        let (Proposed { work, events, scaling, more, is_large, admitted, span }, result) = match done {
             Done::Events(result) => {
                 self.writing_events = false;
                 // A lost Event is not worth a retry, but the end of the leadership must be noticed.
@@ -517,6 +526,7 @@ impl<'a> Runner<'a> {
                 }
                 self.inbox.run_requests.raise_barrier(last);
                 self.record(work.0, events);
+                self.memory.scaling.apply_change(scaling);
                 if more && is_large {
                     self.large_plans.defer_work(work, last);
                 } else if more {

@@ -294,6 +294,7 @@ impl World {
             self.runaways.note_success(&work, self.cluster_ms);
         }
         self.events.extend(plan.events.iter().cloned());
+        self.scaling.apply_change(plan.scaling.clone());
         if plan.more {
             self.work.insert(work);
         }

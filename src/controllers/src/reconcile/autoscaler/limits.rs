@@ -45,30 +45,27 @@ pub(super) fn limit(
     history: &History,
     now_ms: u64,
 ) -> Decision {
-    let window = |direction: &str, default| {
+    let recent = |direction: &str, default| {
         let secs = behavior.and_then(|rules| field::int(rules, &[direction, "stabilizationWindowSeconds"]));
-        before(now_ms, secs.unwrap_or(default))
+        history.list_recommendations(secs.unwrap_or(default), now_ms)
     };
-    let (stable, reason) = if recommended >= range.current {
-        let recent = history.recommended_since(window("scaleUp", 0)).filter(|_| behavior.is_some());
-        let lowest = recent.fold(recommended, min);
-        // An earlier recommendation to remove replicas removes none now.
+    let lowest = recent("scaleUp", 0).fold(recommended, min);
+    let highest = recent("scaleDown", DOWNSCALE_WINDOW_SECS).fold(recommended, max);
+
+    // With a behavior, earlier recommendations only hold a change back. Without one, the highest of them applies.
+    let stable = if behavior.is_some() { range.current.clamp(lowest, highest) } else { highest };
+    let reason = if stable < recommended {
         let message = "recent recommendations were lower than current one, applying the lowest recent recommendation";
-        (lowest, ("ScaleUpStabilized", message))
+        ("ScaleUpStabilized", message)
     } else {
-        let highest = history.recommended_since(window("scaleDown", DOWNSCALE_WINDOW_SECS)).fold(recommended, max);
         let message = "recent recommendations were higher than current one, applying the highest recent recommendation";
-        (highest, ("ScaleDownStabilized", message))
+        ("ScaleDownStabilized", message)
     };
+
     let (reason, message) =
         if stable == recommended { ("ReadyForNewScale", "recommended size matches current size") } else { reason };
     let (replicas, (why, text)) = in_range(stable, range, behavior, history, now_ms);
     Decision { replicas, able_to_scale: (true, reason, message), limited: (replicas != stable, why, text) }
-}
-
-/// Cluster time `secs` before `now_ms`.
-fn before(now_ms: u64, secs: i64) -> u64 {
-    now_ms.saturating_sub(u64::try_from(secs).unwrap_or_default().saturating_mul(1000))
 }
 
 fn in_range(
@@ -115,22 +112,22 @@ fn fastest(rules: &Value, direction: Direction, current: i64, history: &History,
         return current;
     }
     let permitted = typed::HpaScalingRules(rules).policies().iter().map(|policy| {
-        let (added, removed) =
-            history.changed_since(before(now_ms, typed::HpaScalingPolicy(policy).period_seconds().unwrap_or_default()));
-        let (value, is_percent) = (
-            typed::HpaScalingPolicy(policy).value().unwrap_or_default(),
-            typed::HpaScalingPolicy(policy).r#type() == "Percent",
-        );
+        let policy = typed::HpaScalingPolicy(policy);
+        let start = current - history.sum_changes(policy.period_seconds().unwrap_or_default(), now_ms);
+        let value = policy.value().unwrap_or_default();
+        let is_percent = policy.r#type() == "Percent";
         match direction {
             Direction::Up => {
-                let start = current - added;
                 // Rounded up, since a small target would never grow otherwise.
                 let more = if is_percent { start.saturating_mul(value).saturating_add(99) / 100 } else { value };
                 start.saturating_add(more)
             }
             Direction::Down => {
-                let start = current + removed;
-                if is_percent { start.saturating_mul(100 - value) / 100 } else { start.saturating_sub(value) }
+                if is_percent {
+                    start.saturating_mul(100 - value) / 100
+                } else {
+                    start.saturating_sub(value)
+                }
             }
         }
     });
@@ -141,11 +138,9 @@ fn fastest(rules: &Value, direction: Direction, current: i64, history: &History,
 
 #[cfg(test)]
 mod tests {
-    use quilt_proto::Key;
     use serde_json::json;
 
     use super::*;
-    use crate::scaling::ScalingHistory;
 
     const NOW: u64 = 1_000_000;
 
@@ -154,14 +149,32 @@ mod tests {
     }
 
     fn history(recommended: &[(i64, u64)], change: Option<(i64, i64)>) -> History {
-        let (all, key) = (ScalingHistory::default(), Key::new("c", "a", "b", "n", "x").expect("a key"));
+        let mut history = History::default();
         for (replicas, secs) in recommended {
-            all.recommend(&key, *replicas, NOW - secs * 1000);
+            history.note_recommendation(*replicas, NOW - secs * 1000);
         }
         if let Some((before, after)) = change {
-            all.plan(&key, before, after, NOW - 10_000);
+            history.note_change(after - before, NOW - 10_000);
         }
-        all.of(&key, change.map_or(1, |(_, after)| after), NOW)
+        history
+    }
+
+    #[test]
+    fn a_window_never_turns_a_change_around() {
+        let rules =
+            json!({"stabilizationWindowSeconds": 120, "policies": [{"type": "Pods", "value": 9, "periodSeconds": 1}]});
+        let behavior = json!({"scaleUp": rules, "scaleDown": rules});
+        let recent = history(&[(2, 60), (18, 30)], None);
+        for recommended in [5, 10, 15] {
+            assert_eq!(limit(recommended, range(10), Some(&behavior), &recent, NOW).replicas, 10, "{recommended}");
+        }
+    }
+
+    #[test]
+    fn a_policy_counts_from_the_replicas_at_the_start_of_its_period() {
+        let behavior = json!({"scaleUp": {"policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]}});
+        let shrunk = history(&[], Some((10, 4)));
+        assert_eq!(limit(20, range(4), Some(&behavior), &shrunk, NOW).replicas, 11);
     }
 
     /// Without rules, replicas double at most, and are removed once nothing has asked for them in five minutes.
@@ -173,6 +186,7 @@ mod tests {
         };
         let recent = history(&[(5, 299), (8, 301)], None);
         assert_eq!(decide(2, 6, &recent), (5, "ScaleDownStabilized", "DesiredWithinRange"));
+        assert_eq!(decide(4, 3, &recent), (5, "ScaleDownStabilized", "DesiredWithinRange"));
         assert_eq!(decide(9, 6, &recent), (9, "ReadyForNewScale", "DesiredWithinRange"));
         assert_eq!(decide(15, 6, &recent), (12, "ReadyForNewScale", "ScaleUpLimit"));
         assert_eq!(decide(30, 15, &recent), (20, "ReadyForNewScale", "TooManyReplicas"));

@@ -43,7 +43,7 @@ pub(super) struct Failure {
 
 #[derive(Debug, Default)]
 pub(super) struct Recommendation {
-    /// `status.currentMetrics`.
+    /// `status.currentMetrics`. Clients find an entry by its position, so a metric that has failed has an empty one.
     pub(super) statuses: Vec<Value>,
     /// The highest number that a metric asks for, and that metric.
     pub(super) highest: Option<(i64, String)>,
@@ -57,7 +57,8 @@ impl Recommendation {
         if self.highest.as_ref().is_some_and(|(highest, _)| *highest >= replicas) {
             return None;
         }
-        let (invalid, all) = (self.failures.len(), self.failures.len() + self.statuses.len());
+        let invalid = self.failures.len();
+        let all = self.statuses.len().max(invalid);
         let Failure { value, message, .. } = first;
         Some(format!(
             "invalid metrics ({invalid} invalid out of {all}), first error is: failed to get {value} metric value: {message}"
@@ -92,7 +93,10 @@ pub(super) fn recommend(
                     all.highest = Some((replicas, name));
                 }
             }
-            Err(failure) => all.failures.push(failure),
+            Err(failure) => {
+                all.statuses.push(json!({"type": ""}));
+                all.failures.push(failure);
+            }
         }
     }
     if metrics.len() > METRICS_MAX {

@@ -111,7 +111,8 @@ pub(super) fn propose(
     let (ratio, utilization, average) = measure(&counted, target)?;
     let proposal = |replicas| Proposal { replicas, utilization, average };
     let counts_unready = count(PodState::Unready) > 0 && ratio.is_above();
-    if !counts_unready && count(PodState::Missing) == 0 {
+    let counts_missing = count(PodState::Missing) > 0 && ratio.usage != ratio.target;
+    if !counts_unready && !counts_missing {
         return Ok(proposal(if ratio.is_within(tolerance) { current } else { ratio.replicas(counted.len()) }));
     }
     // Pods that say nothing are assumed to use what makes the change smaller.
@@ -178,6 +179,7 @@ mod tests {
         assert_eq!(replicas(&[Ready(1_000), Ready(1_000), Missing], 3), 4);
         assert_eq!(replicas(&[Ready(100), Missing], 2), 2);
         assert_eq!(replicas(&[Ready(100), Ready(100), Ready(100), Unready], 4), 1);
+        assert_eq!(replicas(&[Ready(500), Missing], 2), 2, "exactly on target");
         let nothing = propose(&pods(&[Unready, Missing]), 2, Target::Utilization(50), TOLERANCE);
         assert_eq!(nothing, Err("did not receive metrics for any ready pods".to_owned()));
     }
