@@ -55,7 +55,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let mut scaler = Scaler { view, key, value: stored.value.clone(), context, plan, history, is_waiting: false };
     scaler.evaluate(&spec)?;
-    let Scaler { value, mut plan, mut history, is_waiting, .. } = scaler;
+    let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
+
+    // `AbleToScale` is true for a moment in an evaluation that fails to scale. That is no transition.
+    if let Some(known) = condition::get(&stored.value, "AbleToScale")
+        && let Some(able) = condition::get_mut(&mut value, "AbleToScale")
+    {
+        condition::keep_transition_time(able, known);
+    }
 
     if is_waiting {
         history.evaluated = None;
@@ -124,7 +131,15 @@ impl Scaler<'_> {
         let Some((desired, reason)) = decision else { return Ok(()) };
 
         if desired != current {
+            let group = self.plan.begin_group();
             self.rescale(target, desired);
+            if let Some(refusal) = self.plan.admit_group(group, self.view, self.context.now)? {
+                let error = refusal.message;
+                let message = format!("the HPA controller was unable to update the target scale: {error}");
+                self.set("AbleToScale", false, "FailedUpdateScale", &message);
+                self.warn("FailedRescale", format!("New size: {desired}; reason: {reason}; error: {error}"));
+                return Ok(());
+            }
 
             self.history.note_change(desired - current, self.context.cluster_ms);
             let message = format!("the HPA controller was able to update the target scale to {desired}");

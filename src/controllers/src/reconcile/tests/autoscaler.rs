@@ -6,6 +6,7 @@ use futures::FutureExt;
 use quilt_proto::Key;
 use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage, ReportedUsage};
+use quilt_values::status::Status;
 use serde_json::{Value, json};
 
 use super::{condition, deployment, status};
@@ -236,4 +237,49 @@ fn only_the_first_metrics_are_evaluated() {
     let plan = world.plan(Controller::Autoscaler, &key);
     let count = |reason| plan.events.iter().filter(|event| event.reason == reason).count();
     assert_eq!((count("FailedGetResourceMetric"), count("TooManyMetrics")), (32, 1));
+}
+
+#[test]
+fn a_plan_that_is_not_carried_out_leaves_no_trace() {
+    let (mut world, web_key) = start(1);
+    let key = scaler(&mut world, &web(), &json!({"minReplicas": 3}));
+    world.plan(Controller::Autoscaler, &key);
+
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 3);
+}
+
+#[test]
+fn the_version_of_the_target_is_ignored() {
+    let (mut world, web_key) = start(1);
+    let target = json!({"apiVersion": "apps/v1beta1", "kind": "Deployment", "name": "web"});
+    scaler(&mut world, &target, &json!({"minReplicas": 3}));
+
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 3);
+}
+
+#[test]
+fn a_refused_scale_is_reported_and_tried_again() {
+    let (mut world, web_key) = start(1);
+    world.review(|_, question| if question.subresource == "scale" { Err(Status::bad_request("no")) } else { Ok(None) });
+    let key = scaler(&mut world, &web(), &json!({"minReplicas": 3}));
+    world.settle();
+    assert_eq!(condition(&world, &key, "AbleToScale"), ("False".into(), "FailedUpdateScale".into()));
+    assert_eq!(status(&world, &key)["lastScaleTime"], Value::Null);
+
+    world.stop_reviewing();
+    pass(&mut world, SECOND);
+    assert_eq!(replicas(&world, &web_key), 3);
+}
+
+#[test]
+fn a_failed_metric_keeps_its_place_in_the_status() {
+    let (mut world, _) = start(2);
+    let pods = json!({"type": "Pods", "pods": {"metric": {"name": "rps"}, "target": {"averageValue": "1"}}});
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 50}}});
+    let key = scaler(&mut world, &web(), &json!({"metrics": [pods, cpu]}));
+
+    pass(&mut world, SECOND);
+    assert_eq!(status(&world, &key)["currentMetrics"][1]["type"], "Resource");
 }
