@@ -58,6 +58,8 @@ pub struct Version {
     pub served: bool,
     #[serde(default, deserialize_with = "or_default")]
     pub storage: bool,
+    #[serde(default)]
+    pub subresources: Value,
 }
 
 /// A null is the same as an absent field.

@@ -24,6 +24,8 @@ pub struct Object {
     pub facts: Facts,
     /// The size of the whole object.
     pub(crate) stored_bytes: usize,
+    /// Whether it is a Pod whose text mentions the condition `DisruptionTarget`.
+    pub(crate) may_be_disrupted: bool,
 }
 
 impl Deref for Object {

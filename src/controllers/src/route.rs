@@ -445,6 +445,9 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
             }
         }
     }
+    if pod.may_be_disrupted && pod.is_active_pod() {
+        into.insert((Controller::Budget, pod.key.clone()));
+    }
     for budget in cluster.resource("policy", "poddisruptionbudgets", pod.namespace()) {
         if let Facts::Selects(Some(selector)) = &budget.facts
             && selector.matches_labels(&pod.labels)

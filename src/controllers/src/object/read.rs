@@ -15,7 +15,7 @@ use super::{
     label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
-use crate::reconcile::{aggregation, load_balancer};
+use crate::reconcile::{aggregation, budget, load_balancer};
 use crate::typed;
 
 impl Object {
@@ -28,11 +28,22 @@ impl Object {
         match (parts.group, parts.resource) {
             ("", "pods") => {
                 let pod = PodFacts::read(key, revision, bytes)?;
-                Ok(Self { facts: Facts::Pod(Arc::clone(&pod)), summary: pod, stored_bytes: bytes.len() })
+                let may_be_disrupted = str::from_utf8(bytes).is_ok_and(|text| text.contains(budget::DISRUPTION_TARGET));
+                Ok(Self {
+                    facts: Facts::Pod(Arc::clone(&pod)),
+                    summary: pod,
+                    stored_bytes: bytes.len(),
+                    may_be_disrupted,
+                })
             }
             ("", "nodes") => {
                 let node = NodeFacts::read(key, revision, bytes)?;
-                Ok(Self { facts: Facts::Node(Arc::clone(&node)), summary: node, stored_bytes: bytes.len() })
+                Ok(Self {
+                    facts: Facts::Node(Arc::clone(&node)),
+                    summary: node,
+                    stored_bytes: bytes.len(),
+                    may_be_disrupted: false,
+                })
             }
             _ => Self::read_unshared(key, revision, bytes),
         }
@@ -77,7 +88,7 @@ impl Object {
             _ => Facts::Plain,
         };
         let summary = Arc::new(Summary::unshared(Meta::new(key, revision, raw.metadata.unwrap_or_default())));
-        Ok(Self { summary, facts, stored_bytes: bytes.len() })
+        Ok(Self { summary, facts, stored_bytes: bytes.len(), may_be_disrupted: false })
     }
 }
 

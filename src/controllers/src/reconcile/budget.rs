@@ -1,7 +1,10 @@
 //! Status of disruption budgets: how many Pods a budget covers, how many of them are healthy, and how many may be
 //! evicted now. Evictions reduce that number in the status themselves.
 
-use std::collections::{BTreeMap, HashMap};
+mod scale;
+mod stale_target;
+
+use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -13,21 +16,24 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Map, Value, json};
 
+use self::scale::{ScaleError, sum_scales};
+pub(crate) use self::stale_target::DISRUPTION_TARGET;
 use crate::object::{Object, Owner, label_selector};
-use crate::plan::Plan;
+use crate::plan::{EventType, ObjectReference, Plan};
 use crate::tally::{Tally, add};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
 const EVICTION_TIMEOUT_SECS: u64 = 120;
-/// Controllers of controllers that are followed. Objects can own each other.
-const OWNERS_MAX: usize = 8;
+/// How soon a scale that is unknown is looked for again. No change of a Pod may tell that it has appeared.
+const RETRY_SECS: u64 = 30;
 
-/// The Pods that a budget covers: those that it selects, unless they are being deleted or have finished.
+/// The Pods that a budget covers: all that it selects, even if they are being deleted or have finished.
 struct Covered {
     selector: LabelSelector,
     pods: usize,
+    /// Those that are ready, and not being deleted.
     ready: usize,
     /// How many of them each controller has.
     by_controller: HashMap<ControllerOf, usize>,
@@ -74,8 +80,19 @@ impl Covered {
         })
     }
 
+    /// Returns the controllers in a fixed order, so that the same one is blamed for a failure each time.
+    fn list_controllers(&self) -> impl Iterator<Item = &Owner> {
+        let mut all: Vec<&ControllerOf> = self.by_controller.keys().collect();
+        all.sort_unstable_by_key(|controller| controller.id());
+        all.into_iter().filter_map(ControllerOf::owner)
+    }
+
+    fn count_unmanaged(&self) -> usize {
+        self.pods.saturating_sub(self.by_controller.values().sum())
+    }
+
     fn contains(&self, pod: &Object) -> bool {
-        pod.is_active_pod() && self.selector.matches_labels(&pod.labels)
+        self.selector.matches_labels(&pod.labels)
     }
 }
 
@@ -85,7 +102,7 @@ impl Tally for Covered {
             return;
         }
         add(&mut self.pods, by);
-        add(&mut self.ready, if is_ready { by } else { 0 });
+        add(&mut self.ready, if is_ready && pod.is_active_pod() { by } else { 0 });
         if pod.controller().is_some() {
             let id = ControllerOf(Arc::clone(&pod.owners));
             let count = self.by_controller.entry(id.clone()).or_default();
@@ -99,119 +116,143 @@ impl Tally for Covered {
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut budget) = view.load(key)? else { return Ok(plan) };
-    if typed::Metadata(&budget.value).deletion_timestamp().is_some() {
-        return Ok(plan);
+    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
+    if object.pod().is_some() {
+        return stale_target::reconcile(view, object, context.now);
     }
+    let Some(mut budget) = view.load(key)? else { return Ok(plan) };
+    let before = budget.value.clone();
+    let reference = ObjectReference::of("policy/v1", "PodDisruptionBudget", &before);
+
     // Without a selector a budget covers nothing.
-    let selector = label_selector(typed::PodDisruptionBudget(&budget.value).selector());
+    let selector = label_selector(typed::PodDisruptionBudget(&before).selector());
     let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
-    let (evicted, evicted_ready) = being_evicted(&mut plan, view, &budget, &covered, context.now);
-    let healthy = i64::try_from(covered.ready.saturating_sub(evicted_ready)).unwrap_or(i64::MAX);
-    let (expected, desired) = expected_and_desired(view, &budget, &covered)?;
+    if covered.pods == 0 {
+        plan.record_event(reference.clone(), EventType::Normal, "NoPods", "No matching pods found".to_owned());
+    }
+
+    match count_expected(&mut plan, view, object, &before, &covered, &reference) {
+        Ok(expected) => {
+            let evicted = expire_evictions(&mut plan, view, &mut budget, &covered, context.now);
+            let healthy = i64::try_from(covered.ready.saturating_sub(evicted)).unwrap_or(i64::MAX);
+            write_counts(&mut budget.value, expected, healthy, context.now);
+        }
+        Err(ScaleError::Unreadable(error)) => return Err(error),
+        Err(error) => {
+            field::set(&mut budget.value, &["status", "disruptionsAllowed"], 0);
+            set_condition(&mut budget.value, "False", "SyncFailed", &error.to_string(), context.now);
+            let message = format!("Failed to calculate the number of expected pods: {error}");
+            plan.record_event(reference, EventType::Warning, "CalculateExpectedPodCountFailed", message);
+            plan.requeue(context.now.plus_secs(RETRY_SECS));
+        }
+    }
     let pods = covered.pods;
     view.cluster.tallies.keep(key, covered, pods);
-    let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
 
-    let mut changed = budget.value.clone();
-    let generation = typed::Metadata(&changed).generation().unwrap_or_default();
-    for (name, value) in [
-        ("currentHealthy", healthy),
-        ("desiredHealthy", desired),
-        ("disruptionsAllowed", allowed),
-        ("expectedPods", expected),
-        ("observedGeneration", generation),
-    ] {
-        field::set(&mut changed, &["status", name], value);
-    }
-    field::set_or_remove(&mut changed, &["status", "disruptedPods"], (!evicted.is_empty()).then(|| evicted.into()));
-    let (status, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    let condition = json!({
-        "type": "DisruptionAllowed", "status": status, "reason": reason, "message": "",
-        "observedGeneration": generation, "lastTransitionTime": context.now,
-    });
-    condition::set(&mut changed, condition);
-    if changed != budget.value {
-        budget.value = changed;
+    if budget.value == before {
+        // The Events were recorded with this status.
+        plan.events.clear();
+    } else {
         plan.update(budget);
     }
     Ok(plan)
 }
 
-/// Pods whose eviction was allowed recently and that are not being deleted yet, and how many of them are ready.
-fn being_evicted(
+/// Returns how many Pods there should be.
+fn count_expected(
     plan: &mut Plan,
     view: &View<'_>,
-    budget: &StoredObject,
+    object: &Object,
+    budget: &Value,
+    covered: &Covered,
+    reference: &ObjectReference,
+) -> Result<i64, ScaleError> {
+    let budget = typed::PodDisruptionBudget(budget);
+    match (budget.max_unavailable(), budget.min_available()) {
+        (None, None) => return Ok(0),
+        (None, Some(Value::Number(_))) => return Ok(i64::try_from(covered.pods).unwrap_or(i64::MAX)),
+        _ => {}
+    }
+
+    let expected = sum_scales(view, object, covered.list_controllers())?;
+    let unmanaged = covered.count_unmanaged();
+    if unmanaged > 0 {
+        let message = format!(
+            "The expected Pods leave out {unmanaged} without a controller; to count them, set minAvailable to a number"
+        );
+        plan.record_event(reference.clone(), EventType::Warning, "UnmanagedPods", message);
+    }
+    Ok(expected)
+}
+
+/// Keeps in `disruptedPods` only those whose eviction was allowed recently and that are not being deleted yet. Returns how
+/// many of them are ready.
+fn expire_evictions(
+    plan: &mut Plan,
+    view: &View<'_>,
+    budget: &mut StoredObject,
     covered: &Covered,
     now: Timestamp,
-) -> (Map<String, Value>, usize) {
-    let (mut evicted, mut ready) = (Map::new(), 0);
+) -> usize {
+    let parts = budget.key.parts();
+    let mut awaited = Map::new();
+    let mut ready = 0;
     for (name, since) in typed::PodDisruptionBudget(&budget.value).status_disrupted_pods().into_iter().flatten() {
-        let until = since.as_str().and_then(Timestamp::parse).map(|since| since.plus_secs(EVICTION_TIMEOUT_SECS));
-        let Some(until) = until.filter(|until| *until > now) else { continue };
-        let pod = view.cluster.key("", "pods", budget.key.parts().namespace, name);
-        if let Some(pod) = pod.and_then(|key| view.cluster.get(&key)).filter(|pod| covered.contains(pod)) {
-            ready += usize::from(view.is_ready(pod));
+        let pod = view.cluster.key("", "pods", parts.namespace, name).and_then(|key| view.cluster.get(&key));
+        let Some(pod) = pod.filter(|pod| pod.deletion.is_none() && covered.contains(pod)) else { continue };
+
+        let until = since.as_str().and_then(Timestamp::parse).unwrap_or_default().plus_secs(EVICTION_TIMEOUT_SECS);
+        if until > now {
+            ready += usize::from(pod.is_active_pod() && view.is_ready(pod));
             plan.requeue(until);
-            evicted.insert(name.clone(), since.clone());
+            awaited.insert(name.clone(), since.clone());
+        } else {
+            let message =
+                format!("The disruption budget {} allowed an eviction, but the Pod was not deleted", parts.name);
+            plan.record_event(pod.reference(), EventType::Warning, "NotDeleted", message);
         }
     }
-    (evicted, ready)
+
+    field::set_or_remove(
+        &mut budget.value,
+        &["status", "disruptedPods"],
+        (!awaited.is_empty()).then(|| awaited.into()),
+    );
+    ready
 }
 
-/// How many Pods there should be, and how many of them have to be healthy.
-fn expected_and_desired(view: &View<'_>, budget: &StoredObject, covered: &Covered) -> Result<(i64, i64), LoadError> {
-    let count = i64::try_from(covered.pods).unwrap_or(i64::MAX);
-    if let Some(most) = typed::PodDisruptionBudget(&budget.value).max_unavailable() {
-        let expected = expected_pods(view, &budget.key, covered)?;
-        return Ok((expected, (expected - share(most, expected)).max(0)));
+fn write_counts(budget: &mut Value, expected: i64, healthy: i64, now: Timestamp) {
+    // Validation allows only numbers and percentages.
+    let resolve = |bound| int_or_string::resolve(bound, expected, Rounding::Up).unwrap_or_default();
+    let desired = match typed::PodDisruptionBudget(budget).max_unavailable() {
+        Some(most) => (expected - resolve(most)).max(0),
+        None => typed::PodDisruptionBudget(budget).min_available().map_or(0, resolve),
+    };
+    let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+
+    for (name, value) in [
+        ("currentHealthy", healthy),
+        ("desiredHealthy", desired),
+        ("expectedPods", expected),
+        ("observedGeneration", typed::Metadata(budget).generation().unwrap_or_default()),
+    ] {
+        field::set(budget, &["status", name], value);
     }
-    match typed::PodDisruptionBudget(&budget.value).min_available() {
-        Some(least) if least.is_string() => {
-            let expected = expected_pods(view, &budget.key, covered)?;
-            Ok((expected, share(least, expected)))
-        }
-        Some(least) => Ok((count, share(least, count))),
-        None => Ok((count, count)),
-    }
+    write_allowed(budget, allowed, now);
 }
 
-/// A number, or a percentage of `whole` rounded up. Validation refuses anything else.
-fn share(bound: &Value, whole: i64) -> i64 {
-    int_or_string::resolve(bound, whole, Rounding::Up).unwrap_or_default()
+/// Writes how many disruptions a budget allows, as a number and as a condition.
+pub(super) fn write_allowed(budget: &mut Value, allowed: i64, now: Timestamp) {
+    field::set(budget, &["status", "disruptionsAllowed"], allowed);
+    let (status, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
+    set_condition(budget, status, reason, "", now);
 }
 
-/// The sum of `spec.replicas` of the controllers of these Pods. A Pod without such a controller counts as one.
-fn expected_pods(view: &View<'_>, budget: &Key, covered: &Covered) -> Result<i64, LoadError> {
-    // It is in the namespace of the Pods, and so their references lead from it to the same objects.
-    let Some(budget) = view.cluster.get(budget) else { return Ok(0) };
-    let (mut replicas, mut single) = (BTreeMap::new(), covered.pods);
-    for (owner, pods) in covered.by_controller.iter().filter_map(|(of, pods)| Some((of.owner()?, pods))) {
-        if let Some((uid, count)) = replicas_of(view, budget, owner, OWNERS_MAX)? {
-            replicas.insert(uid, count);
-            single = single.saturating_sub(*pods);
-        }
-    }
-    let single = i64::try_from(single).unwrap_or(i64::MAX);
-    Ok(replicas.into_values().fold(single, i64::saturating_add))
-}
-
-/// The topmost of `owner` and at most `above` controllers above it that has `spec.replicas`, and that number.
-fn replicas_of(
-    view: &View<'_>,
-    object: &Object,
-    owner: &Owner,
-    above: usize,
-) -> Result<Option<(String, i64)>, LoadError> {
-    let Ok(key) = view.cluster.owner_key(object, owner) else { return Ok(None) };
-    if let Some(set) = view.cluster.get(&key).filter(|_| above > 0)
-        && let Some(next) = set.controller()
-        && let Some(found) = replicas_of(view, set, next, above - 1)?
-    {
-        return Ok(Some(found));
-    }
-    let Some(loaded) = view.load(&key)? else { return Ok(None) };
-    let replicas = typed::Deployment(&loaded.value).replicas();
-    Ok(replicas.filter(|_| typed::Metadata(&loaded.value).uid() == owner.uid).map(|count| (owner.uid.clone(), count)))
+fn set_condition(budget: &mut Value, status: &str, reason: &str, message: &str, now: Timestamp) {
+    let mut allowed = json!({
+        "type": "DisruptionAllowed", "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
+    });
+    let observed = typed::PodDisruptionBudget(budget).status_observed_generation();
+    field::set_or_remove(&mut allowed, &["observedGeneration"], observed.map(Value::from));
+    condition::set(budget, allowed);
 }

@@ -40,7 +40,7 @@ impl Budget {
 
     fn spend(&mut self, pod: &str, now: Timestamp) {
         let left = self.allowed() - 1;
-        field::set(&mut self.loaded.value, &["status", "disruptionsAllowed"], left);
+        super::budget::write_allowed(&mut self.loaded.value, left, now);
         field::set(&mut self.loaded.value, &["status", "disruptedPods", pod], now.rfc3339());
         self.is_changed = true;
     }

@@ -3,6 +3,7 @@
 mod addresses;
 mod aggregation;
 mod autoscaler;
+mod budget;
 mod claim;
 mod claim_source;
 mod cronjob;
