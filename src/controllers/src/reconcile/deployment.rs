@@ -3,9 +3,12 @@
 //! Every plan has the versions of all the Deployment's `ReplicaSets` as preconditions. Of each set, either its desired
 //! or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`, even
 //! while surplus Pods are still being deleted.
+//!
+//! Each write of a set is admitted at once, so the later steps and the status build only on what will be stored.
 
 mod revisions;
 mod scaling;
+mod sets;
 mod status;
 
 use quilt_objects::rules::hooks::default_host_ports;
@@ -16,13 +19,11 @@ use quilt_values::label_selector::LabelSelector;
 use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
-use self::status::progress_deadline;
-use super::folded::Folded;
-use super::replicaset;
+use self::sets::Set;
 use crate::object::{Object, Phase, label_selector};
-use crate::plan::{ObjectReference, Plan};
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{pods, typed};
 
 const HASH: &str = "pod-template-hash";
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -30,46 +31,17 @@ const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 const MAX: &str = "deployment.kubernetes.io/max-replicas";
 
-/// One `ReplicaSet` of the Deployment, with its changes.
-struct Set {
-    /// Without its template and selector, which are in `folded`.
-    loaded: StoredObject,
-    folded: Folded,
-    has_wanted_template: bool,
-    changed: bool,
-    /// Pods that are neither being deleted nor finished.
-    active: i64,
-}
-
-impl Set {
-    fn replicas(&self) -> i64 {
-        typed::ReplicaSet(&self.loaded.value).replicas().unwrap_or(1)
-    }
-
-    fn available(&self) -> i64 {
-        typed::ReplicaSet(&self.loaded.value).status_available_replicas().unwrap_or_default().min(self.replicas())
-    }
-
-    /// The number of Pods that exist or may still be created.
-    fn possible(&self) -> i64 {
-        self.replicas().max(self.active)
-    }
-
-    fn name(&self) -> String {
-        typed::Metadata(&self.loaded.value).name().to_owned()
-    }
-
-    fn revision(&self) -> i64 {
-        annotation(&self.loaded.value, REVISION).parse().unwrap_or_default()
-    }
-
-    fn count(&self, field: &str) -> i64 {
-        field::int(&self.loaded.value, &["status", field]).unwrap_or_default()
-    }
-}
-
 fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
     typed::Metadata(object).annotations().and_then(|annotations| annotations.get(name)?.as_str()).unwrap_or_default()
+}
+
+fn annotate(object: &mut Value, name: &str, value: &str) {
+    field::set(object, &["metadata", "annotations", name], value);
+}
+
+fn raise_generation(object: &mut Value) {
+    let generation = typed::Metadata(object).generation().unwrap_or_default();
+    field::set(object, &["metadata", "generation"], generation + 1);
 }
 
 /// What the Deployment's spec says.
@@ -84,7 +56,7 @@ impl Desired {
         let replicas = typed::Deployment(deployment).replicas().unwrap_or(1).max(0);
         let recreate = typed::Deployment(deployment).strategy_type() == "Recreate";
         // Recreate has no bounds: the Deployment is available when all of its Pods are.
-        let bounds = if recreate {
+        let mut bounds = if recreate {
             RollingBounds::default()
         } else {
             RollingBounds::new(
@@ -93,6 +65,7 @@ impl Desired {
                 replicas,
             )
         };
+        bounds.max_surge = bounds.max_surge.min(i32::MAX.into());
         Self { replicas, recreate, bounds }
     }
 
@@ -106,68 +79,28 @@ impl Desired {
 }
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
-    let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
+    let plan = Plan::nothing();
+    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(deployment) = view.load_if_current(object)? else { return Ok(plan) };
     let Some(selector) = label_selector(typed::Deployment(&deployment.value).selector()) else {
         return Ok(plan);
     };
-    let Some(sets) = claim(view, key, &deployment, &selector)? else { return Ok(plan) };
-    let desired = Desired::of(&deployment.value);
+
     let mut rollout = Rollout {
+        view,
+        context,
         reference: ObjectReference::of("apps/v1", "Deployment", &deployment.value),
         before: deployment.value.clone(),
+        desired: Desired::of(&deployment.value),
         deployment,
-        sets,
+        sets: Vec::new(),
         new: None,
-        desired,
-        plan: &mut plan,
+        plan,
     };
-    rollout.new = rollout.sets.iter().position(|set| set.has_wanted_template);
-    rollout.run(view, context);
-    rollout.finish(context);
-    Ok(plan)
-}
-
-/// The Deployment's sets, oldest first; matching orphans are adopted. `None` when the cached version of a set is
-/// outdated: its change will cause another reconcile.
-fn claim(
-    view: &View<'_>,
-    key: &Key,
-    deployment: &StoredObject,
-    selector: &LabelSelector,
-) -> Result<Option<Vec<Set>>, LoadError> {
-    let uid = typed::Metadata(&deployment.value).uid();
-    let owner = pods::controller_reference("apps/v1", "Deployment", &deployment.value);
-    let mut cached: Vec<&Object> = Vec::new();
-    for object in view.cluster.resource("apps", "replicasets", key.parts().namespace) {
-        let ours = object.controller().is_some_and(|owner| owner.uid == uid);
-        let orphan =
-            object.controller().is_none() && object.deletion.is_none() && selector.matches_labels(&object.labels);
-        if ours || orphan {
-            cached.push(object);
-        }
+    match rollout.run(object, &selector) {
+        Ok(()) | Err(Stop::Postponed) => Ok(rollout.finish()),
+        Err(Stop::Unreadable(error)) => Err(error),
     }
-    cached.sort_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
-    let (mut sets, wanted) = (Vec::with_capacity(cached.len()), comparable_template(&deployment.value));
-    for object in cached {
-        let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
-        let adopted = object.controller().is_none();
-        if adopted {
-            field::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
-        }
-        let active = replicaset::active_pods(view, object);
-        let has_wanted_template = comparable_template(&loaded.value) == wanted;
-        let folded = Folded::take(&mut loaded.value, &[&["spec", "template"], &["spec", "selector"]]);
-        sets.push(Set {
-            loaded,
-            folded,
-            has_wanted_template,
-            changed: adopted,
-            active: i64::try_from(active).unwrap_or(i64::MAX),
-        });
-    }
-    Ok(Some(sets))
 }
 
 /// The template of a set or a Deployment, without what differs between the two.
@@ -180,50 +113,111 @@ pub(crate) fn comparable_template(object: &Value) -> Value {
     template
 }
 
+/// Why a reconcile ends early.
+enum Stop {
+    /// The rest is left to a later plan: a write was refused, does not fit, or has to be stored first. As in upstream,
+    /// `observedGeneration` then does not claim that the spec has been acted on.
+    Postponed,
+    Unreadable(LoadError),
+}
+
+impl From<LoadError> for Stop {
+    fn from(error: LoadError) -> Self {
+        Self::Unreadable(error)
+    }
+}
+
 struct Rollout<'a> {
+    view: &'a View<'a>,
+    context: &'a mut ReconcileContext,
     reference: ObjectReference,
+    /// The Deployment as it is stored.
     before: Value,
     deployment: StoredObject,
+    /// The oldest set is first.
     sets: Vec<Set>,
+    /// The position of the set that has the Deployment's template.
     new: Option<usize>,
     desired: Desired,
-    plan: &'a mut Plan,
+    plan: Plan,
 }
 
 impl Rollout<'_> {
-    fn run(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
-        let paused = typed::Deployment(&self.deployment.value).paused();
-        if paused || self.was_scaled() {
-            self.number_new_set();
-            self.scale();
-            if paused {
-                self.prune_old_sets();
-            }
-            return;
+    fn run(&mut self, object: &Object, selector: &LabelSelector) -> Result<(), Stop> {
+        self.claim_sets(object, selector)?;
+        if object.deletion.is_some() {
+            self.report_counts();
+            return Ok(());
         }
-        if self.desired.recreate {
-            for old in self.old_sets() {
-                self.scale_set(old, 0);
-            }
-            if self.new.is_none() && self.old_pods_remain(view) {
-                return;
-            }
-            self.ensure_new_set(view, context);
-            if let Some(new) = self.new.filter(|_| !self.old_pods_remain(view)) {
-                self.scale_set(new, self.desired.replicas);
-            }
-        } else {
-            self.ensure_new_set(view, context);
-            self.grow_new_set();
-            self.shrink_old_sets();
-        }
-        if self.is_complete() {
-            self.prune_old_sets();
-        }
+
+        self.report_pause();
+        self.update_new_set()?;
+        self.take_step()?;
+        self.pass_annotations_on()
     }
 
-    fn old_sets(&self) -> Vec<usize> {
-        (0..self.sets.len()).filter(|index| Some(*index) != self.new).collect()
+    fn take_step(&mut self) -> Result<(), Stop> {
+        if typed::Deployment(&self.before).paused() {
+            self.scale()?;
+            self.report_counts();
+            return self.prune_old_sets();
+        }
+        if let Some(revision) = self.find_requested_rollback() {
+            return self.roll_back(revision);
+        }
+        if self.was_scaled() {
+            self.scale()?;
+            self.report_counts();
+            return Ok(());
+        }
+
+        if self.desired.recreate { self.recreate_pods() } else { self.roll_pods() }
+    }
+
+    fn roll_pods(&mut self) -> Result<(), Stop> {
+        let Some(new) = self.new else { return self.begin_rollout() };
+        self.grow_new_set(new)?;
+
+        // An old set that cannot be shrunk does not keep the rollout from reaching its deadline.
+        let shrunk = self.shrink_old_sets(new);
+        self.end_step()?;
+        shrunk
+    }
+
+    fn recreate_pods(&mut self) -> Result<(), Stop> {
+        let active = self.list_active_old_sets();
+        for old in &active {
+            self.scale_set(*old, 0)?;
+        }
+
+        if active.is_empty() && !self.old_pods_remain() {
+            let Some(new) = self.new else { return self.begin_rollout() };
+            self.scale_set(new, self.desired.replicas)?;
+        }
+        self.end_step()
+    }
+
+    fn begin_rollout(&mut self) -> Result<(), Stop> {
+        self.create_new_set()?;
+        self.report_counts();
+        Ok(())
+    }
+
+    fn end_step(&mut self) -> Result<(), Stop> {
+        self.report_rollout();
+        if self.is_complete() { self.prune_old_sets() } else { Ok(()) }
+    }
+
+    fn new_set(&self) -> Option<&Set> {
+        self.new.map(|new| &self.sets[new])
+    }
+
+    fn list_old_sets(&self) -> impl Iterator<Item = usize> {
+        (0..self.sets.len()).filter(|index| Some(*index) != self.new)
+    }
+
+    fn list_active_old_sets(&self) -> Vec<usize> {
+        self.list_old_sets().filter(|old| self.sets[*old].replicas() > 0).collect()
     }
 
     fn possible(&self) -> i64 {
@@ -231,57 +225,30 @@ impl Rollout<'_> {
     }
 
     /// Whether Pods of older templates have not ended, including those that are being deleted.
-    fn old_pods_remain(&self, view: &View<'_>) -> bool {
-        self.old_sets().into_iter().any(|old| {
-            let uid = typed::Metadata(&self.sets[old].loaded.value).uid();
-            view.cluster.pods_of(uid).any(|pod| pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded))
+    fn old_pods_remain(&self) -> bool {
+        self.list_old_sets().map(|old| &self.sets[old]).any(|set| {
+            let mut pods = self.view.cluster.pods_of(set.loaded.uid()).filter_map(|pod| pod.pod());
+            set.count("replicas") > 0 || pods.any(|facts| facts.phase < Phase::Succeeded)
         })
     }
 
-    fn annotate(&mut self, index: usize, name: &str, value: &str) {
-        let set = &mut self.sets[index];
-        if annotation(&set.loaded.value, name) != value {
-            field::set(&mut set.loaded.value, &["metadata", "annotations", name], value);
-            set.changed = true;
-        }
+    fn record_event(&mut self, kind: EventType, reason: &'static str, message: String) {
+        self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
 
-    fn is_complete(&self) -> bool {
-        let count = |field: &str| -> i64 { self.sets.iter().map(|set| set.count(field)).sum() };
-        self.new.is_some_and(|new| {
-            self.sets[new].count("replicas") == self.desired.replicas
-                && self.sets[new].replicas() == self.desired.replicas
-                && count("replicas") == self.desired.replicas
-                && count("availableReplicas") == self.desired.replicas
-        })
-    }
-
-    fn finish(self, context: &ReconcileContext) {
-        let status = self.status(context);
-        let Self { before, mut deployment, sets, new, plan, .. } = self;
-        field::set(&mut deployment.value, &["status"], status);
-        if let Some(deadline) = typed::Deployment(&deployment.value).progress_deadline_seconds()
-            && let Some(due) = progress_deadline(&deployment.value, deadline)
-        {
-            plan.requeue(due);
-        }
-        for (index, mut set) in sets.into_iter().enumerate() {
-            // Old sets can wait for the next plan: the new one has not counted on their changes.
-            if set.changed && (new == Some(index) || !plan.is_full()) {
-                set.folded.restore(&mut set.loaded.value);
-                plan.update(set.loaded);
-            } else {
-                plan.rely_on(&set.loaded.key, set.loaded.revision);
-            }
-        }
-        if deployment.value == before {
-            if plan.writes.is_empty() {
-                plan.relies_on.clear();
-            } else {
-                plan.rely_on(&deployment.key, deployment.revision);
-            }
-        } else {
+    fn finish(self) -> Plan {
+        let Self { before, deployment, sets, mut plan, .. } = self;
+        if deployment.value != before {
             plan.update(deployment);
+        } else if plan.writes.is_empty() {
+            return plan;
+        } else {
+            plan.rely_on(&deployment.key, deployment.revision);
         }
+
+        for set in sets.iter().filter(|set| !set.is_written) {
+            plan.rely_on(&set.loaded.key, set.loaded.revision);
+        }
+        plan
     }
 }

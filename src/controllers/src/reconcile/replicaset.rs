@@ -23,14 +23,15 @@ use crate::pods;
 use crate::typed;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
-/// The condition of a set that cannot create its Pods.
+/// The condition of a set that cannot create or delete its Pods.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
+/// Its reason if a deletion was refused.
+pub(super) const FAILED_DELETE: &str = "FailedDelete";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
+    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(mut set) = view.load_if_current(object)? else { return Ok(plan) };
-    let uid = typed::Metadata(&set.value).uid().to_owned();
     let selector = typed::ReplicaSet(&set.value).selector();
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
@@ -42,23 +43,25 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let desired = usize::try_from(typed::ReplicaSet(&set.value).replicas().unwrap_or(1)).unwrap_or_default();
     let counts = Counts::take(view, object, &set.value, &selector);
-    // The Pods themselves are only needed to adopt, release or delete some.
-    let (mut active, mut with_adopted) = (Vec::new(), None);
-    if counts.strays > 0 || counts.active > desired {
-        active = claim(&mut plan, view, key, &uid, &selector, &owner, |_| true)?;
-        active.retain(|pod| pod.is_active_pod() && pod.namespace() == object.namespace());
-        for adopted in active.iter().filter(|pod| pod.controller().is_none()) {
-            with_adopted.get_or_insert_with(|| counts.clone()).count(adopted, view.is_ready(adopted), 1);
-        }
-    }
-    let present = with_adopted.as_ref().unwrap_or(&counts);
-    let (mut status, present) = (present.status(&set.value, context.now, &mut plan), present.active);
+    let present = counts.active;
+    let has_strays = counts.strays > 0;
+    let mut status = counts.status(&set.value, context.now, &mut plan);
     if kind == "ReplicaSet" {
         field::set(&mut status, &["terminatingReplicas"], counts.terminating);
     }
+    // A set that is being deleted only counts its Pods.
+    let desired = if object.deletion.is_some() { present } else { desired };
     let backoff = counts.find_end_of_backoff(desired.saturating_sub(present), context.now);
     view.cluster.tallies.keep(key, counts, present);
 
+    if has_strays && object.deletion.is_none() {
+        // Which Pods are missing is known only once these writes are stored. They cause another reconcile.
+        claim(&mut plan, view, key, &object.uid, &selector, &owner, |_| true)?;
+        plan.rely_on(key, set.revision);
+        return Ok(plan);
+    }
+
+    let mut refused_deletion = None;
     if let Some(end) = backoff {
         plan.requeue(end);
         let message = "Back-off creating pods: the last ones have failed, and their status has the reason";
@@ -77,24 +80,15 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
                 break;
             }
         }
-    } else if active.len() > desired {
-        let pods_per_node = pods_per_node(view, object, &active);
-        active.sort_by_cached_key(|pod| deletion_rank(view, pod, &pods_per_node));
-        for pod in active.iter().take(active.len() - desired) {
-            if plan.is_full() {
-                break;
-            }
-            delete_pod(&mut plan, view, pod, context.now)?;
-            plan.record_event(
-                reference.clone(),
-                EventType::Normal,
-                "SuccessfulDelete",
-                format!("Deleted pod: {}", pod.name()),
-            );
-        }
+    } else if present > desired {
+        let surplus = choose_surplus_pods(view, object, present - desired);
+        refused_deletion = delete_pods(&mut plan, view, &reference, &surplus, context.now)?;
     }
 
-    note_refusal(&mut status, plan.refusal.as_deref(), context.now);
+    match refused_deletion {
+        Some(refusal) => note_failure(&mut status, FAILED_DELETE, Some(&refusal), context.now),
+        None => note_refusal(&mut status, plan.refusal.as_deref(), context.now),
+    }
     if set.value.get("status") == Some(&status) && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, set.revision);
@@ -106,15 +100,64 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
+fn choose_surplus_pods<'a>(view: &View<'a>, set: &'a Object, count: usize) -> Vec<&'a Arc<Object>> {
+    let own = view.cluster.pods_of(&set.uid).filter(|pod| pod.is_active_pod() && pod.namespace() == set.namespace());
+    let mut pods: Vec<&Arc<Object>> = own.collect();
+
+    let pods_per_node = count_pods_per_node(view, set);
+    pods.sort_by_cached_key(|pod| deletion_rank(view, pod, &pods_per_node));
+    pods.truncate(count);
+    pods
+}
+
+/// Deletes each Pod that admission lets go. Returns the first refusal.
+fn delete_pods(
+    plan: &mut Plan,
+    view: &View<'_>,
+    set: &ObjectReference,
+    pods: &[&Arc<Object>],
+    now: Timestamp,
+) -> Result<Option<String>, LoadError> {
+    let mut first_refusal = None;
+    for pod in pods {
+        if plan.is_full() {
+            break;
+        }
+        if let Some(refusal) = delete_pod(plan, view, pod, now)? {
+            first_refusal.get_or_insert(refusal.message);
+        } else {
+            plan.record_event(
+                set.clone(),
+                EventType::Normal,
+                "SuccessfulDelete",
+                format!("Deleted pod: {}", pod.name()),
+            );
+        }
+    }
+
+    if let Some(refusal) = &first_refusal {
+        plan.record_event(set.clone(), EventType::Warning, FAILED_DELETE, format!("Error deleting: {refusal}"));
+    }
+    Ok(first_refusal)
+}
+
 /// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
 pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
+    note_failure(status, "FailedCreate", refusal, now);
+}
+
+fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Timestamp) {
     let is_known = |condition: &Value| typed::Condition(condition).r#type() == Some(REPLICA_FAILURE);
     let Some(message) = refusal else {
         return field::retain(status, &["conditions"], |condition| !is_known(condition));
     };
+
+    // A Deployment needs to know that Pods stay, even if creations were refused before.
+    let is_outdated = |known: &Value| reason == FAILED_DELETE && typed::Condition(known).reason() != reason;
+    field::retain(status, &["conditions"], |condition| !(is_known(condition) && is_outdated(condition)));
     if !typed::ReplicaSetStatus(status).conditions().iter().any(is_known) {
         let condition = json!({
-            "type": REPLICA_FAILURE, "status": "True", "reason": "FailedCreate", "message": message,
+            "type": REPLICA_FAILURE, "status": "True", "reason": reason, "message": message,
             "lastTransitionTime": now,
         });
         field::push(status, &["conditions"], condition);
@@ -147,38 +190,50 @@ pub(super) fn claim(
     for pod in view.cluster.pods_of(uid) {
         if selector.matches_labels(&pod.labels) && may_own(pod) {
             claimed.push(Arc::clone(pod));
-        } else if pod.deletion.is_none()
-            && !plan.is_full()
-            && let Some(mut loaded) = view.load_if_current(pod)?
-        {
-            let owners = ["metadata", "ownerReferences"];
-            field::retain(&mut loaded.value, &owners, |owner| typed::OwnerReference(owner).uid() != uid);
-            plan.update(loaded);
+        } else if pod.deletion.is_none() {
+            replace_owner(plan, view, pod, uid, None)?;
         }
     }
     for pod in view.cluster.pods_matching(key.parts().namespace, selector) {
-        if pod.controller().is_none()
-            && pod.is_active_pod()
-            && may_own(pod)
-            && !plan.is_full()
-            && let Some(mut loaded) = view.load_if_current(pod)?
-        {
-            field::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
-            plan.update(loaded);
+        if pod.controller().is_none() && pod.is_active_pod() && may_own(pod) {
+            replace_owner(plan, view, pod, uid, Some(owner))?;
             claimed.push(Arc::clone(pod));
         }
     }
     Ok(claimed)
 }
 
-/// The number of Pods on each node that belong to the set or to another set of the same Deployment.
-fn pods_per_node(view: &View<'_>, set: &Object, own: &[Arc<Object>]) -> HashMap<String, usize> {
-    let owner = set.controller().map(|owner| owner.uid.as_str());
-    let siblings =
-        owner.into_iter().flat_map(|owner| view.cluster.owned_by(owner)).filter(|other| other.uid != set.uid);
-    let others = siblings.flat_map(|sibling| view.cluster.pods_of(&sibling.uid)).filter(|pod| pod.is_active_pod());
+/// Replaces an object's references to the owner `uid`, if the plan has room. A `reference` adopts the object, and `None`
+/// releases it.
+pub(super) fn replace_owner(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    uid: &str,
+    reference: Option<&Value>,
+) -> Result<(), LoadError> {
+    const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
+
+    if !plan.is_full()
+        && let Some(mut loaded) = view.load_if_current(object)?
+    {
+        field::retain(&mut loaded.value, &OWNERS, |owner| typed::OwnerReference(owner).uid() != uid);
+        if let Some(reference) = reference {
+            field::push(&mut loaded.value, &OWNERS, reference.clone());
+        }
+        plan.update(loaded);
+    }
+    Ok(())
+}
+
+/// Counts, for each node, the Pods of all sets that have the same controller as `set`. As in upstream, a set without a
+/// controller does not look at nodes.
+fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> {
+    let sets = set.controller().into_iter().flat_map(|owner| view.cluster.owned_by(&owner.uid));
+    let pods = sets.flat_map(|set| view.cluster.pods_of(&set.uid)).filter(|pod| pod.is_active_pod());
+
     let mut nodes: HashMap<String, usize> = HashMap::new();
-    for facts in own.iter().chain(others).filter_map(|pod| pod.pod()) {
+    for facts in pods.filter_map(|pod| pod.pod()) {
         *nodes.entry(facts.node.to_string()).or_default() += 1;
     }
     nodes

@@ -69,6 +69,8 @@ views! {
         template: get = spec.template,
         status_available_replicas: int = status.availableReplicas,
         status_collision_count: int = status.collisionCount,
+        status_observed_generation: int = status.observedGeneration,
+        status_ready_replicas: int = status.readyReplicas,
         status_replicas: int = status.replicas,
         status_updated_replicas: int = status.updatedReplicas,
     }

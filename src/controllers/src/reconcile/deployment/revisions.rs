@@ -1,20 +1,21 @@
 //! The `ReplicaSets` of a Deployment as its history: a set for each new template, revision numbers, and the deletion of old
 //! sets.
 
-use std::cmp::Reverse;
-
-use quilt_values::field;
 use quilt_values::well_known::LAST_APPLIED;
-use serde_json::{Value, json};
+use quilt_values::{condition, field};
+use serde_json::{Map, Value, json};
 
-use super::status::set_condition;
-use super::{DESIRED, HASH, HISTORY, MAX, REVISION, Rollout, Set, annotation};
+use super::status::PROGRESSING;
+use super::{DESIRED, HASH, HISTORY, MAX, REVISION, Rollout, Set, Stop, annotate, annotation, raise_generation};
+use crate::deletion::delete_object;
 use crate::plan::EventType;
-use crate::view::{Allowance, ReconcileContext, View};
+use crate::view::Allowance;
 use crate::{pods, typed};
 
+/// Asks for the template of a revision, as `spec.rollbackTo` of older APIs did.
+const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 /// Annotations of a Deployment that are not copied to its sets.
-const OWN_ANNOTATIONS: [&str; 5] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX];
+const OWN_ANNOTATIONS: [&str; 6] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX, ROLLBACK_TO];
 /// Maximum length of the list of earlier revisions of a set.
 const HISTORY_BYTES_MAX: usize = 2000;
 
@@ -29,97 +30,110 @@ fn with_revision(history: &str, number: i64) -> String {
     all.join(",")
 }
 
+/// Returns the annotations that a Deployment and its sets pass on to each other.
+fn copy_annotations(object: &Value) -> Map<String, Value> {
+    let mut annotations = typed::Metadata(object).annotations().cloned().unwrap_or_default();
+    annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
+    annotations
+}
+
 impl Rollout<'_> {
-    /// Copies the Deployment's annotations, such as the cause of a change, to the set of the current template. Gives
-    /// that set and the Deployment the highest revision number.
-    pub(super) fn number_new_set(&mut self) {
-        let Some(new) = self.new else { return };
-        for (name, value) in self.copied_annotations() {
-            self.annotate(new, &name, value.as_str().unwrap_or_default());
+    fn find_highest_old_revision(&self) -> i64 {
+        self.list_old_sets().map(|old| self.sets[old].revision()).fold(0, i64::max)
+    }
+
+    /// Copies the Deployment's annotations, such as the cause of a change, to the set of the current template. That waits for
+    /// all other writes of the set, so a webhook that overwrites an annotation cannot keep the set from being scaled.
+    pub(super) fn pass_annotations_on(&mut self) -> Result<(), Stop> {
+        let Some(new) = self.new else { return Ok(()) };
+        let mut changed = self.sets[new].loaded.value.clone();
+        for (name, value) in copy_annotations(&self.before) {
+            annotate(&mut changed, &name, value.as_str().unwrap_or_default());
         }
-        let highest = self.old_sets().into_iter().map(|old| self.sets[old].revision()).max().unwrap_or_default();
-        let mut number = self.sets[new].revision();
-        if number <= highest {
+        self.update_set(new, changed)
+    }
+
+    /// Gives the set of the current template the Deployment's `minReadySeconds`, and both the highest revision number.
+    pub(super) fn update_new_set(&mut self) -> Result<(), Stop> {
+        let Some(new) = self.new else { return Ok(()) };
+        let mut changed = self.sets[new].loaded.value.clone();
+
+        let wait = typed::Deployment(&self.before).min_ready_seconds().unwrap_or_default();
+        if typed::ReplicaSet(&changed).min_ready_seconds().unwrap_or_default() != wait {
+            field::set_or_remove(&mut changed, &["spec", "minReadySeconds"], (wait > 0).then(|| wait.into()));
+        }
+
+        let number = self.sets[new].revision();
+        let next = self.find_highest_old_revision().saturating_add(1);
+        if number < next {
             if number > 0 {
                 // This is a rollback. The set keeps a list of its earlier numbers.
-                let history = with_revision(annotation(&self.sets[new].loaded.value, HISTORY), number);
-                self.annotate(new, HISTORY, &history);
+                let history = with_revision(annotation(&changed, HISTORY), number);
+                annotate(&mut changed, HISTORY, &history);
             }
-            number = highest + 1;
-            self.annotate(new, REVISION, &number.to_string());
+            annotate(&mut changed, REVISION, &next.to_string());
         }
-        self.show_revision(number);
+        self.update_set(new, changed)?;
+
+        annotate(&mut self.deployment.value, REVISION, &number.max(next).to_string());
+        if condition::get(&self.deployment.value, PROGRESSING).is_none() {
+            let message = format!("Found new replica set \"{}\"", self.sets[new].name());
+            self.set_progress("True", "FoundNewReplicaSet", &message);
+        }
+        Ok(())
     }
 
-    fn copied_annotations(&self) -> serde_json::Map<String, Value> {
-        let mut annotations = typed::Metadata(&self.deployment.value).annotations().cloned().unwrap_or_default();
-        annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
-        annotations
-    }
-
-    fn show_revision(&mut self, number: i64) {
-        if annotation(&self.deployment.value, REVISION) != number.to_string() {
-            field::set(&mut self.deployment.value, &["metadata", "annotations", REVISION], number.to_string());
-        }
-    }
-
-    pub(super) fn ensure_new_set(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
-        if self.new.is_some() {
-            self.number_new_set();
-            let wait = typed::Deployment(&self.deployment.value).min_ready_seconds().unwrap_or_default();
-            if let Some(new) = self.new
-                && typed::ReplicaSet(&self.sets[new].loaded.value).min_ready_seconds().unwrap_or_default() != wait
-            {
-                field::set(&mut self.sets[new].loaded.value, &["spec", "minReadySeconds"], wait);
-                self.sets[new].changed = true;
-            }
-            return;
-        }
-        let number = self.sets.iter().map(Set::revision).max().unwrap_or_default() + 1;
-        let collisions = typed::Deployment(&self.deployment.value).status_collision_count();
-        let template = typed::Deployment(&self.deployment.value).template().cloned().unwrap_or_default();
+    pub(super) fn create_new_set(&mut self) -> Result<(), Stop> {
+        let collisions = typed::Deployment(&self.before).status_collision_count();
+        let template = typed::Deployment(&self.before).template().cloned().unwrap_or_default();
         let hash = pods::hash_of(&template, collisions);
         let parts = self.deployment.key.parts();
         let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
-        let Some(key) = view.cluster.key("apps", "replicasets", parts.namespace, &name) else { return };
-        if view.cluster.get(&key).is_some() {
-            // The set of that name has another template: the next reconcile tries another name.
+        let key = self.view.cluster.key("apps", "replicasets", parts.namespace, &name).ok_or(Stop::Postponed)?;
+        if self.view.cluster.is_terminating(parts.namespace) {
+            return Err(Stop::Postponed);
+        }
+        if self.view.cluster.get(&key).is_some() {
+            // The set of that name has another template or owner: the next reconcile tries another name.
             field::set(&mut self.deployment.value, &["status", "collisionCount"], collisions.unwrap_or_default() + 1);
-            self.plan.more = true;
-            return;
+            return Err(Stop::Postponed);
         }
-        if let Allowance::Refused(why) = view.allowance {
-            let message = format!("Failed to create new replica set \"{name}\": {why}");
-            let deployment = &mut self.deployment.value;
-            return set_condition(deployment, "Progressing", "False", "ReplicaSetCreateError", &message, context.now);
+        if let Allowance::Refused(why) = self.view.allowance {
+            self.report_counts();
+            return Err(self.report_refused_set(&name, why));
         }
-        let room =
-            if self.desired.recreate { self.desired.replicas } else { self.desired.max_pods() - self.possible() };
-        let replicas = room.clamp(0, self.desired.replicas);
-        let set = self.new_set(&name, &hash, template, replicas, number, context);
+
+        let number = self.find_highest_old_revision().saturating_add(1);
+        let replicas = (self.desired.max_pods() - self.possible()).clamp(0, self.desired.replicas);
+        let set = self.build_set(&name, &hash, template, replicas, number);
+        let group = self.plan.begin_group();
         self.plan.create(key, set);
-        self.show_revision(number);
-        let mut message = format!("Created new replica set \"{name}\"");
-        let deployment = &mut self.deployment.value;
-        set_condition(deployment, "Progressing", "True", "NewReplicaSetCreated", &message, context.now);
-        message = format!("Scaled up replica set {name} from 0 to {replicas}");
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "ScalingReplicaSet", message);
+        if let Some(refusal) = self.plan.admit_group(group, self.view, self.context.now)? {
+            return Err(self.report_refused_set(&name, &refusal.message));
+        }
+
+        annotate(&mut self.deployment.value, REVISION, &number.to_string());
+        self.set_progress("True", "NewReplicaSetCreated", &format!("Created new replica set \"{name}\""));
+        if replicas > 0 {
+            let message = format!("Scaled up replica set {name} from 0 to {replicas}");
+            self.record_event(EventType::Normal, "ScalingReplicaSet", message);
+        }
+        Ok(())
     }
 
-    fn new_set(
-        &self,
-        name: &str,
-        hash: &str,
-        mut template: Value,
-        replicas: i64,
-        number: i64,
-        context: &mut ReconcileContext,
-    ) -> Value {
+    fn report_refused_set(&mut self, name: &str, why: &str) -> Stop {
+        let message = format!("Failed to create new replica set \"{name}\": {why}");
+        self.set_progress("False", "ReplicaSetCreateError", &message);
+        self.record_event(EventType::Warning, "ReplicaSetCreateError", message);
+        Stop::Postponed
+    }
+
+    fn build_set(&mut self, name: &str, hash: &str, mut template: Value, replicas: i64, number: i64) -> Value {
         let deployment = &self.deployment.value;
         field::set(&mut template, &["metadata", "labels", HASH], hash);
         let mut selector = typed::Deployment(deployment).selector().cloned().unwrap_or_default();
         field::set(&mut selector, &["matchLabels", HASH], hash);
-        let mut annotations = self.copied_annotations();
+        let mut annotations = copy_annotations(deployment);
         annotations.insert(REVISION.into(), number.to_string().into());
         annotations.insert(DESIRED.into(), self.desired.replicas.to_string().into());
         annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
@@ -131,7 +145,7 @@ impl Rollout<'_> {
         json!({
             "metadata": {
                 "name": name, "namespace": typed::Metadata(deployment).namespace(),
-                "uid": context.entropy.uid(), "generation": 1, "creationTimestamp": context.now.rfc3339(),
+                "uid": self.context.entropy.uid(), "generation": 1, "creationTimestamp": self.context.now.rfc3339(),
                 "labels": labels, "annotations": annotations,
                 "ownerReferences": [pods::controller_reference("apps/v1", "Deployment", deployment)],
             },
@@ -139,31 +153,77 @@ impl Rollout<'_> {
         })
     }
 
-    /// Deletes the oldest empty sets beyond `revisionHistoryLimit`.
-    pub(super) fn prune_old_sets(&mut self) {
-        let keep = typed::Deployment(&self.deployment.value).revision_history_limit().unwrap_or(10);
-        let mut empty = self.old_sets();
-        empty.retain(|index| {
-            let set = &self.sets[*index];
-            set.replicas() == 0
-                && set.active == 0
-                && set.count("replicas") == 0
-                && !set.changed
-                && typed::Metadata(&set.loaded.value).deletion_timestamp().is_none()
-                && typed::Metadata(&set.loaded.value).finalizers().is_empty()
-        });
-        empty.sort_by_key(|index| self.sets[*index].revision());
-        let surplus = empty.len().saturating_sub(usize::try_from(keep).unwrap_or_default());
-        let mut deleted: Vec<usize> = empty.into_iter().take(surplus).collect();
-        deleted.sort_unstable_by_key(|index| Reverse(*index));
-        for index in deleted {
-            if self.plan.is_full() {
+    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty.
+    pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
+        let keep = typed::Deployment(&self.before).revision_history_limit().unwrap_or(10);
+        let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();
+        let mut surplus: Vec<usize> = self.list_old_sets().filter(|old| is_alive(&self.sets[*old])).collect();
+        surplus.sort_by_key(|old| self.sets[*old].revision());
+        surplus.truncate(surplus.len().saturating_sub(usize::try_from(keep).unwrap_or_default()));
+
+        for old in surplus {
+            let set = &mut self.sets[old];
+            if set.is_written || set.possible() > 0 || set.count("replicas") > 0 {
+                continue;
+            }
+            if self.plan.is_full()
+                || delete_object(&mut self.plan, self.view, set.unfold(), self.context.now)?.is_some()
+            {
                 break;
             }
-            let mut set = self.sets.remove(index);
-            set.folded.restore(&mut set.loaded.value);
-            self.plan.delete_loaded(&set.loaded);
-            self.new = self.new.map(|new| if new > index { new - 1 } else { new });
+            set.is_written = true;
         }
+        Ok(())
+    }
+
+    /// Returns the revision in [`ROLLBACK_TO`]. A request that an earlier release has seen and ignored does not count, since
+    /// an upgrade replaces no Pod.
+    pub(super) fn find_requested_rollback(&self) -> Option<i64> {
+        let is_new =
+            typed::Metadata(&self.before).generation() > typed::Deployment(&self.before).status_observed_generation();
+        annotation(&self.before, ROLLBACK_TO).parse().ok().filter(|_| is_new)
+    }
+
+    /// Gives the Deployment the template and the annotations of a revision. Revision 0 stands for the previous one.
+    pub(super) fn roll_back(&mut self, revision: i64) -> Result<(), Stop> {
+        if self.new.is_none() && !self.desired.recreate {
+            return self.create_new_set();
+        }
+
+        let revision = if revision == 0 { self.find_highest_old_revision() } else { revision };
+        let found = self.sets.iter().position(|set| revision > 0 && set.revision() == revision);
+        let mut changed = self.deployment.clone();
+        field::remove(&mut changed.value, &["metadata", "annotations", ROLLBACK_TO]);
+        raise_generation(&mut changed.value);
+
+        let group = self.plan.begin_group();
+        if let Some(old) = found.filter(|_| found != self.new) {
+            restore_revision(&mut changed.value, &self.sets[old].unfold().value);
+            let message = format!("Rolled back deployment \"{}\" to revision {revision}", self.reference.name);
+            self.record_event(EventType::Normal, "DeploymentRollback", message);
+        } else if found.is_some() {
+            let message = format!("Revision {revision} has the current template");
+            self.record_event(EventType::Warning, "DeploymentRollbackTemplateUnchanged", message);
+        } else {
+            let message = "The revision to roll back to does not exist".to_owned();
+            self.record_event(EventType::Warning, "DeploymentRollbackRevisionNotFound", message);
+        }
+        self.plan.update(changed);
+
+        if self.plan.admit_group(group, self.view, self.context.now)?.is_none() {
+            // The plan must not write the Deployment a second time.
+            self.deployment.value.clone_from(&self.before);
+        }
+        Ok(())
+    }
+}
+
+fn restore_revision(deployment: &mut Value, set: &Value) {
+    field::keep(deployment, set, &["spec", "template"]);
+    field::remove(deployment, &["spec", "template", "metadata", "labels", HASH]);
+
+    if let Some(annotations) = field::ensure_map(deployment, &["metadata", "annotations"]) {
+        annotations.retain(|name, _| OWN_ANNOTATIONS.contains(&name.as_str()));
+        annotations.extend(copy_annotations(set));
     }
 }

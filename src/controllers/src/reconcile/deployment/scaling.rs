@@ -4,83 +4,106 @@ use std::cmp::Reverse;
 
 use quilt_values::field;
 
-use super::{DESIRED, MAX, Rollout, Set, annotation};
+use super::{DESIRED, MAX, Rollout, Set, Stop, annotate, annotation};
 use crate::plan::EventType;
 use crate::typed;
 
 impl Rollout<'_> {
     /// Whether `spec.replicas` has changed since the sets were last scaled.
     pub(super) fn was_scaled(&self) -> bool {
-        self.sets.iter().filter(|set| set.replicas() > 0).any(|set| {
-            let desired = annotation(&set.loaded.value, DESIRED).parse::<i64>();
-            desired.is_ok_and(|desired| desired != self.desired.replicas)
-        })
+        let is_outdated = |set: &Set| set.scaled_for().is_some_and(|replicas| replicas != self.desired.replicas);
+        self.sets.iter().any(|set| set.replicas() > 0 && is_outdated(set))
     }
 
-    /// Scales a set, and notes the Deployment's size in it.
-    pub(super) fn scale_set(&mut self, index: usize, replicas: i64) {
-        let (desired, max_pods) = (self.desired.replicas.to_string(), self.desired.max_pods().to_string());
+    /// Scales a set, unless it has that size.
+    pub(super) fn scale_set(&mut self, index: usize, replicas: i64) -> Result<(), Stop> {
+        if self.sets[index].replicas() == replicas { Ok(()) } else { self.write_size(index, replicas) }
+    }
+
+    /// Writes the size of a set, and notes the Deployment's size in it.
+    fn write_size(&mut self, index: usize, replicas: i64) -> Result<(), Stop> {
         let before = self.sets[index].replicas();
-        if before == replicas && before == 0 {
-            return;
+        let mut changed = self.sets[index].loaded.value.clone();
+        field::set(&mut changed, &["spec", "replicas"], replicas);
+        annotate(&mut changed, DESIRED, &self.desired.replicas.to_string());
+        annotate(&mut changed, MAX, &self.desired.max_pods().to_string());
+        self.update_set(index, changed)?;
+
+        if before != replicas {
+            let direction = if replicas > before { "up" } else { "down" };
+            let name = self.sets[index].name();
+            let message = format!("Scaled {direction} replica set {name} from {before} to {replicas}");
+            self.record_event(EventType::Normal, "ScalingReplicaSet", message);
         }
-        self.annotate(index, DESIRED, &desired);
-        self.annotate(index, MAX, &max_pods);
-        if before == replicas {
-            return;
-        }
-        let set = &mut self.sets[index];
-        set.changed = true;
-        field::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
-        let generation = typed::Metadata(&set.loaded.value).generation().unwrap_or_default();
-        field::set(&mut set.loaded.value, &["metadata", "generation"], generation + 1);
-        let direction = if replicas > before { "up" } else { "down" };
-        let message = format!("Scaled {direction} replica set {} from {before} to {replicas}", set.name());
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "ScalingReplicaSet", message);
+        Ok(())
     }
 
-    /// Applies a change of `replicas` alone: several active sets share it in proportion to their sizes.
-    pub(super) fn scale(&mut self) {
-        let active: Vec<usize> = (0..self.sets.len()).filter(|index| self.sets[*index].replicas() > 0).collect();
-        if let [only] = *active {
-            let others: i64 = self.possible() - self.sets[only].possible();
-            let room = (self.desired.max_pods() - others).max(0);
-            self.scale_set(only, self.desired.replicas.min(room));
-            return;
-        }
-        if active.is_empty() {
-            if let Some(new) = self.new {
-                let room = (self.desired.max_pods() - self.possible()).max(0);
-                self.scale_set(new, self.desired.replicas.min(room));
-            }
-            return;
-        }
-        if self.desired.recreate {
-            return;
-        }
-        let total: i64 = active.iter().map(|index| self.sets[*index].replicas()).sum();
-        let allowed = if self.desired.replicas > 0 { self.desired.max_pods() } else { 0 };
-        let mut left = allowed - total;
-        // The largest set gets its share first; of equal ones the newest when growing, the oldest when shrinking.
-        let mut order = active;
-        order.sort_by_key(|index| (Reverse(self.sets[*index].replicas()), *index));
-        if left > 0 {
-            left = left.min(allowed - self.possible()).max(0);
-            order.sort_by_key(|index| (Reverse(self.sets[*index].replicas()), Reverse(*index)));
-        }
-        let mut sizes: Vec<(usize, i64)> = Vec::new();
-        for index in &order {
-            let size = self.sets[*index].replicas();
-            let share = self.share(*index).clamp(left.min(0), left.max(0));
-            left -= share;
-            sizes.push((*index, (size + share).max(0)));
-        }
-        if let Some(first) = sizes.first_mut() {
-            first.1 = (first.1 + left).max(0);
-        }
+    /// Applies a change of `replicas` without going on with a rollout.
+    pub(super) fn scale(&mut self) -> Result<(), Stop> {
+        let sizes = self.choose_sizes();
+
+        // No set grows while surplus Pods take up its room. Their deletion causes another reconcile.
+        let growth = sizes.iter().map(|(index, size)| {
+            let set = &self.sets[*index];
+            set.active.max(*size) - set.possible()
+        });
+        let has_room = self.possible() + growth.sum::<i64>() <= self.desired.max_pods();
+
         for (index, size) in sizes {
-            self.scale_set(index, size);
+            if has_room || size <= self.sets[index].possible() {
+                self.write_size(index, size)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Returns the sets that a change of `replicas` concerns, with their new sizes.
+    fn choose_sizes(&self) -> Vec<(usize, i64)> {
+        let wanted = self.desired.replicas;
+        let active: Vec<usize> = (0..self.sets.len()).filter(|index| self.sets[*index].replicas() > 0).collect();
+        if active.len() <= 1 {
+            // A paused Deployment may have no set for its template. Then the youngest set stands in.
+            let only = active.first().copied().or(self.new).or_else(|| self.sets.len().checked_sub(1));
+            let outdated = only.filter(|index| self.sets[*index].replicas() != wanted || self.was_scaled());
+            return outdated.map(|index| (index, wanted)).into_iter().collect();
+        }
+
+        let is_saturated = |set: &Set| {
+            set.replicas() == wanted && set.scaled_for() == Some(wanted) && set.count("availableReplicas") == wanted
+        };
+        if self.new_set().is_some_and(is_saturated) {
+            return self.list_active_old_sets().into_iter().map(|old| (old, 0)).collect();
+        }
+
+        if self.desired.recreate { Vec::new() } else { self.share_replicas(active) }
+    }
+
+    /// Shares the replicas and the surge among several active sets, in proportion to their sizes.
+    fn share_replicas(&self, mut active: Vec<usize>) -> Vec<(usize, i64)> {
+        let allowed = if self.desired.replicas > 0 { self.desired.max_pods() } else { 0 };
+        let mut left = allowed - self.sets.iter().map(Set::replicas).sum::<i64>();
+
+        // The largest set gets its share first; of equal ones the newest when growing, the oldest when shrinking.
+        if left > 0 {
+            active.reverse();
+        }
+        active.sort_by_key(|index| Reverse(self.sets[*index].replicas()));
+
+        let mut sizes = Vec::new();
+        for index in active {
+            let share = match left {
+                0 => 0,
+                1.. => self.share(index).min(left),
+                _ => self.share(index).max(left),
+            };
+            left -= share;
+            sizes.push((index, self.sets[index].replicas() + share));
+        }
+
+        if let Some((_, largest)) = sizes.first_mut() {
+            *largest += left;
+        }
+        sizes.into_iter().map(|(index, size)| (index, size.clamp(0, i32::MAX.into()))).collect()
     }
 
     /// By how much a set grows or shrinks to keep its share of the Deployment, rounded.
@@ -90,49 +113,43 @@ impl Rollout<'_> {
         if self.desired.replicas == 0 {
             return -size;
         }
+
         let before = annotation(&set.loaded.value, MAX).parse::<i64>().ok().filter(|before| *before > 0);
-        let before = before.or_else(|| typed::Deployment(&self.deployment.value).status_replicas()).unwrap_or_default();
-        let (pods, before) = (i128::from(size) * i128::from(self.desired.max_pods()), i128::from(before));
+        let before = before.or_else(|| typed::Deployment(&self.deployment.value).status_replicas());
+        let before = i128::from(before.unwrap_or_default());
+        let pods = i128::from(size) * i128::from(self.desired.max_pods());
         let part = (2 * pods + before).checked_div(2 * before);
-        part.and_then(|part| i64::try_from(part).ok()).map_or(0, |part| part - size)
+        part.and_then(|part| u32::try_from(part).ok()).map_or(0, |part| i64::from(part) - size)
     }
 
-    pub(super) fn grow_new_set(&mut self) {
-        let Some(new) = self.new else { return };
-        let has = self.sets[new].replicas();
-        if has > self.desired.replicas {
-            self.scale_set(new, self.desired.replicas);
-            return;
-        }
+    pub(super) fn grow_new_set(&mut self, new: usize) -> Result<(), Stop> {
         let room = (self.desired.max_pods() - self.possible()).max(0);
-        self.scale_set(new, has + room.min(self.desired.replicas - has));
+        self.scale_set(new, (self.sets[new].replicas() + room).min(self.desired.replicas))
     }
 
-    pub(super) fn shrink_old_sets(&mut self) {
-        let Some(new) = self.new else { return };
-        let old = self.old_sets();
-        let total: i64 = self.sets.iter().map(Set::replicas).sum();
-        let new_unavailable = self.sets[new].replicas() - self.sets[new].available();
-        let mut surplus = total - self.desired.min_available() - new_unavailable;
-        // First the old Pods that are not available: deleting them does not reduce availability.
-        for index in &old {
-            let set = &self.sets[*index];
-            let idle = (set.replicas() - set.available()).min(surplus).max(0);
-            if idle > 0 {
-                let size = set.replicas() - idle;
-                self.scale_set(*index, size);
-                surplus -= idle;
-            }
-        }
-        let available: i64 = self.sets.iter().map(Set::available).sum();
-        let mut surplus = surplus.min(available - self.desired.min_available());
+    pub(super) fn shrink_old_sets(&mut self, new: usize) -> Result<(), Stop> {
+        let old = self.list_active_old_sets();
+        let old_replicas: i64 = old.iter().map(|index| self.sets[*index].replicas()).sum();
+        let mut surplus = old_replicas + self.sets[new].available() - self.desired.min_available();
+
+        // The old Pods that are not available go first: deleting them does not reduce availability.
+        let mut sizes = Vec::new();
         for index in old {
-            let removed = self.sets[index].replicas().min(surplus).max(0);
-            if removed > 0 {
-                let size = self.sets[index].replicas() - removed;
-                self.scale_set(index, size);
-                surplus -= removed;
+            let set = &self.sets[index];
+            if set.count("availableReplicas") > set.replicas() {
+                // The set has yet to delete the Pods of the last step.
+                surplus = 0;
             }
+            let idle = (set.replicas() - set.available()).min(surplus).max(0);
+            surplus -= idle;
+            sizes.push((index, set.replicas() - idle));
         }
+
+        for (index, size) in sizes {
+            let removed = size.min(surplus).max(0);
+            surplus -= removed;
+            self.scale_set(index, size - removed)?;
+        }
+        Ok(())
     }
 }

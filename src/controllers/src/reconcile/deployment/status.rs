@@ -7,110 +7,171 @@ use serde_json::{Value, json};
 use super::{Rollout, Set};
 use crate::reconcile::replicaset::REPLICA_FAILURE;
 use crate::typed;
-use crate::view::ReconcileContext;
 
-/// When a rollout that is in progress exceeds its deadline.
-pub(super) fn progress_deadline(deployment: &Value, deadline: i64) -> Option<Timestamp> {
-    let condition = condition::get(deployment, "Progressing")?;
-    let in_progress = typed::DeploymentCondition(condition).status() == "True"
-        && typed::DeploymentCondition(condition).reason() != "NewReplicaSetAvailable";
-    let since = Timestamp::parse(typed::DeploymentCondition(condition).last_update_time())?;
-    in_progress.then(|| since.plus_secs(u64::try_from(deadline).unwrap_or_default()))
-}
+pub(super) const PROGRESSING: &str = "Progressing";
+const COMPLETE: &str = "NewReplicaSetAvailable";
+const PAUSED: &str = "DeploymentPaused";
+const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 
-pub(super) fn set_condition(
-    deployment: &mut Value,
-    kind: &str,
-    status: &str,
-    reason: &str,
-    message: &str,
-    now: Timestamp,
-) {
-    let condition =
-        json!({ "type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": now });
-    if condition::set(deployment, condition) {
-        set_update_time(deployment, kind, now);
+/// Sets a condition as upstream does for Deployments: it is left alone, message included, while status and reason stay
+/// the same. Otherwise it moves to the end of the list.
+fn set_condition(deployment: &mut Value, kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
+    let known = condition::get(deployment, kind).map(typed::DeploymentCondition);
+    if !known.is_some_and(|known| known.status() == status && known.reason() == reason) {
+        renew_condition(deployment, kind, status, reason, message, now);
     }
 }
 
-/// Conditions of Deployments also have the time of their last update, from which the progress deadline counts.
-fn set_update_time(deployment: &mut Value, kind: &str, now: Timestamp) {
-    if let Some(condition) = condition::get_mut(deployment, kind) {
-        field::set(condition, &["lastUpdateTime"], now);
+/// Sets a condition with a new `lastUpdateTime`, from which the progress deadline counts.
+fn renew_condition(deployment: &mut Value, kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
+    let mut renewed = json!({
+        "type": kind, "status": status, "reason": reason, "message": message,
+        "lastTransitionTime": now, "lastUpdateTime": now,
+    });
+    if let Some(known) = condition::get(deployment, kind) {
+        condition::keep_transition_time(&mut renewed, known);
     }
+
+    condition::remove(deployment, kind);
+    condition::set(deployment, renewed);
 }
 
 impl Rollout<'_> {
-    pub(super) fn status(&self, context: &ReconcileContext) -> Value {
-        let now = context.now;
-        let mut scratch = self.deployment.value.clone();
-        let count = |field: &str| -> i64 { self.sets.iter().map(|set| set.count(field)).sum() };
-        let (replicas, available) = (count("replicas"), count("availableReplicas"));
-        let updated = self.new.map_or(0, |new| self.sets[new].count("replicas"));
+    /// Returns `progressDeadlineSeconds`. The largest number means that progress is not reported.
+    fn deadline_secs(&self) -> Option<u64> {
+        let secs = typed::Deployment(&self.deployment.value).progress_deadline_seconds()?;
+        u64::try_from(secs).ok().filter(|_| secs < i64::from(i32::MAX))
+    }
+
+    fn progress(&self) -> typed::DeploymentCondition<'_> {
+        typed::DeploymentCondition(condition::get(&self.deployment.value, PROGRESSING).unwrap_or(&Value::Null))
+    }
+
+    pub(super) fn set_progress(&mut self, status: &str, reason: &str, message: &str) {
+        if self.deadline_secs().is_some() {
+            set_condition(&mut self.deployment.value, PROGRESSING, status, reason, message, self.context.now);
+        }
+    }
+
+    /// The time of a pause does not count towards the deadline. A pause does not hide that the deadline has passed.
+    pub(super) fn report_pause(&mut self) {
+        let is_paused = typed::Deployment(&self.deployment.value).paused();
+        let reason = self.progress().reason();
+        if is_paused && reason != TIMED_OUT {
+            self.set_progress("Unknown", PAUSED, "Deployment is paused");
+        } else if !is_paused && reason == PAUSED {
+            self.set_progress("Unknown", "DeploymentResumed", "Deployment is resumed");
+        }
+    }
+
+    /// Returns the sum of a field in the status of all sets.
+    fn count(&self, field: &str) -> i64 {
+        self.sets.iter().map(|set| set.count(field)).sum()
+    }
+
+    fn count_updated(&self) -> i64 {
+        self.new_set().map_or(0, |set| set.count("replicas"))
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        [self.count_updated(), self.count("replicas"), self.count("availableReplicas")] == [self.desired.replicas; 3]
+    }
+
+    /// Writes the numbers of Pods, and whether enough are available.
+    pub(super) fn report_counts(&mut self) {
+        let available = self.count("availableReplicas");
+        let terminating = self.count("terminatingReplicas");
         // Desired Pods that do not exist yet are unavailable too.
         let desired: i64 = self.sets.iter().map(Set::replicas).sum();
         let counts = [
-            ("replicas", replicas),
-            ("updatedReplicas", updated),
-            ("readyReplicas", count("readyReplicas")),
+            ("replicas", self.count("replicas")),
+            ("updatedReplicas", self.count_updated()),
+            ("readyReplicas", self.count("readyReplicas")),
             ("availableReplicas", available),
-            ("unavailableReplicas", (desired - available).max(0)),
+            ("unavailableReplicas", (desired - available).min(i32::MAX.into())),
         ];
+
+        let deployment = &mut self.deployment.value;
         for (name, count) in counts {
-            field::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
+            field::set_or_remove(deployment, &["status", name], (count > 0).then(|| json!(count)));
         }
-        field::set(&mut scratch, &["status", "terminatingReplicas"], count("terminatingReplicas"));
-        let generation = typed::Metadata(&scratch).generation_json().cloned();
-        field::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
-        if available >= self.desired.min_available() {
-            let message = "Deployment has minimum availability.";
-            set_condition(&mut scratch, "Available", "True", "MinimumReplicasAvailable", message, now);
+        field::set(deployment, &["status", "terminatingReplicas"], terminating);
+        let generation = typed::Metadata(deployment).generation_json().cloned();
+        field::set_or_remove(deployment, &["status", "observedGeneration"], generation);
+
+        let (status, reason, message) = if available >= self.desired.min_available() {
+            ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
         } else {
-            let message = "Deployment does not have minimum availability.";
-            set_condition(&mut scratch, "Available", "False", "MinimumReplicasUnavailable", message, now);
-        }
-        let failure = self.new.and_then(|new| condition::get(&self.sets[new].loaded.value, REPLICA_FAILURE)).cloned();
-        condition::remove(&mut scratch, REPLICA_FAILURE);
-        if let Some(failure) = failure {
-            condition::set(&mut scratch, failure);
-        }
-        self.progress(&mut scratch, now, (replicas, updated, available));
-        scratch.get("status").cloned().unwrap_or_default()
+            ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
+        };
+        set_condition(deployment, "Available", status, reason, message, self.context.now);
     }
 
-    fn progress(&self, scratch: &mut Value, now: Timestamp, (replicas, updated, available): (i64, i64, i64)) {
-        let Some(deadline) =
-            typed::Deployment(scratch).progress_deadline_seconds().filter(|secs| *secs < 2_147_483_647)
-        else {
-            condition::remove(scratch, "Progressing");
-            return;
+    /// Writes the whole status after a step of a rollout.
+    pub(super) fn report_rollout(&mut self) {
+        self.report_counts();
+        self.report_progress();
+
+        // The failure of the new set matters most.
+        let mut sets = self.new.map(|new| &self.sets[new]).into_iter().chain(&self.sets);
+        let failure = sets.find_map(|set| condition::get(&set.loaded.value, REPLICA_FAILURE));
+        let deployment = &mut self.deployment.value;
+        let Some(failure) = failure.map(typed::Condition) else {
+            return condition::remove(deployment, REPLICA_FAILURE);
         };
-        if typed::Deployment(scratch).paused() {
-            set_condition(scratch, "Progressing", "Unknown", "DeploymentPaused", "Deployment is paused", now);
+
+        let since = failure.last_transition_time().and_then(Timestamp::parse).unwrap_or(self.context.now);
+        let status = failure.status().unwrap_or_default();
+        set_condition(deployment, REPLICA_FAILURE, status, failure.reason(), failure.message(), since);
+    }
+
+    fn report_progress(&mut self) {
+        if self.deadline_secs().is_none() {
+            return condition::remove(&mut self.deployment.value, PROGRESSING);
+        }
+        // Scaling and the loss of Pods are no rollout, and have no deadline.
+        if self.progress().reason() == COMPLETE && self.count("replicas") == self.count_updated() {
             return;
         }
-        let Some(new) = self.new else { return };
-        let name = self.sets[new].name();
+
+        let subject = match self.new_set() {
+            Some(set) => format!("ReplicaSet \"{}\"", set.name()),
+            None => format!("Deployment \"{}\"", self.reference.name),
+        };
+        let now = self.context.now;
         if self.is_complete() {
-            let message = format!("ReplicaSet \"{name}\" has successfully progressed.");
-            set_condition(scratch, "Progressing", "True", "NewReplicaSetAvailable", &message, now);
-            return;
+            self.set_progress("True", COMPLETE, &format!("{subject} has successfully progressed."));
+        } else if self.has_progressed() {
+            let message = format!("{subject} is progressing.");
+            renew_condition(&mut self.deployment.value, PROGRESSING, "True", "ReplicaSetUpdated", &message, now);
+        } else if self.find_deadline().is_some_and(|due| due <= now) {
+            self.set_progress("False", TIMED_OUT, &format!("{subject} has timed out progressing."));
         }
-        let progressed = updated > typed::Deployment(&self.before).status_updated_replicas().unwrap_or_default()
-            || replicas - updated
-                < typed::Deployment(&self.before).status_replicas().unwrap_or_default()
-                    - typed::Deployment(&self.before).status_updated_replicas().unwrap_or_default()
-            || available > typed::Deployment(&self.before).status_available_replicas().unwrap_or_default();
-        if progressed {
-            let message = format!("ReplicaSet \"{name}\" is progressing.");
-            set_condition(scratch, "Progressing", "True", "ReplicaSetUpdated", &message, now);
-            set_update_time(scratch, "Progressing", now);
-            return;
+
+        if let Some(due) = self.find_deadline() {
+            self.plan.requeue(due);
         }
-        let late = progress_deadline(scratch, deadline).is_some_and(|due| due <= now);
-        if late {
-            let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
-            set_condition(scratch, "Progressing", "False", "ProgressDeadlineExceeded", &message, now);
+    }
+
+    fn has_progressed(&self) -> bool {
+        let before = typed::Deployment(&self.before);
+        let updated_before = before.status_updated_replicas().unwrap_or_default();
+        let old_before = before.status_replicas().unwrap_or_default() - updated_before;
+
+        self.count_updated() > updated_before
+            || self.count("replicas") - self.count_updated() < old_before
+            || self.count("readyReplicas") > before.status_ready_replicas().unwrap_or_default()
+            || self.count("availableReplicas") > before.status_available_replicas().unwrap_or_default()
+    }
+
+    /// Returns when the rollout that is in progress exceeds its deadline.
+    fn find_deadline(&self) -> Option<Timestamp> {
+        if matches!(self.progress().reason(), COMPLETE | TIMED_OUT) {
+            return None;
         }
+
+        // The stored time has lost its fraction of a second.
+        let since = Timestamp::parse(self.progress().last_update_time())?;
+        Some(since.plus_secs(self.deadline_secs()? + 1))
     }
 }

@@ -20,7 +20,6 @@ const FAILURE_WINDOW_SECS: u64 = 3_600;
 const FREE_FAILURES: usize = 2;
 const DOUBLINGS_MAX: usize = 8;
 
-#[derive(Clone)]
 pub(super) struct Counts {
     uid: String,
     selector: LabelSelector,
@@ -77,7 +76,7 @@ impl Counts {
     }
 
     /// Counts an active Pod of the set.
-    pub(super) fn count(&mut self, pod: &Object, is_ready: bool, by: isize) {
+    fn count(&mut self, pod: &Object, is_ready: bool, by: isize) {
         add(&mut self.active, by);
         if !self.compared.as_ref().is_some_and(|(labels, _)| Arc::ptr_eq(labels, &pod.labels)) {
             let has_all = self.template.iter().all(|(name, value)| pod.labels.get(name) == Some(value));
@@ -143,7 +142,7 @@ impl Tally for Counts {
                 }
                 false
             }
-            Some(_) => pod.deletion.is_none(),
+            Some(_) => pod.is_active_pod(),
             None => pod.is_active_pod() && self.selector.matches_labels(&pod.labels),
         };
         if is_stray {

@@ -24,6 +24,7 @@ mod node;
 mod outage;
 mod quota;
 mod refused;
+mod rollout;
 mod service;
 mod statefulset;
 mod statefulset_claims;
