@@ -35,6 +35,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(125);
 
 #[derive(Debug, Default)]
 pub struct Plan {
+    /// Admission knows writes by their position, so only [`Plan::withdraw_writes`] may remove any.
     pub writes: Vec<Write>,
     /// Versions that the plan relies on without changing them.
     pub relies_on: Vec<(Key, Revision)>,

@@ -232,6 +232,21 @@ impl Plan {
         Ok(None)
     }
 
+    /// Takes the writes of some objects out of the plan, because a mutation has removed their reason, and returns them. No
+    /// group may be open.
+    pub fn withdraw_writes(&mut self, is_withdrawn: impl Fn(&Key) -> bool) -> Vec<Write> {
+        let mut withdrawn = Vec::new();
+        for (write, stage) in self.take_writes(0) {
+            if is_withdrawn(write.key()) {
+                self.drop_write(&write);
+                withdrawn.push(write);
+            } else {
+                self.keep_write(write, stage);
+            }
+        }
+        withdrawn
+    }
+
     /// Whether the plan counts on answers that a reviewer has not given yet. Such a plan must not be written.
     #[must_use]
     pub const fn lacks_answers(&self) -> bool {

@@ -140,12 +140,16 @@ impl Requests<'_> {
             return self.admit_graceful_deletion(kind, old, new);
         }
 
+        let refusals = self.decisions.refusals.len();
         let admitted = self.admit_updates(kind, old, new)?;
+        if admitted == *new {
+            return Ok(true);
+        }
         if mutations::has_same_content(&admitted, &old.value) {
             return Ok(false);
         }
 
-        if mutations::undoes_all_changes(&old.value, new, &admitted) {
+        if self.decisions.refusals.len() == refusals && mutations::undoes_all_changes(&old.value, new, &admitted) {
             if self.refuse_if_braked() {
                 return Ok(false);
             }
