@@ -51,7 +51,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
         ],
     ),
     ("quilt-controllers", &["quilt-proto", "quilt-shares", "quilt-values", "quilt-objects", "quilt-raft"]),
-    ("quilt-scheduler", &["quilt-proto", "quilt-shares", "quilt-values", "quilt-raft"]),
+    ("quilt-scheduler", &["quilt-proto", "quilt-shares", "quilt-values", "quilt-objects", "quilt-raft"]),
     ("quilt-network", &["quilt-durable", "quilt-api-types"]),
     (
         "quilt-agent",

@@ -8,13 +8,16 @@ use quilt_values::node_rules::copy_topology_labels;
 use quilt_values::partial::PartialObject;
 use quilt_values::stored::{StoredObject, mark_deleted};
 use quilt_values::timestamp::Timestamp;
-use quilt_values::well_known::{GPU_IDS, PLACEMENT_ID, REPLACES, REPLICA_INDEX};
+use quilt_values::well_known::{GPU_IDS, PLACEMENT_ID, PREFIX, REPLACES, REPLICA_INDEX};
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 
+pub(crate) const UNSCHEDULABLE: &str = "Unschedulable";
+pub(crate) const GENERATION: [&str; 2] = ["metadata", "generation"];
+pub(crate) const NOMINATED: [&str; 2] = ["status", "nominatedNodeName"];
 /// The fields of a Pod that its binding changes.
 const BOUND_FIELDS: [[&str; 2]; 5] = [
     ["metadata", "annotations"],
@@ -32,6 +35,8 @@ pub struct Binding {
     pub gpus: Vec<String>,
     /// Its index among its owner's Pods, if it has none yet.
     pub index: Option<u32>,
+    /// The metadata that admission has given the Binding, or null. The Pod gets its labels and annotations.
+    pub metadata: Value,
 }
 
 /// What a compare of the transaction is about, which tells whose binding was rejected.
@@ -75,6 +80,12 @@ impl Batch {
         let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
         field::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
+        for part in ["labels", "annotations"] {
+            let entries = field::map(&binding.metadata, &[part]).into_iter().flatten();
+            for (name, value) in entries.filter(|(name, value)| value.is_string() && !name.starts_with(PREFIX)) {
+                field::set(&mut pod.value, &["metadata", part, name], value.clone());
+            }
+        }
         copy_topology_labels(&mut pod.value, |label| node.labels.get(label).map(String::as_str));
         scheduled(&mut pod.value, now);
         field::remove(&mut pod.value, &["status", "nominatedNodeName"]);
@@ -148,6 +159,10 @@ impl Batch {
         self.shared.get_mut(key)
     }
 
+    pub(crate) fn relies_on(&self, key: &Key) -> bool {
+        self.known.contains(key)
+    }
+
     pub(crate) fn compare(&mut self, basis: Basis, key: &Key, at: Revision) {
         if self.known.insert(key.clone()) {
             self.bases.push(basis);
@@ -194,13 +209,29 @@ fn scheduled(pod: &mut Value, now: Timestamp) {
     let condition =
         json!({ "type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": now });
     condition::set(pod, condition);
+    set_observed_generation(pod, "PodScheduled", None);
 }
 
 /// Sets the condition `PodScheduled` of a Pod that fits no node; returns whether that is news.
 pub fn unschedulable(pod: &mut Value, message: &str, now: Timestamp) -> bool {
+    mark_pending(pod, UNSCHEDULABLE, message, now)
+}
+
+/// Sets the condition `PodScheduled` of a Pod that stays pending; returns whether that is news.
+pub(crate) fn mark_pending(pod: &mut Value, reason: &str, message: &str, now: Timestamp) -> bool {
     let condition = json!({
-        "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message,
+        "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
         "lastProbeTime": null, "lastTransitionTime": now,
     });
-    condition::set(pod, condition)
+    let is_news = condition::set(pod, condition);
+    if is_news {
+        set_observed_generation(pod, "PodScheduled", field::int(pod, &GENERATION));
+    }
+    is_news
+}
+
+pub(crate) fn set_observed_generation(pod: &mut Value, kind: &str, generation: Option<i64>) {
+    if let Some(known) = condition::get_mut(pod, kind) {
+        field::set_or_remove(known, &["observedGeneration"], generation.map(Value::from));
+    }
 }

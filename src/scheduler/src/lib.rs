@@ -4,6 +4,7 @@
 //! crate must not know HTTP, the API, the controllers or the storage.
 #![forbid(unsafe_code)]
 
+mod admission;
 pub mod bind;
 pub mod decide;
 pub mod filter;

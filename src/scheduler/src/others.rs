@@ -20,6 +20,8 @@ pub struct Others<'a> {
     /// The Pods whose anti-affinity is about this one.
     keep_away: Vec<Counted<'a>>,
     spread: Vec<Skew<'a>>,
+    /// The snapshot and the Pod, if anti-affinity may keep the Pod away from a nominated one.
+    nominations: Option<(&'a Snapshot, &'a Pod)>,
     pub(crate) volumes: Usable<'a>,
 }
 
@@ -118,6 +120,7 @@ impl<'a> Others<'a> {
             anti_affinity: rules.anti_affinity.iter().map(count).collect(),
             keep_away: keep_away.collect(),
             spread: skews.collect(),
+            nominations: snapshot.may_clash_with_nominees(pod).then_some((snapshot, pod)),
             volumes: snapshot.volumes().usable(pod, without),
         }
     }
@@ -129,6 +132,7 @@ impl<'a> Others<'a> {
             && self.anti_affinity.is_empty()
             && self.keep_away.is_empty()
             && self.spread.is_empty()
+            && self.nominations.is_none()
             && self.volumes.are_everywhere()
     }
 
@@ -139,10 +143,25 @@ impl<'a> Others<'a> {
 
     pub(crate) fn violate_its_anti_affinity(&self, node: &Node) -> bool {
         self.anti_affinity.iter().any(|term| term.are_at(node))
+            || self.clash_with_nominee(node, |pod, nominee| [pod, nominee])
     }
 
     pub(crate) fn keep_it_away(&self, node: &Node) -> bool {
         self.keep_away.iter().any(|holders| holders.are_at(node))
+            || self.clash_with_nominee(node, |pod, nominee| [nominee, pod])
+    }
+
+    /// Whether anti-affinity keeps the Pod apart from one that will go to the node, and is at least as important. `order`
+    /// puts first the one whose terms count.
+    fn clash_with_nominee(&self, node: &Node, order: impl Fn(&'a Pod, &'a Pod) -> [&'a Pod; 2]) -> bool {
+        let Some((snapshot, pod)) = self.nominations else { return false };
+        let nominees = snapshot.nominated_on(&node.name);
+
+        nominees.filter(|nominee| nominee.uid != pod.uid && nominee.priority >= pod.priority).any(|nominee| {
+            let [holder, other] = order(pod, nominee);
+            let mut terms = holder.rules.anti_affinity.iter();
+            terms.any(|term| term.topology.domain(node).is_some() && snapshot.is_peer(other, &term.peers))
+        })
     }
 
     /// Whether a spread constraint has no domain for the node.

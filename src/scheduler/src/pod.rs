@@ -215,7 +215,8 @@ impl Template {
         let containers = spec.containers.unwrap_or_default();
         let init_containers = spec.init_containers.unwrap_or_default();
         let mut host_ports = Vec::new();
-        for port in containers.iter().chain(&init_containers).flat_map(|container| container.ports.iter().flatten()) {
+        let sidecars = init_containers.iter().filter(|container| container.is_sidecar());
+        for port in containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten()) {
             if let Some(number) = port.host_port.filter(|number| *number > 0) {
                 let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".into());
                 host_ports.push((protocol, port.host_ip.clone().unwrap_or_default(), number));

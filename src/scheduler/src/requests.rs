@@ -22,6 +22,13 @@ pub(crate) struct Requests<'a> {
     pub(crate) overhead: Option<&'a BTreeMap<String, Value>>,
 }
 
+impl RawContainer {
+    /// Whether this init container keeps running.
+    pub(crate) fn is_sidecar(&self) -> bool {
+        self.restart_policy.as_deref() == Some("Always")
+    }
+}
+
 impl Requests<'_> {
     /// What all containers request together: the sum of those that run at the same time, or the largest init container if
     /// that is more. Sidecars, which are init containers that keep running, count as both. What is requested for the Pod
@@ -69,7 +76,7 @@ impl Requests<'_> {
             let mut together = sidecars.clone();
             together.add(&of(container));
             largest.at_least(&together);
-            if container.restart_policy.as_deref() == Some("Always") {
+            if container.is_sidecar() {
                 sidecars = together;
             }
         }

@@ -63,6 +63,8 @@ pub struct Snapshot {
     by_node: HashMap<String, BTreeSet<Arc<Key>>>,
     /// The pending Pods for which others were evicted, by the node where that was.
     nominated: HashMap<String, BTreeSet<Arc<Key>>>,
+    /// How many of these have required anti-affinity.
+    repelling_nominees: usize,
     /// The number of bound Pods of each priority, without ended ones.
     priorities: BTreeMap<i64, usize>,
     ledgers: HashMap<String, Ledger>,
@@ -210,6 +212,7 @@ impl Snapshot {
             self.change_ledger(&pod.node, |ledger| ledger.add(&pod));
         } else if let Some(node) = pod.nomination() {
             insert(&mut self.nominated, node, &key);
+            self.repelling_nominees += usize::from(!pod.rules.anti_affinity.is_empty());
             self.note_change_of(node);
         }
         self.peers.register(&pod.rules);
@@ -255,6 +258,7 @@ impl Snapshot {
             self.change_ledger(&pod.node, |ledger| ledger.remove(&pod));
         } else if let Some(node) = pod.nomination() {
             remove(&mut self.nominated, node, key);
+            self.repelling_nominees -= usize::from(!pod.rules.anti_affinity.is_empty());
             self.note_change_of(node);
         }
         if let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str()).filter(|_| !pod.ended) {
@@ -400,6 +404,11 @@ impl Snapshot {
     /// The pending Pods for which others were evicted on the node named `name`.
     pub fn nominated_on(&self, name: &str) -> impl Iterator<Item = &Pod> {
         self.nominated.get(name).into_iter().flatten().filter_map(|key| self.pod(key))
+    }
+
+    /// Whether anti-affinity may keep `pod` apart from a Pod for which others were evicted.
+    pub(crate) fn may_clash_with_nominees(&self, pod: &Pod) -> bool {
+        self.repelling_nominees > 0 || (!self.nominated.is_empty() && !pod.rules.anti_affinity.is_empty())
     }
 
     /// The lowest index that no other Pod of the same owner has. For Pods of a Deployment the owner is the Deployment,

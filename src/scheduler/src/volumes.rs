@@ -6,15 +6,25 @@ use std::hash::Hash;
 use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
+use quilt_values::labels::Labels;
 use quilt_values::volumes::{Claim, Class, Volume, bytes, read_selector};
 use quilt_values::well_known::AGENT;
 use serde_json::Value;
 
 use crate::node::Node;
+use crate::peers::ZONE;
 use crate::pod::Pod;
 
 const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+/// The labels by which a volume without node affinity says where it is, each with the label that may stand for it on a node.
+const ZONE_LABELS: [(&str, &str); 4] = [
+    (ZONE, ZONE),
+    (REGION, REGION),
+    ("failure-domain.beta.kubernetes.io/zone", ZONE),
+    ("failure-domain.beta.kubernetes.io/region", REGION),
+];
+const REGION: &str = "topology.kubernetes.io/region";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeIndex {
@@ -25,6 +35,8 @@ pub(crate) struct VolumeIndex {
     claims: HashMap<Key, Claim>,
     /// By name, as all that follows.
     volumes: HashMap<String, Volume>,
+    /// The labels of volumes that name a zone or a region.
+    zones: HashMap<String, Labels>,
     /// The volumes that are not in the phase `Bound`, which they get together with their claim.
     unbound: BTreeSet<String>,
     classes: HashMap<String, Class>,
@@ -54,12 +66,16 @@ pub(crate) struct Usable<'a> {
     nowhere: Option<String>,
     /// Those of its volumes that not every node can use.
     bound: Vec<&'a Volume>,
+    /// The zones and regions of its volumes.
+    zones: Vec<&'a Labels>,
     /// Without the protocol, a claim is bound where the first Pod that uses it runs.
     nodes: Vec<&'a str>,
     /// The smallest first.
     unbound: Vec<Unbound<'a>>,
     /// Its claims with the CSI drivers of their volumes, if any node has limits.
     limited: Vec<(&'a Key, &'a str)>,
+    /// The claims of the Pods that count as gone, each with its node, if any node has limits.
+    freed: Vec<(String, Key)>,
     index: Option<&'a VolumeIndex>,
     /// Another Pod uses one of its claims that is for one Pod only.
     pub(crate) is_taken: bool,
@@ -115,6 +131,7 @@ impl VolumeIndex {
                 let is_unbound =
                     object.is_some_and(|volume| field::text(volume, &["status", "phase"]) != Some("Bound"));
                 let has_moved = if is_unbound { self.unbound.insert(name.clone()) } else { self.unbound.remove(&name) };
+                replace(&mut self.zones, name.clone(), object.and_then(read_zones));
                 replace(&mut self.volumes, name, object.map(Volume::read)) || has_moved
             }
             "storageclasses" => replace(&mut self.classes, name, object.map(Class::read)),
@@ -162,6 +179,11 @@ impl VolumeIndex {
                 break;
             }
         }
+        if !usable.limited.is_empty() {
+            for gone in without.iter().filter(|gone| !gone.ended) {
+                usable.freed.extend(gone.claims.iter().map(|claim| (gone.node.to_string(), claim.clone())));
+            }
+        }
         usable.unbound.sort_by_key(|unbound| (unbound.claim.storage.bytes, unbound.key));
         usable.unbound.dedup_by_key(|unbound| unbound.key);
         usable
@@ -198,6 +220,7 @@ impl VolumeIndex {
             let lost = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
             let volume = self.volumes.get(&claim.volume).ok_or(lost)?;
             usable.bound.extend(volume.node_terms.is_some().then_some(volume));
+            usable.zones.extend(self.zones.get(&claim.volume));
         } else if self.binds_at_once {
             usable.nodes.extend(self.users.get(key).and_then(|nodes| nodes.first()).map(String::as_str));
         } else {
@@ -237,16 +260,38 @@ impl VolumeIndex {
     }
 
     /// Whether the node would have more volumes of a driver than it takes.
-    fn exceeds_limits(&self, node: &str, added: &[(&Key, &str)]) -> bool {
-        let used = self.used.get(node).map_or(&[][..], Vec::as_slice);
+    fn exceeds_limits(&self, node: &str, added: &[(&Key, &str)], freed: &[(String, Key)]) -> bool {
+        let mut used: Vec<&Key> = self.used.get(node).into_iter().flatten().collect();
+        for (_, claim) in freed.iter().filter(|(place, _)| place == node) {
+            if let Some(position) = used.iter().position(|known| *known == claim) {
+                used.swap_remove(position);
+            }
+        }
+
         self.limits.get(node).into_iter().flatten().any(|(driver, limit)| {
             let mut claims: BTreeSet<&Key> =
-                used.iter().filter(|claim| self.driver(claim) == Some(driver.as_str())).collect();
+                used.iter().copied().filter(|claim| self.driver(claim) == Some(driver.as_str())).collect();
             let before = claims.len();
             claims.extend(added.iter().filter(|(_, own)| *own == driver.as_str()).map(|(claim, _)| *claim));
             claims.len() > before.max(usize::try_from(*limit).unwrap_or_default())
         })
     }
+}
+
+fn read_zones(volume: &Value) -> Option<Labels> {
+    let read = |label: &str| Some((label.to_owned(), field::text(volume, &["metadata", "labels", label])?.to_owned()));
+    let zones: Labels = ZONE_LABELS.into_iter().filter_map(|(label, _)| read(label)).collect();
+    (!zones.is_empty()).then_some(zones)
+}
+
+/// Whether a node is where the labels of a volume say. A node without any such label is everywhere.
+fn is_in_zones(node: &Node, volume: &Labels) -> bool {
+    let matches = |(label, successor): (&str, &str)| {
+        let Some(wanted) = volume.get(label).filter(|wanted| !wanted.is_empty()) else { return true };
+        let own = node.labels.get(label).or_else(|| node.labels.get(successor));
+        own.is_some_and(|own| wanted.split("__").any(|zone| zone == own))
+    };
+    ZONE_LABELS.into_iter().all(matches) || !ZONE_LABELS.iter().any(|(label, _)| node.labels.contains_key(label))
 }
 
 fn read_capacity(capacity: &Value) -> Option<Capacity> {
@@ -274,6 +319,7 @@ impl Usable<'_> {
     pub(crate) const fn are_everywhere(&self) -> bool {
         self.nowhere.is_none()
             && self.bound.is_empty()
+            && self.zones.is_empty()
             && self.nodes.is_empty()
             && self.unbound.is_empty()
             && self.limited.is_empty()
@@ -285,13 +331,18 @@ impl Usable<'_> {
         if self.nowhere.is_some() {
             return self.nowhere.clone();
         }
-        if !self.limited.is_empty() && self.index.is_some_and(|index| index.exceeds_limits(&node.name, &self.limited)) {
+        if !self.limited.is_empty()
+            && self.index.is_some_and(|index| index.exceeds_limits(&node.name, &self.limited, &self.freed))
+        {
             return Some("node(s) exceed max volume count".to_owned());
         }
         let is_there = self.bound.iter().all(|volume| volume.is_usable_on(&node.name, &node.labels))
             && self.nodes.iter().all(|name| *name == node.name);
         if !is_there {
             return Some("node(s) didn't match PersistentVolume's node affinity".to_owned());
+        }
+        if !self.zones.iter().all(|zones| is_in_zones(node, zones)) {
+            return Some("node(s) had no available volume zone".to_owned());
         }
         self.choose(node).err().map(str::to_owned)
     }

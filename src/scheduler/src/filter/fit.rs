@@ -12,7 +12,7 @@ pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
     }
     let is_short = |resource: &str, requested: i64| {
         let used = ledger.requested.get(resource).unwrap_or_default();
-        node.has(resource).is_some_and(|has| requested > has.saturating_sub(used))
+        node.has(resource).is_some_and(|has| requested > has.saturating_sub(used).max(0))
     };
     // Devices have their own filter, which knows their ids.
     let mut requests = pod.requests.iter().filter(|(resource, _)| *resource != GPU);

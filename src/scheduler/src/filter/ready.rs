@@ -1,7 +1,18 @@
-//! Nodes that are not ready take no Pods, even before they have a taint.
+//! The node of an agent that is not ready counts as tainted even before it has the taint. For other nodes only their taints
+//! count, as in Kubernetes.
+
+use quilt_values::summary::Ready;
+use quilt_values::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};
 
 use super::Candidate;
 
 pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
-    (!candidate.node.ready).then(|| "node(s) were not ready".to_owned())
+    let Candidate { pod, node, .. } = candidate;
+    if node.ready || !node.labels.contains_key(AGENT) {
+        return None;
+    }
+
+    let taint = if node.summary.ready == Ready::Unknown { TAINT_UNREACHABLE } else { TAINT_NOT_READY };
+    let is_tolerated = pod.tolerations.iter().any(|toleration| toleration.tolerates(taint, "", "NoSchedule"));
+    (!is_tolerated).then(|| "node(s) were not ready".to_owned())
 }

@@ -1,47 +1,104 @@
 //! Evictions as one transaction with the nomination of the Pod for which they are made. A scheduler that finds the
 //! nomination waits for them, so nothing is evicted twice for one Pod, whatever stops in between.
 
+use quilt_objects::admission::Part;
 use quilt_values::disruption::Disruption;
 use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
+use serde_json::Value;
 
-use crate::bind::{Basis, Batch, Read, end_gracefully, load, unschedulable};
+use crate::admission::{Attempt, Hindrance};
+use crate::bind::{
+    Basis, Batch, GENERATION, NOMINATED, Read, end_gracefully, load, set_observed_generation, unschedulable,
+};
 use crate::pod::Pod;
 use crate::preempt::Eviction;
 use crate::preempt::budgets::Budgets;
 
-const NOMINATED: [&str; 2] = ["status", "nominatedNodeName"];
+/// What admission has left of an eviction. Each Pod is reviewed, and refused, by itself.
+pub(crate) struct AdmittedEviction {
+    /// Its victims are only those that leave.
+    pub(crate) eviction: Eviction,
+    pub(crate) changed: Vec<StoredObject>,
+    /// Why a victim stays, or why the Pod is not nominated.
+    pub(crate) refusal: Option<String>,
+}
 
-impl Batch {
-    /// Evicts Pods for `pod`, which is pending for the reason in `message`. Returns `false`, and adds nothing, when one of
-    /// the Pods has changed since the decision.
-    pub fn evict(
-        &mut self,
+impl Eviction {
+    /// Changes the Pods for the sake of `pod`, which is pending for the reason in `message`. Grace periods begin `now`.
+    pub(crate) fn admit_changes(
+        mut self,
         pod: &Pod,
-        eviction: &Eviction,
         message: &str,
-        budgets: &Budgets,
+        attempt: &Attempt,
         read: Read<'_>,
         now: Timestamp,
-    ) -> bool {
+    ) -> Result<AdmittedEviction, Hindrance> {
         let load = |pod: &Pod| load(read, pod.key.as_ref()?, pod.revision);
-        let Some(mut nominated) = load(pod) else { return false };
-        let victims: Option<Vec<_>> = eviction.victims.iter().map(load).collect();
-        let Some(victims) = victims else { return false };
-        field::set(&mut nominated.value, &NOMINATED, eviction.node.as_str());
-        unschedulable(&mut nominated.value, message, now);
-        let mut changed = vec![nominated];
-        for mut victim in victims {
-            Disruption::Preemption("default-scheduler").record(&mut victim.value, &now.rfc3339());
-            end_gracefully(&mut victim.value, now);
-            changed.push(victim);
+        let mut changed = Vec::new();
+        let mut refusal = None;
+        let mut note_refusal = |hindrance| {
+            if let Hindrance::Refused(why) = hindrance {
+                refusal = Some(why);
+            }
+        };
+
+        let mut nominated = load(pod).ok_or(Hindrance::Outdated)?;
+        let nominate = |pod: &mut Value| {
+            field::set(pod, &NOMINATED, self.node.as_str());
+            unschedulable(pod, message, attempt.now);
+        };
+        if attempt.update_object(&mut nominated, Part::Status, read, nominate).map_err(&mut note_refusal) == Ok(true) {
+            changed.push(nominated);
         }
-        // Those that have changed meanwhile keep their nomination, which then only delays them.
-        for mut displaced in eviction.displaced.iter().filter_map(load) {
-            field::remove(&mut displaced.value, &NOMINATED);
-            changed.push(displaced);
+
+        let mark = |pod: &mut Value| {
+            Disruption::Preemption("default-scheduler").record(pod, &attempt.now.rfc3339());
+            set_observed_generation(pod, "DisruptionTarget", field::int(pod, &GENERATION));
+        };
+        for victim in std::mem::take(&mut self.victims) {
+            let mut object = load(&victim).ok_or(Hindrance::Outdated)?;
+            let marked = attempt.update_object(&mut object, Part::Status, read, mark);
+            let Ok(is_changed) = marked.map_err(&mut note_refusal) else { continue };
+
+            let leaves = attempt.admit_deletion(&object, read).map_err(&mut note_refusal).is_ok();
+            if leaves {
+                end_gracefully(&mut object.value, now);
+                self.victims.push(victim);
+            }
+            if leaves || is_changed {
+                changed.push(object);
+            }
         }
-        for object in &changed {
+
+        // Those that have changed meanwhile, or must not change, keep their nomination, which then only delays them.
+        for mut displaced in self.displaced.iter().filter_map(load) {
+            let withdraw = |pod: &mut Value| drop(field::remove(pod, &NOMINATED));
+            if matches!(attempt.update_object(&mut displaced, Part::Status, read, withdraw), Ok(true)) {
+                changed.push(displaced);
+            }
+        }
+
+        if attempt.reviews.are_incomplete() {
+            return Err(Hindrance::Unanswered);
+        }
+        Ok(AdmittedEviction { eviction: self, changed, refusal })
+    }
+}
+
+impl Batch {
+    /// Adds the eviction for `pod`, and counts its victims in their budgets. Returns `false`, and adds nothing, if the batch
+    /// writes one of the Pods already.
+    pub(crate) fn evict(&mut self, pod: &Pod, admitted: &AdmittedEviction, budgets: &Budgets, read: Read<'_>) -> bool {
+        let AdmittedEviction { eviction, changed, .. } = admitted;
+        if changed.iter().any(|object| self.relies_on(&object.key)) {
+            return false;
+        }
+
+        let key = &pod.summary.meta.key;
+        self.compare(Basis::Pod(key.clone()), key, pod.revision);
+        for object in changed {
             self.compare(Basis::Pod(object.key.clone()), &object.key, object.revision);
             self.put(object);
         }

@@ -94,10 +94,12 @@ impl Reader<'_> {
                 key: one.topology_key,
                 nodes: Arc::clone(nodes),
             };
+            let selector = self.selector(one.label_selector.as_ref(), one.match_label_keys, None);
             let scope = Scope {
                 namespaces: vec![self.namespace.to_owned()],
                 namespace_selector: LabelSelector::nothing(),
-                selector: self.selector(one.label_selector.as_ref(), one.match_label_keys, None),
+                // Kubernetes counts no Pod for an empty selector.
+                selector: if selector.is_everything() { LabelSelector::nothing() } else { selector },
             };
             Constraint {
                 max_skew: one.max_skew,

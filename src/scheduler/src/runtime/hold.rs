@@ -4,12 +4,15 @@
 //! Until then the snapshot shows the Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod
 //! sleeps in the queue, and is decided again whenever something changes. A new leader finds the node from the claims.
 
+use quilt_objects::admission::Part;
 use quilt_proto::Key;
 use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{self, Claim, SELECTED_NODE};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::admission::{Attempt, Hindrance};
 use crate::bind::{Batch, Binding, Read};
 use crate::pod::Pod;
 use crate::runtime::runner::Runner;
@@ -29,23 +32,45 @@ impl Runner {
         node.and_then(|node| self.snapshot.volumes().usable(&binding.pod, &[]).choose(node).ok()).unwrap_or_default()
     }
 
-    /// Writes a choice, unless it is written already, and has the snapshot show it. Returns the changed object's key.
-    pub(super) fn reserve(&mut self, choice: &Choice, node: &str, batch: &mut Batch, read: Read<'_>) -> Option<Key> {
-        if self.snapshot.volumes().has_taken(choice) {
-            return None;
+    /// Writes the choices that are not written yet, all or none, and has the snapshot show them.
+    pub(super) fn reserve(
+        &mut self,
+        choices: &[Choice],
+        node: &str,
+        attempt: &Attempt,
+        batch: &mut Batch,
+        read: Read<'_>,
+    ) -> Result<(), Hindrance> {
+        let load = |key: &Key| StoredObject::parse(key.clone(), &read(key)?).ok();
+        let load_volume = |name: &str| load(&Key::new(&self.cluster, "", "persistentvolumes", "", name).ok()?);
+
+        let mut changed = Vec::new();
+        for choice in choices.iter().filter(|choice| !self.snapshot.volumes().has_taken(choice)) {
+            let claim = load(&choice.claim).ok_or(Hindrance::Outdated)?;
+            let reference = Claim::read(&claim.value).reference;
+            let mut object = choice.volume.as_deref().map_or(Some(claim), load_volume).ok_or(Hindrance::Outdated)?;
+            let take = |object: &mut Value| match choice.volume {
+                Some(_) => volumes::reserve(object, &reference),
+                None => field::set(object, &["metadata", "annotations", SELECTED_NODE], node),
+            };
+            match attempt.update_object(&mut object, Part::Whole, read, take) {
+                Ok(true) => changed.push(object),
+                // All questions are asked in one round.
+                Ok(false) | Err(Hindrance::Unanswered) => {}
+                Err(hindrance) => return Err(hindrance),
+            }
         }
-        let claim = Claim::read(&serde_json::from_slice::<Value>(&read(&choice.claim)?.value).ok()?);
-        let key = match &choice.volume {
-            Some(volume) => Key::new(&self.cluster, "", "persistentvolumes", "", volume).ok()?,
-            None => choice.claim.clone(),
-        };
-        let object = &mut batch.shared(&key, read)?.value;
-        match choice.volume {
-            Some(_) => volumes::reserve(object, &claim.reference),
-            None => field::set(object, &["metadata", "annotations", SELECTED_NODE], node),
+        if attempt.reviews.are_incomplete() {
+            return Err(Hindrance::Unanswered);
         }
-        self.snapshot.put_storage(&key, Some(&*object));
-        Some(key)
+
+        for StoredObject { key, value, .. } in changed {
+            let Some(written) = batch.shared(&key, read) else { continue };
+            self.snapshot.put_storage(&key, Some(&value));
+            written.value = value;
+            self.assumed.storage.push(key);
+        }
+        Ok(())
     }
 
     /// Keeps the room of a Pod on its node.

@@ -1,9 +1,11 @@
 //! Where the scheduler runs: every replica keeps a snapshot of each cluster that is not idle, and the leader acts on it.
 //! All writes go through `propose_local`, which fails once the leadership has ended.
 
+mod attempts;
 mod explanations;
 mod hold;
 mod metrics;
+mod pending;
 mod queue;
 mod runner;
 #[cfg(test)]
@@ -14,6 +16,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quilt_objects::admission::review::Reviewer;
 use quilt_proto::Revision;
 use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest, SpreadReply, SpreadRequest};
 use quilt_raft::{ClusterMemory, ClusterRunners, LeaderId, NotRunning, Replica};
@@ -31,12 +34,16 @@ const RUN_DEADLINE: Duration = Duration::from_secs(2);
 /// Questions that may wait at the scheduler of one cluster.
 const QUESTIONS_MAX: usize = 16;
 
+type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
+type Reviewers = Arc<dyn Fn(&str) -> FoundReviewer + Send + Sync>;
+
 /// The scheduler of one replica. Cheap to clone; [`Scheduler::run`] does the work.
 #[derive(Clone)]
 pub struct Scheduler {
     replica: Replica,
     metrics: Arc<Metrics>,
     runners: Arc<ClusterRunners<Question>>,
+    reviewers: Reviewers,
 }
 
 /// A request that is answered from the snapshot, between two turns.
@@ -60,7 +67,13 @@ impl Scheduler {
         replica.serve_requests(move |RejectionsRequest { cluster, pod, revision }: RejectionsRequest| {
             read_snapshot(Arc::clone(&asked), cluster, revision, move |snapshot| list_rejections(snapshot, &pod))
         });
-        Self { replica, metrics: Arc::default(), runners }
+        Self { replica, metrics: Arc::default(), runners, reviewers: Arc::new(|_| Ok(None)) }
+    }
+
+    /// Has all writes reviewed by the reviewer that `reviewers` returns for their cluster.
+    #[must_use]
+    pub fn reviewed_by(self, reviewers: impl Fn(&str) -> FoundReviewer + Send + Sync + 'static) -> Self {
+        Self { reviewers: Arc::new(reviewers), ..self }
     }
 
     #[must_use]
@@ -78,7 +91,11 @@ impl Scheduler {
 
     /// Keeps the snapshots, and acts on them whenever this replica leads, until `shutdown` completes.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
-        let shared = Shared { replica: self.replica.clone(), metrics: Arc::clone(&self.metrics) };
+        let shared = Shared {
+            replica: self.replica.clone(),
+            metrics: Arc::clone(&self.metrics),
+            reviewers: Arc::clone(&self.reviewers),
+        };
         let new = move |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         tokio::select! {
             () = self.runners.keep_running(&self.replica, new, |_| {}) => {}

@@ -111,7 +111,12 @@ impl Queue {
         let failures = self.failures.entry(key.clone()).or_default();
         let pause = RETRY_MIN.saturating_mul(1 << (*failures).min(12)).min(RETRY_MAX);
         *failures += 1;
-        self.sleep_until(key, priority, created, now + pause);
+        self.back_off(key, priority, created, now + pause);
+    }
+
+    /// Queues a Pod that has failed, for a given time.
+    pub(super) fn back_off(&mut self, key: &Key, priority: i64, created: Revision, until: Instant) {
+        self.sleep_until(key, priority, created, until);
         self.backing_off.insert(key.clone());
     }
 

@@ -20,11 +20,12 @@ use crate::node::Node;
 use crate::pod::Pod;
 use crate::preempt::Preemptor;
 use crate::refusals::{Refusals, same_demands};
+use crate::runtime::attempts::Attempts;
 use crate::runtime::explanations::Explanations;
 use crate::runtime::metrics::PendingPods;
 use crate::runtime::queue::Queue;
 use crate::runtime::turn::Assumed;
-use crate::runtime::{Metrics, QUESTIONS_MAX, Question};
+use crate::runtime::{Metrics, QUESTIONS_MAX, Question, Reviewers};
 use crate::snapshot::Snapshot;
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ const KINDS: [(&str, &str); 11] = [
 pub(super) struct Shared {
     pub(super) replica: Replica,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) reviewers: Reviewers,
 }
 
 pub(super) struct Runner {
@@ -65,7 +67,8 @@ pub(super) struct Runner {
     pub(super) refusals: Refusals,
     pub(super) preemptor: Preemptor,
     pub(super) explanations: Explanations,
-    /// The Pods that wait for their volumes.
+    pub(super) attempts: Attempts,
+    /// The Pods that wait for their volumes, or for the review of their binding.
     pub(super) held: HashMap<Key, Binding>,
     /// A Pod waits because of where others are, not only because of what they use.
     pub(super) waits_for_others: bool,
@@ -117,7 +120,7 @@ impl ClusterRunner for Runner {
             // Nothing is decided on a snapshot without the last own write.
             if self.is_current() {
                 self.turn().await?;
-                if self.queue.is_quiet() {
+                if self.queue.is_quiet() && !self.attempts.has_reviews() {
                     self.inbox.run_requests.answer(self.reached);
                 }
                 self.answer_questions();
@@ -125,8 +128,9 @@ impl ClusterRunner for Runner {
             pending.set(self.queue.count_pods());
             self.write_events();
             let events_due = self.events_due();
-            let ready = self.is_current() && !self.queue.is_quiet();
-            let due = if ready { Some(Instant::now()) } else { self.queue.next_due() };
+            let has_room = self.attempts.count_room() > 0;
+            let ready = has_room && self.is_current() && !self.queue.is_quiet();
+            let due = if ready { Some(Instant::now()) } else { self.queue.next_due().filter(|_| has_room) };
             let wake = [due, events_due].into_iter().flatten().min();
             let is_awaited = self.inbox.run_requests.is_waiting() || !self.questions.is_empty();
             let is_busy = wake.is_some() || self.writing_events.is_some() || is_awaited;
@@ -135,6 +139,7 @@ impl ClusterRunner for Runner {
             }
             tokio::select! {
                 biased;
+                pods = self.attempts.receive_answers(), if self.attempts.has_reviews() => self.queue_again(&pods),
                 batch = changes.next() => self.follow(&batch?),
                 written = async { self.writing_events.as_mut().expect("checked").await }, if self.writing_events.is_some() => {
                     self.writing_events = None;
@@ -166,6 +171,7 @@ impl ClusterRunner for Runner {
         (self.leader, self.writing_events, self.waits_for_others) = (None, None, false);
         (self.queue, self.refusals, self.explanations, self.questions) = Default::default();
         (self.recorder, self.budget_recorder) = (Recorder::new(&self.cluster), Recorder::new(&self.cluster));
+        self.attempts = Attempts::default();
         self.preemptor.forget();
         for pod in self.snapshot.pods().filter(|pod| pod.is_waiting()) {
             self.queue.push_inherited(&pod.summary.meta.key, pod.priority, pod.created, pod.summary.unschedulable);
@@ -195,6 +201,7 @@ impl Runner {
             refusals: Refusals::default(),
             preemptor: Preemptor::default(),
             explanations: Explanations::default(),
+            attempts: Attempts::default(),
             held: HashMap::new(),
             waits_for_others: false,
             reached: Revision::ZERO,
@@ -318,6 +325,7 @@ impl Runner {
         } else {
             self.queue.remove(key);
             self.explanations.forget(key);
+            self.attempts.forget_pod(key);
         }
         let is_elsewhere = !known.is_some_and(|known| {
             (&known.node, known.terminating) == (&pod.node, pod.terminating) && known.labels == pod.labels
@@ -349,13 +357,18 @@ impl Runner {
             ("", "pods") => {
                 self.queue.remove(key);
                 self.explanations.forget(key);
+                self.attempts.forget_pod(key);
                 self.held.remove(key);
                 let removed = self.snapshot.remove_pod(key);
                 if removed.is_some_and(|pod| !pod.node.is_empty() || pod.nomination().is_some()) {
                     self.wake();
                 }
             }
-            ("", "nodes") => self.snapshot.remove_node(parts.name),
+            ("", "nodes") => {
+                // Its domain and its Pods no longer count for the rules of others.
+                self.snapshot.remove_node(parts.name);
+                self.wake();
+            }
             ("", "namespaces") => self.wake_if(|snapshot| snapshot.put_namespace(parts.name, None)),
             ("", "persistentvolumeclaims" | "persistentvolumes") | (STORAGE, _) => {
                 self.wake_if(|snapshot| snapshot.put_storage(key, None));
@@ -416,10 +429,13 @@ fn is_listed(key: &Key) -> bool {
     KINDS.contains(&(parts.group, parts.resource))
 }
 
-/// Whether a Pod no longer uses what it has used on a node, or would have used there.
+/// Whether a Pod no longer uses what it has used on a node, or would have used there, or may no longer repel others.
 fn releases(before: &Pod, after: &Pod) -> bool {
     let has_left = before.nomination().is_some_and(|node| after.nomination() != Some(node) && after.node != node);
-    (!before.ended && after.ended) || has_left
+    let has_changed = !before.node.is_empty()
+        && !Arc::ptr_eq(&before.template, &after.template)
+        && (before.requests != after.requests || before.labels != after.labels);
+    (!before.ended && after.ended) || has_left || has_changed
 }
 
 #[derive(Deserialize)]

@@ -61,7 +61,8 @@ async fn a_kept_snapshot_equals_a_listed_one() {
             (2, (key, _)) => AuditStep::Write(Op::delete(&key)),
             (_, (key, value)) => write(&key, &value),
         }));
-        let shared = Shared { replica: replica.clone(), metrics: Arc::clone(&metrics) };
+        let shared =
+            Shared { replica: replica.clone(), metrics: Arc::clone(&metrics), reviewers: Arc::new(|_| Ok(None)) };
         let audit = Audit {
             replica: replica.clone(),
             new: Box::new(move |inbox| Runner::new(shared.clone(), "default", inbox)),

@@ -2,33 +2,31 @@
 
 use std::time::Duration;
 
-use quilt_proto::{Compare, Key, Txn};
+use quilt_proto::{Key, Txn};
 use quilt_raft::{Consistency, ProposeError, RunnerError, View};
 use quilt_values::event::EventType;
 use quilt_values::field;
-use quilt_values::partial::PartialObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::bind::{Basis, Batch, Binding, Read, read_at, unschedulable};
+use crate::admission::{Attempt, Hindrance};
+use crate::bind::{Basis, Batch, Binding, Read, load};
 use crate::pod::Pod;
 use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
 use crate::runtime::hold::Reservations;
+use crate::runtime::pending::Refused;
 use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 
 /// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
-const BATCH_BYTES: usize = 512 << 10;
+pub(super) const BATCH_BYTES: usize = 512 << 10;
 /// Batches of one turn. The snapshot takes no changes until it ends.
 const BATCHES: usize = 8;
 /// After deciding for this long, a runner lets those of other clusters have the thread.
 const YIELD_AFTER: Duration = Duration::from_millis(5);
-/// The fields of a Pod that a refusal changes, and the one that its record is tagged with.
-const REFUSAL_FIELDS: [[&str; 2]; 3] =
-    [["status", "conditions"], ["status", "nominatedNodeName"], ["spec", "nodeName"]];
 
 /// What was decided.
 #[derive(Default)]
@@ -47,15 +45,7 @@ pub(super) struct Assumed {
     pods: Vec<(Key, Pod)>,
     budgets: Option<Budgets>,
     /// Changed claims and volumes.
-    storage: Vec<Key>,
-}
-
-/// A Pod that stays pending.
-struct Refused {
-    pod: Pod,
-    message: String,
-    /// Nothing leaves the node any more that it was nominated for.
-    is_stranded: bool,
+    pub(super) storage: Vec<Key>,
 }
 
 /// Creates the span of one decision. Decisions are logged only at `debug`, so it costs nothing at other levels.
@@ -72,15 +62,20 @@ fn create_span(key: &Key, pod: &Pod) -> Span {
 impl Runner {
     /// Decides Pods and writes the decisions.
     pub(super) async fn turn(&mut self) -> Result<(), RunnerError> {
-        let keys = self.queue.pop(BATCH_PODS, Instant::now());
+        let keys = self.pop_batch();
         if keys.is_empty() {
             return Ok(());
         }
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = newest.at(self.reached)?;
+        self.attempts.reviewer = (self.shared.reviewers)(&self.cluster)?;
         let written = self.write_batches(keys, &view).await;
         self.take_back()?;
         written
+    }
+
+    fn pop_batch(&mut self) -> Vec<Key> {
+        self.queue.pop(BATCH_PODS.min(self.attempts.count_room()), Instant::now())
     }
 
     /// Takes back what was assumed: the watch brings what was written, and the barrier waits for it.
@@ -111,7 +106,7 @@ impl Runner {
             if !bound.is_empty() {
                 let (txn, bases) = bound.finish();
                 let proposal = self.propose_local(txn);
-                let keys = if has_next { self.queue.pop(BATCH_PODS, Instant::now()) } else { Vec::new() };
+                let keys = if has_next { self.pop_batch() } else { Vec::new() };
                 let deciding = self.decide(keys.clone(), view, now);
                 // The proposal is polled first, and so is on its way before the next batch is decided.
                 let (outcome, next) = futures::join!(proposal, deciding);
@@ -131,21 +126,20 @@ impl Runner {
                     self.queue.retry(key, pod.priority, pod.created, Instant::now());
                 }
             }
-            if !evicted.is_empty() {
-                let (txn, _) = evicted.finish();
-                let is_rejected = self.propose(txn).await?.is_some();
-                self.settle_evictions(evictions, is_rejected);
-            }
-            self.write_refusals(refused, view, now).await?;
+            let is_rejected = !evicted.is_empty() && self.propose(evicted.finish().0).await?.is_some();
+            self.settle_evictions(evictions, is_rejected);
+            self.write_refusals(refused, view).await?;
         }
         Ok(())
     }
 
     /// Queues Pods whose decisions are not written.
-    fn queue_again(&mut self, keys: &[Key]) {
+    pub(super) fn queue_again(&mut self, keys: &[Key]) {
         for key in keys {
             if let Some(pod) = self.snapshot.pod(key) {
                 self.queue.push(key, pod.priority, pod.created);
+            } else {
+                self.attempts.forget_pod(key);
             }
         }
     }
@@ -166,50 +160,110 @@ impl Runner {
                 self.queue_again(&[key]);
                 continue;
             }
-            let held = self.release(&key);
-            let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
-
-            let _entered = create_span(&key, &pod).entered();
-            self.shared.metrics.decisions.inc();
-            // A Pod that was held stays on its node if it can.
-            let staying = held.clone().map(|node| Pod { nominated: Some(node), ..pod.clone() });
-            let decided = self.refusals.decide(&self.snapshot, staying.as_ref().unwrap_or(&pod));
-            if held.is_some() && held.as_ref() != decided.as_ref().ok().map(|(node, _)| node) {
-                self.wake();
-            }
-            match decided {
-                Ok((node, gpus)) => {
-                    tracing::debug!(node, "chose a node");
-                    let needs_index = pod.replica_index.is_none();
-                    let index = needs_index.then(|| self.snapshot.free_index(&pod));
-                    let binding = Binding { pod: pod.clone(), node, gpus, index };
-                    let choices = self.choose_volumes(&binding);
-                    if !choices.is_empty() {
-                        for choice in &choices {
-                            let changed = self.reserve(choice, &binding.node, &mut decisions.reserved.batch, &read);
-                            self.assumed.storage.extend(changed);
-                        }
-                        self.hold(&key, binding);
-                        decisions.reserved.pods.push(key);
-                        continue;
-                    }
-                    if !decisions.bound.add(&binding, &self.snapshot, &read, now) {
-                        self.queue.retry(&key, pod.priority, pod.created, Instant::now());
-                        continue;
-                    }
-                    let taken = Pod {
-                        node: binding.node.as_str().into(),
-                        gpu_ids: binding.gpus.clone(),
-                        replica_index: binding.index.or(pod.replica_index),
-                        ..pod
-                    };
-                    self.assume(taken);
-                    decisions.bindings.push(binding);
-                }
-                Err(message) => self.make_room(pod, message, &mut decisions, &read, now),
+            // The end of its review queues a Pod again.
+            if !self.attempts.is_in_review(&key) {
+                self.decide_pod(key, &mut decisions, &read, now);
             }
         }
         decisions
+    }
+
+    fn decide_pod(&mut self, key: Key, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
+        let mut attempt = self.attempts.take_attempt(&key, now);
+        let held = self.release(&key);
+        let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { return };
+        if let Some(until) = self.attempts.find_pause(&key) {
+            return self.queue.back_off(&key, pod.priority, pod.created, until);
+        }
+        if let Some(message) = attempt.failure.clone() {
+            return decisions.refused.push(Refused { is_stranded: pod.nominated.is_some(), pod, message, attempt });
+        }
+
+        let _entered = create_span(&key, &pod).entered();
+        self.shared.metrics.decisions.inc();
+        // A Pod that was held stays on its node if it can.
+        let staying = held.clone().map(|node| Pod { nominated: Some(node), ..pod.clone() });
+        let decided = self.refusals.decide(&self.snapshot, staying.as_ref().unwrap_or(&pod));
+        if held.is_some() && held.as_ref() != decided.as_ref().ok().map(|(node, _)| node) {
+            self.wake();
+        }
+        let (node, gpus) = match decided {
+            Ok(found) => found,
+            Err(message) => return self.make_room(pod, message, attempt, decisions, read, now),
+        };
+
+        tracing::debug!(node, "chose a node");
+        let index = pod.replica_index.is_none().then(|| self.snapshot.free_index(&pod));
+        let mut binding = Binding { pod: pod.clone(), node, gpus, index, metadata: Value::Null };
+        let choices = self.choose_volumes(&binding);
+        let admitted = if choices.is_empty() {
+            self.admit_binding(&mut binding, &attempt, read)
+        } else {
+            self.reserve(&choices, &binding.node, &attempt, &mut decisions.reserved.batch, read)
+        };
+
+        match admitted {
+            Ok(()) if !choices.is_empty() => {
+                self.hold(&key, binding);
+                decisions.reserved.pods.push(key);
+            }
+            Ok(()) if decisions.bound.add(&binding, &self.snapshot, read, now) => {
+                self.assume(Pod {
+                    node: binding.node.as_str().into(),
+                    gpu_ids: binding.gpus.clone(),
+                    replica_index: binding.index.or(pod.replica_index),
+                    ..pod
+                });
+                decisions.bindings.push(binding);
+            }
+            Ok(()) | Err(Hindrance::Outdated) => self.queue.retry(&key, pod.priority, pod.created, Instant::now()),
+            Err(Hindrance::Unanswered) => {
+                self.hold(&key, binding);
+                self.attempts.start_review(key, attempt);
+            }
+            Err(Hindrance::Refused(why)) => {
+                let step = if choices.is_empty() {
+                    r#"Bind plugin "DefaultBinder""#
+                } else {
+                    r#"PreBind plugin "VolumeBinding""#
+                };
+                let message = format!("running {step}: {why}");
+                attempt.failure = Some(message.clone());
+                decisions.refused.push(Refused { is_stranded: pod.nominated.is_some(), pod, message, attempt });
+                // Others may have waited for the room that was held.
+                self.wake();
+            }
+        }
+    }
+
+    /// Has the binding reviewed, and the deletion of the Pod that it replaces. A webhook may choose another node.
+    fn admit_binding(&self, binding: &mut Binding, attempt: &Attempt, read: Read<'_>) -> Result<(), Hindrance> {
+        if !attempt.reviews.are_on() {
+            return Ok(());
+        }
+        let replaced = binding.pod.replaces.as_deref().and_then(|uid| self.snapshot.pod_by_uid(uid));
+        if let Some(old) = replaced.filter(|old| !old.terminating) {
+            let old = load(read, &old.summary.meta.key, old.revision).ok_or(Hindrance::Outdated)?;
+            attempt.admit_deletion(&old, read)?;
+        }
+
+        let mut admitted = attempt.admit_binding(&binding.pod, &binding.node, read)?;
+        if let Some(node) = field::text(&admitted, &["target", "name"]).filter(|node| *node != binding.node) {
+            if self.snapshot.node(node).is_none() || !binding.gpus.is_empty() {
+                let why = format!("a webhook has chosen node {node:?}, which does not exist or lacks the Pod's GPUs");
+                return Err(Hindrance::Refused(why));
+            }
+            node.clone_into(&mut binding.node);
+        }
+        binding.metadata = field::remove(&mut admitted, &["metadata"]).unwrap_or_default();
+        Ok(())
+    }
+
+    /// Queues a Pod again after admission has refused a write for it.
+    pub(super) fn pause_pod(&mut self, pod: &Pod) {
+        let key = &pod.summary.meta.key;
+        let until = self.attempts.begin_pause(key, Instant::now());
+        self.queue.back_off(key, pod.priority, pod.created, until);
     }
 
     /// Has the snapshot show `pod` as it will be.
@@ -222,7 +276,15 @@ impl Runner {
     }
 
     /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
-    fn make_room(&mut self, pod: Pod, mut message: String, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
+    fn make_room(
+        &mut self,
+        pod: Pod,
+        mut message: String,
+        attempt: Attempt,
+        decisions: &mut Decisions,
+        read: Read<'_>,
+        now: Timestamp,
+    ) {
         let Some(key) = &pod.key else { return };
         tracing::debug!(reason = message, "no node fits");
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
@@ -230,11 +292,17 @@ impl Runner {
         let preemption = self.preemptor.preempt(&self.snapshot, &pod);
         let is_stranded = match preemption {
             Preemption::Evict(eviction) => {
-                if decisions.evicted.evict(&pod, &eviction, &message, &self.preemptor.budgets, read, now) {
-                    self.assume_eviction(&pod, &eviction);
-                    decisions.evictions.push((pod, eviction, message));
-                } else {
-                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
+                match eviction.admit_changes(&pod, &message, &attempt, read, now) {
+                    Ok(admitted) if decisions.evicted.evict(&pod, &admitted, &self.preemptor.budgets, read) => {
+                        self.assume_eviction(&pod, &admitted.eviction);
+                        if let Some(why) = admitted.refusal {
+                            message = format!("{message} preemption: {why}");
+                            self.pause_pod(&pod);
+                        }
+                        decisions.evictions.push((pod, admitted.eviction, message));
+                    }
+                    Err(Hindrance::Unanswered) => self.attempts.start_review(key.clone(), attempt),
+                    _ => self.queue.retry(key, pod.priority, pod.created, Instant::now()),
                 }
                 return;
             }
@@ -246,7 +314,7 @@ impl Runner {
                 pod.nominated.is_some()
             }
         };
-        decisions.refused.push(Refused { pod, message, is_stranded });
+        decisions.refused.push(Refused { pod, message, is_stranded, attempt });
     }
 
     fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction) {
@@ -262,7 +330,7 @@ impl Runner {
     }
 
     /// Returns the index of the compare that failed, if one did.
-    async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
+    pub(super) async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
         let outcome = self.propose_local(txn).await;
         self.failed_compare(outcome)
     }
@@ -277,7 +345,7 @@ impl Runner {
         self.record_event(pod, EventType::Warning, reason, why);
     }
 
-    fn failed_compare(
+    pub(super) fn failed_compare(
         &mut self,
         outcome: Result<quilt_raft::Decision, ProposeError>,
     ) -> Result<Option<usize>, RunnerError> {
@@ -343,63 +411,5 @@ impl Runner {
             }
             self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
         }
-    }
-
-    /// Writes into each refused Pod why it is pending, unless it says so already.
-    async fn write_refusals(&mut self, refused: Vec<Refused>, view: &View, now: Timestamp) -> Result<(), RunnerError> {
-        let read = |key: &Key| view.get(key).ok().flatten();
-        let (mut compares, mut ops, mut reasons, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-        for Refused { pod, message, is_stranded } in refused {
-            let Some(key) = &pod.key else { continue };
-            if !self.explanations.is_due(key, &message, Instant::now()) && !is_stranded {
-                continue;
-            }
-            if bytes > BATCH_BYTES {
-                self.queue.push(key, pod.priority, pod.created);
-                continue;
-            }
-            let Some(record) = read_at(&read, key, pod.revision) else { continue };
-            let Ok(mut object) = PartialObject::parse(key, &record, &REFUSAL_FIELDS) else { continue };
-            let is_news = unschedulable(&mut object.value, &message, now);
-            if is_stranded {
-                field::remove(&mut object.value, &["status", "nominatedNodeName"]);
-            }
-            if is_news || is_stranded {
-                compares.push(Compare::at(key, pod.revision));
-                let put = object.put();
-                bytes += put.value.len();
-                ops.push(put.into());
-                reasons.push((key.clone(), message.clone()));
-            } else {
-                self.explanations.note(key.clone(), &message);
-            }
-            if is_news {
-                self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
-            }
-        }
-        self.shared.metrics.unschedulable.inc_by(ops.len() as u64);
-        while !ops.is_empty() {
-            let txn = Txn::new(compares.clone(), ops.clone());
-            let outcome = self.propose_local(txn).await;
-            let has_too_large = matches!(outcome, Err(ProposeError::Invalid(_)));
-            let Some(failed) = self.failed_compare(outcome)? else {
-                for (key, reason) in reasons {
-                    self.explanations.note(key, &reason);
-                }
-                break;
-            };
-            if failed >= ops.len() {
-                // If there is no room, the Pods are explained when they are decided again.
-                for (compare, op) in compares.into_iter().zip(ops).filter(|_| has_too_large) {
-                    self.propose(Txn::new(vec![compare], vec![op])).await?;
-                }
-                break;
-            }
-            // One of the Pods has changed meanwhile. The other refusals still hold.
-            compares.remove(failed);
-            ops.remove(failed);
-            reasons.remove(failed);
-        }
-        Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of decisions and bindings; the scheduler on a replica, and planted bugs, are in modules of their own.
 
+mod admission;
 mod affinity;
 mod choice;
 mod counts;
@@ -167,6 +168,21 @@ fn every_filter_gives_its_reason() {
         "0/3 nodes are available: 1 node(s) were unschedulable, 2 node(s) had untolerated taint {k: }."
     );
     assert_eq!(chosen(decide(&cluster([]), &pod("p", &json!({})))), "no nodes available to schedule pods");
+}
+
+#[test]
+fn a_node_that_is_not_ready_takes_pods_that_tolerate_it() {
+    let snapshot = cluster([node("n", 1, &json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}))]);
+    let plugin = pod("p", &json!({"spec": {"tolerations": [{"operator": "Exists"}]}}));
+    assert_eq!(chosen(decide(&snapshot, &plugin)), "n");
+}
+
+#[test]
+fn a_request_of_zero_fits_on_an_overcommitted_node() {
+    let wanting = |cpu: &str| pod(cpu, &json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu}}}]}}));
+    let mut snapshot = cluster([node("n", 1, &json!({"status": {"allocatable": {"cpu": "1"}}}))]);
+    put(&mut snapshot, "2", wanting("2"), "n");
+    assert_eq!(chosen(decide(&snapshot, &wanting("0"))), "n");
 }
 
 /// A port of a node has one Pod for each protocol and address.
@@ -365,7 +381,7 @@ fn a_pod_is_replaced_in_one_transaction() {
     assert_eq!(node, "b");
     let read = |key: &Key| values.get(key).map(|value| record(value, 100));
     let mut batch = Batch::default();
-    let binding = Binding { pod, node, gpus, index: None };
+    let binding = Binding { pod, node, gpus, index: None, metadata: Value::Null };
     assert!(batch.add(&binding, &snapshot, &read, NOW));
     let (txn, bases) = batch.finish();
     assert_eq!((txn.compares.len(), bases.len()), (4, 4), "new Pod, node, old Pod, Workload");

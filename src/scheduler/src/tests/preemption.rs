@@ -5,6 +5,7 @@ use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{NOW, chosen, cluster, node, pod, pod_key, pod_value, put, record};
+use crate::admission::Attempt;
 use crate::bind::Batch;
 use crate::decide::decide;
 use crate::node::Node;
@@ -141,14 +142,9 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
         Some(record(&value, 100))
     };
     let mut batch = Batch::default();
-    assert!(batch.evict(
-        &wanted,
-        &found,
-        "0/1 nodes are available: 1 Insufficient cpu.",
-        &preemptor.budgets,
-        &read,
-        NOW
-    ));
+    let message = "0/1 nodes are available: 1 Insufficient cpu.";
+    let admitted = found.admit_changes(&wanted, message, &Attempt::new(None, NOW), &read, NOW).expect("no reviewer");
+    assert!(batch.evict(&wanted, &admitted, &preemptor.budgets, &read));
     let (txn, _) = batch.finish();
     assert_eq!((txn.compares.len(), txn.ops.len()), (3, 3), "both Pods and the budget");
     let written = |index: usize| -> Value {
@@ -179,4 +175,19 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!(chosen(decide(&snapshot, &other)), "0/1 nodes are available: 1 Insufficient cpu.");
     assert_eq!(chosen(decide(&snapshot, &pod("urgent", &wanting("1", 11)))), "a", "a higher priority does not wait");
     assert_eq!(chosen(decide(&snapshot, &wanted)), "a");
+}
+
+/// The replacement of a victim would otherwise take its place, and be evicted in turn.
+#[test]
+fn the_anti_affinity_of_a_nominated_pod_counts() {
+    let mut snapshot = cluster([node("a", 1, &json!({"metadata": {"labels": {"host": "a"}}}))]);
+    let term = json!({"labelSelector": {"matchLabels": {"app": "low"}}, "topologyKey": "host"});
+    let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let high = json!({"spec": {"priority": 5, "affinity": affinity}, "status": {"nominatedNodeName": "a"}});
+    put(&mut snapshot, "high", pod("high", &high), "");
+
+    for (app, priority, fits) in [("low", 5, false), ("low", 6, true), ("other", 0, true)] {
+        let other = pod("p", &json!({"metadata": {"labels": {"app": app}}, "spec": {"priority": priority}}));
+        assert_eq!(chosen(decide(&snapshot, &other)) == "a", fits, "{app} {priority}");
+    }
 }

@@ -13,29 +13,29 @@ use tokio::task::JoinHandle;
 use super::rows::{DEADLINE, key, put};
 use crate::Scheduler;
 
-fn node() -> Value {
+pub(super) fn node() -> Value {
     json!({"metadata": {"labels": {"quilt.sh/agent": "true"}}, "spec": {},
         "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-fn pod(owner: &str) -> Value {
+pub(super) fn pod(owner: &str) -> Value {
     json!({"metadata": {"ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": owner, "uid": owner,
         "controller": true}]}, "spec": {"containers": [{"name": "main"}]}, "status": {"phase": "Pending"}})
 }
 
-async fn propose(replica: &Replica, ops: Vec<Op>) {
+pub(super) async fn propose(replica: &Replica, ops: Vec<Op>) {
     let decision = replica.propose(Txn::new(Vec::new(), ops), DEADLINE).await.expect("proposed");
     assert!(matches!(decision, Decision::Applied { .. }));
 }
 
-async fn list(replica: &Replica, resource: &str) -> Vec<Value> {
+pub(super) async fn list(replica: &Replica, resource: &str) -> Vec<Value> {
     let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("read");
     let prefix = KeyPrefix::resource("default", "", resource).expect("valid");
     let page = view.scan(&prefix, None, Limit { records: 10_000, bytes: 64 << 20 }).expect("readable");
     page.records.into_iter().map(|(_, record)| serde_json::from_slice(&record.value).expect("json")).collect()
 }
 
-async fn until(what: &str, done: impl AsyncFn() -> bool) {
+pub(super) async fn until(what: &str, done: impl AsyncFn() -> bool) {
     let waiting = async {
         while !done().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -129,13 +129,13 @@ async fn a_backlog_fills_the_nodes_exactly() {
     replica.shutdown().await;
 }
 
-struct Running {
+pub(super) struct Running {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Running {
-    fn start(scheduler: &Scheduler) -> Self {
+    pub(super) fn start(scheduler: &Scheduler) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async move {
             let _ = stopped.await;
@@ -143,7 +143,7 @@ impl Running {
         Self { stop, task: tokio::spawn(scheduler.clone().run(shutdown)) }
     }
 
-    async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.stop.send(()).expect("still running");
         self.task.await.expect("ended well");
     }

@@ -162,3 +162,26 @@ fn an_ephemeral_volume_needs_a_claim_of_its_pod() {
     claim(&mut snapshot, "p-tmp", &of("uid-p"));
     assert_eq!(chosen(decide(&snapshot, &pod)), "b");
 }
+
+#[test]
+fn the_zone_label_of_a_volume_chooses_the_node() {
+    let in_zone = |zone: &str| json!({"metadata": {"labels": {"topology.kubernetes.io/zone": zone}}});
+    let mut snapshot = cluster([node("a", 1, &in_zone("x")), node("b", 2, &in_zone("y"))]);
+    store(&mut snapshot, "persistentvolumes", "disk", in_zone("z__y"));
+    claim(&mut snapshot, "data", &json!({"spec": {"volumeName": "disk"}, "status": {"phase": "Bound"}}));
+    assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "b");
+}
+
+#[test]
+fn preemption_frees_a_place_for_a_volume() {
+    let mut snapshot = cluster([node("a", 1, &json!({}))]);
+    store(&mut snapshot, "csinodes", "a", json!({"spec": {"drivers": [{"name": "d", "allocatable": {"count": 1}}]}}));
+    for name in ["low", "high"] {
+        store(&mut snapshot, "persistentvolumes", name, json!({"spec": {"csi": {"driver": "d"}}}));
+        claim(&mut snapshot, name, &json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}));
+    }
+    put(&mut snapshot, "low", using("low", "low"), "a");
+
+    let found = Preemptor::default().preempt(&snapshot, &Pod { priority: 1, ..using("high", "high") });
+    assert!(matches!(found, Preemption::Evict(eviction) if eviction.victims.len() == 1));
+}

@@ -216,7 +216,9 @@ fn start_controllers(
         let request = runtime.spawn(Arc::clone(&reader).read_metrics(cluster.to_owned(), group, path));
         Box::pin(async move { request.await.map_err(|error| error.to_string())? })
     }));
-    let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory));
+    let writer = Arc::clone(&api.writer);
+    let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory))
+        .reviewed_by(move |cluster| reviewer_of_controller(&writer, cluster, "system:kube-scheduler"));
     let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
     api.add_metrics(move |registry| {
         metrics.0.register(registry);

@@ -1,0 +1,181 @@
+//! [`Attempt`]: has webhooks and policies review the writes for one Pod, as the requests that upstream's scheduler makes.
+
+use std::sync::Arc;
+
+use quilt_objects::admission::pod_security::Policy;
+use quilt_objects::admission::priority::Class;
+use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
+use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::validate::Rules;
+use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::status::Status;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use serde_json::{Value, json};
+
+use crate::bind::Read;
+use crate::pod::Pod;
+
+/// The scheduler only updates objects, and nothing that it changes has a default or a level of security.
+const SETTINGS: Settings = Settings {
+    pod_checks: false,
+    service_account_tokens: false,
+    toleration_secs: None,
+    pod_security_floor: None,
+    rules: Rules::LEVEL_1,
+};
+
+/// What stays the same while a Pod is decided again for the answers of a reviewer.
+pub(crate) struct Attempt {
+    pub(crate) reviews: Reviews,
+    /// The time in conditions. With another one they would be another question.
+    pub(crate) now: Timestamp,
+    /// Why admission has refused the Pod's node. Only the Pod's condition is then left to write.
+    pub(crate) failure: Option<String>,
+}
+
+/// Why a write is not made.
+#[derive(Debug)]
+pub(crate) enum Hindrance {
+    Refused(String),
+    Unanswered,
+    /// An object has changed since the decision.
+    Outdated,
+}
+
+impl From<Status> for Hindrance {
+    fn from(status: Status) -> Self {
+        Self::Refused(status.message)
+    }
+}
+
+impl From<Unanswered> for Hindrance {
+    fn from(Unanswered: Unanswered) -> Self {
+        Self::Unanswered
+    }
+}
+
+impl Attempt {
+    pub(crate) fn new(reviewer: Option<Arc<dyn Reviewer>>, now: Timestamp) -> Self {
+        Self { reviews: Reviews::new(reviewer), now, failure: None }
+    }
+
+    /// Returns the request, if the reviewer may want to see it.
+    fn find_action(&self, operation: Operation, key: &Key, subresource: &'static str) -> Option<Action<'static>> {
+        if !self.reviews.are_on() {
+            return None;
+        }
+        let parts = key.parts();
+        let action = Action { operation, kind: registry().stored(parts.group, parts.resource)?, subresource };
+        self.reviews.are_wanted(action).then_some(action)
+    }
+
+    pub(crate) fn reviews_status(&self, key: &Key) -> bool {
+        self.find_action(Operation::Update, key, "status").is_some()
+    }
+
+    /// Returns the Binding with its mutations, or null if nobody reviews it.
+    pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: Read<'_>) -> Result<Value, Hindrance> {
+        let key = &pod.summary.meta.key;
+        let Some(action) = self.find_action(Operation::Create, key, "binding") else { return Ok(Value::Null) };
+
+        let binding = json!({
+            "apiVersion": "v1", "kind": "Binding",
+            "metadata": {"name": key.parts().name, "namespace": pod.namespace(), "uid": &*pod.uid},
+            "target": {"kind": "Node", "name": node},
+        });
+        self.ask_about_body(key, &describe_request(action, key), binding, read)
+    }
+
+    pub(crate) fn admit_deletion(&self, pod: &StoredObject, read: Read<'_>) -> Result<(), Hindrance> {
+        let Some(action) = self.find_action(Operation::Delete, &pod.key, "") else { return Ok(()) };
+
+        let options = json!({});
+        let subject = Subject { old: Some(&pod.value), options: Some(&options), ..describe_request(action, &pod.key) };
+        self.ask_about_body(&pod.key, &subject, Value::Null, read).map(drop)
+    }
+
+    /// Changes a part of an object as admission allows it. Returns whether the object is different now.
+    pub(crate) fn update_object(
+        &self,
+        object: &mut StoredObject,
+        part: Part,
+        read: Read<'_>,
+        change: impl FnOnce(&mut Value),
+    ) -> Result<bool, Hindrance> {
+        let mut new = object.value.clone();
+        change(&mut new);
+
+        let (subresource, fixed) = if part == Part::Status { ("status", "spec") } else { ("", "status") };
+        let action = self.find_action(Operation::Update, &object.key, subresource);
+        if let Some(action) = action.filter(|_| new != object.value) {
+            let parts = object.key.parts();
+            let request = Request {
+                cluster: parts.cluster,
+                kind: action.kind,
+                namespace: parts.namespace,
+                part,
+                old: Some(&object.value),
+                author: Author::Controller,
+                is_dry_run: false,
+                now: self.now,
+                settings: SETTINGS,
+                reviews: &self.reviews,
+            };
+            chain::admit(&mut SchedulerHost { cluster: parts.cluster, read }, &request, &mut new)?;
+            field::keep(&mut new, &object.value, &[fixed]);
+            field::keep(&mut new, &object.value, &["metadata", "ownerReferences"]);
+        }
+
+        let is_changed = new != object.value;
+        object.value = new;
+        Ok(is_changed)
+    }
+
+    fn ask_about_body(
+        &self,
+        key: &Key,
+        subject: &Subject<'_>,
+        body: Value,
+        read: Read<'_>,
+    ) -> Result<Value, Hindrance> {
+        let host = SchedulerHost { cluster: key.parts().cluster, read };
+        let namespace =
+            || Ok(host.get(Resource::new("", "namespaces"), "", subject.namespace)?.map(|found| found.value));
+        self.reviews.ask_about_body(subject, body, namespace, drop)
+    }
+}
+
+fn describe_request<'a>(action: Action<'a>, key: &'a Key) -> Subject<'a> {
+    let parts = key.parts();
+    Subject { action, namespace: parts.namespace, name: parts.name, old: None, options: None, is_dry_run: false }
+}
+
+/// No write of the scheduler concerns quotas, limit ranges, Pod Security or priority classes, so it shows the chain none.
+struct SchedulerHost<'a> {
+    cluster: &'a str,
+    read: Read<'a>,
+}
+
+impl Host for SchedulerHost<'_> {
+    type Error = Hindrance;
+
+    fn get(&self, resource: Resource<'_>, namespace: &str, name: &str) -> Result<Option<StoredObject>, Hindrance> {
+        let Ok(key) = Key::new(self.cluster, resource.group, resource.plural, namespace, name) else { return Ok(None) };
+        Ok((self.read)(&key).and_then(|record| StoredObject::parse(key, &record).ok()))
+    }
+
+    fn list(&self, _resource: Resource<'_>, _namespace: &str) -> Result<Vec<StoredObject>, Hindrance> {
+        Ok(Vec::new())
+    }
+
+    fn pod_security_policy(&self, _namespace: &str) -> Result<Policy, Hindrance> {
+        Ok(Policy::read(|_| None))
+    }
+
+    fn default_classes(&self) -> Result<Vec<Class>, Hindrance> {
+        Ok(Vec::new())
+    }
+}
