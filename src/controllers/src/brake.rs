@@ -5,11 +5,14 @@
 //! Unlike upstream it also looks ahead. Nodes reach their timeouts seconds apart, and a grace period may be zero: the
 //! first of them must not be taken for the only one.
 
+mod sightings;
+
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
 use quilt_values::timestamp::Timestamp;
 
+use self::sightings::Sightings;
 use crate::object::{Object, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::view::{ReconcileContext, Urgency, View};
@@ -24,7 +27,11 @@ const INTERVAL_MS: u64 = 10_000;
 const SLOW_INTERVAL_MS: u64 = 100_000;
 /// Nodes with this label are not counted.
 pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+/// The labels of the region and of the zone. The deprecated one of each pair wins.
+const ZONE_LABELS: [[&str; 2]; 2] = [
+    ["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"],
+    ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"],
+];
 
 /// How often a node that is not ready is reconciled, since the state of others decides on it.
 const POLL_MS: u64 = 5_000;
@@ -92,16 +99,20 @@ struct BrakeState {
     zones: BTreeMap<String, Zone>,
     /// Until when the counts are used.
     counted_until_ms: u64,
-    /// What the last Event of each node was about.
-    reported: HashMap<String, Pace>,
+    /// What the last Event of each node was about, and the time of its reconcile, which may be repeated.
+    reported: HashMap<String, (Pace, u64)>,
 }
 
 /// What the leader remembers of the nodes of one cluster. A new one counts them again.
 #[derive(Debug, Default)]
-pub struct Brake(Mutex<BrakeState>);
+pub struct Brake {
+    state: Mutex<BrakeState>,
+    pub(crate) sightings: Sightings,
+}
 
 fn zone_of(node: &Object) -> String {
-    ZONE_LABELS.iter().filter_map(|label| node.labels.get(label).map(String::as_str)).collect::<Vec<_>>().join("/")
+    let values = ZONE_LABELS.iter().filter_map(|pair| pair.iter().find_map(|label| node.labels.get(label)));
+    values.map(String::as_str).collect::<Vec<_>>().join("/")
 }
 
 impl BrakeState {
@@ -185,7 +196,7 @@ impl Brake {
         ready: Ready,
         context: &ReconcileContext,
     ) -> bool {
-        let (mut state, now_ms) = (self.0.lock(), context.cluster_ms);
+        let (mut state, now_ms) = (self.state.lock(), context.cluster_ms);
         if matches!(ready, Ready::Yes | Ready::Registered) {
             state.reported.remove(node.name());
             if state.zones.values().any(|zone| zone.pace != Pace::Normal) {
@@ -206,17 +217,26 @@ impl Brake {
         }
         let wait_ms = zone.wait_ms(view, node.name(), ready, now_ms).max(doubt_ms(view, node, ready, now_ms));
         if wait_ms == 0 {
-            zone.last = Some((node.name().to_owned(), now_ms));
             return true;
         }
         plan.requeue(context.after_ms(wait_ms.min(POLL_MS)));
-        if let Some(why) = explain(zone.count, zone.pace).filter(|_| has_pods)
-            && reported.insert(node.name().to_owned(), zone.pace) != Some(zone.pace)
-        {
+
+        let Some(why) = explain(zone.count, zone.pace).filter(|_| has_pods) else { return false };
+        let report = (zone.pace, now_ms);
+        let last = reported.entry(node.name().to_owned()).or_insert(report);
+        if last.0 != zone.pace || *last == report {
+            *last = report;
             let message = format!("{why}. If this node is gone for good, run: kubectl delete node {}", node.name());
             plan.record_event(reference(node), EventType::Warning, "EvictionHeldBack", message);
         }
         false
+    }
+
+    /// Makes the other nodes of the zone wait, because admission has allowed the taint of this one.
+    pub(crate) fn take_turn(&self, node: &Object, now_ms: u64) {
+        if node.node().is_some_and(|facts| facts.unavailable_since.is_none()) {
+            self.state.lock().zones.entry(zone_of(node)).or_default().last = Some((node.name().to_owned(), now_ms));
+        }
     }
 
     /// When a Pod has to leave a node that has had the taint `since` then, if it tolerates that for `seconds`. Only time
@@ -236,7 +256,7 @@ impl Brake {
         let ready = node.node().map(|facts| facts.ready).unwrap_or_default();
         let mut wait_ms = tolerated_ms.max(doubt_ms(view, node, ready, now_ms));
         if wait_ms == 0 {
-            let mut state = self.0.lock();
+            let mut state = self.state.lock();
             state.count(view, now_ms);
             if state.zones.values().any(|zone| zone.expected == Pace::Outage) {
                 wait_ms = RETRY_MS;
@@ -247,7 +267,8 @@ impl Brake {
 
     /// Forgets a node that was removed.
     pub(crate) fn forget(&self, node: &str) {
-        self.0.lock().reported.remove(node);
+        self.state.lock().reported.remove(node);
+        self.sightings.forget_node(node);
     }
 }
 

@@ -4,13 +4,18 @@
 //! A tally follows from the cached objects alone. A controller that finds none, as after a change of the leader, makes it
 //! by noting each Pod, with the code that also notes changes.
 
+mod orphans;
+
 use std::any::Any;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 
 use parking_lot::Mutex;
 use quilt_proto::Key;
+use quilt_values::well_known::AGENT;
 
+pub(crate) use self::orphans::NodeAbsence;
+use self::orphans::Orphans;
 use crate::object::{Object, Ready};
 use crate::reconcile::garbage;
 use crate::view::{Change, Cluster};
@@ -41,6 +46,7 @@ struct Kept {
     objects: usize,
     /// Objects whose deletion waits for garbage collection, by the uids of their owners.
     finalizing: HashMap<String, BTreeSet<Key>>,
+    orphans: Orphans,
 }
 
 struct Entry {
@@ -95,12 +101,18 @@ impl Tallies {
         self.0.lock().finalizing.get(uid).into_iter().flatten().cloned().collect()
     }
 
+    /// Returns since when the Node of a Pod is missing. The first call for a Pod starts that time.
+    pub(crate) fn note_orphan(&self, pod: &Key, now_ms: u64) -> NodeAbsence {
+        self.0.lock().orphans.note_pod(pod, now_ms)
+    }
+
     /// Notes a change that `cluster` has already.
     pub(crate) fn note(&self, cluster: &Cluster, change: &Change) {
         let mut kept = self.0.lock();
         let (before, after) = (change.before.as_deref(), change.after.as_deref());
         kept.objects = (kept.objects + usize::from(after.is_some())).saturating_sub(usize::from(before.is_some()));
         kept.note_finalizing(before, after);
+        kept.orphans.note_change(cluster, change);
         let Some(object) = after.or(before).filter(|_| !kept.by_namespace.is_empty()) else { return };
         if object.pod().is_some() {
             for (pod, by) in [(before, -1), (after, 1)] {
@@ -161,9 +173,15 @@ impl Kept {
     }
 }
 
-/// Whether the node exists, sends heartbeats, and does not report that it is not ready.
+/// Whether the Pods of a node are as ready as they say. That holds while a Node is missing, and for a kubelet that is not
+/// ready, because it still reports on each Pod.
 pub(crate) fn is_available(node: Option<&Object>) -> bool {
-    node.and_then(Object::node).is_some_and(|node| !matches!(node.ready, Ready::No | Ready::Unknown))
+    let Some(node) = node else { return true };
+    match node.node().map(|facts| facts.ready) {
+        Some(Ready::Unknown) => false,
+        Some(Ready::No) => !node.labels.contains_key(AGENT),
+        _ => true,
+    }
 }
 
 /// Empty if the node has none.

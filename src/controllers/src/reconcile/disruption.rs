@@ -9,7 +9,7 @@ use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 
-use crate::object::{Facts, Object, Ready};
+use crate::object::{Facts, Object};
 use crate::plan::Plan;
 use crate::typed;
 use crate::view::{LoadError, View};
@@ -60,11 +60,7 @@ impl<'a, 'v> Budgets<'a, 'v> {
     pub fn take(&mut self, pod: &Object, now: Timestamp) -> Result<bool, LoadError> {
         // A Pod that is not ready does not count as healthy in any budget. On a node that is silent, but not yet taken for
         // lost, it may well serve: the fault may be the control plane's.
-        let may_serve = pod.pod().filter(|facts| facts.ready_since.is_some()).is_some_and(|facts| {
-            let node = self.view.cluster.node(&facts.node).and_then(|node| node.node());
-            node.is_some_and(|node| node.ready == Ready::Unknown && node.unavailable_since.is_none())
-        });
-        if !self.view.is_ready(pod) && !may_serve {
+        if !self.view.is_ready(pod) && !super::node::readiness::may_serve(self.view, pod)? {
             return Ok(true);
         }
         let budgets = self.view.cluster.resource("policy", "poddisruptionbudgets", pod.namespace());

@@ -1,12 +1,16 @@
-//! Node lifecycle: a node without heartbeats becomes unreachable, taints follow its state and evict Pods, and draining
-//! nodes are emptied. The [brake](crate::brake) decides when a node that is not ready gets the taint that evicts.
+//! Node lifecycle: a node without heartbeats becomes unreachable and its Pods not ready, taints follow its state and evict
+//! Pods, and draining nodes are emptied. The [brake](crate::brake) decides when a node that is not ready gets the taint
+//! that evicts.
 //!
 //! Pods of Workloads are left to the Workload's controller.
+
+pub(super) mod readiness;
+mod taints;
 
 use quilt_proto::Key;
 use quilt_values::disruption::Disruption;
 use quilt_values::stored::StoredObject;
-use quilt_values::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
+use quilt_values::well_known::AGENT;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
@@ -17,169 +21,192 @@ use crate::reconcile::{disruption, taint};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Conditions that a node reports besides Ready.
-const REPORTED_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
-/// Conditions that keep new Pods away while they are true, with their taints.
-const CONDITION_TAINTS: [(&str, &str); 4] = [
-    ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
-    ("DiskPressure", "node.kubernetes.io/disk-pressure"),
-    ("PIDPressure", "node.kubernetes.io/pid-pressure"),
-    ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
-];
-
+/// The conditions that a kubelet reports with its heartbeats.
+const REPORTED_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// Labels of a kubelet's node, each with its deprecated twin.
+const TWIN_LABELS: [(&str, &str); 2] =
+    [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 /// Pause before an eviction that a disruption budget does not allow is retried.
 const EVICTION_RETRY_SECS: u64 = 5;
+/// An older node was announced by an earlier leader.
+const NEW_NODE_SECS: u64 = 60;
 
+/// A plan ends with the first step that writes, so that no step waits for the webhooks of a later one. A step that
+/// admission refuses writes nothing, and so does not hold up the later ones either.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(mut node) = view.load_if_current(object)? else { return Ok(plan) };
-    let before = node.value.clone();
-    check_heartbeat(&mut plan, view, &mut node, context);
-    let ready = readiness(&node.value);
-    let evicts = view.brake.allows_taint(&mut plan, view, object, ready, context);
-    sync_taints(&mut node.value, ready, evicts, context);
-    if node.value != before {
-        // Pods are evicted once the taint is written, since their grace period starts with it.
-        plan.update(node);
+    let Some(facts) = object.node() else { return Ok(plan) };
+    let Some(node) = view.load_if_current(object)? else { return Ok(plan) };
+    report_changes(&mut plan, view, object, &node.value, context);
+
+    let is_silent = check_heartbeat(&mut plan, view, object, context);
+    if is_silent {
+        mark_unknown(&mut plan, view, object, &node, context)?;
+    }
+    if !plan.writes.is_empty() {
         return Ok(plan);
     }
-    let Some(facts) = object.node() else { return Ok(plan) };
-    if facts.draining {
+
+    match facts.ready {
+        Ready::Unknown if is_silent => readiness::mark_pods(&mut plan, view, object, context.now)?,
+        Ready::Yes => readiness::restore_pods(&mut plan, view, object, context.now)?,
+        _ => {}
+    }
+    if !plan.writes.is_empty() {
+        plan.rely_on(key, object.revision);
+        plan.more = true;
+        return Ok(plan);
+    }
+
+    let standing = update_node(&mut plan, view, object, node, context)?;
+    if plan.writes.is_empty() {
+        taint::evict(&mut plan, view, object, standing, context)?;
+    }
+    if plan.writes.is_empty() && facts.draining && facts.cordoned {
         drain(&mut plan, view, object, context)?;
-    } else {
-        taint::evict(&mut plan, view, object, context)?;
     }
     Ok(plan)
 }
 
-/// Sets the conditions to Unknown if the last heartbeat is too old or if there was none.
-fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, context: &ReconcileContext) {
-    let name = typed::Metadata(&node.value).name().to_owned();
-    let Some(silence_ms) = view.heartbeats.silence_ms(view.cluster.id(), &name, context.cluster_ms) else { return };
-    let timeout_ms = view.settings.node_timeout_secs * 1000;
-    if silence_ms < timeout_ms {
-        plan.requeue(context.after_ms(timeout_ms - silence_ms));
-        return;
+/// Records the Events about a kubelet that has joined, and about evictions that will no longer happen.
+fn report_changes(plan: &mut Plan, view: &View<'_>, object: &Object, node: &Value, context: &ReconcileContext) {
+    let news = view.brake.sightings.note_node(object, context);
+    taint::report_cancellations(plan, view, object, &news.lifted_taints);
+
+    let is_new = news.is_first && object.created.plus_secs(NEW_NODE_SECS) > context.now;
+    if is_new && !object.labels.contains_key(AGENT) {
+        let message = format!("Node {0} event: Registered Node {0} in Controller", object.name());
+        plan.record_event(ObjectReference::of("v1", "Node", node), EventType::Normal, "RegisteredNode", message);
     }
-    let reported = condition::get(&node.value, "Ready").is_some();
-    if reported && readiness(&node.value) == Ready::Unknown {
-        return;
+}
+
+/// Returns whether the node has been silent for its whole timeout. If not, the plan looks again when it would be.
+fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> bool {
+    let silence_ms = view.heartbeats.silence_ms(view.cluster.id(), node.name(), context.cluster_ms);
+    let Some(silence_ms) = silence_ms else { return false };
+
+    let left_ms = (view.settings.node_timeout_secs * 1000).saturating_sub(silence_ms);
+    if left_ms > 0 {
+        plan.requeue(context.after_ms(left_ms));
     }
-    let seconds = silence_ms / 1000;
-    // The other conditions are as old as the last heartbeat.
-    let stale = typed::Node(&node.value).status_conditions().iter().filter_map(|condition| {
-        let kind = typed::Condition(condition).r#type()?;
-        REPORTED_CONDITIONS.contains(&kind).then(|| kind.to_owned())
-    });
-    for kind in stale.chain(["Ready".to_owned()]).collect::<Vec<_>>() {
-        let (reason, message) = if reported {
-            ("NodeStatusUnknown", format!("No heartbeat for {seconds} s."))
-        } else {
-            ("NodeStatusNeverUpdated", "The node has never reported its status.".to_owned())
-        };
-        let unknown = json!({
-            "type": kind, "status": "Unknown", "reason": reason, "message": message, "lastTransitionTime": context.now,
-        });
+    left_ms == 0
+}
+
+/// Sets the conditions of a silent node to Unknown.
+fn mark_unknown(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    stored: &StoredObject,
+    context: &ReconcileContext,
+) -> Result<(), LoadError> {
+    let is_agent = object.labels.contains_key(AGENT);
+    let seconds = view.settings.node_timeout_secs;
+
+    let mut node = stored.clone();
+    for kind in REPORTED_CONDITIONS {
+        let mut unknown = json!({"type": kind, "status": "Unknown", "lastTransitionTime": context.now});
+        match condition::get(&node.value, kind) {
+            Some(known) if typed::Condition(known).status() == Some("Unknown") => continue,
+            Some(_) => {
+                field::set(&mut unknown, &["reason"], "NodeStatusUnknown");
+                field::set(&mut unknown, &["message"], format!("No heartbeat for {seconds} s."));
+            }
+            // An agent that reports no pressure would never take the condition back.
+            None if is_agent && kind != "Ready" => continue,
+            None => {
+                field::set(&mut unknown, &["reason"], "NodeStatusNeverUpdated");
+                field::set(&mut unknown, &["message"], "The node has never reported its status.");
+                field::set(&mut unknown, &["lastHeartbeatTime"], object.created.rfc3339());
+            }
+        }
         condition::set(&mut node.value, unknown);
     }
-    if !reported {
-        return;
+    if node.value == stored.value {
+        return Ok(());
     }
-    let reference = ObjectReference::of("v1", "Node", &node.value);
-    plan.record_event(
-        reference,
-        EventType::Warning,
-        "NodeNotReady",
-        format!("Node {name} has sent no heartbeat for {seconds} s"),
-    );
+
+    let group = plan.begin_group();
+    if is_agent || condition::is_true(&stored.value, "Ready") {
+        let kind = if is_agent { EventType::Warning } else { EventType::Normal };
+        let message = format!("Node {} has sent no heartbeat for {seconds} s", object.name());
+        plan.record_event(ObjectReference::of("v1", "Node", &node.value), kind, readiness::NODE_NOT_READY, message);
+    }
+    plan.update(node);
+    plan.admit_group(group, view, context.now)?;
+    Ok(())
 }
 
-fn readiness(node: &Value) -> Ready {
-    let condition = condition::get(node, "Ready");
-    match condition
-        .map(|ready| (typed::Condition(ready).status().unwrap_or_default(), typed::Condition(ready).reason()))
-    {
-        Some(("True", _)) => Ready::Yes,
-        Some(("False", "NodeRegistered")) => Ready::Registered,
-        Some(("False", _)) => Ready::No,
-        _ => Ready::Unknown,
-    }
-}
+/// Writes the taints and labels that follow from the node's state. Returns whether it counts as lost.
+fn update_node(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    mut node: StoredObject,
+    context: &ReconcileContext,
+) -> Result<taint::Standing, LoadError> {
+    // Nothing is held against a node before its first report or its timeout.
+    let facts = object.node().filter(|_| condition::get(&node.value, "Ready").is_some());
+    let ready = facts.map_or(Ready::Yes, |facts| facts.ready);
+    let is_lost = view.brake.allows_taint(plan, view, object, ready, context);
+    let standing = if is_lost { taint::Standing::Lost } else { taint::Standing::Kept };
 
-/// Sets the taints that follow from the node's state, and leaves all others as they are. Those that evict Pods get the time
-/// from which on they do.
-fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, context: &ReconcileContext) {
-    let mut wanted: Vec<(&str, &str)> = Vec::new();
-    let unavailable = match ready {
-        Ready::Yes => None,
-        Ready::Registered | Ready::No => Some(TAINT_NOT_READY),
-        Ready::Unknown => Some(TAINT_UNREACHABLE),
-    };
-    wanted.extend(unavailable.map(|key| (key, "NoSchedule")));
-    wanted.extend(unavailable.filter(|_| evicts).map(|key| (key, taint::EFFECT)));
-    let cordoned = typed::Node(node).unschedulable();
-    if cordoned {
-        wanted.push((TAINT_UNSCHEDULABLE, "NoSchedule"));
+    let before = node.value.clone();
+    taints::sync_taints(&mut node.value, ready, standing, context.now);
+    if taint::has_countdown(view, object) {
+        taints::date_taints(&mut node.value, |key| view.brake.sightings.find_taint(object, key).unwrap_or(context.now));
     }
-    let is_true = |kind| condition::get(node, kind).is_some_and(|found| found["status"] == "True");
-    wanted.extend(CONDITION_TAINTS.iter().filter(|(kind, _)| is_true(kind)).map(|(_, taint)| (*taint, "NoSchedule")));
-    let before = typed::Node(node).taints().to_vec();
-    let mut taints = before.clone();
-    // When a node changes between unreachable and not ready, the grace period is not started again.
-    let unavailable_since = before.iter().find_map(|taint| {
-        let unavailable = [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&typed::Taint(taint).key());
-        (unavailable && typed::Taint(taint).effect() == "NoExecute")
-            .then(|| typed::Taint(taint).time_added().to_owned())
-    });
-    taints.retain(|taint| {
-        let (key, effect) = (typed::Taint(taint).key(), typed::Taint(taint).effect());
-        let ours = [TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE].contains(&key)
-            || CONDITION_TAINTS.iter().any(|(_, taint)| *taint == key);
-        // Uncordoning through the Kubernetes API ends draining.
-        let drained = key == TAINT_DRAINING && !cordoned;
-        !drained && (!ours || wanted.contains(&(key, effect)))
-    });
-    for (key, effect) in wanted {
-        let there =
-            taints.iter().any(|taint| typed::Taint(taint).key() == key && typed::Taint(taint).effect() == effect);
-        if !there {
-            let since = unavailable_since.clone().filter(|since| effect == "NoExecute" && !since.is_empty());
-            let since = since.unwrap_or_else(|| context.now.rfc3339());
-            taints.push(json!({ "key": key, "effect": effect, "timeAdded": since }));
+    if let Some(generation) = typed::Metadata(&before).generation().filter(|_| node.value != before) {
+        field::set(&mut node.value, &["metadata", "generation"], generation + 1);
+    }
+    for (label, twin) in TWIN_LABELS {
+        if let Some(value) = object.labels.get(label).filter(|_| !object.labels.contains_key(AGENT)) {
+            field::set(&mut node.value, &["metadata", "labels", twin], value.as_str());
         }
     }
-    let evicting = taints.iter_mut().filter(|taint| typed::Taint(taint).effect() == taint::EFFECT);
-    for taint in evicting.filter(|taint| typed::Taint(taint).time_added_json().is_none()) {
-        field::set(taint, &["timeAdded"], context.now.rfc3339());
+    if node.value == before {
+        return Ok(standing);
     }
-    if taints != before {
-        field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
-        let generation = typed::Metadata(node).generation();
-        if let Some(generation) = generation {
-            field::set(node, &["metadata", "generation"], generation + 1);
-        }
+
+    let group = plan.begin_group();
+    plan.update(node);
+    plan.admit_group(group, view, context.now)?;
+    if is_lost && !plan.writes.is_empty() && !view.reviews.are_incomplete() {
+        view.brake.take_turn(object, context.cluster_ms);
     }
+    Ok(standing)
 }
 
 /// Evicts the Pods of a draining node, as fast as disruption budgets allow.
 fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
-    let mut budgets = disruption::Budgets::new(view);
     // A Pod of a DaemonSet would be created on the same node again.
     let is_daemon = |pod: &Object| pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
-    let pods = view.cluster.on_node(node.name()).filter(|pod| taint::is_evictable(view, pod) && !is_daemon(pod));
-    for pod in pods {
+    let pods = view.cluster.on_node(node.name());
+
+    for pod in pods.filter(|pod| pod.is_active_pod() && taint::is_evictable(view, pod) && !is_daemon(pod)) {
         if plan.is_full() {
             break;
         }
-        if budgets.take(pod, context.now)? {
-            disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
-            let message = format!("Node {} is draining", node.name());
-            plan.record_event(pod.reference(), EventType::Normal, "Killing", message);
-        } else {
+        let mut budgets = disruption::Budgets::new(view);
+        if !budgets.take(pod, context.now)? {
             plan.requeue(context.now.plus_secs(EVICTION_RETRY_SECS));
+            continue;
+        }
+
+        let group = plan.begin_group();
+        disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
+        let message = format!("Node {} is draining", node.name());
+        plan.record_event(pod.reference(), EventType::Normal, "Killing", message);
+        let writes = plan.writes.len();
+        budgets.write(plan);
+        let spends_budget = plan.writes.len() > writes;
+
+        // The next Pod has to see what is left of the budget.
+        if plan.admit_group(group, view, context.now)?.is_none() && spends_budget {
+            plan.more = true;
+            break;
         }
     }
-    budgets.write(plan);
     Ok(())
 }

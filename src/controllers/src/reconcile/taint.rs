@@ -4,19 +4,29 @@
 //! so a new leader waits no longer than the old one. For the taints of a node that is not ready, time without a leader
 //! does not count: the node may have tried to report then.
 
+use quilt_values::condition;
 use quilt_values::disruption::Disruption;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};
 
-use crate::deletion::disrupt_pod;
+use crate::deletion::delete_pod;
 use crate::object::{NodeFacts, Object, PodFacts, Ready, Taint};
 use crate::plan::{EventType, Plan};
-use crate::reconcile::termination::{has_identity, is_kept_by_workload};
+use crate::reconcile::termination::{DISRUPTION_TARGET, has_identity, is_kept_by_workload, record_disruption};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 pub(super) const EFFECT: &str = "NoExecute";
 /// The reason in the Event about an evicted Pod.
 pub(super) const EVICTED: &str = "TaintManagerEviction";
+
+/// Whether the taints of an unavailable node evict its Pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Lost,
+    /// The node should not have such a taint. It still does if admission refuses the removal.
+    Kept,
+}
 
 /// Whether the taint says that the node is unavailable. The control plane sets it.
 pub(super) fn is_of_unavailable_node(taint: &Taint) -> bool {
@@ -29,24 +39,28 @@ pub fn evicts(node: &NodeFacts) -> bool {
     node.taints.iter().any(|taint| taint.effect == EFFECT)
 }
 
-/// Whether the control plane may evict the Pod: it has not ended, is not being deleted, has its origin in the API, and is
-/// not moved by its Workload's controller.
+/// Whether the control plane may evict the Pod: it has its origin in the API, and is not moved by its Workload's controller.
 pub(super) fn is_evictable(view: &View<'_>, pod: &Object) -> bool {
     let is_mirror = pod.controller().is_some_and(|owner| owner.kind == "Node");
-    pod.is_active_pod() && !is_mirror && !is_kept_by_workload(view, pod)
+    !is_mirror && !is_kept_by_workload(view, pod)
 }
 
-/// Evicts the Pods of `node` that no longer tolerate its taints.
+/// Evicts the Pods of `node` that no longer tolerate its taints, finished ones included.
 pub(super) fn evict(
     plan: &mut Plan,
     view: &View<'_>,
     node: &Object,
+    standing: Standing,
     context: &ReconcileContext,
 ) -> Result<(), LoadError> {
     let Some(facts) = node.node().filter(|facts| evicts(facts)) else { return Ok(()) };
     let is_silent_agent = facts.ready == Ready::Unknown && node.labels.contains_key(AGENT);
+
     for pod in view.cluster.on_node(node.name()).filter(|pod| is_evictable(view, pod)) {
-        let Some((due, _)) = pod.pod().and_then(|pod| due(view, pod, node, context)) else { continue };
+        let Some((due, _)) = pod.pod().and_then(|facts| find_due(view, facts, pod.created, node, standing, context))
+        else {
+            continue;
+        };
         if due > context.now {
             plan.requeue(due);
             continue;
@@ -54,40 +68,104 @@ pub(super) fn evict(
         if plan.is_full() {
             break;
         }
-        let message = format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name());
-        plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
-        if is_silent_agent && pod.finalizers.is_empty() && !has_identity(pod) {
+
+        if !is_silent_agent || !pod.finalizers.is_empty() || has_identity(pod) {
+            evict_pod(plan, view, pod, context.now)?;
+        } else if pod.deletion.is_none() {
             // The agent cannot report its end, and stops Pods that are no longer assigned when it reconnects.
+            let group = plan.begin_group();
+            report_pod(plan, pod, "Marking for deletion");
             plan.delete_cached(pod);
-        } else {
-            disrupt_pod(plan, view, pod, Disruption::Taint, context.now)?;
+            plan.admit_group(group, view, context.now)?;
         }
     }
     Ok(())
 }
 
-/// When the Pod has to leave the node, and because of which taint. `None` if it may stay.
-fn due<'a>(
+/// Writes into the Pod why it has to leave, and deletes it once it says so. Watchers then learn the reason even of a Pod
+/// that vanishes at once.
+fn evict_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> Result<(), LoadError> {
+    let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(()) };
+    let reason = condition::get(&loaded.value, DISRUPTION_TARGET).map_or("", |known| typed::Condition(known).reason());
+
+    // A node would write its own reason again.
+    if ![Disruption::Taint.reason(), "TerminationByKubelet"].contains(&reason) {
+        report_pod(plan, pod, "Marking for deletion");
+        record_disruption(&mut loaded.value, Disruption::Taint, now);
+
+        let writes = plan.writes.len();
+        let group = plan.begin_group();
+        plan.update(loaded);
+        if plan.admit_group(group, view, now)?.is_some() || plan.writes.len() > writes {
+            return Ok(());
+        }
+    }
+    delete_pod(plan, view, pod, now).map(drop)
+}
+
+/// Tells the Pods whose time was running that the node has lost these taints.
+pub(super) fn report_cancellations(plan: &mut Plan, view: &View<'_>, node: &Object, lifted: &[Taint]) {
+    if lifted.is_empty() {
+        return;
+    }
+    for pod in view.cluster.on_node(node.name()).filter(|pod| pod.deletion.is_none() && is_evictable(view, pod)) {
+        if lifted.iter().any(|taint| counts_down(view, pod, taint)) {
+            report_pod(plan, pod, "Cancelling deletion of");
+        }
+    }
+}
+
+fn report_pod(plan: &mut Plan, pod: &Object, action: &str) {
+    let message = format!("{action} Pod {}/{}", pod.namespace(), pod.name());
+    plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
+}
+
+/// Whether the time of a Pod runs from a taint that does not say when it was added.
+pub(super) fn has_countdown(view: &View<'_>, node: &Object) -> bool {
+    let taints = node.node().into_iter().flat_map(|facts| &facts.taints);
+    let mut undated = taints.filter(|taint| taint.effect == EFFECT && taint.since.is_none());
+    undated.any(|taint| view.cluster.on_node(node.name()).any(|pod| counts_down(view, pod, taint)))
+}
+
+/// Whether the Pod tolerates the taint, but only for some time.
+fn counts_down(view: &View<'_>, pod: &Object, taint: &Taint) -> bool {
+    pod.pod().and_then(|facts| find_tolerated_secs(view, facts, taint)).is_some_and(|seconds| seconds > 0)
+}
+
+/// Returns `None` if the Pod tolerates the taint for ever.
+fn find_tolerated_secs(view: &View<'_>, pod: &PodFacts, taint: &Taint) -> Option<u64> {
+    match pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect)) {
+        Some(toleration) => toleration.seconds(),
+        // The Pod is older than the default tolerations.
+        None if is_of_unavailable_node(taint) => Some(view.settings.pod_toleration_secs),
+        None => Some(0),
+    }
+}
+
+/// Returns when the Pod has to leave the node, and because of which taint. `None` if it may stay. The time at which it was
+/// `created` counts if no scheduler has bound it.
+fn find_due<'a>(
     view: &View<'_>,
     pod: &PodFacts,
+    created: Timestamp,
     node: &'a Object,
+    standing: Standing,
     context: &ReconcileContext,
 ) -> Option<(Timestamp, &'a Taint)> {
     let taints = node.node()?.taints.iter().filter(|taint| taint.effect == EFFECT);
     let due = taints.filter_map(|taint| {
+        let seconds = find_tolerated_secs(view, pod, taint)?;
         let is_unavailable = is_of_unavailable_node(taint);
-        let tolerates = pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect));
-        let seconds = match tolerates {
-            Some(toleration) => toleration.seconds()?,
-            // It is older than the default tolerations.
-            None if is_unavailable => view.settings.pod_toleration_secs,
-            None => 0,
-        };
-        let since = taint.since.max(pod.bound).unwrap_or_default();
-        if is_unavailable {
-            return Some((view.brake.due(view, node, since, seconds, context), taint));
+        if seconds == 0 && !is_unavailable {
+            return Some((Timestamp::default(), taint));
         }
-        Some((if seconds == 0 { Timestamp::default() } else { since.plus_secs(seconds) }, taint))
+
+        let added = taint.since.or_else(|| view.brake.sightings.find_taint(node, &taint.key));
+        let since = added.unwrap_or(context.now).max(pod.bound.unwrap_or(created));
+        if !is_unavailable {
+            return Some((since.plus_secs(seconds), taint));
+        }
+        (standing == Standing::Lost).then(|| (view.brake.due(view, node, since, seconds, context), taint))
     });
     due.min_by_key(|(due, _)| *due)
 }
@@ -100,7 +178,7 @@ pub(super) fn reason_to_leave(
     node: &Object,
     context: &ReconcileContext,
 ) -> Option<String> {
-    let (due, taint) = due(view, pod, node, context).filter(|(_, taint)| !is_of_unavailable_node(taint))?;
+    let (due, taint) = find_due(view, pod, Timestamp::default(), node, Standing::Kept, context)?;
     if due > context.now {
         plan.requeue(due);
         return None;

@@ -7,15 +7,22 @@
 use quilt_objects::kinds::split_api_version;
 use quilt_proto::Key;
 use quilt_values::disruption::Disruption;
-use quilt_values::field;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{AGENT, POD_AGENT};
+use quilt_values::{condition, field};
+use serde_json::Value;
 
 use super::{job, taint};
 use crate::deletion::{mark_deleted, rely_on_absent_node, remove_finalizer};
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, Plan};
+use crate::tally::NodeAbsence;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
+
+pub(super) const DISRUPTION_TARGET: &str = "DisruptionTarget";
+/// For how long a Pod waits for its missing Node, as in Kubernetes. A kubelet may register late, or again.
+const QUARANTINE_MS: u64 = 40_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -29,31 +36,34 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     if facts.node.is_empty() {
         if pod.deletion.is_some() {
-            end(&mut plan, view, pod, None, context.now)?;
+            collect_pod(&mut plan, view, pod, None, context.now)?;
         }
         return Ok(plan);
     }
     let Some(node) = view.cluster.node(&facts.node) else {
-        // The Workload's controller moves the slot and records the reason.
-        if (pod.deletion.is_some() || !is_kept_by_workload(view, pod))
-            && end(&mut plan, view, pod, Some(Disruption::NodeGone), context.now)?
-        {
-            rely_on_absent_node(&mut plan, view.cluster, &facts.node);
-            let message = format!("Node {} is gone", facts.node);
-            plan.record_event(pod.reference(), EventType::Warning, "NodeGone", message);
-        }
+        collect_orphan(&mut plan, view, pod, &facts.node, context)?;
         return Ok(plan);
     };
     let Some(deletion) = pod.deletion else { return Ok(plan) };
-    let is_agent = node.labels.contains_key(AGENT);
-    let has_ended = facts.phase >= Phase::Succeeded && is_agent;
-    if has_ended || taint::is_out_of_service(node) {
+    if taint::is_out_of_service(node) {
+        collect_pod(&mut plan, view, pod, None, context.now)?;
+        return Ok(plan);
+    }
+    if !node.labels.contains_key(AGENT) {
+        // The scheduler only marks its victims, also those without a grace period.
+        if deletion <= context.now
+            && pod.finalizers.is_empty()
+            && view.load_if_current(pod)?.is_some_and(|loaded| is_forced(&loaded.value))
+        {
+            plan.delete_cached(pod);
+        }
+        return Ok(plan);
+    }
+    if facts.phase >= Phase::Succeeded {
         end(&mut plan, view, pod, None, context.now)?;
         return Ok(plan);
     }
-    if !is_agent {
-        return Ok(plan);
-    }
+
     let is_silent = node.node().is_some_and(|node| node.ready == Ready::Unknown);
     if has_identity(pod) {
         if is_silent {
@@ -78,6 +88,92 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
+/// Removes a Pod whose Node does not exist, once that is unlikely to change.
+fn collect_orphan(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    node: &str,
+    context: &ReconcileContext,
+) -> Result<(), LoadError> {
+    // The Workload's controller moves the slot and records the reason.
+    if pod.deletion.is_none() && is_kept_by_workload(view, pod) {
+        return Ok(());
+    }
+
+    match view.cluster.tallies.note_orphan(&pod.key, context.cluster_ms) {
+        NodeAbsence::Since(since_ms) if !is_kept_by_workload(view, pod) => {
+            let left_ms = QUARANTINE_MS.saturating_sub(view.heartbeats.served_ms(since_ms, context.cluster_ms));
+            if left_ms > 0 {
+                plan.requeue(context.after_ms(left_ms));
+                return Ok(());
+            }
+            collect_pod(plan, view, pod, Some(Disruption::NodeGone), context.now)?;
+        }
+        NodeAbsence::Since(_) | NodeAbsence::Final => {
+            let group = plan.begin_group();
+            if end(plan, view, pod, Some(Disruption::NodeGone), context.now)? {
+                plan.record_event(pod.reference(), EventType::Warning, "NodeGone", format!("Node {node} is gone"));
+            }
+            // A Pod that must not be deleted still fails, so that its owner replaces it.
+            if plan.admit_group(group, view, context.now)?.is_some() {
+                collect_pod(plan, view, pod, Some(Disruption::NodeGone), context.now)?;
+            }
+        }
+    }
+    rely_on_absent_node(plan, view.cluster, node);
+    Ok(())
+}
+
+/// Marks a Pod as failed, and in the next plan deletes it without a grace period, as upstream's Pod garbage collector does.
+fn collect_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    disruption: Option<Disruption<'_>>,
+    now: Timestamp,
+) -> Result<(), LoadError> {
+    let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(()) };
+
+    if pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded) {
+        mark_failed(&mut loaded.value, disruption, now);
+        plan.update(loaded);
+    } else if pod.finalizers.is_empty() {
+        plan.delete_cached(pod);
+    } else if !is_forced(&loaded.value) {
+        let before = loaded.value.clone();
+        mark_deleted(&mut loaded.value, now, 0);
+        if pod.deletion.is_some() {
+            field::keep(&mut loaded.value, &before, &["metadata", "generation"]);
+        }
+        plan.update(loaded);
+    }
+    Ok(())
+}
+
+/// Whether the Pod was deleted without a grace period.
+fn is_forced(pod: &Value) -> bool {
+    typed::Metadata(pod).deletion_grace_period_seconds() == Some(0)
+}
+
+fn mark_failed(pod: &mut Value, disruption: Option<Disruption<'_>>, now: Timestamp) {
+    let generation = typed::Metadata(pod).generation_json().cloned();
+    field::set(pod, &["status", "phase"], "Failed");
+    field::set_or_remove(pod, &["status", "observedGeneration"], generation);
+    if let Some(disruption) = disruption {
+        record_disruption(pod, disruption, now);
+    }
+}
+
+/// Sets the condition `DisruptionTarget`, with the generation of the Pod.
+pub(super) fn record_disruption(pod: &mut Value, disruption: Disruption<'_>, now: Timestamp) {
+    let generation = typed::Metadata(pod).generation_json().cloned();
+    disruption.record(pod, &now.rfc3339());
+    if let Some(target) = condition::get_mut(pod, DISRUPTION_TARGET) {
+        field::set_or_remove(target, &["observedGeneration"], generation);
+    }
+}
+
 /// Since when a node is not ready, whether or not its Pods are evicted.
 fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
     let facts = node.node().filter(|_| view.is_unavailable(node.name()))?;
@@ -96,7 +192,7 @@ pub fn has_identity(pod: &Object) -> bool {
     })
 }
 
-/// Removes a Pod whose end nobody reports. One with finalizers, such as that of its Job, is marked as failed instead, and
+/// Removes a Pod whose end no agent reports. One with finalizers, such as that of its Job, is marked as failed instead, and
 /// removed with the last of them. Returns whether the plan changes anything.
 fn end(
     plan: &mut Plan,
@@ -115,10 +211,7 @@ fn end(
     }
     let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(false) };
     if !has_ended {
-        field::set(&mut loaded.value, &["status", "phase"], "Failed");
-        if let Some(disruption) = disruption {
-            disruption.record(&mut loaded.value, &now.rfc3339());
-        }
+        mark_failed(&mut loaded.value, disruption, now);
     }
     mark_deleted(&mut loaded.value, now, 0);
     plan.update(loaded);

@@ -66,6 +66,11 @@ export function judgePod(pod) {
   const refusal = findCondition(pod, 'PodScheduled', 'False');
   if (!pod.spec.nodeName) return { tone: refusal ? 'warn' : 'info', text: 'Pending', message: refusal?.message };
   if (findCondition(pod, 'Ready')) return { tone: 'ok', text: 'Running' };
+  // On the node of a kubelet, the control plane gives no reason.
+  const unready = findCondition(pod, 'Ready', 'False');
+  if (unready && (unready.reason ? unready.reason === 'NodeNotReady' : findCondition(pod, 'ContainersReady'))) {
+    return { tone: 'bad', text: 'Node not ready', message: `The node ${pod.spec.nodeName} sends no heartbeats.` };
+  }
   return { tone: 'info', text: phase === 'Running' ? 'Not ready' : 'Starting' };
 }
 

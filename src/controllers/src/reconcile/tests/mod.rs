@@ -19,6 +19,7 @@ mod job;
 mod job_history;
 mod lifecycle;
 mod load_balancer;
+mod lost_node;
 mod mutants;
 mod node;
 mod outage;

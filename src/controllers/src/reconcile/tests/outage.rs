@@ -95,6 +95,8 @@ fn an_outage_ends_evictions_that_have_begun() {
     world.pass_time(45, &[]);
     let plan = world.plan(Controller::Node, &node).to_string();
     assert!(plan.contains("! n0 EvictionHeldBack: no node is ready: no Pod is evicted. If this node"), "{plan}");
+    assert_eq!(world.plan(Controller::Node, &node).to_string(), plan, "a reconcile can be repeated");
+    world.pass_time(1, &[]);
     assert!(!world.plan(Controller::Node, &node).to_string().contains("EvictionHeldBack"));
     pass(&mut world, 600, &[]);
     assert!(effects(&world).contains("NoSchedule") && !effects(&world).contains("NoExecute"));

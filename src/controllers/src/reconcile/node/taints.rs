@@ -1,0 +1,98 @@
+//! The taints that follow from the state of a node.
+
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
+use quilt_values::{condition, field};
+use serde_json::{Value, json};
+
+use crate::object::Ready;
+use crate::reconcile::taint::{EFFECT, Standing};
+use crate::typed;
+
+const NO_SCHEDULE: &str = "NoSchedule";
+/// Conditions that keep new Pods away while they are true, with their taints.
+const CONDITION_TAINTS: [(&str, &str); 4] = [
+    ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    ("DiskPressure", "node.kubernetes.io/disk-pressure"),
+    ("PIDPressure", "node.kubernetes.io/pid-pressure"),
+    ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+];
+
+/// The key and the effect of a taint.
+type TaintId<'a> = (&'a str, &'a str);
+
+/// Sets the taints that follow from the node's state, and leaves all others as they are.
+pub(super) fn sync_taints(node: &mut Value, ready: Ready, standing: Standing, now: Timestamp) {
+    let wanted = list_wanted(node, ready, standing);
+    let is_cordoned = typed::Node(node).unschedulable();
+    let before = typed::Node(node).taints();
+
+    // When a node changes between unreachable and not ready, the grace period is not started again.
+    let lost = before.iter().find(|taint| matches!(identify(taint), (TAINT_NOT_READY | TAINT_UNREACHABLE, EFFECT)));
+    let lost_since = lost.and_then(|taint| Timestamp::parse(typed::Taint(taint).time_added()));
+
+    let mut taints = before.to_vec();
+    taints.retain(|taint| match identify(taint) {
+        // Uncordoning through the Kubernetes API ends draining.
+        (TAINT_DRAINING, _) => is_cordoned,
+        id => !is_managed(id) || wanted.contains(&id),
+    });
+    for (key, effect) in wanted {
+        if !taints.iter().any(|taint| identify(taint) == (key, effect)) {
+            let since = lost_since.filter(|_| effect == EFFECT).unwrap_or(now);
+            taints.push(json!({"key": key, "effect": effect, "timeAdded": since}));
+        }
+    }
+
+    if taints != before {
+        field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
+    }
+}
+
+/// Gives each taint that evicts a time, by its key, so that the next leader continues the tolerations.
+pub(super) fn date_taints(node: &mut Value, find_time: impl Fn(&str) -> Timestamp) {
+    for taint in field::items_mut(node, &["spec", "taints"]) {
+        let (key, effect) = identify(taint);
+        if effect == EFFECT && typed::Taint(taint).time_added_json().is_none() {
+            let since = find_time(key);
+            field::set(taint, &["timeAdded"], since.rfc3339());
+        }
+    }
+}
+
+fn list_wanted(node: &Value, ready: Ready, standing: Standing) -> Vec<TaintId<'static>> {
+    let unavailable = match ready {
+        Ready::Yes => None,
+        Ready::Registered | Ready::No => Some(TAINT_NOT_READY),
+        Ready::Unknown => Some(TAINT_UNREACHABLE),
+    };
+
+    let mut wanted = Vec::new();
+    if let Some(key) = unavailable {
+        wanted.push((key, NO_SCHEDULE));
+        if standing == Standing::Lost {
+            wanted.push((key, EFFECT));
+        }
+    }
+    for (kind, key) in CONDITION_TAINTS {
+        if condition::is_true(node, kind) {
+            wanted.push((key, NO_SCHEDULE));
+        }
+    }
+    if typed::Node(node).unschedulable() {
+        wanted.push((TAINT_UNSCHEDULABLE, NO_SCHEDULE));
+    }
+    wanted
+}
+
+fn identify(taint: &Value) -> TaintId<'_> {
+    (typed::Taint(taint).key(), typed::Taint(taint).effect())
+}
+
+/// Whether the control plane sets and removes this taint. The same key with another effect is a user's.
+fn is_managed(id: TaintId<'_>) -> bool {
+    match id {
+        (TAINT_NOT_READY | TAINT_UNREACHABLE, NO_SCHEDULE | EFFECT) | (TAINT_UNSCHEDULABLE, NO_SCHEDULE) => true,
+        (key, effect) => effect == NO_SCHEDULE && CONDITION_TAINTS.iter().any(|(_, known)| *known == key),
+    }
+}
