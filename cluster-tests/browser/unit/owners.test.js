@@ -128,3 +128,16 @@ test('a node needs attention if it is not ready or under pressure', () => {
     ['Not ready', 'DiskPressure', 'Ready'],
   );
 });
+
+test('a Pod on a silent node is a problem of its workload', () => {
+  const judge = (reason = '') => {
+    const conditions = [
+      { type: 'ContainersReady', status: 'True' },
+      { type: 'Ready', status: 'False', reason },
+    ];
+    return judgeWith({ phase: 'Running', conditions }).tone;
+  };
+  assert.equal(judge('NodeNotReady'), 'bad');
+  assert.equal(judge(), 'bad');
+  assert.equal(judge('ReadinessGatesNotReady'), 'info');
+});

@@ -76,7 +76,7 @@ impl Runner {
                 }
                 Some(Ok(None)) => self.explanations.note(key, &message),
                 Some(Err(Hindrance::Refused(_))) => {
-                    self.record_event(&pod, EventType::Warning, "FailedScheduling", message)
+                    self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
                 }
                 Some(Err(Hindrance::Unanswered)) => {
                     self.attempts.start_review(key, attempt);

@@ -60,8 +60,7 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
     for pod in waiting {
         let Decision::Bind { node, gpus } = decide(&snapshot, &pod) else { continue };
         let key = pod.key.clone().expect("stored");
-        let binding =
-            Binding { pod: pod.clone(), node: node.clone(), gpus, index: None, metadata: serde_json::Value::Null };
+        let binding = Binding { pod: pod.clone(), node: node.clone(), gpus, index: None, metadata: Value::Null };
         if batch.add(&binding, &snapshot, &read, NOW) {
             snapshot.put_pod(&key, Pod { node: node.into(), ..pod });
         }
