@@ -254,6 +254,11 @@ impl Brake {
         let seconds = if view.urgency == Urgency::Now { 0 } else { seconds };
         let tolerated_ms = seconds.saturating_mul(1000).saturating_sub(view.heartbeats.served_ms(since_ms, now_ms));
         let ready = node.node().map(|facts| facts.ready).unwrap_or_default();
+        // Admission may keep the taint on a node that is back.
+        if ready == Ready::Yes {
+            return context.after_ms(POLL_MS);
+        }
+
         let mut wait_ms = tolerated_ms.max(doubt_ms(view, node, ready, now_ms));
         if wait_ms == 0 {
             let mut state = self.state.lock();

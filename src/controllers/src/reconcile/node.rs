@@ -172,7 +172,7 @@ fn update_node(
     let group = plan.begin_group();
     plan.update(node);
     plan.admit_group(group, view, context.now)?;
-    if is_lost && !plan.writes.is_empty() && !view.reviews.are_incomplete() {
+    if is_lost && !plan.writes.is_empty() && !plan.lacks_answers() {
         view.brake.take_turn(object, context.cluster_ms);
     }
     Ok(standing)
@@ -184,29 +184,31 @@ fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileCon
     let is_daemon = |pod: &Object| pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
     let pods = view.cluster.on_node(node.name());
 
+    // A Pod whose deletion is refused must neither use a budget nor fail the group of the others.
+    let mut deletable = Vec::new();
     for pod in pods.filter(|pod| pod.is_active_pod() && taint::is_evictable(view, pod) && !is_daemon(pod)) {
+        if disrupt_pod(&mut Plan::nothing(), view, pod, Disruption::Eviction, context.now)?.is_none() {
+            deletable.push(pod);
+        } else {
+            // The plan gets the same refusal, reports it, and tries again later.
+            disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
+        }
+    }
+
+    let group = plan.begin_group();
+    let mut budgets = disruption::Budgets::new(view);
+    for pod in deletable {
         if plan.is_full() {
             break;
         }
-        let mut budgets = disruption::Budgets::new(view);
-        if !budgets.take(pod, context.now)? {
+        if budgets.take(pod, context.now)? {
+            disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
+            let message = format!("Node {} is draining", node.name());
+            plan.record_event(pod.reference(), EventType::Normal, "Killing", message);
+        } else {
             plan.requeue(context.now.plus_secs(EVICTION_RETRY_SECS));
-            continue;
-        }
-
-        let group = plan.begin_group();
-        disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
-        let message = format!("Node {} is draining", node.name());
-        plan.record_event(pod.reference(), EventType::Normal, "Killing", message);
-        let writes = plan.writes.len();
-        budgets.write(plan);
-        let spends_budget = plan.writes.len() > writes;
-
-        // The next Pod has to see what is left of the budget.
-        if plan.admit_group(group, view, context.now)?.is_none() && spends_budget {
-            plan.more = true;
-            break;
         }
     }
-    Ok(())
+    budgets.write(plan);
+    plan.admit_group(group, view, context.now).map(drop)
 }

@@ -167,7 +167,6 @@ views! {
     Node("core.v1.Node") {
         taints: items = spec.taints,
         unschedulable: flag = spec.unschedulable,
-        status_conditions: items = status.conditions,
         status_volumes_attached: items = status.volumesAttached,
         status_volumes_in_use: items = status.volumesInUse,
     }

@@ -192,3 +192,20 @@ fn a_protected_pod_of_a_removed_node_fails() {
     assert_eq!(found["status"]["phase"], "Failed");
     assert!(condition::is_true(&found, "DisruptionTarget"));
 }
+
+#[test]
+fn a_protected_pod_takes_no_budget_from_a_drain() {
+    let (mut world, node, protected) = start_cluster();
+    let other = run_pod(&mut world, "q", "n1");
+    let budget = json!({"spec": {"minAvailable": 1, "selector": {}}});
+    world.put(&World::key("policy", "poddisruptionbudgets", "default", "all"), budget);
+    world.settle();
+    refuse(&mut world, Operation::Delete, "p");
+
+    world.change(&node, |node| {
+        node["spec"] = json!({"unschedulable": true, "taints": [{"key": "quilt.sh/draining", "effect": "NoSchedule"}]});
+    });
+    world.settle();
+    assert!(is_active(&world, &protected));
+    assert!(!is_active(&world, &other));
+}
