@@ -11,6 +11,7 @@ pub mod brake;
 pub mod definition;
 pub mod deletion;
 pub mod entropy;
+mod failures;
 pub mod heartbeats;
 mod label_index;
 pub mod object;

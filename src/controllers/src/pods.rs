@@ -1,14 +1,16 @@
-//! Creates Pods from templates, for every controller.
+//! Creates Pods from templates, deletes them and tells their readiness, for every controller.
 
 use quilt_objects::rules::hooks::{default_service_account, initial_pod_status};
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{field, names};
 use serde_json::{Value, json};
 
+use crate::admission::Refusal;
+use crate::deletion::delete_pod;
 use crate::object::{Object, Phase};
-use crate::plan::Plan;
+use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
-use crate::view::{ReconcileContext, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
 /// The owner reference that makes `owner` the managing controller of an object.
 #[must_use]
@@ -55,6 +57,33 @@ pub(crate) fn set_name_prefix(pod: &mut Value) {
     let start = typed::Metadata(pod).name().rsplit_once('-').map(|(start, _)| start);
     let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
     field::set(pod, &["metadata", "generateName"], prefix);
+}
+
+/// Deletes a Pod, and reports the result in an Event of its owner. Returns whether the plan deletes it.
+pub(crate) fn delete_owned_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    owner: &ObjectReference,
+    pod: &Object,
+    now: Timestamp,
+) -> Result<bool, LoadError> {
+    let writes_before = plan.writes.len();
+    let refusal = delete_pod(plan, view, pod, now)?;
+
+    // A Pod that has changed is not deleted. Its change causes another reconcile.
+    let is_deleted = plan.writes.len() > writes_before;
+    if is_deleted || refusal.is_some() {
+        report_deletion(plan, owner, pod, refusal.as_ref());
+    }
+    Ok(is_deleted)
+}
+
+pub(crate) fn report_deletion(plan: &mut Plan, owner: &ObjectReference, pod: &Object, refusal: Option<&Refusal>) {
+    let (kind, reason, message) = match refusal {
+        Some(refusal) => (EventType::Warning, "FailedDelete", format!("Error deleting: {}", refusal.message)),
+        None => (EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pod.name())),
+    };
+    plan.record_event(owner.clone(), kind, reason, message);
 }
 
 /// Whether a Pod serves.

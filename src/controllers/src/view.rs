@@ -24,6 +24,7 @@ use crate::admission::AccountReviews;
 use crate::brake::Brake;
 use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
+use crate::failures::Failures;
 use crate::heartbeats::Heartbeats;
 use crate::label_index::LabelIndex;
 use crate::object::{Object, Owner};
@@ -52,6 +53,7 @@ pub struct Cluster {
     /// Definitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
     finished_pods: usize,
+    pub(crate) failures: Failures,
     pub(crate) tallies: Tallies,
 }
 
@@ -126,6 +128,7 @@ impl Cluster {
         let before = self.objects.remove_entry(key);
         if let Some((handle, before)) = &before {
             self.unindex(handle, before);
+            self.failures.forget_owner(&before.uid);
         }
         let change = Change { key: key.clone(), before: before.map(|(_, object)| object), after: None };
         self.count_change(&change);

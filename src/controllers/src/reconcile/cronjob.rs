@@ -27,18 +27,24 @@ const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 const ACTIVE: [&str; 2] = ["status", "active"];
 /// More missed times than this are reported.
 const MISSED_MAX: usize = 100;
+/// Most unexpected Jobs that one reconcile reports.
+const UNEXPECTED_MAX: usize = 10;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(mut cron) = view.load_if_current(object)? else { return Ok(plan) };
     let before = cron.value.get("status").cloned();
+
     let mut jobs = jobs_of(view, object)?;
+    delete_old(&mut plan, view, &mut cron.value, &mut jobs, context.now)?;
     observe(&mut plan, view, &mut cron.value, &jobs)?;
+    jobs.retain(|job| !is_finished(&job.value));
+    report_unexpected_jobs(&mut plan, &cron.value, &jobs);
     if object.deletion.is_none() {
-        delete_old(&mut plan, view, &cron.value, &mut jobs, context.now)?;
-        start_due(&mut plan, view, object, &mut cron.value, jobs, context)?;
+        start_due(&mut plan, view, object, &mut cron.value, &jobs, context)?;
     }
+
     if cron.value.get("status") != before.as_ref() || plan.creates_objects() {
         plan.update(cron);
     } else if !plan.writes.is_empty() {
@@ -53,9 +59,10 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadErro
     for job in view.cluster.owned_by(&cron.uid) {
         let parts = job.key.parts();
         if (parts.group, parts.resource) == ("batch", "jobs")
+            && parts.namespace == cron.namespace()
             && job.controller().is_some_and(|owner| owner.uid == cron.uid)
         {
-            let Some(mut job) = view.load_if_current(job)? else { continue };
+            let Some(mut job) = view.load(&job.key)?.filter(|loaded| loaded.uid() == job.uid) else { continue };
             field::remove(&mut job.value, &["spec"]);
             field::remove(&mut job.value, &["metadata", "managedFields"]);
             jobs.push(job);
@@ -110,18 +117,40 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
     Ok(())
 }
 
+fn list_active_uids(cron: &Value) -> HashSet<&str> {
+    typed::CronJob(cron).status_active().iter().filter_map(|entry| typed::ObjectReference(entry).uid()).collect()
+}
+
+/// Reports running Jobs that the status does not list, such as those of `kubectl create job --from`.
+fn report_unexpected_jobs(plan: &mut Plan, cron: &Value, unfinished: &[StoredObject]) {
+    let active = list_active_uids(cron);
+    for job in unfinished.iter().filter(|job| !active.contains(job.uid())).take(UNEXPECTED_MAX) {
+        let message = format!("Saw a job that is not among the active ones: {}", job.name());
+        record(plan, cron, EventType::Warning, "UnexpectedJob", message);
+    }
+}
+
+/// Whether a Job was created for a time that the status lacks, because admission has refused the status.
+fn is_unrecorded(cron: &Value, job: &StoredObject) -> bool {
+    let last = typed::CronJob(cron).status_last_schedule_time().and_then(Timestamp::parse);
+    job.annotation(SCHEDULED_AT).and_then(Timestamp::parse) > last
+}
+
 /// Deletes the oldest finished Jobs beyond the limits of the history.
 fn delete_old(
     plan: &mut Plan,
     view: &View<'_>,
-    cron: &Value,
-    jobs: &mut Vec<StoredObject>,
+    cron: &mut Value,
+    jobs: &mut [StoredObject],
     now: Timestamp,
 ) -> Result<(), LoadError> {
     jobs.sort_by_cached_key(|job| {
         let started = typed::Job(&job.value).status_start_time().and_then(Timestamp::parse);
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
+    // Without this Job, nothing would tell that its time has had one.
+    let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(StoredObject::uid);
+
     let limits = [
         ("Complete", typed::CronJob(cron).successful_jobs_history_limit()),
         ("Failed", typed::CronJob(cron).failed_jobs_history_limit()),
@@ -135,20 +164,55 @@ fn delete_old(
             if plan.is_full() {
                 return Ok(());
             }
-            if typed::Metadata(&job.value).deletion_timestamp().is_none() {
-                delete(plan, view, cron, job, now)?;
+            if !job.is_terminating() && kept != Some(job.uid()) {
+                delete_job(plan, view, cron, job, now)?;
             }
         }
     }
-    jobs.retain(|job| !is_finished(&job.value));
     Ok(())
 }
 
-fn delete(plan: &mut Plan, view: &View<'_>, cron: &Value, job: &StoredObject, now: Timestamp) -> Result<(), LoadError> {
-    record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.key.parts().name));
+/// Deletes a Job and takes it from the active ones. Returns whether admission allows that.
+fn delete_job(
+    plan: &mut Plan,
+    view: &View<'_>,
+    cron: &mut Value,
+    job: &StoredObject,
+    now: Timestamp,
+) -> Result<bool, LoadError> {
     // The plan fails if the Job has changed since the decision.
     let whole = view.load(&job.key)?.unwrap_or_else(|| job.clone());
-    delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now).map(drop)
+    if let Some(refusal) = delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now)? {
+        record(plan, cron, EventType::Warning, "FailedDelete", format!("Error deleting job: {}", refusal.message));
+        return Ok(false);
+    }
+
+    record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.name()));
+    field::retain(cron, &ACTIVE, |entry| typed::ObjectReference(entry).uid() != Some(job.uid()));
+    Ok(true)
+}
+
+/// Deletes the Jobs that the one at `successor` replaces. Returns whether none is left.
+fn delete_replaced_jobs(
+    plan: &mut Plan,
+    view: &View<'_>,
+    cron: &mut Value,
+    unfinished: &[StoredObject],
+    successor: &Key,
+    now: Timestamp,
+) -> Result<bool, LoadError> {
+    let active = list_active_uids(cron);
+    let is_replaced =
+        |job: &&StoredObject| job.key != *successor && (active.contains(job.uid()) || is_unrecorded(cron, job));
+    let replaced: Vec<&StoredObject> = unfinished.iter().filter(is_replaced).collect();
+
+    for job in replaced {
+        if plan.is_full() || !delete_job(plan, view, cron, job, now)? {
+            return Ok(false);
+        }
+    }
+    field::remove(cron, &ACTIVE);
+    Ok(true)
 }
 
 /// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.
@@ -157,7 +221,7 @@ fn start_due(
     view: &View<'_>,
     object: &Object,
     cron: &mut Value,
-    unfinished: Vec<StoredObject>,
+    unfinished: &[StoredObject],
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     let now = context.now;
@@ -173,52 +237,72 @@ fn start_due(
             return Ok(());
         }
     };
-    if let Some(next) = schedule.next(now) {
-        plan.requeue(next);
-    }
+    let Some(next) = schedule.next(now) else {
+        record(
+            plan,
+            cron,
+            EventType::Warning,
+            "InvalidSchedule",
+            format!("invalid schedule: {text} : no such time comes"),
+        );
+        return Ok(());
+    };
+    plan.requeue(next);
+
     let last = typed::CronJob(cron).status_last_schedule_time().and_then(Timestamp::parse);
     let deadline = typed::CronJob(cron).starting_deadline_seconds().and_then(|secs| u64::try_from(secs).ok());
     let since = last.unwrap_or(object.created);
     let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
     let Some(due) = schedule.latest(since, now) else { return Ok(()) };
-    let policy = typed::CronJob(cron).concurrency_policy().to_owned();
-    if policy == "Forbid" && !typed::CronJob(cron).status_active().is_empty() {
+    let missed = std::iter::successors(schedule.next(since), |time| schedule.next(*time));
+    if missed.take_while(|time| *time <= now).take(MISSED_MAX + 1).count() > MISSED_MAX {
+        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
+        record(plan, cron, EventType::Warning, "TooManyMissedTimes", message.to_owned());
+    }
+
+    let name = format!("{}-{}", object.name(), due.unix_secs() / 60);
+    let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
+    let active = typed::CronJob(cron).status_active();
+    if active.iter().any(|entry| typed::ObjectReference(entry).name() == name) {
+        return Ok(());
+    }
+
+    let policy = typed::CronJob(cron).concurrency_policy();
+    let is_busy = !active.is_empty() || unfinished.iter().any(|job| job.key != key && is_unrecorded(cron, job));
+    if policy == "Forbid" && is_busy {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
         record(plan, cron, EventType::Normal, "JobAlreadyActive", message.to_owned());
         return Ok(());
     }
-    let missed = std::iter::successors(schedule.next(since), |time| schedule.next(*time));
-    if deadline.is_none() && missed.take_while(|time| *time <= now).take(MISSED_MAX + 1).count() > MISSED_MAX {
-        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-        record(plan, cron, EventType::Warning, "TooManyMissedTimes", message.to_owned());
+    if policy == "Replace" && !delete_replaced_jobs(plan, view, cron, unfinished, &key, now)? {
+        return Ok(());
     }
-    let name = format!("{}-{}", object.name(), due.unix_secs() / 60);
-    let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
-    if view.load(&key)?.is_none() {
-        if policy == "Replace" {
-            let active: HashSet<&str> = typed::CronJob(cron)
-                .status_active()
-                .iter()
-                .filter_map(|entry| typed::ObjectReference(entry).uid())
-                .collect();
-            for job in unfinished.into_iter().filter(|job| active.contains(job.uid())) {
-                delete(plan, view, cron, &job, now)?;
-            }
-            field::remove(cron, &ACTIVE);
+
+    if let Some(existing) = view.cluster.get(&key) {
+        if existing.controller().is_none_or(|owner| owner.uid != object.uid) {
+            return Ok(());
         }
+        if unfinished.iter().any(|job| job.key == key) {
+            list_as_active(cron, &name, &existing.uid);
+        }
+    } else {
         let job = job(cron, object, &name, &schedule.format(due), context);
-        let entry = json!({
-            "apiVersion": "batch/v1", "kind": "Job", "namespace": object.namespace(), "name": name, "uid": typed::Metadata(&job).uid(),
-        });
+        let uid = typed::Metadata(&job).uid().to_owned();
         let owner = ObjectReference::of("batch/v1", "CronJob", cron);
         let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
         if !plan.admit(view, key, job, now, report)? {
             return Ok(());
         }
-        field::push(cron, &ACTIVE, entry);
+        list_as_active(cron, &name, &uid);
     }
     field::set(cron, &["status", "lastScheduleTime"], due);
     Ok(())
+}
+
+fn list_as_active(cron: &mut Value, name: &str, uid: &str) {
+    let namespace = typed::Metadata(cron).namespace();
+    let entry = json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": namespace, "name": name, "uid": uid });
+    field::push(cron, &ACTIVE, entry);
 }
 
 /// The Job for one time, as the API would make it from the template.

@@ -3,7 +3,7 @@
 //!
 //! The scheduler binds the Pods, each to the only node that its affinity names.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quilt_proto::Key;
@@ -15,17 +15,20 @@ use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHED
 use serde_json::{Value, json};
 
 use crate::admission::Report;
-use crate::deletion::{delete_pod, rely_on_absent_node};
+use crate::deletion::rely_on_absent_node;
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
 use crate::reconcile::replicaset;
+use crate::reconcile::revision::{History, Revision};
 use crate::reconcile::set::{self, Set};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Pods and revisions with the hash of the template.
 const REVISION_HASH: &str = "controller-revision-hash";
+/// Label of Pods with the number of the template.
+const GENERATION: &str = "pod-template-generation";
 /// Taints that the Pods tolerate, as the node may need them for its recovery.
 const TOLERATED: [(&str, &str); 6] = [
     (TAINT_NOT_READY, "NoExecute"),
@@ -37,10 +40,10 @@ const TOLERATED: [(&str, &str); 6] = [
 ];
 /// Only with the node's own network.
 const TOLERATED_ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
-/// The least time between the creation of a Pod that ends at once and that of its successor.
-pub(super) const RESTART_SECS: u64 = 10;
+/// The longest time between the creation of a Pod that ends at once and that of its successor.
+const RESTART_SECS_MAX: u64 = 900;
 
-/// One Pod that is not being deleted.
+/// One Pod of the set.
 struct Member {
     pod: Arc<Object>,
     /// It has the newest template.
@@ -52,23 +55,28 @@ struct Member {
 #[derive(Default)]
 struct Site {
     node: String,
+    /// The Node exists.
+    exists: bool,
     /// It is to have a Pod.
     is_wanted: bool,
     /// A Pod that is there may stay.
     may_stay: bool,
     /// The longest-lived one first.
     members: Vec<Member>,
-    /// A Pod there is still being deleted.
-    is_ending: bool,
 }
 
 impl Site {
-    fn is_available(&self) -> bool {
-        self.members.iter().any(|member| member.readiness.is_available)
+    /// Returns the members that are not being deleted.
+    fn live(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.pod.deletion.is_none())
     }
 
-    fn member(&self, is_new: bool) -> Option<&Member> {
-        self.members.iter().find(|member| member.is_new == is_new)
+    fn new_member(&self) -> Option<&Member> {
+        self.live().find(|member| member.is_new)
+    }
+
+    fn old_member(&self) -> Option<&Member> {
+        self.live().find(|member| !member.is_new)
     }
 }
 
@@ -76,24 +84,43 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let set = Set::load(&mut plan, view, key, ("DaemonSet", REVISION_HASH), |_| true, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
-    let Some(newest) = history.newest() else { return Ok(plan) };
-    let hash = newest.label(REVISION_HASH).to_owned();
-    let mut template = pod_template(newest.template(), &hash);
+    let Some(newest) = history.newest().filter(|_| !set::is_ending(view, &set)) else { return Ok(plan) };
+
+    let hash = newest.label(REVISION_HASH);
+    let mut template = pod_template(newest.template(), hash);
     let generation = set.annotation("deprecated.daemonset.template.generation").filter(|it| it.parse::<u64>().is_ok());
     if let Some(generation) = generation {
-        field::set(&mut template, &["metadata", "labels", "pod-template-generation"], generation);
+        field::set(&mut template, &["metadata", "labels", GENERATION], generation);
     }
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
-    live.insert(hash.clone());
+    live.insert(hash.to_owned());
 
     let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
-    let sites = sites(&mut plan, view, &set, pods, (&rules, hash.as_str()), context);
+    let sites = sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
     let mut status = status(&set.value, &sites, history.collisions);
     let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
-    reconciler.run(sites, context)?;
+    reconciler.run(&sites, context)?;
     replicaset::note_refused_plan(&mut status, view, &plan, context.now);
-    set::finish(&mut plan, set, history, status, |revision| live.contains(revision.label(REVISION_HASH)));
+
+    // Earlier revisions that still have Pods stay, and count against the limit.
+    let is_live = |revision: &Revision| live.contains(revision.label(REVISION_HASH));
+    let live_earlier = history.revisions().iter().filter(|revision| is_live(revision)).count().saturating_sub(1);
+    let kept = set::read_history_limit(&set).saturating_sub(live_earlier);
+    history.delete_unused(&mut plan, view, kept, is_live, context.now)?;
+    set::write_status(&mut plan, set, status);
     Ok(plan)
+}
+
+/// Returns a test of whether a Pod has the newest template. Its revision tells, or without one its generation.
+fn recognise_new_pods<'a>(history: &'a History, generation: Option<&'a str>) -> impl Fn(&Object) -> bool + 'a {
+    let revisions = history.revisions().iter();
+    let by_hash: BTreeMap<&str, &Revision> =
+        revisions.map(|revision| (revision.label(REVISION_HASH), revision)).collect();
+
+    move |pod| match pod.labels.get(REVISION_HASH).and_then(|hash| by_hash.get(hash.as_str())) {
+        Some(revision) => revision.has_wanted_template(),
+        None => generation.is_some() && pod.labels.get(GENERATION).map(String::as_str) == generation,
+    }
 }
 
 /// The template with what all Pods of a DaemonSet have.
@@ -107,8 +134,16 @@ fn pod_template(template: &Value, hash: &str) -> Value {
         // One with a time limit is replaced.
         let is_same =
             |known: &Value| ["key", "operator", "effect"].iter().all(|part| known[*part] == toleration[*part]);
-        field::retain(&mut template, &tolerations, |known| !is_same(known));
-        field::push(&mut template, &tolerations, toleration);
+        let mut is_known = false;
+        for known in field::items_mut(&mut template, &tolerations) {
+            if is_same(known) {
+                known.clone_from(&toleration);
+                is_known = true;
+            }
+        }
+        if !is_known {
+            field::push(&mut template, &tolerations, toleration);
+        }
     }
     template
 }
@@ -119,18 +154,20 @@ fn sites(
     view: &View<'_>,
     set: &StoredObject,
     claimed: Vec<Arc<Object>>,
-    (rules, hash): (&NodeRules, &str),
+    rules: &NodeRules,
+    is_new: impl Fn(&Object) -> bool,
     context: &ReconcileContext,
 ) -> Vec<Site> {
     let min_ready_secs = typed::DaemonSet(&set.value).min_ready_seconds().unwrap_or_default();
     let min_ready_secs = u64::try_from(min_ready_secs).unwrap_or_default();
     let mut sites: BTreeMap<String, Site> = BTreeMap::new();
-    for node in view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none()) {
+    for node in view.cluster.resource("", "nodes", "") {
         let is_selected = rules.select(node.name(), &node.labels);
         let taints = node.node().map(|facts| facts.taints.as_slice()).unwrap_or_default();
         let mut refusing = taints.iter().filter(|taint| !rules.tolerate(&taint.key, &taint.value, &taint.effect));
         let site = Site {
             node: node.name().to_owned(),
+            exists: true,
             is_wanted: is_selected && refusing.clone().next().is_none(),
             may_stay: is_selected && refusing.all(|taint| taint.effect != "NoExecute"),
             ..Site::default()
@@ -141,15 +178,15 @@ fn sites(
         let Some(facts) = pod.pod() else { continue };
         let node: &str =
             if facts.node.is_empty() { facts.only_node.as_deref().unwrap_or_default() } else { &facts.node };
-        let site = sites.entry(node.to_owned()).or_insert_with(|| Site { node: node.to_owned(), ..Site::default() });
-        if pod.deletion.is_some() {
-            site.is_ending |= facts.phase < Phase::Succeeded;
-        } else {
-            let readiness = pods::readiness(plan, view, &pod, min_ready_secs, context.now);
-            let is_new = pod.labels.get(REVISION_HASH).is_some_and(|label| label == hash);
-            site.members.push(Member { pod, is_new, readiness });
+        if node.is_empty() || (pod.deletion.is_some() && facts.phase >= Phase::Succeeded) {
+            continue;
         }
+
+        let site = sites.entry(node.to_owned()).or_insert_with(|| Site { node: node.to_owned(), ..Site::default() });
+        let readiness = pods::readiness(plan, view, &pod, min_ready_secs, context.now);
+        site.members.push(Member { is_new: is_new(&pod), pod, readiness });
     }
+
     let mut sites: Vec<Site> = sites.into_values().collect();
     for site in &mut sites {
         site.members.sort_by_key(|member| {
@@ -170,7 +207,7 @@ struct Reconciler<'a, 'v> {
 }
 
 impl Reconciler<'_, '_> {
-    fn run(&mut self, mut sites: Vec<Site>, context: &mut ReconcileContext) -> Result<(), LoadError> {
+    fn run(&mut self, sites: &[Site], context: &mut ReconcileContext) -> Result<(), LoadError> {
         let on_delete = typed::DaemonSet(&self.set.value).update_strategy_type().is_some_and(|kind| kind == "OnDelete");
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
         let bound = |field: &str| {
@@ -180,139 +217,203 @@ impl Reconciler<'_, '_> {
             value.and_then(|value| resolve(value, wanted, Rounding::Up).ok()).unwrap_or_default().max(0)
         };
         let max_surge = if on_delete { 0 } else { bound("maxSurge") };
-        let max_unavailable = if max_surge == 0 { bound("maxUnavailable").max(1) } else { 0 };
-        for site in &mut sites {
+        let max_unavailable = bound("maxUnavailable").max(1);
+
+        let mut lacking = Vec::new();
+        let mut surplus = Vec::new();
+        for site in sites {
+            // Only with a surge does a Pod start beside one that is being deleted.
+            let is_empty = if max_surge > 0 { site.live().next().is_none() } else { site.members.is_empty() };
+            if site.is_wanted && is_empty {
+                lacking.push(site);
+            }
+            surplus.extend(self.find_surplus(site, max_surge, context).into_iter().map(|member| (site, member)));
+        }
+
+        // An update waits until every node has the Pods that it should have.
+        if lacking.is_empty() && surplus.is_empty() && !on_delete {
+            return if max_surge > 0 {
+                self.surge(sites, max_surge, context)
+            } else {
+                self.replace(sites, max_unavailable, context)
+            };
+        }
+        for (site, member) in surplus {
             if self.plan.is_full() {
-                return Ok(());
+                break;
             }
-            self.settle(site, max_surge > 0, context)?;
+            rely_on_absent_node(self.plan, self.view.cluster, &site.node);
+            self.report_end(site, &member.pod);
+            self.delete(&member.pod, context)?;
         }
-        if on_delete {
-            return Ok(());
-        }
-        // Where the new template cannot run, no successor will replace the old Pod.
-        for site in sites.iter().filter(|site| max_surge > 0 && !site.is_wanted && site.member(true).is_none()) {
-            if let Some(old) = site.member(false).filter(|old| old.readiness.is_available && !self.plan.is_full()) {
-                self.delete(&old.pod, context)?;
-            }
-        }
-        sites.retain(|site| site.is_wanted);
-        if max_surge > 0 {
-            self.surge(&sites, max_surge, context)
-        } else {
-            self.replace(&sites, max_unavailable, context)
-        }
+        try_candidates(lacking, i64::MAX, context, |site, context| self.create(&site.node, context))
     }
 
-    /// Gives a node the Pod that it lacks, and deletes those that have ended, are surplus or may not stay. They are removed
-    /// from `site`.
-    fn settle(&mut self, site: &mut Site, surges: bool, context: &mut ReconcileContext) -> Result<(), LoadError> {
-        if site.members.is_empty() {
-            if site.is_wanted && !site.is_ending {
-                self.create(&site.node, context)?;
-            }
-            return Ok(());
+    /// Returns the Pods of a node that have ended, are too many, or may not stay.
+    fn find_surplus<'s>(&mut self, site: &'s Site, max_surge: i64, context: &ReconcileContext) -> Vec<&'s Member> {
+        if !site.exists {
+            // The node may register again. If it does not, `termination` removes the Pods that are bound to it.
+            return site.live().filter(|member| member.pod.pod().is_some_and(|facts| facts.node.is_empty())).collect();
         }
-        let mut kept: Vec<Member> = Vec::new();
-        for member in std::mem::take(&mut site.members) {
-            let has_ended = member.pod.pod().is_some_and(|facts| facts.phase >= Phase::Succeeded);
-            let restart_at = member.pod.created.plus_secs(RESTART_SECS);
-            if site.may_stay && has_ended && restart_at > context.now {
-                self.plan.requeue(restart_at);
-                kept.push(member);
-                continue;
-            }
-            let is_surplus = kept.iter().any(|other| !surges || other.is_new == member.is_new);
-            if !site.may_stay || has_ended || is_surplus {
-                site.is_ending = true;
-                if !self.plan.is_full() {
-                    rely_on_absent_node(self.plan, self.view.cluster, &site.node);
-                    self.delete(&member.pod, context)?;
+        if !site.may_stay {
+            return site.live().collect();
+        }
+
+        let mut surplus = Vec::new();
+        let mut kept: Vec<&Member> = Vec::new();
+        for member in site.live() {
+            if member.pod.is_finished_pod() {
+                if self.is_restart_due(site, &member.pod, context) {
+                    surplus.push(member);
                 }
+            } else if kept.iter().any(|other| max_surge == 0 || other.is_new == member.is_new) {
+                surplus.push(member);
             } else {
                 kept.push(member);
             }
         }
-        site.members = kept;
-        Ok(())
+
+        kept.sort_by_key(|member| member.is_new);
+        if let [old, new] = kept[..]
+            && (new.readiness.is_available || !old.readiness.is_ready)
+        {
+            surplus.push(old);
+        }
+        surplus
+    }
+
+    /// Whether a Pod that has ended is replaced now. The first one on a node is replaced at once, the second one when it is
+    /// a second old, and each further one at twice the age.
+    fn is_restart_due(&mut self, site: &Site, pod: &Object, context: &ReconcileContext) -> bool {
+        let earlier = self.view.cluster.failures.note_pod(self.set.uid(), &site.node, &pod.uid, context.now);
+        let due = pod.created.plus_secs(((1_u64 << earlier) / 2).min(RESTART_SECS_MAX));
+        if due > context.now {
+            self.plan.requeue(due);
+        }
+        due <= context.now
+    }
+
+    fn report_end(&mut self, site: &Site, pod: &Object) {
+        let (kind, reason, end) = match pod.pod().map(|facts| facts.phase) {
+            Some(Phase::Failed) if site.may_stay => (EventType::Warning, "FailedDaemonPod", "failed"),
+            Some(Phase::Succeeded) if site.may_stay => (EventType::Normal, "SucceededDaemonPod", "succeeded"),
+            _ => return,
+        };
+        let message = format!("Daemon pod {} on node {} has {end} and is deleted", pod.name(), site.node);
+        self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
 
     /// Deletes old Pods so that no more than `max_unavailable` nodes are without an available one: first those that are
-    /// not available anyway.
-    fn replace(&mut self, sites: &[Site], max_unavailable: i64, context: &ReconcileContext) -> Result<(), LoadError> {
-        let (available, down): (Vec<&Site>, Vec<&Site>) = sites.iter().partition(|site| site.is_available());
-        let mut left = max_unavailable - i64::try_from(down.len()).unwrap_or(i64::MAX);
-        for site in &down {
-            if let Some(old) = site.member(false).filter(|_| !self.plan.is_full()) {
+    /// not available anyway. Nodes that would not get a new Pod count too.
+    fn replace(
+        &mut self,
+        sites: &[Site],
+        max_unavailable: i64,
+        context: &mut ReconcileContext,
+    ) -> Result<(), LoadError> {
+        let mut left = max_unavailable;
+        let mut candidates = Vec::new();
+        for site in sites.iter().filter(|site| !site.members.is_empty()) {
+            if !site.live().any(|member| member.readiness.is_available) {
+                left -= 1;
+            }
+            let Some(old) = site.old_member() else { continue };
+            if old.readiness.is_available {
+                candidates.push(old);
+            } else {
                 self.delete(&old.pod, context)?;
             }
         }
-        for old in available.into_iter().filter_map(|site| site.member(false)) {
-            if left <= 0 || self.plan.is_full() {
-                break;
-            }
-            left -= 1;
-            self.delete(&old.pod, context)?;
-        }
-        Ok(())
+
+        try_candidates(candidates, left, context, |old, context| self.delete(&old.pod, context))
     }
 
-    /// Creates new Pods beside old ones on up to `max_surge` nodes, and deletes an old one when the new one is available, or
-    /// when it is not ready itself.
+    /// Creates new Pods beside available old ones on up to `max_surge` nodes, and beside all other old ones.
     fn surge(&mut self, sites: &[Site], max_surge: i64, context: &mut ReconcileContext) -> Result<(), LoadError> {
         let mut left = max_surge;
-        let mut outdated: Vec<(&Site, &Member)> = Vec::new();
+        // The number of available Pods beyond those that are wanted.
+        let mut spare = 0;
+        let mut candidates = Vec::new();
+        let mut unavailable = Vec::new();
+        let mut unwanted = Vec::new();
         for site in sites {
-            match (site.member(true), site.member(false)) {
-                (Some(new), Some(old)) if new.readiness.is_available || !old.readiness.is_ready => {
-                    if self.plan.is_full() {
-                        return Ok(());
-                    }
-                    self.delete(&old.pod, context)?;
-                }
-                (Some(_), Some(_)) => left -= 1,
-                (None, Some(old)) => outdated.push((site, old)),
-                (_, None) => {}
+            spare += i64::from(site.live().any(|member| member.readiness.is_available)) - i64::from(site.is_wanted);
+            let Some(old) = site.old_member() else { continue };
+            match (site.is_wanted, old.readiness.is_available) {
+                _ if site.new_member().is_some() => left -= 1,
+                (true, true) => candidates.push(site),
+                (true, false) => unavailable.push((site, old)),
+                (false, true) if site.exists => unwanted.push(old),
+                (false, _) => {}
             }
         }
-        outdated.sort_by_key(|(_, old)| old.readiness.is_available);
-        for (site, _) in outdated {
-            if left <= 0 || self.plan.is_full() {
-                break;
+
+        // Where the new template cannot run, no successor will replace the old Pod.
+        try_candidates(unwanted, spare, context, |old, context| self.delete(&old.pod, context))?;
+        try_candidates(unavailable, i64::MAX, context, |(site, old), context| {
+            let is_created = self.create(&site.node, context)?;
+            if is_created && !old.readiness.is_ready {
+                self.delete(&old.pod, context)?;
             }
-            left -= 1;
-            self.create(&site.node, context)?;
-        }
-        Ok(())
+            Ok(is_created)
+        })?;
+        try_candidates(candidates, left, context, |site, context| self.create(&site.node, context))
     }
 
-    fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
-        delete_pod(self.plan, self.view, pod, context.now)?;
-        let message = format!("Deleted pod: {}", pod.name());
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "SuccessfulDelete", message);
-        Ok(())
+    /// Returns whether the plan deletes the Pod.
+    fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<bool, LoadError> {
+        Ok(!self.plan.is_full() && pods::delete_owned_pod(self.plan, self.view, &self.reference, pod, context.now)?)
     }
 
-    fn create(&mut self, node: &str, context: &mut ReconcileContext) -> Result<(), LoadError> {
-        if self.plan.refusal.is_some() {
-            return Ok(());
+    /// Returns whether the plan creates a Pod for the node.
+    fn create(&mut self, node: &str, context: &mut ReconcileContext) -> Result<bool, LoadError> {
+        if self.plan.is_full() {
+            return Ok(false);
         }
+
         let namespace = self.set.namespace();
         let name = replicaset::generated_name(self.set.name(), context);
-        let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(()) };
+        let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(false) };
         let mut pod = pods::from_template(&self.template, namespace, &name, self.owner, context);
         let named = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         let required = json!({ "nodeSelectorTerms": [{ "matchFields": [named] }] });
         let affinity = ["spec", "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution"];
         field::set(&mut pod, &affinity, required);
-        self.plan.admit(self.view, key, pod, context.now, Report::pod(&self.reference, &name))?;
-        Ok(())
+
+        let report = Report::pod(&self.reference, &name);
+        set::try_despite_refusal(self.plan, |plan| plan.admit(self.view, key, pod, context.now, report))
     }
+}
+
+/// Makes attempts until `wanted` have succeeded or two have failed. After the first failure it continues at a random
+/// candidate, so that the nodes on which admission refuses do not keep the others waiting for ever.
+fn try_candidates<T>(
+    candidates: Vec<T>,
+    mut wanted: i64,
+    context: &mut ReconcileContext,
+    mut attempt: impl FnMut(T, &mut ReconcileContext) -> Result<bool, LoadError>,
+) -> Result<(), LoadError> {
+    let mut candidates = VecDeque::from(candidates);
+    let mut has_failed = false;
+    while wanted > 0
+        && let Some(candidate) = candidates.pop_front()
+    {
+        if attempt(candidate, context)? {
+            wanted -= 1;
+        } else if has_failed || candidates.is_empty() {
+            break;
+        } else {
+            has_failed = true;
+            let random = usize::from_str_radix(&context.entropy.hex(), 16).unwrap_or_default();
+            candidates.rotate_left(random % candidates.len());
+        }
+    }
+    Ok(())
 }
 
 fn status(set: &Value, sites: &[Site], collisions: i64) -> Value {
     let count = |counts: &dyn Fn(&Site) -> bool| sites.iter().filter(|site| counts(site)).count();
-    let has_pod = |site: &Site| site.is_ending || !site.members.is_empty();
+    let has_pod = |site: &Site| site.exists && !site.members.is_empty();
     let first = |site: &Site, is: &dyn Fn(&Member) -> bool| site.is_wanted && site.members.first().is_some_and(is);
     let wanted = count(&|site| site.is_wanted);
     let available = count(&|site| first(site, &|member| member.readiness.is_available));

@@ -4,12 +4,12 @@
 //! counters in the Job's status, so every Pod is counted once, and none is deleted before.
 
 pub(super) mod backoff;
-mod claim;
 mod counts;
 mod create;
 mod ended;
 mod finish;
 mod indexes;
+mod ledger;
 mod policy;
 mod spec;
 mod sync;
@@ -17,10 +17,11 @@ mod sync;
 use quilt_proto::Key;
 use serde_json::Value;
 
+use super::ownership::Claimant;
 use crate::object::{Object, label_selector};
 use crate::plan::Plan;
-use crate::typed;
 use crate::view::{Cluster, LoadError, ReconcileContext, View};
+use crate::{pods, typed};
 
 /// Keeps a Pod until its Job has counted it.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -35,21 +36,23 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
     // The time to live applies also to a Job that another controller has run.
     if is_finished(&job.value) {
+        view.cluster.failures.forget_owner(&object.uid);
         finish::clean_up(&mut plan, view, object, job, context.now)?;
         return Ok(plan);
     }
-    if typed::Job(&job.value).managed_by().is_some_and(|name| name != CONTROLLER) {
+    if is_managed_elsewhere(&job.value) {
         return Ok(plan);
     }
     let Some(selector) = label_selector(typed::Job(&job.value).selector()) else { return Ok(plan) };
-    let pods = claim::claim(&mut plan, view, object, &job.value, &selector)?;
-    if !plan.writes.is_empty() {
-        // The next plan counts the Pods as they are after this one.
-        plan.rely_on(key, job.revision);
-        plan.more = true;
-        return Ok(plan);
-    }
+
+    let reference = pods::controller_reference("batch/v1", "Job", &job.value);
+    let claimant = Claimant { object, reference: &reference, selector: &selector, finalizer: Some(FINALIZER) };
+    let Some(pods) = claimant.claim_pods(&mut plan, view, |_| true)? else { return Ok(plan) };
     sync::JobSync::new(view, object, job, pods).run(context)
+}
+
+fn is_managed_elsewhere(job: &Value) -> bool {
+    typed::Job(job).managed_by().is_some_and(|name| name != CONTROLLER)
 }
 
 /// Whether a Job has finished.

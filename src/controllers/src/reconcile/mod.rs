@@ -24,6 +24,7 @@ mod mirroring;
 pub mod namespace;
 pub mod namespace_defaults;
 pub mod node;
+mod ownership;
 pub mod quota;
 pub mod replicaset;
 mod revision;

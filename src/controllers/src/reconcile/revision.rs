@@ -6,9 +6,11 @@ use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::folded::Folded;
+use crate::deletion::delete_object;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View, complete};
@@ -49,11 +51,18 @@ impl Revision {
 
     /// The Pod template, with the defaults of this release.
     pub(super) fn template(&self) -> &Value {
-        self.template.get_or_init(|| {
-            let mut whole = self.object.value.clone();
-            self.folded.restore(&mut whole);
-            template_of(&whole, &self.owner)
-        })
+        self.template.get_or_init(|| template_of(&self.unfold().value, &self.owner))
+    }
+
+    /// Whether it has the present template of its owner.
+    pub(super) const fn has_wanted_template(&self) -> bool {
+        self.has_wanted_template
+    }
+
+    fn unfold(&self) -> StoredObject {
+        let mut whole = self.object.clone();
+        self.folded.restore(&mut whole.value);
+        whole
     }
 
     fn number(&self) -> i64 {
@@ -83,7 +92,7 @@ impl History {
         let mut revisions = Vec::new();
         for object in view.cluster.resource(GROUP, RESOURCE, owner.namespace()) {
             let is_own = object.controller().is_some_and(|controller| controller.uid == owner.uid());
-            if object.deletion.is_some() || !(is_own || is_orphan(object, selector)) {
+            if !is_own && !is_orphan(object, selector) {
                 continue;
             }
             let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
@@ -177,34 +186,54 @@ impl History {
         self.revisions.iter().find(|revision| revision.name() == name)
     }
 
-    /// Writes what has changed. Of the revisions that are not live it keeps the newest `limit`, and deletes the others.
-    /// A negative limit keeps all.
-    pub(super) fn write(self, plan: &mut Plan, limit: i64, is_live: impl Fn(&Revision) -> bool) {
-        let unused = self.revisions.iter().filter(|revision| !is_live(revision)).count();
-        let mut surplus = unused.saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
-        for mut revision in self.revisions {
-            let is_surplus = surplus > 0 && !is_live(&revision);
-            match revision.change {
-                Change::Created => plan.create(revision.object.key, revision.object.value),
-                _ if is_surplus => {
-                    surplus -= 1;
-                    if !plan.is_full() {
-                        revision.folded.restore(&mut revision.object.value);
-                        plan.delete_loaded(&revision.object);
-                    }
-                }
-                Change::Updated if revision.has_wanted_template || !plan.is_full() => {
-                    revision.folded.restore(&mut revision.object.value);
-                    plan.update(revision.object);
-                }
-                Change::Updated | Change::None => {}
+    pub(super) fn revisions(&self) -> &[Revision] {
+        &self.revisions
+    }
+
+    /// Writes the revisions that have changed. Returns whether the newest one is admitted: no Pod may name it otherwise.
+    pub(super) fn write_changes(&self, plan: &mut Plan, view: &View<'_>, now: Timestamp) -> Result<bool, LoadError> {
+        let Some((newest, older)) = self.revisions.split_last() else { return Ok(false) };
+        for revision in older.iter().filter(|revision| revision.change == Change::Updated) {
+            if !plan.is_full() {
+                plan.update(revision.unfold());
             }
         }
+
+        let group = plan.begin_group();
+        match newest.change {
+            Change::Created => plan.create(newest.object.key.clone(), newest.object.value.clone()),
+            Change::Updated => plan.update(newest.unfold()),
+            Change::None => {}
+        }
+        Ok(plan.admit_group(group, view, now)?.is_none())
+    }
+
+    /// Deletes the revisions that are not live, but for the newest `kept` of them.
+    pub(super) fn delete_unused(
+        &self,
+        plan: &mut Plan,
+        view: &View<'_>,
+        kept: usize,
+        is_live: impl Fn(&Revision) -> bool,
+        now: Timestamp,
+    ) -> Result<(), LoadError> {
+        let unused: Vec<&Revision> = self.revisions.iter().filter(|revision| !is_live(revision)).collect();
+        let surplus = unused.iter().take(unused.len().saturating_sub(kept));
+
+        // One that this plan adopts is left to the next plan.
+        let deletable = surplus.filter(|revision| revision.change == Change::None && !revision.object.is_terminating());
+        for revision in deletable {
+            if plan.is_full() {
+                break;
+            }
+            delete_object(plan, view, revision.unfold(), now)?;
+        }
+        Ok(())
     }
 }
 
 fn is_orphan(object: &Object, selector: &LabelSelector) -> bool {
-    object.controller().is_none() && selector.matches_labels(&object.labels)
+    object.controller().is_none() && object.deletion.is_none() && selector.matches_labels(&object.labels)
 }
 
 /// The Pod template of a revision, as the owner at `owner` would have it today.

@@ -1,4 +1,4 @@
-//! [`Set`]: what the controllers of StatefulSets and DaemonSets begin with, and [`finish`], what they end with.
+//! [`Set`]: what the controllers of StatefulSets and DaemonSets begin with, and [`write_status`], what they end with.
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use serde_json::Value;
 
 use crate::object::{Object, label_selector};
 use crate::plan::{ObjectReference, Plan};
-use crate::reconcile::replicaset;
-use crate::reconcile::revision::{History, Revision};
-use crate::view::{LoadError, ReconcileContext, View};
+use crate::reconcile::ownership::Claimant;
+use crate::reconcile::replicaset::note_refusal;
+use crate::reconcile::revision::History;
+use crate::view::{Allowance, LoadError, ReconcileContext, View};
 use crate::{pods, typed};
 
 pub(super) struct Set {
@@ -39,42 +40,63 @@ impl Set {
         may_own: impl Fn(&Object) -> bool,
         context: &mut ReconcileContext,
     ) -> Result<Option<Self>, LoadError> {
-        let object = view.cluster.get(key).filter(|object| object.deletion.is_none());
-        let Some(object) = object.filter(|object| !view.cluster.is_terminating(object.namespace())) else {
-            return Ok(None);
-        };
+        let Some(object) = view.cluster.get(key) else { return Ok(None) };
         let Some(loaded) = view.load_if_current(object)? else { return Ok(None) };
         let Some(selector) = label_selector(typed::StatefulSet(&loaded.value).selector()) else {
             return Ok(None);
         };
+
         let owner = pods::controller_reference("apps/v1", kind, &loaded.value);
-        let pods = replicaset::claim(plan, view, key, &object.uid, &selector, &owner, may_own)?;
-        if !plan.writes.is_empty() {
-            // The adopted and released Pods cause another reconcile.
-            plan.rely_on(key, loaded.revision);
-            return Ok(None);
-        }
+        let claimant = Claimant { object, reference: &owner, selector: &selector, finalizer: None };
+        let Some(pods) = claimant.claim_pods(plan, view, may_own)? else { return Ok(None) };
+
         let Some(mut history) = History::load(view, &loaded, &selector, &owner)? else { return Ok(None) };
         history.record(view, &loaded, &owner, hash_label, context);
+        if !is_ending(view, &loaded) && !history.write_changes(plan, view, context.now)? {
+            let mut status = typed::StatefulSet(&loaded.value).status().cloned().unwrap_or_default();
+            if let Allowance::Refused(why) = view.allowance {
+                note_refusal(&mut status, Some(why), context.now);
+            }
+            write_status(plan, loaded, status);
+            return Ok(None);
+        }
+
+        view.cluster.failures.forget_quiet_places(&object.uid, context.now);
         let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
     }
 }
 
-/// Writes the history of a set and its status. Of the revisions that are not live, it keeps as many as the spec says.
-pub(super) fn finish(
-    plan: &mut Plan,
-    mut set: StoredObject,
-    history: History,
-    status: Value,
-    is_live: impl Fn(&Revision) -> bool,
-) {
-    let limit = typed::StatefulSet(&set.value).revision_history_limit().unwrap_or(10);
-    history.write(plan, limit, is_live);
-    if set.value.get("status") != Some(&status) || plan.creates_objects() {
+/// Whether a set or its namespace is being deleted. It then changes neither Pods nor revisions.
+pub(super) fn is_ending(view: &View<'_>, set: &StoredObject) -> bool {
+    set.is_terminating() || view.cluster.is_terminating(set.namespace())
+}
+
+/// Returns how many earlier revisions a set keeps. A negative limit keeps all.
+pub(super) fn read_history_limit(set: &StoredObject) -> usize {
+    usize::try_from(typed::StatefulSet(&set.value).revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX)
+}
+
+pub(super) fn write_status(plan: &mut Plan, mut set: StoredObject, status: Value) {
+    if *field::at(&set.value, &["status"]) != status || plan.creates_objects() {
         field::set(&mut set.value, &["status"], status);
         plan.update(set);
     } else if !plan.writes.is_empty() {
         plan.rely_on(&set.key, set.revision);
     }
+}
+
+/// Makes an attempt to create objects although the plan has had another one refused. The first refusal stays the plan's.
+pub(super) fn try_despite_refusal<T>(plan: &mut Plan, attempt: impl FnOnce(&mut Plan) -> T) -> T {
+    let first = plan.refusal.take();
+    let result = attempt(plan);
+    if first.is_some() {
+        plan.refusal = first;
+    }
+    result
+}
+
+/// Whether the plan has found that it may create nothing at all.
+pub(super) const fn is_barred(plan: &Plan, view: &View<'_>) -> bool {
+    plan.refusal.is_some() && matches!(view.allowance, Allowance::Refused(_))
 }

@@ -23,7 +23,7 @@ use crate::pods::{self, Readiness};
 use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;
 use crate::reconcile::set::{self, Set};
-use crate::reconcile::statefulset_claims::Claims;
+use crate::reconcile::statefulset_claims::{Claims, OwnerChange, Supply};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -35,6 +35,12 @@ const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 /// Most available Pods whose versions a plan relies on.
 const RELIES_ON_MAX: usize = 1000;
+/// So many Pods of an ordinal that end one after the other are replaced at once.
+const PROMPT_RESTARTS: usize = 3;
+/// After those, this is the least time between the creation of a Pod and that of its successor.
+const RESTART_SECS: u64 = 10;
+/// Most ordinals in a batch of a parallel set.
+const BATCH_MAX: i64 = 500;
 
 /// What the spec says.
 struct Desired {
@@ -45,7 +51,7 @@ struct Desired {
     on_delete: bool,
     /// Each Pod waits for those before it.
     ordered: bool,
-    max_unavailable: i64,
+    max_unavailable: Option<i64>,
     min_ready_secs: u64,
 }
 
@@ -60,7 +66,8 @@ impl Desired {
             partition: start.saturating_add(typed::StatefulSet(set).partition().unwrap_or_default().max(0)).min(end),
             on_delete: typed::StatefulSet(set).update_strategy_type() == "OnDelete",
             ordered: typed::StatefulSet(set).pod_management_policy() != "Parallel",
-            max_unavailable: RollingBounds::new(None, max_unavailable, replicas).max_unavailable,
+            max_unavailable: max_unavailable
+                .map(|bound| RollingBounds::new(None, Some(bound), replicas).max_unavailable),
             min_ready_secs: u64::try_from(typed::StatefulSet(set).min_ready_seconds().unwrap_or_default().max(0))
                 .unwrap_or_default(),
         }
@@ -69,6 +76,24 @@ impl Desired {
     const fn replicas(&self) -> i64 {
         self.ordinals.end - self.ordinals.start
     }
+
+    /// Returns the ordinal after the batch that has `ordinal`. Kubernetes handles the Pods of a parallel set in batches of
+    /// 1, 2, 4 and so on, and begins no further batch after a failure.
+    fn find_end_of_batch(&self, ordinal: i64) -> i64 {
+        let position = ordinal - self.ordinals.start;
+        let end = (2_i64 << (position + 1).ilog2()) - 1;
+        (self.ordinals.start + end.min(position + BATCH_MAX)).min(self.ordinals.end)
+    }
+}
+
+/// What the handling of one ordinal means for the next ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Done,
+    /// The next ordinals of an ordered set wait.
+    Waiting,
+    /// A write was not possible, and all later work waits.
+    Failed,
 }
 
 /// One Pod of the set.
@@ -106,7 +131,21 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         members.values().filter_map(|member| member.pod.labels.get(REVISION).cloned()).collect();
     live.extend([current.name().to_owned(), newest.name().to_owned()]);
     let mut status = status(&set.value, &desired, &members, current, newest, history.collisions);
+    if set::is_ending(view, &set) {
+        set::write_status(&mut plan, set, status);
+        return Ok(plan);
+    }
+
+    // A strategy without `rollingUpdate` has no partition. Its update has got as far as the Pods that it has replaced.
+    let first_updated = if desired.on_delete || typed::StatefulSet(&set.value).partition().is_some() {
+        desired.partition
+    } else {
+        let outdated = members.values().filter(|member| member.has(current) && !member.is_terminating());
+        desired.ordinals.start.saturating_add(i64::try_from(outdated.count()).unwrap_or(i64::MAX))
+    };
     let mut reconciler = Reconciler {
+        first_updated,
+        written: BTreeSet::new(),
         view,
         set: &set,
         claims: Claims::new(view, &set, &owner, &reference),
@@ -120,7 +159,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     };
     reconciler.run(context)?;
     note_refused_plan(&mut status, view, &plan, context.now);
-    set::finish(&mut plan, set, history, status, |revision| live.contains(revision.name()));
+
+    let is_live = |revision: &Revision| live.contains(revision.name());
+    history.delete_unused(&mut plan, view, set::read_history_limit(&set), is_live, context.now)?;
+    set::write_status(&mut plan, set, status);
     Ok(plan)
 }
 
@@ -159,6 +201,10 @@ struct Reconciler<'a, 'v> {
     /// The revision that all Pods had after the last complete update.
     current: &'a Revision,
     newest: &'a Revision,
+    /// The first ordinal whose new Pod gets the newest revision.
+    first_updated: i64,
+    /// The Pods that the plan changes or deletes.
+    written: BTreeSet<Key>,
     /// By ordinal.
     members: BTreeMap<i64, Member>,
     plan: &'a mut Plan,
@@ -172,101 +218,154 @@ impl Reconciler<'_, '_> {
             self.plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
             return Ok(());
         }
-        if self.keep_claims()? {
+
+        let writes_before = self.plan.writes.len();
+        let blocked = self.keep_claims(context.now)?;
+        if self.plan.writes.len() > writes_before {
             // This is a plan of its own, because one that creates Pods may have to wait.
             self.plan.more = true;
             return Ok(());
         }
-        if self.fill(context)? && self.shrink(context)? && !self.desired.on_delete {
-            self.update(context)?;
+
+        if !self.fill(blocked, context)? || !self.shrink(context)? || self.desired.on_delete {
+            return Ok(());
+        }
+        let written_before = self.written.len();
+        match self.desired.max_unavailable {
+            Some(max_unavailable) => self.update_several_pods(max_unavailable, context)?,
+            None => self.update_next_pod(context)?,
+        }
+        if self.written.len() > written_before {
+            let up = self.members.values().filter(|member| member.is_up() && !self.written.contains(&member.pod.key));
+            for member in up.take(RELIES_ON_MAX) {
+                self.plan.rely_on(&member.pod.key, member.pod.revision);
+            }
         }
         Ok(())
     }
 
     /// Sets the owners of the claims of all wanted Pods, in whatever state these are. A Pod that was surplus for a while
-    /// would otherwise take its claims with it. Returns whether any claim changes.
-    fn keep_claims(&mut self) -> Result<bool, LoadError> {
-        let writes_before = self.plan.writes.len();
+    /// would otherwise take its claims with it. Returns the first ordinal for which that is refused.
+    fn keep_claims(&mut self, now: Timestamp) -> Result<Option<i64>, LoadError> {
+        let mut blocked = None;
         for (ordinal, member) in self.members.range(self.desired.ordinals.clone()) {
-            self.claims.set_owners(self.plan, *ordinal, &member.pod, true)?;
+            if self.plan.is_full() {
+                break;
+            }
+            // For a pending Pod, this is a part of its creation.
+            let has_started = member.pod.pod().is_some_and(|facts| facts.phase != Phase::Pending);
+            match self.claims.set_owners(self.plan, *ordinal, &member.pod, true, now)? {
+                OwnerChange::Written if has_started => UPDATE.report(self.plan, self.reference, &member.pod, None),
+                OwnerChange::Refused(why) => {
+                    UPDATE.report(self.plan, self.reference, &member.pod, Some(&why));
+                    blocked.get_or_insert(*ordinal);
+                }
+                _ => {}
+            }
         }
-        Ok(self.plan.writes.len() > writes_before)
+        Ok(blocked)
     }
 
     /// Creates missing Pods and replaces those that have ended. Returns whether Pods may be deleted now.
-    fn fill(&mut self, context: &mut ReconcileContext) -> Result<bool, LoadError> {
+    fn fill(&mut self, blocked: Option<i64>, context: &mut ReconcileContext) -> Result<bool, LoadError> {
+        let mut has_failed = false;
         let mut ordinals = self.desired.ordinals.clone();
         while let Some(ordinal) = ordinals.next() {
-            if self.plan.is_full() {
+            if self.plan.is_full() || set::is_barred(self.plan, self.view) {
                 return Ok(false);
             }
-            let Some(member) = self.members.get(&ordinal) else {
-                self.create(ordinal, context)?;
-                if self.desired.ordered {
-                    return Ok(false);
-                }
-                if self.plan.refusal.is_some() {
-                    // Billions of ordinals may be left, whose Pods would be refused too.
-                    ordinals.start = self.members.range(ordinal..).next().map_or(ordinals.end, |(next, _)| *next);
-                }
-                continue;
-            };
-            let pod = Arc::clone(&member.pod);
-            let (is_up, is_terminating) = (member.is_up(), member.is_terminating());
-            let has_ended = pod.pod().is_some_and(|facts| facts.phase >= Phase::Succeeded);
-            let restart_at = pod.created.plus_secs(super::daemonset::RESTART_SECS);
-            if has_ended && !is_terminating && restart_at > context.now {
+
+            let progress = self.fill_ordinal(ordinal, context)?;
+            if progress == Progress::Failed || blocked == Some(ordinal) {
+                has_failed = true;
+                ordinals.end = ordinals.end.min(self.desired.find_end_of_batch(ordinal));
+            }
+            if self.desired.ordered && (has_failed || progress == Progress::Waiting) {
+                return Ok(false);
+            }
+        }
+        Ok(!has_failed)
+    }
+
+    fn fill_ordinal(&mut self, ordinal: i64, context: &mut ReconcileContext) -> Result<Progress, LoadError> {
+        let Some(member) = self.members.get(&ordinal) else { return self.create(ordinal, context) };
+        let pod = Arc::clone(&member.pod);
+        if member.is_terminating() {
+            return Ok(Progress::Waiting);
+        }
+
+        if pod.is_finished_pod() {
+            let earlier = self.view.cluster.failures.note_pod(self.set.uid(), pod.name(), &pod.uid, context.now);
+            let restart_at = pod.created.plus_secs(RESTART_SECS);
+            if earlier >= PROMPT_RESTARTS && restart_at > context.now {
                 self.plan.requeue(restart_at);
-            } else if has_ended && !is_terminating {
-                self.delete(&pod, context)?;
-            } else if pod.pod().is_some_and(|facts| facts.node.is_empty()) {
-                self.claims.create(self.plan, ordinal, pod.name(), context)?;
+                return Ok(Progress::Waiting);
             }
-            if self.desired.ordered && !is_up {
+            return self.delete(&pod, context);
+        }
+
+        let is_unbound = pod.pod().is_some_and(|facts| facts.node.is_empty());
+        if is_unbound && self.claims.create(self.plan, ordinal, pod.name(), context)? == Supply::Lacking {
+            return Ok(Progress::Failed);
+        }
+        if self.desired.ordered && !member.is_up() {
+            return Ok(Progress::Waiting);
+        }
+        self.identify(&pod, ordinal, context.now)
+    }
+
+    /// Deletes the Pods that the set no longer has, from the highest ordinal down. Returns whether an update may go on.
+    fn shrink(&mut self, context: &ReconcileContext) -> Result<bool, LoadError> {
+        let mut surplus = Vec::new();
+        let mut lowest_down = None;
+        for (ordinal, member) in
+            self.members.iter().rev().filter(|(ordinal, _)| !self.desired.ordinals.contains(ordinal))
+        {
+            // A claim would stay for ever if its Pod went before it has become its owner.
+            let change = self.claims.set_owners(self.plan, *ordinal, &member.pod, false, context.now)?;
+            if matches!(change, OwnerChange::Postponed | OwnerChange::Refused(_)) {
                 return Ok(false);
             }
-            if !has_ended {
-                self.identify(&pod, ordinal)?;
+            if !member.is_up() {
+                lowest_down = Some(*ordinal);
+            }
+            surplus.push(*ordinal);
+        }
+
+        for ordinal in surplus {
+            let Some(member) = self.members.get(&ordinal) else { continue };
+            let waits = !member.readiness.is_available && lowest_down != Some(ordinal);
+            if self.plan.is_full() || (self.desired.ordered && waits) {
+                return Ok(false);
+            }
+
+            let pod = Arc::clone(&member.pod);
+            if self.delete(&pod, context)? == Progress::Failed || self.desired.ordered {
+                return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Deletes the Pods that the set no longer has, from the highest ordinal down. Returns whether none are left.
-    fn shrink(&mut self, context: &ReconcileContext) -> Result<bool, LoadError> {
-        let surplus: Vec<i64> =
-            self.members.keys().rev().copied().filter(|ordinal| !self.desired.ordinals.contains(ordinal)).collect();
-        for ordinal in &surplus {
-            if self.plan.is_full() {
-                return Ok(false);
-            }
-            if let Some(member) = self.members.get(ordinal) {
-                let pod = Arc::clone(&member.pod);
-                self.claims.set_owners(self.plan, *ordinal, &pod, false)?;
-            }
-        }
-        let lowest_down =
-            surplus.iter().rev().find(|ordinal| self.members.get(ordinal).is_some_and(|one| !one.is_up()));
-        for ordinal in &surplus {
-            let Some(member) = self.members.get(ordinal) else { continue };
-            let waits = member.is_terminating() || (!member.readiness.is_available && lowest_down != Some(ordinal));
-            if self.plan.is_full() || (self.desired.ordered && waits) {
-                return Ok(false);
-            }
-            if !member.is_terminating() {
+    /// Deletes the outdated Pod with the highest ordinal, once all Pods above it are available.
+    fn update_next_pod(&mut self, context: &ReconcileContext) -> Result<(), LoadError> {
+        for ordinal in (self.desired.partition..self.desired.ordinals.end).rev() {
+            let Some(member) = self.members.get(&ordinal) else { break };
+            if !member.has(self.newest) {
                 let pod = Arc::clone(&member.pod);
                 self.delete(&pod, context)?;
-                if self.desired.ordered {
-                    return Ok(false);
-                }
+                break;
+            }
+            if !member.is_up() {
+                break;
             }
         }
-        Ok(surplus.is_empty())
+        Ok(())
     }
 
-    /// Deletes outdated Pods, from the highest ordinal down to the partition, so that no more than `maxUnavailable` are
+    /// Deletes outdated Pods, from the highest ordinal down to the partition, so that no more than `max_unavailable` are
     /// down. One that is down already is replaced even if others are, or an update could not repair a set.
-    fn update(&mut self, context: &ReconcileContext) -> Result<(), LoadError> {
+    fn update_several_pods(&mut self, max_unavailable: i64, context: &ReconcileContext) -> Result<(), LoadError> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         let all = || self.members.range(self.desired.ordinals.clone()).map(|(_, member)| member);
         let updated =
@@ -279,9 +378,9 @@ impl Reconciler<'_, '_> {
             .collect();
         let complete = count(updated().filter(|member| member.has(self.newest) && member.is_up()).count());
         let being_replaced = self.desired.ordinals.end - self.desired.partition - count(outdated.len()) - complete;
-        let mut replaceable = self.desired.max_unavailable - being_replaced;
-        let mut stoppable = self.desired.max_unavailable - down;
-        let mut deleted = BTreeSet::new();
+        let mut replaceable = max_unavailable - being_replaced;
+        let mut stoppable = max_unavailable - down;
+
         for (pod, is_up) in outdated {
             if replaceable <= 0 || self.plan.is_full() {
                 break;
@@ -291,34 +390,42 @@ impl Reconciler<'_, '_> {
             }
             stoppable -= i64::from(is_up);
             replaceable -= 1;
-            deleted.insert(pod.key.clone());
-            self.delete(&pod, context)?;
-        }
-        if !deleted.is_empty() {
-            let up = self.members.values().filter(|member| member.is_up() && !deleted.contains(&member.pod.key));
-            for member in up.take(RELIES_ON_MAX) {
-                self.plan.rely_on(&member.pod.key, member.pod.revision);
+            if self.delete(&pod, context)? == Progress::Failed {
+                break;
             }
         }
         Ok(())
     }
 
-    fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
-        delete_pod(self.plan, self.view, pod, context.now)?;
-        let message = format!("delete Pod {} in StatefulSet {} successful", pod.name(), self.set.name());
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "SuccessfulDelete", message);
-        Ok(())
+    fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<Progress, LoadError> {
+        if pod.deletion.is_some() || self.written.contains(&pod.key) {
+            return Ok(Progress::Waiting);
+        }
+
+        let writes_before = self.plan.writes.len();
+        if let Some(refusal) = delete_pod(self.plan, self.view, pod, context.now)? {
+            DELETE.report(self.plan, self.reference, pod, Some(&refusal.message));
+            return Ok(Progress::Failed);
+        }
+        if self.plan.writes.len() > writes_before {
+            DELETE.report(self.plan, self.reference, pod, None);
+            self.written.insert(pod.key.clone());
+        }
+        Ok(Progress::Waiting)
     }
 
     /// Creates the Pod of an ordinal, unless an earlier Pod or claim still has a name that it needs.
-    fn create(&mut self, ordinal: i64, context: &mut ReconcileContext) -> Result<(), LoadError> {
+    fn create(&mut self, ordinal: i64, context: &mut ReconcileContext) -> Result<Progress, LoadError> {
         let namespace = self.set.namespace();
         let name = format!("{}-{ordinal}", self.set.name());
-        let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(()) };
-        if self.view.cluster.get(&key).is_some() || !self.claims.create(self.plan, ordinal, &name, context)? {
-            return Ok(());
+        let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(Progress::Failed) };
+        match self.claims.create(self.plan, ordinal, &name, context)? {
+            Supply::Complete if self.view.cluster.get(&key).is_none() => {}
+            Supply::Stale => return Ok(Progress::Waiting),
+            Supply::Complete | Supply::Lacking => return Ok(Progress::Failed),
         }
-        let keeps_current = !self.desired.on_delete && ordinal < self.desired.partition;
+
+        let keeps_current = !self.desired.on_delete && ordinal < self.first_updated;
         let revision = if keeps_current { self.current } else { self.newest };
         let mut template = revision.template().clone();
         for (label, value) in identity(&name, ordinal) {
@@ -335,23 +442,56 @@ impl Reconciler<'_, '_> {
         let of_set = format!("create Pod {name} in StatefulSet {}", self.set.name());
         let refused = format!("{of_set} failed error: ");
         let report = Report { owner: self.reference, created: format!("{of_set} successful"), refused: &refused };
-        self.plan.admit(self.view, key, pod, context.now, report)?;
-        Ok(())
+        let is_created =
+            set::try_despite_refusal(self.plan, |plan| plan.admit(self.view, key, pod, context.now, report))?;
+        Ok(if is_created { Progress::Waiting } else { Progress::Failed })
     }
 
     /// Restores the labels that say which Pod of the set it is.
-    fn identify(&mut self, pod: &Object, ordinal: i64) -> Result<(), LoadError> {
-        let labels = identity(pod.name(), ordinal);
-        if labels.iter().all(|(label, value)| pod.labels.get(label) == Some(value)) {
-            return Ok(());
+    fn identify(&mut self, pod: &Object, ordinal: i64, now: Timestamp) -> Result<Progress, LoadError> {
+        if pod.labels.get(POD_NAME).is_some_and(|name| name == pod.name()) {
+            return Ok(Progress::Done);
         }
-        if let Some(mut loaded) = self.view.load_if_current(pod)? {
-            for (label, value) in labels {
-                field::set(&mut loaded.value, &["metadata", "labels", label], value);
+        let Some(mut loaded) = self.view.load_if_current(pod)? else { return Ok(Progress::Done) };
+        for (label, value) in identity(pod.name(), ordinal) {
+            field::set(&mut loaded.value, &["metadata", "labels", label], value);
+        }
+
+        let writes_before = self.plan.writes.len();
+        let group = self.plan.begin_group();
+        self.plan.update(loaded);
+        if let Some(refusal) = self.plan.admit_group(group, self.view, now)? {
+            UPDATE.report(self.plan, self.reference, pod, Some(&refusal.message));
+            return Ok(Progress::Failed);
+        }
+        // A mutation may have restored the Pod.
+        if self.plan.writes.len() > writes_before {
+            UPDATE.report(self.plan, self.reference, pod, None);
+            self.written.insert(pod.key.clone());
+        }
+        Ok(Progress::Done)
+    }
+}
+
+/// What a set does to a Pod, with the reasons of its Events.
+struct PodOperation {
+    verb: &'static str,
+    succeeded: &'static str,
+    failed: &'static str,
+}
+
+const UPDATE: PodOperation = PodOperation { verb: "update", succeeded: "SuccessfulUpdate", failed: "FailedUpdate" };
+const DELETE: PodOperation = PodOperation { verb: "delete", succeeded: "SuccessfulDelete", failed: "FailedDelete" };
+
+impl PodOperation {
+    fn report(&self, plan: &mut Plan, set: &ObjectReference, pod: &Object, refusal: Option<&str>) {
+        let what = format!("{} Pod {} in StatefulSet {}", self.verb, pod.name(), set.name);
+        match refusal {
+            Some(why) => {
+                plan.record_event(set.clone(), EventType::Warning, self.failed, format!("{what} failed error: {why}"));
             }
-            self.plan.update(loaded);
+            None => plan.record_event(set.clone(), EventType::Normal, self.succeeded, format!("{what} successful")),
         }
-        Ok(())
     }
 }
 

@@ -3,19 +3,43 @@
 
 use std::collections::HashSet;
 
+use quilt_objects::admission::check_alone;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::admission::Report;
-use crate::object::Object;
-use crate::plan::{ObjectReference, Plan};
+use crate::object::{Object, Owner};
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::reconcile::set::{is_barred, try_despite_refusal};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const VOLUMES: [&str; 2] = ["spec", "volumes"];
 const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
+
+/// Whether a Pod has its claims.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Supply {
+    Complete,
+    /// A claim of an earlier Pod is about to be deleted, and the new Pod would lose it.
+    Stale,
+    /// A claim is being deleted, or cannot be created now.
+    Lacking,
+}
+
+/// What a plan does about the owners of a Pod's claims.
+pub(super) enum OwnerChange {
+    None,
+    Written,
+    /// The plan is full.
+    Postponed,
+    /// With the message of the refusal.
+    Refused(String),
+}
 
 pub(super) struct Claims<'a, 'v> {
     view: &'a View<'v>,
@@ -49,15 +73,15 @@ impl<'a, 'v> Claims<'a, 'v> {
         })
     }
 
-    /// Creates the claims of a Pod that do not exist. Creates none and returns false while an earlier one is being
-    /// deleted: the new Pod would lose it.
+    /// Creates the claims of a Pod that do not exist. The retention policy applies to them once the Pod exists.
     pub(super) fn create(
         &self,
         plan: &mut Plan,
         ordinal: i64,
         pod: &str,
         context: &mut ReconcileContext,
-    ) -> Result<bool, LoadError> {
+    ) -> Result<Supply, LoadError> {
+        let mut supply = Supply::Complete;
         let mut missing = Vec::new();
         for (template, key) in self.of(ordinal) {
             let Some(claim) = self.view.load(&key)? else {
@@ -69,21 +93,39 @@ impl<'a, 'v> Claims<'a, 'v> {
                     && typed::OwnerReference(owner).name() == pod
                     && !self.has_pod(typed::OwnerReference(owner).uid(), pod)
             });
-            if claim.is_terminating() || is_of_earlier_pod {
-                return Ok(false);
+            if is_of_earlier_pod {
+                return Ok(Supply::Stale);
+            }
+            if claim.is_terminating() {
+                supply = Supply::Lacking;
+                let message = format!(
+                    "create Pod {pod} in StatefulSet {} failed error: pvc {} is being deleted",
+                    self.set.name(),
+                    claim.name()
+                );
+                plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
             }
         }
+
         for (template, key) in missing {
+            if plan.is_full() || is_barred(plan, self.view) {
+                return Ok(Supply::Lacking);
+            }
             let name = key.parts().name.to_owned();
             let of_pod = format!("create Claim {name} Pod {pod} in StatefulSet {}", self.set.name());
             let refused = format!("{of_pod} failed error: ");
-            let report = Report { owner: self.reference, created: format!("{of_pod} success"), refused: &refused };
             let claim = self.new_claim(template, &name, context);
-            if !plan.admit(self.view, key, claim, context.now, report)? {
-                return Ok(false);
+            if let Some(problem) = find_invalid_metadata(&claim) {
+                plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", refused + &problem);
+                return Ok(Supply::Lacking);
+            }
+
+            let report = Report { owner: self.reference, created: format!("{of_pod} success"), refused: &refused };
+            if !try_despite_refusal(plan, |plan| plan.admit(self.view, key, claim, context.now, report))? {
+                supply = Supply::Lacking;
             }
         }
-        Ok(true)
+        Ok(supply)
     }
 
     /// Whether the Pod `name` exists and has this uid.
@@ -97,20 +139,18 @@ impl<'a, 'v> Claims<'a, 'v> {
         let mut labels = typed::Metadata(template).labels().cloned().unwrap_or_default();
         let selected = typed::StatefulSet(&self.set.value).selector_match_labels().cloned();
         labels.extend(selected.unwrap_or_default());
-        field::set(&mut metadata, &["labels"], labels);
-        if let Some(annotations) = typed::Metadata(template).annotations_json() {
-            field::set(&mut metadata, &["annotations"], annotations.clone());
+        field::set_or_remove(&mut metadata, &["labels"], (!labels.is_empty()).then(|| labels.into()));
+        for kept in ["annotations", "finalizers", "ownerReferences"] {
+            field::keep(&mut metadata, typed::Metadata(template).metadata().unwrap_or(&Value::Null), &[kept]);
         }
-        if typed::StatefulSet(&self.set.value).when_deleted() == "Delete" {
-            field::set(&mut metadata, &["ownerReferences"], json!([self.owner]));
-        }
+
         json!({
             "metadata": metadata, "spec": typed::Claim(template).spec().cloned().unwrap_or_default(),
             "status": { "phase": "Pending" },
         })
     }
 
-    /// Adds the claims to the volumes of a Pod template, in place of those with the same names.
+    /// Puts the claims before the volumes of a Pod template, and in place of those with the same names.
     pub(super) fn mount(&self, template: &mut Value, ordinal: i64) {
         let claims: Vec<Value> = self
             .of(ordinal)
@@ -123,8 +163,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         }
         let names: HashSet<&Value> = claims.iter().map(|claim| &claim["name"]).collect();
         field::retain(template, &VOLUMES, |volume| !names.contains(&volume["name"]));
-        for claim in claims {
-            field::push(template, &VOLUMES, claim);
+        if let Some(volumes) = field::ensure_items(template, &VOLUMES) {
+            volumes.splice(..0, claims);
         }
     }
 
@@ -136,21 +176,40 @@ impl<'a, 'v> Claims<'a, 'v> {
         ordinal: i64,
         pod: &Object,
         is_wanted: bool,
-    ) -> Result<(), LoadError> {
-        let by_pod = !is_wanted && typed::StatefulSet(&self.set.value).when_scaled() == "Delete";
-        let by_set = !by_pod && typed::StatefulSet(&self.set.value).when_deleted() == "Delete";
+        now: Timestamp,
+    ) -> Result<OwnerChange, LoadError> {
+        let deletes_scaled = typed::StatefulSet(&self.set.value).when_scaled() == "Delete";
+        let deletes_all = typed::StatefulSet(&self.set.value).when_deleted() == "Delete";
+        let is_ours = |uid: &str| uid == self.set.uid() || uid == pod.uid;
+
+        let mut change = OwnerChange::None;
         for (_, key) in self.of(ordinal) {
-            // A claim that is not cached has no owners.
-            let owners = self.view.cluster.get(&key).map(|claim| &*claim.owners).unwrap_or_default();
-            let is_ours = |uid: &str| uid == self.set.uid() || uid == pod.uid;
-            let has = |uid: &str| owners.iter().any(|owner| owner.uid == uid);
-            let is_managed_elsewhere = owners.iter().any(|owner| owner.controller && !is_ours(&owner.uid));
-            if is_managed_elsewhere || (has(&pod.uid) == by_pod && has(self.set.uid()) == by_set) {
+            let Some(cached) = self.view.cluster.get(&key) else { continue };
+            if cached.owners.iter().any(|owner| !is_ours(&owner.uid) && self.names_set_or_pod(owner, pod)) {
+                // It belongs to an earlier set or Pod, and goes with that.
+                continue;
+            }
+
+            let is_managed_elsewhere = cached.controller().is_some_and(|owner| !is_ours(&owner.uid));
+            if is_managed_elsewhere && (deletes_scaled || deletes_all) && plan.events.is_empty() {
+                let message = format!(
+                    "PersistentVolumeClaim {} has another controller, so the retention policy does not apply to it",
+                    cached.name()
+                );
+                plan.record_event(self.reference.clone(), EventType::Warning, "ConflictingController", message);
+            }
+            let by_pod = !is_managed_elsewhere && !is_wanted && deletes_scaled;
+            let by_set = !is_managed_elsewhere && !by_pod && deletes_all;
+            let is_right = |uid: &str, owns: bool| {
+                cached.owners.iter().find(|owner| owner.uid == uid).map_or(!owns, |owner| owns && owner.controller)
+            };
+            if is_right(&pod.uid, by_pod) && is_right(self.set.uid(), by_set) {
                 continue;
             }
             if plan.is_full() {
-                break;
+                return Ok(OwnerChange::Postponed);
             }
+
             let Some(mut claim) = self.view.load(&key)? else { continue };
             field::retain(&mut claim.value, &OWNERS, |owner| !is_ours(typed::OwnerReference(owner).uid()));
             if by_set {
@@ -163,10 +222,37 @@ impl<'a, 'v> Claims<'a, 'v> {
                 });
                 field::push(&mut claim.value, &OWNERS, owner);
             }
+
+            let writes_before = plan.writes.len();
+            let group = plan.begin_group();
             plan.update(claim);
+            if let Some(refusal) = plan.admit_group(group, self.view, now)? {
+                return Ok(OwnerChange::Refused(refusal.message));
+            }
+            // A mutation may have restored the claim.
+            if plan.writes.len() > writes_before {
+                change = OwnerChange::Written;
+            }
         }
-        Ok(())
+        Ok(change)
     }
+
+    fn names_set_or_pod(&self, owner: &Owner, pod: &Object) -> bool {
+        match (owner.api_version.as_str(), owner.kind.as_str()) {
+            ("apps/v1", "StatefulSet") => owner.name == self.set.name(),
+            ("v1", "Pod") => owner.name == pod.name(),
+            _ => false,
+        }
+    }
+}
+
+/// Returns why a claim with owners or finalizers is invalid. Those of its template were not validated with the set.
+fn find_invalid_metadata(claim: &Value) -> Option<String> {
+    if typed::Metadata(claim).owner_references().is_empty() && typed::Metadata(claim).finalizers().is_empty() {
+        return None;
+    }
+    let kind = registry().stored("", "persistentvolumeclaims")?;
+    check_alone(kind, &mut claim.clone()).err().map(|status| status.message)
 }
 
 fn template_name(template: &Value) -> &str {

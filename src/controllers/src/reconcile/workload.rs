@@ -20,16 +20,42 @@ use serde_json::{Value, json};
 use crate::admission::Report;
 use crate::deletion::{delete_pod, rely_on_absent_node};
 use crate::object::{Object, Phase, Ready};
-use crate::plan::{EventType, ObjectReference, Plan};
+use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::taint;
 use crate::view::{LoadError, ReconcileContext, View};
 use crate::{pods, typed};
 
+/// Which Pods a plan may create.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    All,
+    /// Only the Pods that stored slots need. The placement id leads a later plan to them, also without a new status.
+    StoredSlots,
+}
+
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
-    let Some(mut workload) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(refusal) = plan_slots(&mut plan, view, key, Reach::All, &mut context.clone())? else { return Ok(plan) };
+
+    // The Pod of a slot that is not stored would be deleted again, and a move that is not counted would be repeated.
+    let mut reduced = Plan::nothing();
+    reduced.requeue_at = plan.requeue_at;
+    reduced.events.push(refusal);
+    plan_slots(&mut reduced, view, key, Reach::StoredSlots, context)?;
+    Ok(reduced)
+}
+
+/// Fills the plan. Returns an Event if admission refuses a change of the Workload that Pods of the plan depend on.
+fn plan_slots(
+    plan: &mut Plan,
+    view: &View<'_>,
+    key: &Key,
+    reach: Reach,
+    context: &mut ReconcileContext,
+) -> Result<Option<PendingEvent>, LoadError> {
+    let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(None) };
+    let Some(mut workload) = view.load_if_current(object)? else { return Ok(None) };
     let uid = typed::Metadata(&workload.value).uid().to_owned();
     let replicas = typed::Workload(&workload.value).replicas().unwrap_or_default().max(0);
     let moves_left = moves_left(&workload.value);
@@ -41,7 +67,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         workload: &workload.value,
         live: HashMap::new(),
         by_placement: HashMap::new(),
-        plan: &mut plan,
+        plan,
     };
     for pod in view.cluster.pods_of(&uid) {
         if pod.deletion.is_none() {
@@ -56,16 +82,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         .filter_map(Slot::read)
         .map(|slot| (slot.index, slot))
         .collect();
-    // Surplus slots are deleted from the highest index down.
-    while let Some(surplus) = slots.last_entry().filter(|slot| *slot.key() >= replicas) {
-        if reconciler.plan.is_full() {
-            break;
-        }
-        let placement = surplus.get().placement_id.clone();
-        reconciler.delete_placement(&placement, context)?;
-        surplus.remove();
-    }
+
+    reconciler.delete_surplus_slots(&mut slots, replicas, context)?;
     reconciler.delete_strays(&slots, context)?;
+    let stored_slots = slots.len();
     for index in 0..replicas {
         if reconciler.plan.is_full() {
             break;
@@ -75,6 +95,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
                 let slot = reconciler.reconcile_slot(slot, context)?;
                 slots.insert(index, slot);
             }
+            None if reach == Reach::StoredSlots => {}
             None => {
                 if let Some(slot) = reconciler.create_slot(index, context)? {
                     slots.insert(index, slot);
@@ -82,9 +103,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             }
         }
     }
-    reconciler.spread(&slots, context)?;
+    if reach == Reach::All {
+        reconciler.spread(&slots, context)?;
+    }
+
     let mut status = status(&workload.value, &slots, &reconciler.live);
     let moves = reconciler.moves_left;
+    let regarding = reconciler.reference;
     note_refusal(&mut status, plan.refusal.as_deref(), context.now);
     if workload.value.get("status") == Some(&status) && moves == moves_left && !plan.creates_objects() {
         if !plan.writes.is_empty() {
@@ -98,9 +123,17 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if moves != moves_left {
             set_moves_left(&mut workload.value, moves);
         }
+
+        let group = plan.begin_group();
         plan.update(workload);
+        if let Some(refusal) = plan.admit_group(group, view, context.now)?
+            && (slots.len() > stored_slots || moves != moves_left)
+        {
+            let message = format!("Error updating: {}", refusal.message);
+            return Ok(Some(PendingEvent { regarding, kind: EventType::Warning, reason: "FailedUpdate", message }));
+        }
     }
-    Ok(plan)
+    Ok(None)
 }
 
 /// Whether two statuses differ in nothing but how many Pods are in which state.
@@ -165,13 +198,34 @@ impl SlotReconciler<'_, '_> {
         pods.into_iter().flatten().find(|pod| pod.name() != slot.pod_name).cloned()
     }
 
-    fn delete_placement(&mut self, placement: &str, context: &ReconcileContext) -> Result<(), LoadError> {
-        for pod in self.by_placement.remove(placement).unwrap_or_default() {
-            delete_pod(self.plan, self.view, &pod, context.now)?;
-            let message = format!("Deleted pod: {}", pod.name());
-            self.plan.record_event(self.reference.clone(), EventType::Normal, "SuccessfulDelete", message);
+    /// Deletes the slots beyond `replicas`, from the highest index down. A slot stays as long as one of its Pods has to.
+    fn delete_surplus_slots(
+        &mut self,
+        slots: &mut BTreeMap<i64, Slot>,
+        replicas: i64,
+        context: &ReconcileContext,
+    ) -> Result<(), LoadError> {
+        for (index, slot) in slots.split_off(&replicas).into_iter().rev() {
+            let mut is_empty = true;
+            for pod in self.by_placement.remove(&slot.placement_id).unwrap_or_default() {
+                is_empty &= !self.plan.is_full()
+                    && pods::delete_owned_pod(self.plan, self.view, &self.reference, &pod, context.now)?;
+            }
+            if !is_empty {
+                slots.insert(index, slot);
+            }
         }
         Ok(())
+    }
+
+    /// Removes a Pod that no node runs. Returns whether admission allows that.
+    fn discard_pod(&mut self, pod: &Object, context: &ReconcileContext) -> Result<bool, LoadError> {
+        let group = self.plan.begin_group();
+        self.plan.delete_cached(pod);
+        let Some(refusal) = self.plan.admit_group(group, self.view, context.now)? else { return Ok(true) };
+
+        pods::report_deletion(self.plan, &self.reference, pod, Some(&refusal));
+        Ok(false)
     }
 
     /// Deletes Pods that belong to no slot.
@@ -219,7 +273,10 @@ impl SlotReconciler<'_, '_> {
         let node_removed = !node.is_empty() && self.view.cluster.node(&node).is_none();
         if node_removed || (node.is_empty() && !self.is_current(&pod)) {
             rely_on_absent_node(self.plan, self.view.cluster, &node);
-            self.plan.delete_cached(&pod);
+            if !self.discard_pod(&pod, context)? {
+                return Ok(slot);
+            }
+
             let message = format!("node {node} was removed");
             let message = [(MESSAGE, message.as_str())];
             let waiting = replacement.filter(|replacement| self.is_current(replacement));
@@ -239,17 +296,19 @@ impl SlotReconciler<'_, '_> {
             }
             // One that only spreads the Pods better may find no node.
             (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
-                self.plan.delete_cached(&waiting);
-                self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
+                if self.discard_pod(&waiting, context)? {
+                    self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
+                }
             }
             (None, Some(waiting)) if spreads(&waiting) => {
-                if waiting.pod().is_some_and(|facts| facts.unschedulable) {
-                    self.plan.delete_cached(&waiting);
+                if waiting.pod().is_some_and(|facts| facts.unschedulable) && self.discard_pod(&waiting, context)? {
                     self.moves_left = 0;
                 }
             }
             // The reason has passed and the replacement is not bound yet: the old Pod stays.
-            (None, Some(waiting)) => self.plan.delete_cached(&waiting),
+            (None, Some(waiting)) => {
+                self.discard_pod(&waiting, context)?;
+            }
             (Some(_), Some(_)) | (None, None) => {}
         }
         Ok(slot)
@@ -303,9 +362,10 @@ impl SlotReconciler<'_, '_> {
             self.moves_left = 0;
             return Ok(());
         };
-        self.moves_left -= 1;
         let message = "moved to spread the workload evenly";
-        self.create_pod(slot, &[(REPLACES, &uid), (SPREAD, "true"), (MESSAGE, message)], context)?;
+        if self.create_pod(slot, &[(REPLACES, &uid), (SPREAD, "true"), (MESSAGE, message)], context)?.is_some() {
+            self.moves_left -= 1;
+        }
         Ok(())
     }
 

@@ -138,6 +138,8 @@ views! {
         status_start_time_json: get = status.startTime,
         status_start_time: text = status.startTime,
         status_succeeded: int = status.succeeded,
+        status_uncounted_failed: items = status.uncountedTerminatedPods.failed,
+        status_uncounted_succeeded: items = status.uncountedTerminatedPods.succeeded,
     }
     JobTemplateSpec("batch.v1.JobTemplateSpec") { spec: get = spec }
     LabelSelector("meta.v1.LabelSelector") {

@@ -1,11 +1,15 @@
 //! When the Pod that replaces a failed one may be created: 10 seconds after the first failure, twice as long after each
 //! further one, at most 10 minutes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use quilt_values::condition;
 use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Object, Phase};
+use crate::typed;
+use crate::view::{LoadError, View};
 
 const FIRST_SECS: u64 = 10;
 pub(crate) const MAX_SECS: u64 = 600;
@@ -21,15 +25,42 @@ pub(crate) fn ended_at(pod: &Object) -> Timestamp {
     pod.pod().and_then(|facts| facts.ended).unwrap_or(pod.created)
 }
 
-/// When the next Pod may be created after the failures since the last success. It follows from the Pods, which stay until
-/// their Job is deleted, so a new leader waits as long. Pods that someone deleted cause no delay.
-pub(super) fn after_failures(pods: &[Arc<Object>]) -> Option<Timestamp> {
-    let ended = |phase: Phase| {
-        let pods = pods.iter().filter(|pod| pod.deletion.is_none());
-        pods.filter(move |pod| pod.pod().is_some_and(|facts| facts.phase == phase)).map(|pod| ended_at(pod))
+/// Returns when a Pod has failed. One whose containers have not ended has failed when it lost its readiness, or else when
+/// it was deleted.
+pub(super) fn find_failure_time(view: &View<'_>, pod: &Object) -> Result<Timestamp, LoadError> {
+    if let Some(ended) = pod.pod().and_then(|facts| facts.ended) {
+        return Ok(ended);
+    }
+    let Some(loaded) = view.load_if_current(pod)? else { return Ok(pod.created) };
+
+    if let Some(ready) = condition::get(&loaded.value, "Ready").map(typed::Condition)
+        && ready.status() == Some("False")
+        && let Some(since) = ready.last_transition_time().and_then(Timestamp::parse)
+    {
+        return Ok(since);
+    }
+    let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
+    Ok(pod.deletion.map_or(pod.created, |end| end.minus_secs(u64::try_from(grace).unwrap_or_default())))
+}
+
+/// Remembers a failed Pod, which may be deleted before its delay is over.
+pub(super) fn note_failure(view: &View<'_>, job: &Object, pod: &Object) -> Result<(), LoadError> {
+    view.cluster.failures.note_pod(&job.uid, "", &pod.uid, find_failure_time(view, pod)?);
+    Ok(())
+}
+
+/// When the next Pod may be created after the failures since the last success. A new leader waits as long, but for Pods
+/// that were deleted.
+pub(super) fn after_failures(view: &View<'_>, job: &Object, pods: &[Arc<Object>]) -> Option<Timestamp> {
+    let in_phase = |phase: Phase| {
+        pods.iter().filter(move |pod| pod.deletion.is_none() && pod.pod().is_some_and(|facts| facts.phase == phase))
     };
-    let success = ended(Phase::Succeeded).max();
-    let failures = ended(Phase::Failed).filter(|at| success.is_none_or(|success| *at > success));
+    let noted = view.cluster.failures.list_place(&job.uid, "");
+    let mut failures: HashMap<_, _> = in_phase(Phase::Failed).map(|pod| (pod.uid.as_str(), ended_at(pod))).collect();
+    failures.extend(noted.iter().map(|failure| (failure.pod_uid.as_str(), failure.at)));
+
+    let success = in_phase(Phase::Succeeded).map(|pod| ended_at(pod)).max();
+    let failures = failures.into_values().filter(|at| success.is_none_or(|success| *at > success));
     let (count, last) = failures.fold((0, None), |(count, last), at| (count + 1, last.max(Some(at))));
     last.map(|last| end(count, last))
 }

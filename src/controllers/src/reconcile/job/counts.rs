@@ -11,7 +11,7 @@ use crate::typed;
 #[derive(Clone)]
 pub(super) struct Counts {
     /// Of Jobs without indexes.
-    successes: i64,
+    pub(super) successes: i64,
     pub(super) failed: i64,
     pub(super) completed: Indexes,
     pub(super) failed_indexes: Indexes,
@@ -34,20 +34,28 @@ impl Counts {
     }
 
     pub(super) fn add(&mut self, spec: &Spec, ended: &Ended) {
-        if spec.is_indexed {
-            // A Pod without a valid index is not one that the Job has asked for.
-            let Some(index) = ended.index else { return };
-            if ended.end == End::Success {
-                self.completed.insert(index);
-            } else if ended.fails_index(spec) {
-                self.failed_indexes.insert(index);
-            }
-        } else if ended.end == End::Success {
+        self.add_index(spec, ended);
+        if ended.end == End::Success && !spec.is_indexed {
             self.successes = self.successes.saturating_add(1);
         }
         if ended.counts_as_failure() {
             self.failed = self.failed.saturating_add(1);
         }
+    }
+
+    /// Adds what the end of a Pod means for its index. Doing that twice changes nothing.
+    pub(super) fn add_index(&mut self, spec: &Spec, ended: &Ended) {
+        let Some(index) = ended.index else { return };
+        if ended.end == End::Success {
+            self.completed.insert(index);
+        } else if ended.fails_index(spec) {
+            self.failed_indexes.insert(index);
+        }
+    }
+
+    /// Whether both have counted the same Pods.
+    pub(super) fn agree_with(&self, other: &Self, spec: &Spec) -> bool {
+        self.succeeded(spec) == other.succeeded(spec) && self.failed == other.failed
     }
 
     pub(super) fn write(&self, spec: &Spec, job: &mut Value) {

@@ -14,12 +14,12 @@ use crate::{pods, typed};
 const PREFIX_BYTES_MAX: usize = 58;
 
 /// Makes Pods from the template of one Job.
-pub(super) struct Maker {
+pub(super) struct JobPodBuilder {
     template: Value,
     owner: Value,
 }
 
-impl Maker {
+impl JobPodBuilder {
     pub(super) fn new(job: &Value) -> Self {
         let mut template = typed::Job(job).template().cloned().unwrap_or_default();
         if !typed::Metadata(&template).finalizers().iter().any(|held| held == FINALIZER) {

@@ -25,9 +25,20 @@ pub(super) struct Ended {
 pub(super) enum End {
     Success,
     Failure(Action),
+    /// The Pod was stopped because its Job has failed. It counts as a failure, but not against its index.
+    Stopped,
+    /// The Job has no use for the Pod, and does not count it.
+    Dismissed,
 }
 
 impl Ended {
+    pub(super) fn new(spec: &Spec, pod: &Arc<Object>, end: End) -> Self {
+        let index = spec.index_of(pod);
+        // A Pod without a valid index is not one that the Job has asked for.
+        let end = if spec.is_indexed && index.is_none() { End::Dismissed } else { end };
+        Self { pod: Arc::clone(pod), index, end }
+    }
+
     /// How `pod` has ended, if it has. `None` also if it has changed meanwhile: another reconcile follows.
     pub(super) fn read(
         view: &View<'_>,
@@ -45,11 +56,11 @@ impl Ended {
         } else {
             End::Failure(Action::Count)
         };
-        Ok(Some(Self { pod: Arc::clone(pod), index: spec.index_of(pod), end }))
+        Ok(Some(Self::new(spec, pod, end)))
     }
 
     pub(super) fn counts_as_failure(&self) -> bool {
-        !matches!(self.end, End::Success | End::Failure(Action::Ignore))
+        !matches!(self.end, End::Success | End::Dismissed | End::Failure(Action::Ignore))
     }
 
     /// Failures of its index with this one: those that count, and those that are ignored.
@@ -57,7 +68,7 @@ impl Ended {
         let before = |name| self.pod.annotation(name).and_then(|count| count.parse().ok()).unwrap_or(0_i64).max(0);
         let (counted, ignored) = (before(FAILURES), before(IGNORED_FAILURES));
         match self.end {
-            End::Success => (counted, ignored),
+            End::Success | End::Stopped | End::Dismissed => (counted, ignored),
             End::Failure(Action::Ignore) => (counted, ignored.saturating_add(1)),
             End::Failure(_) => (counted.saturating_add(1), ignored),
         }

@@ -11,7 +11,7 @@ use super::counts::Counts;
 use super::ended::{End, Ended};
 use super::policy::{self, Action};
 use super::spec::Spec;
-use super::{FINALIZER, is_tracked};
+use super::{FINALIZER, is_managed_elsewhere, is_tracked};
 use crate::deletion::{mark_deleted, remove_finalizer};
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
@@ -46,7 +46,7 @@ impl Outcome {
 #[derive(Clone, Debug)]
 pub(super) struct Finish {
     pub(super) outcome: Outcome,
-    reason: &'static str,
+    reason: String,
     message: String,
 }
 
@@ -54,31 +54,36 @@ pub(super) struct Finish {
 const REASONS: [&str; 7] = [
     COMPLETIONS_REACHED,
     "SuccessPolicy",
-    "PodFailurePolicy",
+    POD_FAILURE_POLICY,
     "BackoffLimitExceeded",
     "DeadlineExceeded",
     "MaxFailedIndexesExceeded",
     "FailedIndexes",
 ];
 const COMPLETIONS_REACHED: &str = "CompletionsReached";
+const POD_FAILURE_POLICY: &str = "PodFailurePolicy";
 
 impl Finish {
     fn failed(reason: &'static str, message: &str) -> Self {
-        Self { outcome: Outcome::Failed, reason, message: message.to_owned() }
+        Self { outcome: Outcome::Failed, reason: reason.to_owned(), message: message.to_owned() }
     }
 
     /// Enough Pods have succeeded.
     pub(super) fn completed() -> Self {
         let message = "Reached expected number of succeeded pods".to_owned();
-        Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED, message }
+        Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED.to_owned(), message }
+    }
+
+    /// Whether its cause is one Pod, which is not read again once it is counted.
+    pub(super) fn is_caused_by_pod(&self) -> bool {
+        self.reason == POD_FAILURE_POLICY
     }
 
     /// What an earlier plan has decided.
-    fn announced(job: &Value) -> Option<Self> {
+    pub(super) fn announced(job: &Value) -> Option<Self> {
         Outcome::ALL.into_iter().find_map(|outcome| {
             let known = condition::get(job, outcome.announcement())?;
-            let reason =
-                REASONS.into_iter().find(|reason| *reason == typed::Condition(known).reason()).unwrap_or_default();
+            let reason = typed::Condition(known).reason().to_owned();
             (typed::Condition(known).status().unwrap_or_default() == "True").then(|| Self {
                 outcome,
                 reason,
@@ -90,8 +95,10 @@ impl Finish {
     /// Sets the conditions. The last one waits until every Pod has ended and is counted.
     pub(super) fn write(&self, job: &mut Value, all_ended: bool, now: Timestamp, plan: &mut Plan) {
         let set =
-            |job: &mut Value, kind| condition::set(job, job_condition(kind, "True", self.reason, &self.message, now));
-        set(job, self.outcome.announcement());
+            |job: &mut Value, kind| condition::set(job, job_condition(kind, "True", &self.reason, &self.message, now));
+        if !condition::is_true(job, self.outcome.announcement()) {
+            set(job, self.outcome.announcement());
+        }
         if !all_ended {
             return;
         }
@@ -99,9 +106,15 @@ impl Finish {
         let reference = ObjectReference::of("batch/v1", "Job", job);
         if self.outcome == Outcome::Complete {
             field::set(job, &["status", "completionTime"], now);
+            let succeeded = typed::Job(job).status_succeeded().unwrap_or_default();
+            if typed::Job(job).completions().is_some_and(|completions| succeeded > completions) {
+                let message = "More pods have succeeded than the job has completions".to_owned();
+                plan.record_event(reference.clone(), EventType::Warning, "TooManySucceededPods", message);
+            }
             plan.record_event(reference, EventType::Normal, "Completed", "Job completed".to_owned());
         } else {
-            plan.record_event(reference, EventType::Warning, self.reason, self.message.clone());
+            let reason = REASONS.into_iter().find(|reason| *reason == self.reason).unwrap_or("Failed");
+            plan.record_event(reference, EventType::Warning, reason, self.message.clone());
         }
     }
 }
@@ -131,7 +144,7 @@ pub(super) fn decide(
         _ => None,
     });
     if let Some(message) = fatal {
-        return Some(Finish::failed("PodFailurePolicy", message));
+        return Some(Finish::failed(POD_FAILURE_POLICY, message));
     }
     if counts.failed > spec.backoff_limit || restarts_too_often(job, spec, pods) {
         return Some(Finish::failed("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
@@ -150,7 +163,7 @@ pub(super) fn decide(
     }
     let rule = policy::on_success(typed::Job(job).success_policy()?, completions, &counts.completed)?;
     let message = format!("Matched rules at index {rule}");
-    Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy", message })
+    Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy".to_owned(), message })
 }
 
 /// Whether containers that are restarted in their Pods have failed too often.
@@ -187,8 +200,8 @@ pub(super) fn clean_up(
     now: Timestamp,
 ) -> Result<(), LoadError> {
     for pod in view.cluster.pods_of(&object.uid).filter(|pod| is_tracked(pod)) {
-        if plan.is_full() {
-            return Ok(());
+        if is_managed_elsewhere(&job.value) || plan.is_full() {
+            break;
         }
         if let Some(loaded) = view.load_if_current(pod)? {
             remove_finalizer(plan, view.cluster, loaded, FINALIZER);
@@ -203,7 +216,10 @@ pub(super) fn clean_up(
         plan.requeue(due);
         return Ok(());
     }
-    field::push(&mut job.value, &["metadata", "finalizers"], "foregroundDeletion");
+
+    let finalizers = ["metadata", "finalizers"];
+    field::retain(&mut job.value, &finalizers, |held| held != "orphan" && held != "foregroundDeletion");
+    field::push(&mut job.value, &finalizers, "foregroundDeletion");
     mark_deleted(&mut job.value, now, 0);
     plan.update(job);
     Ok(())

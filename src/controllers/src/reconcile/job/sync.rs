@@ -11,19 +11,20 @@ use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::counts::Counts;
-use super::create::Maker;
-use super::ended::Ended;
+use super::create::JobPodBuilder;
+use super::ended::{End, Ended};
 use super::finish::{self, Finish, Outcome};
 use super::indexes::Indexes;
+use super::ledger::{Ledger, release_pod};
 use super::spec::Spec;
 use super::{FINALIZER, backoff, is_tracked};
 use crate::admission::Report;
-use crate::deletion::{mark_deleted, remove_finalizer};
+use crate::deletion::delete_object;
 use crate::object::{Object, Phase};
-use crate::plan::{EventType, ObjectReference, Plan};
+use crate::plan::{EventType, ObjectReference, Plan, WRITES_MAX};
 use crate::reconcile::replicaset::note_refused_plan;
-use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{pods, typed};
 
 /// Most Pods that one plan counts, so that it has room to replace them.
 const COUNTED_MAX: usize = 90;
@@ -39,8 +40,11 @@ pub(super) struct JobSync<'a> {
     created: usize,
     /// Pods that are being deleted and have not ended.
     terminating: usize,
-    counts: Counts,
-    /// Not every Pod could be handled. Others are created, and the Job finishes, only after that.
+    ledger: Ledger,
+    reference: ObjectReference,
+    /// A Pod that should be counted keeps its finalizer, so the Job cannot finish yet.
+    has_uncounted: bool,
+    /// Not every Pod was read. Others are created, and the Job finishes, only after that.
     is_partial: bool,
     plan: Plan,
 }
@@ -54,7 +58,9 @@ impl<'a> JobSync<'a> {
         Self {
             view,
             object,
-            counts: Counts::read(&job.value, &spec),
+            ledger: Ledger::read(&job.value, &spec, &pods),
+            reference: ObjectReference::of("batch/v1", "Job", &job.value),
+            has_uncounted: false,
             spec,
             job,
             active: pods.iter().filter(|pod| pod.is_active_pod()).cloned().collect(),
@@ -73,56 +79,106 @@ impl<'a> JobSync<'a> {
         if !self.spec.is_suspended && typed::Job(&self.job.value).status_start_time_json().is_none() {
             field::set(&mut self.job.value, &["status", "startTime"], now);
         }
-        let ended = self.ended()?;
-        let mut expected = self.counts.clone();
+
+        let ended = self.find_ended_pods()?;
+        let mut expected = self.ledger.counts.clone();
         ended.iter().for_each(|ended| expected.add(&self.spec, ended));
         let mut finish = finish::decide(&self.job.value, &self.spec, &self.pods, &ended, &expected, now);
+
         let held = if finish.is_none() && !is_deleted { self.held(&ended, &expected) } else { BTreeMap::new() };
-        for ended in ended.iter().filter(|ended| !is_held(&held, ended)) {
-            self.count(ended)?;
+        let mut due = ended.iter().filter(|ended| !is_held(&held, ended));
+        for ended in due.by_ref().take(COUNTED_MAX) {
+            self.count_pod(ended, now)?;
         }
-        if let Some(finish) = &finish {
-            self.stop(finish.outcome, now)?;
-        } else if is_deleted {
-            self.release()?;
+        self.has_uncounted |= due.next().is_some();
+
+        if let Some(decided) = &finish {
+            if !self.stop_pods(decided, now)? {
+                finish = None;
+            }
         } else {
-            self.manage(&expected, &held, context)?;
+            if !is_deleted {
+                self.manage(&expected, &held, context)?;
+            }
             if self.is_complete(&expected) {
                 finish = Some(Finish::completed());
-            } else {
+            } else if !is_deleted {
                 self.note_suspension(now);
             }
         }
+
+        self.store_status(before.as_ref(), finish.as_ref(), now)
+    }
+
+    /// Completes the plan with the status.
+    fn store_status(
+        mut self,
+        before: Option<&Value>,
+        finish: Option<&Finish>,
+        now: Timestamp,
+    ) -> Result<Plan, LoadError> {
+        let stored = Counts::read(&self.job.value, &self.spec);
         self.write_status();
         if let Some(status) = field::get_mut(&mut self.job.value, &["status"]) {
             note_refused_plan(status, self.view, &self.plan, now);
         }
-        if let Some(finish) = &finish {
-            let all_ended = !self.is_partial && self.active.is_empty() && self.terminating == 0;
-            finish.write(&mut self.job.value, all_ended, now, &mut self.plan);
-        } else if let Some(deadline) = finish::deadline(&self.job.value, &self.spec) {
+        if let Some(deadline) = finish::deadline(&self.job.value, &self.spec).filter(|deadline| *deadline > now) {
             self.plan.requeue(deadline);
         }
-        if self.job.value.get("status") != before.as_ref() || self.plan.creates_objects() {
+
+        let group = self.plan.begin_group();
+        if let Some(finish) = finish {
+            let all_ended = !self.is_partial && !self.has_uncounted && self.active.is_empty() && self.terminating == 0;
+            finish.write(&mut self.job.value, all_ended, now, &mut self.plan);
+        }
+        if self.job.value.get("status") != before || self.plan.creates_objects() {
             self.plan.update(self.job);
         } else if !self.plan.writes.is_empty() {
             self.plan.rely_on(&self.object.key, self.job.revision);
         }
+        self.plan.admit_group(group, self.view, now)?;
+
+        self.ledger.confirm_counts(&mut self.plan, &self.spec, &self.object.key, &stored);
         Ok(self.plan)
     }
 
-    /// Pods that have ended and are not counted.
-    fn ended(&mut self) -> Result<Vec<Ended>, LoadError> {
-        let mut ended = Vec::new();
+    /// Returns the Pods that should lose their finalizer. Those whose end the status has already come last.
+    fn find_ended_pods(&mut self) -> Result<Vec<Ended>, LoadError> {
+        let announced = Finish::announced(&self.job.value).map(|finish| finish.outcome);
+
+        let mut new = Vec::new();
+        let mut recorded = Vec::new();
         for pod in self.pods.iter().filter(|pod| is_tracked(pod)) {
-            // Those of Jobs with a limit per index may have to wait for their replacement, so all of them are read.
-            if ended.len() >= COUNTED_MAX && self.spec.backoff_limit_per_index.is_none() {
-                (self.is_partial, self.plan.more) = (true, true);
-                break;
+            if let Some(end) = self.ledger.find_recorded_end(&self.spec, pod) {
+                let is_stopped = announced.is_some() && end != End::Success;
+                recorded.push(Ended::new(&self.spec, pod, if is_stopped { End::Stopped } else { end }));
+                continue;
             }
-            ended.extend(Ended::read(self.view, &self.job.value, &self.spec, pod)?);
+            // Those of Jobs with a limit per index may have to wait for their replacement, so all of them are read.
+            if new.len() >= COUNTED_MAX && self.spec.backoff_limit_per_index.is_none() {
+                self.is_partial = true;
+                continue;
+            }
+
+            let has_ended = self.spec.has_failed(pod) || pod.pod().is_some_and(|facts| facts.phase == Phase::Succeeded);
+            if let Some(outcome) = announced.filter(|_| pod.deletion.is_some()) {
+                new.push(Ended::new(&self.spec, pod, end_of_stopped_pod(outcome)));
+            } else if has_ended {
+                let ended = Ended::read(self.view, &self.job.value, &self.spec, pod)?;
+                self.is_partial |= ended.is_none();
+                new.extend(ended);
+            } else if self.object.deletion.is_some() {
+                new.push(Ended::new(&self.spec, pod, End::Dismissed));
+            }
         }
-        Ok(ended)
+
+        if self.spec.backoff_limit_per_index.is_none() {
+            for ended in new.iter().filter(|ended| matches!(ended.end, End::Failure(_))) {
+                backoff::note_failure(self.view, self.object, &ended.pod)?;
+            }
+        }
+        new.append(&mut recorded);
+        Ok(new)
     }
 
     /// Failed Pods whose index gets another one. They are counted when that is created, because it gets their number of
@@ -147,69 +203,42 @@ impl<'a> JobSync<'a> {
         held
     }
 
-    /// Adds a Pod to the counters and removes its finalizer.
-    fn count(&mut self, ended: &Ended) -> Result<(), LoadError> {
-        if self.plan.is_full() {
-            self.is_partial = true;
-            return Ok(());
-        }
-        let Some(loaded) = self.view.load_if_current(&ended.pod)? else {
-            self.is_partial = true;
-            return Ok(());
-        };
-        remove_finalizer(&mut self.plan, self.view.cluster, loaded, FINALIZER);
-        self.counts.add(&self.spec, ended);
-        Ok(())
-    }
-
-    /// Lets go of the other Pods of a Job that is being deleted.
-    fn release(&mut self) -> Result<(), LoadError> {
-        let pods: Vec<_> = self.pods.iter().filter(|pod| is_tracked(pod)).cloned().collect();
-        for pod in pods {
-            if self.plan.is_full() {
-                break;
-            }
-            if self.plan.writes.iter().any(|write| *write.key() == pod.key) {
-                continue;
-            }
-            if let Some(loaded) = self.view.load_if_current(&pod)? {
-                remove_finalizer(&mut self.plan, self.view.cluster, loaded, FINALIZER);
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the Pods that still run. They count as failed if the Job has failed.
-    fn stop(&mut self, outcome: Outcome, now: Timestamp) -> Result<(), LoadError> {
-        for pod in std::mem::take(&mut self.active) {
-            let is_counted = is_tracked(&pod) && (!self.spec.is_indexed || self.spec.index_of(&pod).is_some());
-            if self.delete(&pod, now)? && is_counted && outcome == Outcome::Failed {
-                self.counts.failed = self.counts.failed.saturating_add(1);
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes a Pod that is no longer wanted, without counting it. Returns whether the plan has room for that.
-    fn delete(&mut self, pod: &Arc<Object>, now: Timestamp) -> Result<bool, LoadError> {
-        let loaded = if self.plan.is_full() { None } else { self.view.load_if_current(pod)? };
-        let Some(mut loaded) = loaded else {
-            self.is_partial = true;
-            self.active.push(Arc::clone(pod));
-            return Ok(false);
-        };
-        field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(FINALIZER));
-        let is_bound = pod.pod().is_some_and(|facts| !facts.node.is_empty());
-        if is_bound || typed::Metadata(&loaded.value).finalizers_json().is_some() {
-            let grace = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30);
-            mark_deleted(&mut loaded.value, now, if is_bound { u64::try_from(grace).unwrap_or_default() } else { 0 });
-            self.plan.update(loaded);
-            self.terminating += 1;
+    /// Adds a Pod to the counters, if its finalizer can be removed.
+    fn count_pod(&mut self, ended: &Ended, now: Timestamp) -> Result<(), LoadError> {
+        if !self.plan.is_full() && release_pod(&mut self.plan, self.view, &ended.pod, now)? {
+            self.ledger.count_pod(&self.spec, ended);
         } else {
-            self.plan.delete_cached(pod);
+            self.ledger.list_pod(&self.spec, ended);
+            self.has_uncounted = true;
         }
-        self.record("SuccessfulDelete", format!("Deleted pod: {}", pod.name()));
-        Ok(true)
+        Ok(())
+    }
+
+    /// Deletes the Pods that still run. They keep their finalizers, and the next plan counts them. Returns whether the
+    /// outcome is announced: as in Kubernetes, it is not while a deletion is refused.
+    fn stop_pods(&mut self, finish: &Finish, now: Timestamp) -> Result<bool, LoadError> {
+        let mut is_refused = false;
+        for pod in std::mem::take(&mut self.active) {
+            if self.plan.is_full() || self.plan.writes.iter().any(|write| *write.key() == pod.key) {
+                self.active.push(pod);
+            } else if pods::delete_owned_pod(&mut self.plan, self.view, &self.reference, &pod, now)? {
+                self.terminating += 1;
+            } else {
+                is_refused |= self.view.load_if_current(&pod)?.is_some();
+                self.active.push(pod);
+            }
+        }
+        Ok(!is_refused || finish.is_caused_by_pod())
+    }
+
+    /// Deletes a surplus Pod without counting it. Returns whether the plan does that.
+    fn dismiss_pod(&mut self, pod: &Object, now: Timestamp) -> Result<bool, LoadError> {
+        let Some(mut loaded) = self.view.load_if_current(pod)? else { return Ok(false) };
+        field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held != FINALIZER);
+
+        let refusal = delete_object(&mut self.plan, self.view, loaded, now)?;
+        pods::report_deletion(&mut self.plan, &self.reference, pod, refusal.as_ref());
+        Ok(refusal.is_none())
     }
 
     /// Brings the number of Pods to what is wanted.
@@ -232,7 +261,11 @@ impl<'a> JobSync<'a> {
         let surplus = self.take_surplus(active.saturating_sub(wanted));
         if !surplus.is_empty() {
             for pod in surplus {
-                self.delete(&pod, context.now)?;
+                if !self.plan.is_full() && self.dismiss_pod(&pod, context.now)? {
+                    self.terminating += 1;
+                } else {
+                    self.active.push(pod);
+                }
             }
             return Ok(());
         }
@@ -242,7 +275,7 @@ impl<'a> JobSync<'a> {
             return Ok(());
         }
         if self.spec.backoff_limit_per_index.is_none()
-            && let Some(due) = backoff::after_failures(&self.pods)
+            && let Some(due) = backoff::after_failures(self.view, self.object, &self.pods)
             && due > context.now
         {
             self.plan.requeue(due);
@@ -259,22 +292,27 @@ impl<'a> JobSync<'a> {
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
         let indexes: Vec<Option<i64>> = if self.spec.is_indexed {
-            let indexes = self.pending_indexes(missing, expected);
-            indexes.into_iter().filter(|index| self.is_due(held.get(index), context.now)).map(Some).collect()
+            self.pending_indexes(missing, expected).into_iter().map(Some).collect()
         } else {
-            vec![None; missing.min(crate::plan::WRITES_MAX)]
+            vec![None; missing.min(WRITES_MAX)]
         };
         if indexes.is_empty() {
             return Ok(());
         }
-        let maker = Maker::new(&self.job.value);
+        let builder = JobPodBuilder::new(&self.job.value);
         let counts_failures = self.spec.backoff_limit_per_index.is_some();
         for index in indexes {
             if self.plan.is_full() {
                 break;
             }
             let replaced = index.and_then(|index| held.get(&index)).copied();
-            let Some((key, pod)) = maker.pod(self.view, self.object, index, counts_failures, replaced, context) else {
+            if let Some(replaced) = replaced
+                && !self.is_due(replaced, context.now)?
+            {
+                continue;
+            }
+            let Some((key, pod)) = builder.pod(self.view, self.object, index, counts_failures, replaced, context)
+            else {
                 break;
             };
             if let Some(replaced) = replaced
@@ -282,30 +320,28 @@ impl<'a> JobSync<'a> {
             {
                 break;
             }
-            let reference = ObjectReference::of("batch/v1", "Job", &self.job.value);
-            let report = Report::pod(&reference, key.parts().name);
+            let report = Report::pod(&self.reference, key.parts().name);
             if !self.plan.admit(self.view, key, pod, context.now, report)? {
                 break;
             }
             self.created += 1;
             if let Some(replaced) = replaced {
                 // If the plan is full, the next one counts it: its replacement has its number of failures already.
-                self.count(replaced)?;
+                self.count_pod(replaced, context.now)?;
             }
         }
         Ok(())
     }
 
     /// Whether the delay after the failure of an index is over. If not, the plan looks again then.
-    fn is_due(&mut self, failed: Option<&&Ended>, now: Timestamp) -> bool {
-        let Some(failed) = failed else { return true };
+    fn is_due(&mut self, failed: &Ended, now: Timestamp) -> Result<bool, LoadError> {
         let (counted, ignored) = failed.failures_of_index();
         let failures = usize::try_from(counted.saturating_add(ignored)).unwrap_or(usize::MAX);
-        let due = backoff::end(failures, backoff::ended_at(&failed.pod));
+        let due = backoff::end(failures, backoff::find_failure_time(self.view, &failed.pod)?);
         if due > now {
             self.plan.requeue(due);
         }
-        due <= now
+        Ok(due <= now)
     }
 
     /// The first indexes that need a Pod.
@@ -368,7 +404,7 @@ impl<'a> JobSync<'a> {
             ("False", "JobResumed", "Job resumed", "Resumed")
         };
         condition::set(&mut self.job.value, finish::job_condition("Suspended", status, reason, message, now));
-        self.record(event, message.to_owned());
+        self.plan.record_event(self.reference.clone(), EventType::Normal, event, message.to_owned());
     }
 
     fn write_status(&mut self) {
@@ -378,13 +414,15 @@ impl<'a> JobSync<'a> {
         field::set_or_remove(job, &["status", "active"], (active > 0).then(|| json!(active)));
         field::set(job, &["status", "ready"], ready);
         field::set(job, &["status", "terminating"], self.terminating);
-        field::set(job, &["status", "uncountedTerminatedPods"], Value::Object(serde_json::Map::new()));
-        self.counts.write(&self.spec, job);
+        self.ledger.write(&self.spec, job);
     }
+}
 
-    fn record(&mut self, reason: &'static str, message: String) {
-        let reference = ObjectReference::of("batch/v1", "Job", &self.job.value);
-        self.plan.record_event(reference, EventType::Normal, reason, message);
+/// Returns how a Pod is counted that its Job has stopped.
+const fn end_of_stopped_pod(outcome: Outcome) -> End {
+    match outcome {
+        Outcome::Complete => End::Dismissed,
+        Outcome::Failed => End::Stopped,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::reconcile::Controller;
 use crate::world::{START, World};
 
 /// A CronJob that was created at 10:00.
-fn cron_job(world: &mut World, spec: &Value) -> Key {
+pub(super) fn cron_job(world: &mut World, spec: &Value) -> Key {
     let key = World::key("batch", "cronjobs", "default", "backup");
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "main", "image": "backup:1"}]});
     let mut object = json!({"metadata": {"generation": 1}, "spec": {"schedule": "*/10 * * * *", "jobTemplate": {

@@ -181,13 +181,18 @@ fn an_ended_pod_is_replaced_after_a_pause() {
     world.node("n1");
     daemon_set(&mut world, &rolling(0, 1), &json!({}));
     roll_out(&mut world);
-    let pod = world.all("", "pods").remove(0).0;
-    world.change(&pod, |pod| pod["status"] = json!({"phase": "Failed"}));
-    world.pass(9, &["n1"]);
-    assert!(world.get(&pod).is_some());
-    world.pass(1, &["n1"]);
-    assert!(world.get(&pod).is_none());
-    assert_eq!(active(&world), on_each(&["n1"]));
+
+    for delay in [0, 1, 2, 4, 8] {
+        let pod = world.all("", "pods").remove(0).0;
+        world.change(&pod, |pod| pod["status"] = json!({"phase": "Failed"}));
+        world.settle();
+        for _ in 0..delay {
+            assert!(world.get(&pod).is_some(), "{delay}");
+            world.pass(1, &["n1"]);
+        }
+        assert!(world.get(&pod).is_none(), "{delay}");
+        assert_eq!(active(&world), on_each(&["n1"]));
+    }
 }
 
 /// Random changes of nodes and templates, with changes of the leader and plans that are committed late: a node never has two

@@ -46,13 +46,12 @@ fn nothing_is_deleted_for_a_node_that_has_returned() {
     let node = world.node("n1");
     let pod = World::key("", "pods", "default", "single");
     world.put(&pod, json!({"spec": {"nodeName": "n1"}}));
-    let mut works = vec![
-        (Controller::Termination, pod),
-        (Controller::Workload, workload(&mut world, 1)),
-        (Controller::DaemonSet, daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}))),
-    ];
+    let mut works = vec![(Controller::Termination, pod), (Controller::Workload, workload(&mut world, 1))];
     world.settle();
     world.run_pods("n1");
+    // A DaemonSet deletes only those Pods of a missing node that are not bound.
+    works.push((Controller::DaemonSet, daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}))));
+    world.settle();
     works.push((Controller::Volume, create_left_volume(&mut world, "Delete")));
     world.delete(&node);
 

@@ -324,7 +324,7 @@ fn a_job_has_a_deadline_and_is_cleaned_up() {
     assert!(world.all("", "pods").is_empty());
 }
 
-/// A deleted Pod is replaced at once, or only after its end if the Job asks for that. A node that is removed ends it.
+/// A deleted Pod is replaced after the delay of a failure, or only after its end if the Job asks for that. A node that is removed ends it.
 #[test]
 fn a_deleted_pod_is_counted_before_it_is_gone() {
     for (policy, at_once) in [("TerminatingOrFailed", true), ("Failed", false)] {
@@ -338,7 +338,9 @@ fn a_deleted_pod_is_counted_before_it_is_gone() {
             pod["metadata"]["deletionTimestamp"] = json!(until);
             pod["metadata"]["deletionGracePeriodSeconds"] = json!(3_000);
         });
-        world.settle();
+        world.pass(9, &["n1"]);
+        assert!(running(&world).is_empty(), "{policy}");
+        world.pass(1, &["n1"]);
         assert_eq!(
             (running(&world).len(), status(&world, &key)["terminating"].clone()),
             (usize::from(at_once), json!(1))
@@ -346,6 +348,7 @@ fn a_deleted_pod_is_counted_before_it_is_gone() {
         world.delete(&World::key("", "nodes", "", "n1"));
         world.settle();
         assert!(world.get(&pod).is_none(), "{policy}");
+        world.pass(10, &["n1"]);
         assert_eq!((running(&world).len(), status(&world, &key)["failed"].clone()), (1, json!(1)), "{policy}");
     }
 }

@@ -1,9 +1,12 @@
-//! Jobs in random histories: Pods end or are deleted, leaders change, and plans of former leaders are committed late.
+//! Jobs in random histories: Pods end or are deleted, admission refuses writes, leaders change, and plans of former
+//! leaders are committed late.
 
 use std::collections::BTreeSet;
 
+use quilt_objects::admission::review::Operation;
 use serde_json::json;
 
+use super::hindered_owners::refuse;
 use super::job::{end, job, running};
 use super::status;
 use crate::entropy::Entropy;
@@ -41,7 +44,17 @@ fn every_pod_is_counted_once() {
             created.extend(world.cluster.resource("", "pods", "").map(|pod| pod.uid.clone()));
         };
         let mut finished = false;
-        for _ in 0..400 {
+        for _ in 0..1_000 {
+            match draw(12) {
+                _ if seed % 2 == 0 => {}
+                0 => refuse(&mut world, Operation::Update, "pods"),
+                1 => refuse(&mut world, Operation::Update, "jobs"),
+                2 => refuse(&mut world, Operation::Delete, "pods"),
+                3 => refuse(&mut world, Operation::Create, "pods"),
+                4..=7 => world.stop_reviewing(),
+                _ => {}
+            }
+
             let stale = world.plan(Controller::Job, &key);
             let pods = running(&world);
             let pod = pods.get(usize::try_from(draw(8)).expect("small"));

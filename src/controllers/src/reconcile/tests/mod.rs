@@ -15,6 +15,7 @@ mod deployment;
 mod drain;
 mod finished_pods;
 mod garbage;
+mod hindered_owners;
 mod job;
 mod job_history;
 mod lifecycle;

@@ -171,7 +171,8 @@ fn a_failed_update_can_be_corrected() {
     assert_eq!(images(&world), ["db:2"; 2]);
 }
 
-/// A Pod that has ended is replaced, whatever its exit code, but not within ten seconds of its creation.
+/// A Pod that has ended is replaced, whatever its exit code, but the fourth in a row not within ten seconds of
+/// its creation.
 #[test]
 fn an_ended_pod_is_replaced() {
     for phase in ["Succeeded", "Failed"] {
@@ -180,6 +181,13 @@ fn an_ended_pod_is_replaced() {
         stateful_set(&mut world, 2, &json!({}));
         roll_out(&mut world);
         let pod = World::key("", "pods", "default", "db-0");
+        for _ in 0..3 {
+            world.change(&pod, |pod| pod["status"] = json!({"phase": phase}));
+            world.settle();
+            assert_eq!(world.get(&pod).expect("a new one")["status"]["phase"], "Pending");
+            world.run_pods("n1");
+        }
+
         world.change(&pod, |pod| {
             pod["metadata"]["uid"] = json!("ended");
             pod["status"] = json!({"phase": phase});
@@ -323,4 +331,30 @@ fn check_step(world: &World, key: &Key, before: &[(Key, Value)], at: &str) {
             pod["metadata"]["deletionTimestamp"].as_str().is_some_and(|end| end <= world.now.rfc3339().as_str());
         assert!(is_there || !runs || ended, "{at}: {key:?} was removed while it runs");
     }
+}
+
+#[test]
+fn an_orphan_that_has_ended_is_adopted_and_replaced() {
+    let mut world = World::new();
+    let pod = World::key("", "pods", "default", "db-0");
+    world.put(&pod, json!({"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "main", "image": "db:0"}]}, "status": {"phase": "Failed"}}));
+    stateful_set(&mut world, 1, &json!({}));
+    world.settle();
+    assert_eq!(images(&world), ["db:1"]);
+}
+
+#[test]
+fn a_revision_that_is_being_deleted_replaces_no_pod() {
+    let mut world = World::new();
+    world.node("n1");
+    stateful_set(&mut world, 1, &json!({}));
+    roll_out(&mut world);
+
+    let now = world.now;
+    world.change(&world.all("apps", "controllerrevisions")[0].0, |revision| {
+        revision["metadata"]["finalizers"] = json!(["a.example/keep"]);
+        revision["metadata"]["deletionTimestamp"] = json!(now);
+    });
+    world.settle();
+    assert_eq!(pods(&world), ["db-0"]);
 }

@@ -7,7 +7,7 @@ use super::statefulset::stateful_set;
 use crate::reconcile::Controller;
 use crate::world::World;
 
-fn with_claims(world: &mut World, when_deleted: &str, when_scaled: &str) -> Key {
+pub(super) fn with_claims(world: &mut World, when_deleted: &str, when_scaled: &str) -> Key {
     let template = json!({"metadata": {"name": "data", "labels": {"tier": "disk"}},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
     let policy = json!({"whenDeleted": when_deleted, "whenScaled": when_scaled});
@@ -138,4 +138,23 @@ fn pods_that_are_wanted_again_keep_their_claims_behind_an_unready_pod() {
     world.delete(&terminating);
     world.settle();
     assert_eq!(claims(&world), ["data-db-0", "data-db-1", "data-db-2"]);
+}
+
+#[test]
+fn claims_get_the_owners_and_finalizers_of_their_template() {
+    for (uid, expected) in [("u1", 2), ("", 0)] {
+        let mut world = World::new();
+        let key = with_claims(&mut world, "Delete", "Delete");
+        let owners =
+            json!([{"apiVersion": "a.example/v1", "kind": "Db", "name": "db", "uid": uid, "controller": true}]);
+        let metadata = json!({"name": "data", "ownerReferences": owners, "finalizers": ["a.example/keep"]});
+        world.change(&key, |set| set["spec"]["volumeClaimTemplates"][0]["metadata"] = metadata);
+        world.settle();
+
+        assert_eq!(claims(&world).len(), expected, "an owner without a uid is invalid");
+        for (_, claim) in world.all("", "persistentvolumeclaims") {
+            assert_eq!(claim["metadata"]["ownerReferences"], owners);
+            assert_eq!(claim["metadata"]["finalizers"][0], "a.example/keep");
+        }
+    }
 }

@@ -168,6 +168,8 @@ fn a_job_ignores_disruptions() {
     world.settle();
     world.delete(&World::key("", "nodes", "", "n2"));
     world.pass(600, &["n1"]);
+    // The Job backs off from ignored failures too.
+    world.pass(20, &["n1"]);
     let third = running(&world).remove(0);
     assert_ne!(second, third);
     assert_eq!(status(&world, &key)["failed"], Value::Null);
