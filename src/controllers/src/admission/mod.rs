@@ -107,6 +107,8 @@ pub(crate) struct Decisions {
     is_starting_slowly: bool,
     /// The webhooks and policies that have changed an object.
     pub(crate) mutators: BTreeSet<String>,
+    /// A new object was refused, because its owner would not recognize it.
+    pub(crate) has_estranged_object: bool,
     /// An object of which a mutation has undone every change that the controller has made.
     pub(crate) overridden: Option<Key>,
 }

@@ -92,6 +92,7 @@ impl Requests<'_> {
                 mutators.join(" or "),
                 kind.kind,
             );
+            self.decisions.has_estranged_object = true;
             return self.conclude(Err(Stop::Refused(Refusal { message, retry_secs: REVIEW_RETRY_SECS })));
         }
 

@@ -164,9 +164,10 @@ fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Ti
     }
 }
 
-/// As [`note_refusal`], for kinds that have no such condition in Kubernetes: only if the whole plan was refused.
+/// As [`note_refusal`], for kinds that have no such condition in Kubernetes: only if the whole plan was refused, or the
+/// owner is braked.
 pub(super) fn note_refused_plan(status: &mut Value, view: &View<'_>, plan: &Plan, now: Timestamp) {
-    let is_refused = matches!(view.allowance, Allowance::Refused(_));
+    let is_refused = matches!(view.allowance, Allowance::Refused(_)) || plan.decisions.has_estranged_object;
     note_refusal(status, plan.refusal.as_deref().filter(|_| is_refused), now);
 }
 

@@ -1,6 +1,7 @@
 //! The controllers alone and together, over a cluster in memory.
 
 mod addresses;
+mod admission;
 mod aggregation;
 mod autoscaler;
 mod budget;
@@ -27,6 +28,7 @@ mod outage;
 mod quota;
 mod refused;
 mod rollout;
+mod runaway;
 mod service;
 mod statefulset;
 mod statefulset_claims;

@@ -13,11 +13,11 @@ use crate::reconcile::Controller;
 use crate::view::Allowance;
 use crate::world::World;
 
-fn message(world: &World, key: &Key, kind: &str) -> Option<String> {
+pub(super) fn message(world: &World, key: &Key, kind: &str) -> Option<String> {
     Some(condition::get(&world.get(key)?, kind)?["message"].as_str()?.to_owned())
 }
 
-fn replica_set(world: &mut World, replicas: i64) -> Key {
+pub(super) fn replica_set(world: &mut World, replicas: i64) -> Key {
     let (key, labels) = (World::key("apps", "replicasets", "default", "web"), json!({"app": "web"}));
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "i"}]}});
     world.put(&key, json!({"spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}}));

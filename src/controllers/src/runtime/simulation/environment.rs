@@ -17,6 +17,7 @@ pub(super) const GUARDED: usize = 4;
 pub(super) const MIN_AVAILABLE: usize = 3;
 /// Its nodes, which are drained but never fail: a budget limits only evictions.
 const DRAINED_NODES: [&str; 3] = ["m0", "m1", "m2"];
+const ENDLESS: &str = "endless";
 const FAILING_NODES: usize = 3;
 pub(super) const PARALLELISM: usize = 3;
 pub(super) const COMPLETIONS: usize = 12;
@@ -86,7 +87,7 @@ impl Environment {
     pub(super) fn new(state: &mut World, random: &mut Random) -> Self {
         let mut environment = Self {
             processes: BTreeMap::new(),
-            pods_max: 19 + random.below(6),
+            pods_max: 20 + random.below(6),
             surge: random.below(3),
             web_replicas: 3,
             db_replicas: 3,
@@ -105,7 +106,9 @@ impl Environment {
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": environment.surge, "maxUnavailable": 1}});
         deploy(state, "deployments", "web", json!({"replicas": environment.web_replicas, "strategy": rolling}));
         deploy(state, "deployments", "guarded", json!({"replicas": GUARDED}));
-        let budget = json!({"minAvailable": MIN_AVAILABLE, "selector": {"matchLabels": {"app": "guarded"}}});
+        let bounds = [("minAvailable", MIN_AVAILABLE), ("maxUnavailable", GUARDED - MIN_AVAILABLE)];
+        let (bound, pods) = bounds[random.below(bounds.len())];
+        let budget = json!({bound: pods, "selector": {"matchLabels": {"app": "guarded"}}});
         state.put(&key("poddisruptionbudgets", "guarded"), json!({"metadata": {"generation": 1}, "spec": budget}));
         let policy = random.one(&["OrderedReady", "Parallel"]);
         deploy(
@@ -121,7 +124,27 @@ impl Environment {
         let cron = json!({"schedule": "* * * * *", "concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 0,
             "jobTemplate": {"spec": {"template": template("backup", "Never")}}});
         state.put(&key("cronjobs", "backup"), json!({"metadata": {"generation": 1}, "spec": cron}));
+        environment.replace_endless_job(state);
         environment
+    }
+
+    /// Deletes the Job whose Pod never ends by itself, and creates another. Garbage collection then stops a Pod with a finalizer.
+    fn replace_endless_job(&self, state: &mut World) {
+        let job = key("jobs", ENDLESS);
+        state.delete(&job);
+
+        let uid = format!("endless-{}", self.serial);
+        let mut template = template(ENDLESS, "Never");
+        template["metadata"]["labels"]["job"] = json!(uid);
+        let spec = json!({"backoffLimit": 0, "selector": {"matchLabels": {"job": uid}}, "template": template});
+        state.put(&job, json!({"metadata": {"uid": uid, "generation": 1}, "spec": spec}));
+    }
+
+    /// Adds a node that takes no Pod, and evicts every Pod that names it.
+    pub(super) fn register_tainted(&mut self, state: &mut World, node: &str) {
+        self.register(state, node.to_owned());
+        let spec = json!({"unschedulable": true, "taints": [{"key": "dedicated", "effect": "NoExecute"}]});
+        state.change(&key("nodes", node), |node| node["spec"] = spec);
     }
 
     fn register(&mut self, state: &mut World, node: String) {
@@ -138,7 +161,7 @@ impl Environment {
     /// One action of a user, or one fault.
     pub(super) fn disturb(&mut self, state: &mut World, random: &mut Random) {
         self.serial += 1;
-        match random.below(8) {
+        match random.below(9) {
             0 => {
                 self.web_replicas = random.below(7);
                 change_spec(state, &key("deployments", "web"), |spec| spec["replicas"] = json!(self.web_replicas));
@@ -164,6 +187,7 @@ impl Environment {
                 }
             }
             4 | 5 => drain(state, DRAINED_NODES[random.below(DRAINED_NODES.len())], random.below(2) == 0),
+            6 => self.replace_endless_job(state),
             _ => self.change_node(state, random),
         }
     }
@@ -202,7 +226,7 @@ impl Environment {
         }
         let needs_work = |pod: &&Arc<Object>| {
             let facts = pod.pod().expect("a Pod");
-            let is_of_job = pod.controller().is_some_and(|owner| owner.kind == "Job");
+            let is_of_job = pod.controller().is_some_and(|owner| owner.kind == "Job") && app(pod) != ENDLESS;
             let changes = facts.phase == Phase::Pending || is_of_job || pod.deletion.is_some();
             facts.phase < Phase::Succeeded
                 && changes

@@ -8,9 +8,12 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use super::environment::{COMPLETIONS, Environment, GUARDED, MIN_AVAILABLE, PARALLELISM, app, key, pods};
-use crate::object::{Object, Phase};
+use crate::object::{Object, Phase, Ready};
 use crate::reconcile::job;
-use crate::world::World;
+use crate::world::{World, Written};
+
+pub(super) const GRACE_RULE: &str = "no Pod loses its grace period";
+const GRACE_SECS: u64 = 30;
 
 #[derive(Debug)]
 pub(super) struct Violation {
@@ -18,7 +21,7 @@ pub(super) struct Violation {
     pub(super) detail: String,
 }
 
-fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
+pub(super) fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
     if holds { Ok(()) } else { Err(Violation { rule, detail: detail() }) }
 }
 
@@ -50,6 +53,10 @@ pub(super) struct Invariants {
     cron_jobs: BTreeMap<Key, String>,
     /// The most Pods with a disruption budget that were ever ready.
     guarded_ready: usize,
+    /// The uids of the Pods that have been on a node that was not ready. Such a node may never report their end.
+    unreachable_pods: BTreeSet<String>,
+    /// A webhook may keep the Pods that a ReplicaSet no longer wants. As in Kubernetes, they do not count for the surge.
+    pub(super) deletions_may_fail: bool,
 }
 
 impl Invariants {
@@ -70,7 +77,31 @@ impl Invariants {
             self.one_job_per_time(state)?;
         }
         quota(state, environment)?;
-        self.budget(state)
+        self.grace_periods(state, environment, written)?;
+        self.budget(state, environment)
+    }
+
+    fn grace_periods(
+        &mut self,
+        state: &World,
+        environment: &Environment,
+        written: &[Written],
+    ) -> Result<(), Violation> {
+        for (uid, process) in &environment.processes {
+            let node = state.cluster.node(&process.node).and_then(|node| node.node());
+            if node.is_none_or(|node| node.ready != Ready::Yes) {
+                self.unreachable_pods.insert(uid.clone());
+            }
+            if self.unreachable_pods.contains(uid) || written.iter().all(|(key, _)| *key != process.pod) {
+                continue;
+            }
+
+            let pod = state.get(&process.pod);
+            let grace = pod.as_ref().map(|pod| &pod["metadata"]["deletionGracePeriodSeconds"]);
+            let is_whole = grace.is_some_and(|grace| grace.is_null() || grace == GRACE_SECS);
+            require(is_whole, GRACE_RULE, || format!("{:?} runs, and has {grace:?}", process.pod))?;
+        }
+        Ok(())
     }
 
     fn surge(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
@@ -87,6 +118,9 @@ impl Invariants {
             }
         }
         self.web_pods_max = self.web_pods_max.max(bound);
+
+        let is_excused = self.deletions_may_fail && pods > self.web_pods_max;
+        let pods = if is_excused { count_wanted_pods(state, "web") } else { pods };
         require(pods <= self.web_pods_max, "created Pods are at most the desired ones and the surge", || {
             format!("{pods} Pods, at most {}", self.web_pods_max)
         })
@@ -113,13 +147,25 @@ impl Invariants {
         require(unfinished <= 1, "Jobs that must not be concurrent are not", || format!("{unfinished} Jobs"))
     }
 
-    fn budget(&mut self, state: &World) -> Result<(), Violation> {
-        let ready = ready(state, "guarded");
+    /// Counts the Pods that really serve. During an outage their conditions may say otherwise.
+    fn budget(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
+        let ready = active(state, "guarded").filter(|pod| environment.processes.contains_key(pod.uid.as_str())).count();
         self.guarded_ready = self.guarded_ready.max(ready);
         require(ready >= self.guarded_ready.min(MIN_AVAILABLE), "a disruption budget is kept", || {
             format!("{ready} Pods are ready")
         })
     }
+}
+
+/// Counts the Pods of a Deployment without those that their ReplicaSets try to delete.
+fn count_wanted_pods(state: &World, name: &str) -> usize {
+    let mut wanted = 0;
+    for (_, set) in state.all("apps", "replicasets") {
+        let own = state.cluster.pods_of(set["metadata"]["uid"].as_str().expect("a uid"));
+        wanted +=
+            own.filter(|pod| app(pod) == name && pod.is_active_pod()).count().min(number(&set["spec"]["replicas"]));
+    }
+    wanted
 }
 
 /// Counts what really runs, also on silent nodes, whose Pods may be gone.

@@ -56,7 +56,16 @@ impl Leader {
         let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else {
             return Ok(0);
         };
-        let plan = self.cache.plan_under(None, &work, &random.entropy());
+
+        let entropy = random.entropy();
+        let plan = self.cache.plan_under(self.cache.webhook.clone(), &work, &entropy);
+        if self.cache.webhook.is_none()
+            && !plan.writes.is_empty()
+            && let Some(detail) = self.cache.find_effect_of_review(&plan, &work, &entropy)
+        {
+            return Err(Violation { rule: "a reviewer that allows everything changes no result", detail });
+        }
+
         let evicted = outages.check(&self.cache, &plan)?;
         if let Some(at) = plan.requeue_at {
             self.queue.push_at(work.clone(), self.instant(at));
@@ -64,6 +73,7 @@ impl Leader {
         if plan.writes.is_empty() {
             self.settle(work, &plan, Some(self.cache.cluster.revision()));
         } else {
+            self.cache.runaways.note_proposal(&self.cache.cluster, &work, &plan, self.cache.cluster_ms);
             self.proposals.push((work, plan));
         }
         Ok(evicted)
@@ -78,9 +88,16 @@ impl Leader {
     pub(super) fn settle(&mut self, work: Work, plan: &Plan, applied: Option<Revision>) {
         let Some(revision) = applied else { return self.queue.failed(&work, self.instant(self.cache.now)) };
         self.queue.wrote(&work, revision);
+        if !plan.writes.is_empty() {
+            self.cache.runaways.note_success(&work, self.cache.cluster_ms);
+        }
         if plan.more {
             self.queue.push(work);
         }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.proposals.is_empty() && !self.queue.has_ready()
     }
 
     pub(super) fn into_proposals(self) -> impl Iterator<Item = Plan> {

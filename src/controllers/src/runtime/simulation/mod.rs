@@ -3,6 +3,7 @@
 //! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
 //! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse
 //! it. Meanwhile users scale, update, drain and delete, nodes fall silent, and the control plane has [`Outages`].
+//! In some worlds, webhooks refuse and mutate.
 //! [`Invariants`] are checked after every transaction. In the end all faults are healed, and everything has to run.
 
 mod environment;
@@ -10,6 +11,8 @@ mod invariants;
 mod leader;
 mod mutants;
 mod outage;
+mod rest;
+mod webhooks;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -81,6 +84,8 @@ struct Simulation<'a> {
     commit: Commit,
     /// A node that does not exist and always sends heartbeats, for a planted bug.
     phantom: Option<&'static str>,
+    /// Whether webhooks come and go until the world is healed.
+    has_webhooks: bool,
     counts: &'a mut Counts,
 }
 
@@ -93,7 +98,26 @@ impl<'a> Simulation<'a> {
         let leader = Leader::new(&state, log.len());
         let invariants = Invariants::default();
         let (late, outages) = (Vec::new(), Outages::default());
-        Self { random, state, log, leader, late, environment, invariants, outages, commit, phantom: None, counts }
+        Self {
+            random,
+            state,
+            log,
+            leader,
+            late,
+            environment,
+            invariants,
+            outages,
+            commit,
+            phantom: None,
+            has_webhooks: false,
+            counts,
+        }
+    }
+
+    const fn with_webhooks(mut self) -> Self {
+        self.has_webhooks = true;
+        self.invariants.deletions_may_fail = true;
+        self
     }
 
     fn run(mut self) -> Result<(), Violation> {
@@ -101,6 +125,9 @@ impl<'a> Simulation<'a> {
             let (is_paused, is_lagging) = (self.random.below(8) == 0, self.random.below(4) == 0);
             if self.outages.is_over() && self.random.below(10) == 0 {
                 self.begin_outage();
+            }
+            if self.has_webhooks && self.random.below(3) == 0 {
+                self.leader.cache.webhook = webhooks::draw_webhook(&mut self.random);
             }
             for _ in 0..STEPS {
                 match self.random.below(200) {
@@ -117,7 +144,8 @@ impl<'a> Simulation<'a> {
                 self.check()?;
             }
         }
-        self.heal()
+        self.heal()?;
+        self.check_rest()
     }
 
     /// Ends the transaction that the last step has written, if it has, and checks the state after it.
@@ -156,6 +184,7 @@ impl<'a> Simulation<'a> {
         if self.counts.leaders % 4 != 3 {
             self.leader.cache.succeed(&former.cache);
         }
+        self.leader.cache.webhook.clone_from(&former.cache.webhook);
         self.late.extend(former.into_proposals());
         self.counts.leaders += 1;
     }
@@ -186,6 +215,7 @@ impl<'a> Simulation<'a> {
     }
 
     fn heal(&mut self) -> Result<(), Violation> {
+        self.leader.cache.stop_reviewing();
         self.environment.heal(&mut self.state);
         self.check()?;
         for _ in 0..HEALING_ROUNDS {
@@ -206,10 +236,10 @@ impl<'a> Simulation<'a> {
     }
 }
 
-fn run_worlds(seeds: Range<u64>) {
+fn run_worlds(seeds: Range<u64>, prepare: fn(Simulation<'_>) -> Simulation<'_>) {
     let mut counts = Counts::default();
     for seed in seeds {
-        if let Err(Violation { rule, detail }) = Simulation::new(seed, World::commit, &mut counts).run() {
+        if let Err(Violation { rule, detail }) = prepare(Simulation::new(seed, World::commit, &mut counts)).run() {
             panic!("seed {seed} breaks the rule \"{rule}\": {detail}");
         }
     }
@@ -221,13 +251,19 @@ fn run_worlds(seeds: Range<u64>) {
 /// No invariant is broken at any revision, and every world comes to rest.
 #[test]
 fn controllers_keep_their_invariants_under_faults() {
-    run_worlds(0..SEEDS);
+    run_worlds(0..SEEDS, |world| world);
+}
+
+#[test]
+fn controllers_keep_their_invariants_under_webhooks() {
+    run_worlds(0..SEEDS, |world| world.with_webhooks());
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn many_more_worlds_hold() {
-    run_worlds(SEEDS..MANY_SEEDS);
+    run_worlds(SEEDS..MANY_SEEDS, |world| world.with_webhooks());
+    run_worlds(SEEDS..MANY_SEEDS, |world| world);
 }
 
 /// A planted bug: transactions are applied whatever their compares say. Several rules catch it.

@@ -1,9 +1,29 @@
-//! A planted bug: the brake notices no outage, because it counts no node and always hears one.
+//! Planted bugs, which the simulation has to catch.
 
-use super::{Counts, SEEDS, Simulation, outage};
+use super::invariants::GRACE_RULE;
+use super::{Commit, Counts, SEEDS, Simulation, outage};
 use crate::brake::EXCLUDED;
 use crate::world::World;
 
+/// Pods with a finalizer are deleted without their grace period.
+#[test]
+fn a_lost_grace_period_is_caught() {
+    let hastily: Commit = |state, plan| {
+        let is_applied = state.commit(plan);
+        for write in &plan.writes {
+            let written = state.cluster.get(write.key());
+            if written.is_some_and(|object| object.deletion.is_some() && !object.finalizers.is_empty()) {
+                state.change(write.key(), |object| object["metadata"]["deletionGracePeriodSeconds"] = 0.into());
+            }
+        }
+        is_applied
+    };
+
+    let violation = (0..SEEDS).find_map(|seed| Simulation::new(seed, hastily, &mut Counts::default()).run().err());
+    assert_eq!(violation.map(|violation| violation.rule), Some(GRACE_RULE));
+}
+
+/// The brake notices no outage, because it counts no node and always hears one.
 #[test]
 fn a_missing_brake_is_caught() {
     const NAME: &str = "evictions without a brake";

@@ -52,6 +52,11 @@ impl Outages {
     pub(super) fn check(&self, state: &World, plan: &Plan) -> Result<u32, Violation> {
         let mut evicted = 0;
         for event in plan.events.iter().filter(|event| event.reason == "TaintManagerEviction") {
+            // A cancelled eviction has the same reason. Only the Pods of this namespace are on nodes that fail.
+            if !event.message.starts_with("Marking") || event.regarding.namespace != "default" {
+                continue;
+            }
+
             let pod = state.cluster.get(&World::key("", "pods", "default", &event.regarding.name));
             let node = &pod.and_then(|pod| pod.pod()).expect("a Pod").node;
             let seconds = self.own_fault.get(node.as_str()).copied().unwrap_or_default();
