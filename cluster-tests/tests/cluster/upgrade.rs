@@ -154,6 +154,36 @@ async fn run_pod(admin: &Client, name: &str) -> Result<Value> {
     admin.wait_until("the Pod is ready", &format!("{PODS}/{name}"), |pod| condition(pod, "Ready")).await
 }
 
+/// The owners of Pods, each as its group and its resource.
+const OWNERS: [(&str, &str); 4] =
+    [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
+
+/// Creates an owner of each kind, with one Pod.
+async fn create_owners(admin: &Client) -> Result<()> {
+    for (group, resource) in OWNERS {
+        let labels = json!({"owner": resource});
+        let container = json!({"name": "main", "image": "none", "command": ["sleep", "600"]});
+        let mut spec = json!({"template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}}});
+        if resource == "jobs" {
+            spec["template"]["spec"]["restartPolicy"] = json!("Never");
+        } else {
+            spec["selector"] = json!({"matchLabels": labels});
+        }
+
+        let owner = json!({"metadata": {"name": resource}, "spec": spec});
+        admin.post(&format!("/apis/{group}/v1/namespaces/default/{resource}"), &owner).await?.expect(201)?;
+    }
+    Ok(())
+}
+
+/// Returns the uids of the Pods of [`OWNERS`], once there is one for each and it is ready.
+async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
+    let serves = |pod: &Value| condition(pod, "Ready") && pod["metadata"]["deletionTimestamp"].is_null();
+    let are_ready = |pods: &Value| items(pods).count() == OWNERS.len() && items(pods).all(serves);
+    let pods = admin.wait_until("each owner has its Pod", &format!("{PODS}?labelSelector=owner"), are_ready).await?;
+    Ok(items(&pods).map(|pod| pod["metadata"]["uid"].clone()).collect())
+}
+
 /// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
 /// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
@@ -169,6 +199,8 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().unwrap_or(0);
     let mut mixed = Mixed { cluster, upgraded: Vec::new(), level, written: BTreeMap::new() };
     let pod = run_pod(&mixed.cluster.admin(1)?, "before").await?;
+    create_owners(&mixed.cluster.admin(1)?).await?;
+    let owned_pods = identify_owned_pods(&mixed.cluster.admin(1)?).await?;
     mixed.write("before").await?;
     for (step, id) in mixed.cluster.ids().into_iter().enumerate() {
         mixed.become_of(id, Build::Current).await?;
@@ -200,6 +232,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
     run_pod(&admin, "after").await?;
+    ensure!(identify_owned_pods(&admin).await? == owned_pods, "the upgrade has replaced a Pod");
     let nodes = admin.get("/api/v1/nodes").await?.expect(200)?;
     ensure!(items(&nodes).filter(|node| condition(node, "Ready")).count() == 1, "{nodes}");
     mixed.agree().await?;
