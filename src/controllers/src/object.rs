@@ -76,6 +76,8 @@ pub struct AttachmentFacts {
     pub node: String,
     pub volume: String,
     pub is_attached: bool,
+    /// Why the driver has not attached it; empty if it has not failed.
+    pub error: String,
 }
 
 #[derive(Clone, Debug)]
@@ -83,6 +85,8 @@ pub struct ServiceFacts {
     pub selector: Option<LabelSelector>,
     /// If it has the type `LoadBalancer`, and no class.
     pub balancer: Option<Balancer>,
+    /// Its hints depend on all nodes.
+    pub has_zone_shares: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -1,5 +1,6 @@
 //! Which keys to reconcile after a change.
 
+mod services;
 mod storage;
 
 use std::collections::BTreeSet;
@@ -15,7 +16,7 @@ use quilt_values::well_known;
 
 use crate::definition;
 use crate::object::{Facts, Labels, Object, Owner, Phase};
-use crate::reconcile::{Controller, aggregation, finished_pods, job, load_balancer, taint};
+use crate::reconcile::{Controller, aggregation, finished_pods, job, load_balancer, slices, taint};
 use crate::view::{Change, Cluster};
 
 /// A controller, and the key it is to reconcile.
@@ -66,6 +67,7 @@ pub fn is_cached(object: &Object) -> bool {
     let is_gathered = is_followed(&object.key) && aggregation::is_cached(&object.labels, &object.facts);
     is_acted_on(&object.key)
         || is_gathered
+        || slices::find_service(object).is_some()
         || (is_api_service(&object.key) && object.labels.get(AUTOMANAGED).is_some_and(|value| value == "true"))
         || !object.owners.is_empty()
         || !object.finalizers.is_empty()
@@ -79,7 +81,8 @@ pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
     const REASONS: [&str; 3] = ["\"ownerReferences\"", "\"finalizers\"", "\"deletionTimestamp\""];
     let is_of_definitions = |text: &str| is_api_service(key) && text.contains("/automanaged\":\"true\"");
     let lacks_reasons = |text: &str| !REASONS.iter().any(|reason| text.contains(reason)) && !is_of_definitions(text);
-    !is_acted_on(key) && !is_followed(key) && std::str::from_utf8(stored).is_ok_and(lacks_reasons)
+    let is_slice = key.parts().resource == slices::SLICES.1;
+    !is_acted_on(key) && !is_followed(key) && !is_slice && std::str::from_utf8(stored).is_ok_and(lacks_reasons)
 }
 
 /// Records that no controller reads: the control plane's own, and kinds that change often and matter to no controller.
@@ -87,8 +90,8 @@ pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
 pub fn is_ignored(key: &Key) -> bool {
     let parts = key.parts();
     matches!(
-        (parts.group, parts.resource),
-        ("internal.quilt.sh", _) | ("", "events") | ("coordination.k8s.io", "leases")
+        (parts.group, parts.resource, parts.namespace),
+        ("internal.quilt.sh", ..) | ("", "events", _) | ("coordination.k8s.io", "leases", "kube-node-lease")
     )
 }
 
@@ -103,6 +106,7 @@ pub fn is_followed(key: &Key) -> bool {
 pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, into: &mut BTreeSet<Work>) {
     if change.versions().any(|object| object.node().is_some()) {
         affected_by_node(cluster, change.key.parts().name, into);
+        services::affected_by_capacity(cluster, change, into);
     }
     work_without_pods_of_node(cluster, change, deleted_uid, into);
 }
@@ -144,6 +148,7 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
     affected_by_rules(cluster, change, into);
     affected_by_limits(cluster, change, into);
     count_again(cluster, change, into);
+    services::work_of(cluster, change, into);
     storage::work_of(cluster, change, into);
     if affects_load_balancers(change) {
         queue_load_balancers(cluster, into);
@@ -276,6 +281,25 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     };
     if permits_more {
         wake_owners(cluster, parts.namespace, into);
+        let read_limits = |version| facts(version).map(|quota| quota.status["hard"].clone());
+        if read_limits(&change.before) != read_limits(&change.after) {
+            wake_other_creators(cluster, parts.namespace, into);
+        }
+    }
+}
+
+/// Queues the controllers of a namespace's Endpoints, defaults and ephemeral claims. That is too much work for each
+/// change of a quota's usage, so only new limits cause it.
+fn wake_other_creators(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
+    into.extend(cluster.key("", "namespaces", "", namespace).map(|key| (Controller::NamespaceDefaults, key)));
+    into.extend(
+        cluster.resource("", "services", namespace).map(|service| (Controller::Endpoints, service.key.clone())),
+    );
+
+    for pod in cluster.resource("", "pods", namespace) {
+        if pod.pod().is_some_and(|facts| facts.ephemeral_claims > 0) {
+            into.insert((Controller::Ephemeral, pod.key.clone()));
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use super::{
     label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
+use crate::reconcile::endpoints::zones;
 use crate::reconcile::{aggregation, budget, load_balancer};
 use crate::typed;
 
@@ -60,7 +61,7 @@ impl Object {
             ("scheduling.k8s.io", "priorityclasses") => {
                 Facts::Priority(Box::new(Class { name: parts.name.to_owned(), ..serde_json::from_slice(bytes)? }))
             }
-            ("", "services") => Facts::Service(Box::new(service_facts(&raw)?)),
+            ("", "services") => Facts::Service(Box::new(service_facts(&raw, bytes)?)),
             ("", "replicationcontrollers") => Facts::Selects(map_selector(selector(&raw)?.as_ref())),
             ("apps", "replicasets" | "statefulsets" | "daemonsets")
             | ("batch", "jobs")
@@ -72,10 +73,12 @@ impl Object {
             ("", "persistentvolumes") => Facts::Volume(Box::new(volume_facts(key, &document(raw.spec)?))),
             ("storage.k8s.io", "volumeattachments") => {
                 let spec = document(raw.spec)?;
+                let status = document(raw.status)?;
                 Facts::Attachment(Box::new(AttachmentFacts {
                     node: typed::VolumeAttachmentSpec(&spec).node_name().to_owned(),
                     volume: typed::VolumeAttachmentSpec(&spec).source_persistent_volume_name().to_owned(),
-                    is_attached: typed::VolumeAttachmentStatus(&document(raw.status)?).attached(),
+                    is_attached: typed::VolumeAttachmentStatus(&status).attached(),
+                    error: typed::VolumeAttachmentStatus(&status).attach_error_message().to_owned(),
                 }))
             }
             (definition::GROUP, definition::RESOURCE) => {
@@ -157,7 +160,7 @@ fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
     }
 }
 
-fn service_facts(raw: &Raw<'_>) -> Result<ServiceFacts, serde_json::Error> {
+fn service_facts(raw: &Raw<'_>, bytes: &[u8]) -> Result<ServiceFacts, serde_json::Error> {
     let spec = spec(raw)?;
     let is_ours =
         spec.r#type.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.unwrap_or_default().is_empty();
@@ -165,7 +168,11 @@ fn service_facts(raw: &Raw<'_>) -> Result<ServiceFacts, serde_json::Error> {
         is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         is_managed: raw.status.is_some_and(|status| status.get().contains(load_balancer::CONDITION)),
     });
-    Ok(ServiceFacts { selector: map_selector(spec.selector.as_ref()), balancer })
+
+    // The summary keeps few annotations, and few Services have to be parsed for this one.
+    let may_have_mode = std::str::from_utf8(bytes).is_ok_and(|text| text.contains("service.kubernetes.io/topology-"));
+    let has_zone_shares = may_have_mode && zones::are_requested(&serde_json::from_slice(bytes)?);
+    Ok(ServiceFacts { selector: map_selector(spec.selector.as_ref()), balancer, has_zone_shares })
 }
 
 #[cfg(test)]

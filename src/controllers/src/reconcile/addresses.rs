@@ -118,7 +118,10 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
     let ready =
         json!({"type": "Ready", "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
     if condition::set(&mut range.value, ready) || !is_kept {
+        // A range is ready only if its finalizer protects the addresses that it hands out.
+        let group = plan.begin_group();
         plan.update(range);
+        plan.admit_group(group, view, context.now)?;
     }
     Ok(())
 }

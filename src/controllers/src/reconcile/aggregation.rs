@@ -44,7 +44,7 @@ pub(crate) fn matches_uncached(selectors: &[LabelSelector]) -> bool {
 
 pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(role) = view.cluster.get(key).filter(|role| role.deletion.is_none()) else { return Ok(plan) };
+    let Some(role) = view.cluster.get(key) else { return Ok(plan) };
     let Facts::Gathers(selectors) = &role.facts else { return Ok(plan) };
     let Some(mut loaded) = view.load_if_current(role)? else { return Ok(plan) };
     let Some(rules) = gather(view, key, selectors)? else {

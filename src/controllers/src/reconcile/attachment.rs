@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::deletion::{delete_object, rely_on_absent_node};
 use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
-use crate::plan::{EventType, Plan};
+use crate::plan::{EventType, Plan, WRITES_MAX};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -78,6 +78,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     let mut wanted = if node.is_some() { wanted_volumes(view, name)? } else { BTreeMap::new() };
     let mut attached = BTreeSet::new();
+    let mut unused = Vec::new();
     for (object, facts) in attachments(view).filter(|(_, facts)| facts.node == name) {
         let volume = CsiVolume::find(view, &facts.volume);
         // Those with other names were made by others.
@@ -97,23 +98,41 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", facts.volume);
             plan.record_event(pod.reference(), EventType::Normal, "SuccessfulAttachVolume", message);
         }
+        if let Some(pod) = user.filter(|_| !facts.is_attached && !facts.error.is_empty()) {
+            report_failure(&mut plan, pod, &facts.volume, &facts.error);
+        }
+
         if user.is_some() || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
             attached.extend(facts.is_attached.then(|| volume.name_in_status()));
-        } else if !plan.is_full()
+        } else if unused.len() < WRITES_MAX
             && let Some(attachment) = view.load(&object.key)?
         {
-            rely_on_absent_node(&mut plan, view.cluster, name);
-            delete_object(&mut plan, view, attachment, context.now)?;
+            if delete_object(&mut Plan::nothing(), view, attachment.clone(), context.now)?.is_none() {
+                unused.push(attachment);
+            } else {
+                // The plan notes the refusal outside the group, so that the other volumes are still detached.
+                delete_object(&mut plan, view, attachment, context.now)?;
+                attached.extend(facts.is_attached.then(|| volume.name_in_status()));
+            }
         }
     }
+
     for (attachment, (pod, volume)) in wanted {
         if !plan.is_full() {
             attach(&mut plan, view, (name, &attachment), pod, volume, context)?;
         }
     }
+
+    // A kubelet mounts what its Node lists as attached, so a volume is detached only if it leaves that list.
+    let group = plan.begin_group();
+    for attachment in unused {
+        rely_on_absent_node(&mut plan, view.cluster, name);
+        delete_object(&mut plan, view, attachment, context.now)?;
+    }
     if let Some(node) = node {
         report_attached(&mut plan, node, attached);
     }
+    plan.admit_group(group, view, context.now)?;
     Ok(plan)
 }
 
@@ -175,6 +194,8 @@ fn attach(
     if view.cluster.get(&key).is_some() {
         return Ok(());
     }
+
+    let group = plan.begin_group();
     if !volume.facts.is_shared {
         if attachments(view).any(|(_, other)| other.volume == volume_name && other.node != node) {
             let message = format!(
@@ -192,7 +213,16 @@ fn attach(
     field::remove(&mut metadata, &["namespace"]);
     let spec = json!({"attacher": volume.driver, "nodeName": node, "source": {"persistentVolumeName": volume_name}});
     plan.create(key, json!({"metadata": metadata, "spec": spec, "status": {"attached": false}}));
+
+    if let Some(refusal) = plan.admit_group(group, view, context.now)? {
+        report_failure(plan, pod, volume_name, &refusal.message);
+    }
     Ok(())
+}
+
+fn report_failure(plan: &mut Plan, pod: &Object, volume: &str, cause: &str) {
+    let message = format!("AttachVolume.Attach failed for volume \"{volume}\" : {cause}");
+    plan.record_event(pod.reference(), EventType::Warning, "FailedAttachVolume", message);
 }
 
 /// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.

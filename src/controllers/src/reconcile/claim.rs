@@ -1,6 +1,7 @@
 //! PersistentVolumeClaims: each gets a PersistentVolume that exists, or a new one from its class's provisioner. Ours makes
 //! a directory on the node of the first Pod that uses the claim. A claim that a Pod still uses is not removed.
 
+mod matching;
 mod source;
 
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{
-    self, BACKUP_EVERY, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, Class, SELECTED_NODE, SOURCE,
-    VOLUME_PROTECTION, Volume,
+    self, BACKUP_EVERY, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, ClaimReference, Class,
+    SELECTED_NODE, SOURCE, VOLUME_PROTECTION, Volume,
 };
 use quilt_values::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use self::source::Source;
 use super::volume::{PROVISIONED_BY, set_phase};
 use crate::deletion::remove_finalizer;
-use crate::object::{Facts, Object, Phase};
+use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
@@ -28,28 +29,62 @@ const PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
 const SOURCE_RETRY_SECS: u64 = 15;
+const NEEDS_AGENT: &str = "only nodes of quiltd agent serve this class. For kubelets, install a CSI driver or Rancher's \
+    local-path-provisioner, and create the claim again with a StorageClass of that provisioner";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut claim) = view.load(key)? else { return Ok(plan) };
-    if claim.is_terminating() {
-        if has_finalizer(&claim.value, CLAIM_PROTECTION) && !is_in_use(view, &claim)? {
-            remove_finalizer(&mut plan, view.cluster, claim, CLAIM_PROTECTION);
-        }
+    if claim.is_terminating() && has_finalizer(&claim.value, CLAIM_PROTECTION) && !is_in_use(view, &claim)? {
+        remove_finalizer(&mut plan, view.cluster, claim, CLAIM_PROTECTION);
         return Ok(plan);
     }
+    let is_bound = typed::Claim(&claim.value).status_phase() == "Bound";
+    if claim.is_terminating() && !is_bound {
+        return Ok(plan);
+    }
+
+    // The claim, its volume and the order to restore a backup change together or not at all.
+    let group = plan.begin_group();
     let before = claim.value.clone();
     let mut binder = Binder { view, plan: &mut plan, claim: &mut claim, context };
-    if typed::Claim(&binder.claim.value).status_phase() != "Bound" {
+    if is_bound {
+        if view.settings.storage_protocol {
+            binder.follow_volume()?;
+            binder.warn_without_backups()?;
+        }
+    } else if typed::Claim(&before).volume_name().is_empty() {
         binder.find_volume()?;
-    } else if view.settings.storage_protocol {
-        binder.follow_volume()?;
-        binder.warn_without_backups()?;
+    } else {
+        binder.take_named_volume()?;
     }
-    if claim.value != before {
+
+    let is_provisioning = plan.creates_objects();
+    if claim.value == before {
+        restore_finalizer(&mut plan, view, claim, CLAIM_PROTECTION);
+    } else {
         plan.update(claim);
     }
+    if let Some(refusal) = plan.admit_group(group, view, context.now)?
+        && is_provisioning
+    {
+        let regarding = ObjectReference::of("v1", "PersistentVolumeClaim", &before);
+        plan.record_event(regarding, EventType::Warning, "ProvisioningFailed", refusal.message);
+    }
     Ok(plan)
+}
+
+/// Protects a claim or a volume again whose finalizer a client has removed.
+pub(super) fn restore_finalizer(plan: &mut Plan, view: &View<'_>, mut object: StoredObject, finalizer: &str) {
+    if view.settings.storage_protocol && !object.is_terminating() && !has_finalizer(&object.value, finalizer) {
+        field::push(&mut object.value, &["metadata", "finalizers"], finalizer);
+        plan.update(object);
+    }
+}
+
+fn has_only_kubelets(view: &View<'_>) -> bool {
+    let mut nodes = view.cluster.resource("", "nodes", "").peekable();
+    nodes.peek().is_some() && nodes.all(|node| !node.labels.contains_key(AGENT))
 }
 
 /// The Pods on nodes that use a claim.
@@ -130,21 +165,27 @@ impl<'a> Binder<'a> {
 
     fn find_volume(&mut self) -> Result<(), LoadError> {
         let has_protocol = self.view.settings.storage_protocol;
+
+        // A claim without a class gets the default class only if no volume without a class suits it.
+        if volumes::class_name(&self.claim.value).is_none()
+            && let Some(volume) = matching::find_best_volume(self.view, self.claim, |_| true)?
+        {
+            self.take(volume);
+            return Ok(());
+        }
+
         let stored_class = self.class()?;
         let class = stored_class.as_ref().map(|class| Class::read(&class.value)).unwrap_or_default();
         let wanted = Claim::read(&self.claim.value);
         let first_node = self.node_of_first_user();
         // The scheduler chooses among the volumes of such a class.
-        let waits = has_protocol && class.waits_for_consumer && wanted.volume.is_empty();
+        let waits = has_protocol && class.waits_for_consumer;
         let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
-        if let Some(mut volume) =
-            self.matching(&wanted, |volume| !waits || volume.claim.is_some() || is_near(volume))?
-        {
-            self.bind(&wanted, &mut volume.value);
-            self.plan.update(volume);
+        if let Some(volume) = matching::find_best_volume(self.view, self.claim, |volume| !waits || is_near(volume))? {
+            self.take(volume);
             return Ok(());
         }
-        if !wanted.volume.is_empty() || !(has_protocol || class.is_local()) {
+        if !(has_protocol || class.is_local()) {
             return Ok(());
         }
         let Some(stored_class) = stored_class else {
@@ -170,33 +211,92 @@ impl<'a> Binder<'a> {
         // A clone is made beside its source, and takes its Pods there.
         let node = source.as_ref().and_then(Source::node).or(selected).or_else(|| first_node.map(|node| node.name()));
         match node {
-            None if class.needs_node() => {
-                let message = "waiting for first consumer to be created before binding";
-                self.report(EventType::Normal, "WaitForFirstConsumer", message);
-            }
+            None if class.is_local() && has_only_kubelets(self.view) => self.report_failure(&stored_class, NEEDS_AGENT),
+            None if class.needs_node() => self.report_waiting(),
             Some(node) if class.is_local() => self.provision(&wanted, &stored_class, node, source.as_ref()),
             _ => self.ask_provisioner(&class, node),
         }
         Ok(())
     }
 
-    /// The best of the volumes that suit the claim and are `permitted`.
-    fn matching(&self, claim: &Claim, permitted: impl Fn(&Volume) -> bool) -> Result<Option<StoredObject>, LoadError> {
-        let mut best: Option<((bool, i64), StoredObject)> = None;
-        for object in self.view.cluster.resource("", "persistentvolumes", "") {
-            let Facts::Volume(facts) = &object.facts else { continue };
-            let is_reserved = self.view.settings.storage_protocol && facts.claim.as_ref() == Some(&self.claim.key);
-            if !facts.claim_uid.is_empty() && !is_reserved {
-                continue;
-            }
-            let Some(stored) = self.view.load(&object.key)? else { continue };
-            let volume = Volume::read(&stored.value);
-            let is_better = best.as_ref().is_none_or(|(lowest, _)| volume.rank() < *lowest);
-            if is_better && volume.suits(claim) && permitted(&volume) {
-                best = Some((volume.rank(), stored));
-            }
+    fn report_waiting(&mut self) {
+        let is_stuck = |pod: &Object| pod.pod().is_some_and(|facts| facts.unschedulable);
+        let mut pods = self.view.cluster.resource("", "pods", self.claim.namespace());
+        if let Some(pod) = pods.find(|pod| is_stuck(pod) && pod.uses_claim(self.claim.name())) {
+            self.report(
+                EventType::Normal,
+                "WaitForPodScheduled",
+                format!("waiting for pod {} to be scheduled", pod.name()),
+            );
+        } else {
+            let message = "waiting for first consumer to be created before binding";
+            self.report(EventType::Normal, "WaitForFirstConsumer", message);
         }
-        Ok(best.map(|(_, volume)| volume))
+    }
+
+    /// Binds the claim to the volume in its `volumeName`. If that fails, a claim that was bound before is lost.
+    fn take_named_volume(&mut self) -> Result<(), LoadError> {
+        let was_bound = self.view.settings.storage_protocol && self.claim.annotation(BIND_COMPLETED).is_some();
+        let Some(volume) = self.load("", "persistentvolumes", typed::Claim(&self.claim.value).volume_name())? else {
+            if was_bound {
+                self.mark_lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!");
+            }
+            return Ok(());
+        };
+
+        // The data of a deleted volume may be going already.
+        if volume.is_terminating() && typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES {
+            return Ok(());
+        }
+
+        let name = volume.name();
+        let is_own = |holder: &ClaimReference| {
+            (&*holder.namespace, &*holder.name) == (self.claim.namespace(), self.claim.name())
+                && (holder.uid.is_empty() || holder.uid == self.claim.uid())
+        };
+        match Volume::read(&volume.value).claim {
+            Some(holder) if is_own(&holder) => self.take(volume),
+            Some(_) if was_bound => {
+                self.mark_lost(
+                    "ClaimMisbound",
+                    "Two claims are bound to the same volume, this one is bound incorrectly",
+                );
+            }
+            Some(_) => {
+                self.report(
+                    EventType::Warning,
+                    "FailedBinding",
+                    format!("volume {name:?} already bound to a different claim."),
+                );
+            }
+            // Anybody can write the annotation, so only the status shows that the claim has had this volume.
+            None if was_bound && typed::Claim(&self.claim.value).status_phase() == "Bound" => self.take(volume),
+            None => match matching::find_mismatch(&volume, self.claim) {
+                Some(mismatch) => {
+                    self.report(
+                        EventType::Warning,
+                        "VolumeMismatch",
+                        format!("Cannot bind to requested volume {name:?}: {mismatch}"),
+                    );
+                }
+                None => self.take(volume),
+            },
+        }
+        Ok(())
+    }
+
+    fn mark_lost(&mut self, reason: &'static str, message: &str) {
+        if typed::Claim(&self.claim.value).status_phase() != "Lost" {
+            field::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
+            self.report(EventType::Warning, reason, message);
+        }
+    }
+
+    /// Binds the claim to a volume that exists.
+    fn take(&mut self, mut volume: StoredObject) {
+        self.bind(&Claim::read(&self.claim.value), &mut volume.value);
+        self.plan.rely_on(&self.claim.key, self.claim.revision);
+        self.plan.update(volume);
     }
 
     /// Makes the claim and a volume refer to each other.
@@ -209,7 +309,7 @@ impl<'a> Binder<'a> {
         self.annotate(BIND_COMPLETED, "yes");
         let claim = &mut self.claim.value;
         for (object, finalizer) in [(&mut *volume, VOLUME_PROTECTION), (&mut *claim, CLAIM_PROTECTION)] {
-            if !has_finalizer(object, finalizer) {
+            if !has_finalizer(object, finalizer) && typed::Metadata(object).deletion_timestamp().is_none() {
                 field::push(object, &["metadata", "finalizers"], finalizer);
             }
         }
@@ -262,7 +362,7 @@ impl<'a> Binder<'a> {
         } else if selects {
             Err("a claim with a selector gets only a volume that exists")
         } else {
-            agent.ok_or("the node of the Pod has no Quilt agent")
+            agent.ok_or(NEEDS_AGENT)
         };
         let node = match usable {
             Ok(node) => node,
@@ -321,21 +421,19 @@ impl<'a> Binder<'a> {
         Ok(())
     }
 
-    /// Notices that the volume of a bound claim is gone, or is too small. The sidecar of a CSI driver expands its volumes.
+    /// Notices that the volume of a bound claim is gone, taken or too small. The sidecar of a CSI driver expands its volumes.
     fn follow_volume(&mut self) -> Result<(), LoadError> {
         if self.claim.annotation(BIND_COMPLETED).is_none() {
             return Ok(());
         }
         let name = typed::Claim(&self.claim.value).volume_name();
-        let Some(mut volume) = self.load("", "persistentvolumes", name)? else {
-            field::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
-            let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
-            self.report(EventType::Warning, "ClaimLost", message);
-            return Ok(());
+        let is_own = |volume: &StoredObject| typed::PersistentVolume(&volume.value).claim_ref_uid() == self.claim.uid();
+        let Some(mut volume) = self.load("", "persistentvolumes", name)?.filter(is_own) else {
+            return self.take_named_volume();
         };
+
         let capacity = ["spec", "capacity", "storage"];
-        let is_its_own = typed::PersistentVolume(&volume.value).claim_ref_uid() == self.claim.uid();
-        if !is_its_own || volumes::bytes(&self.claim.value, &REQUEST) <= volumes::bytes(&volume.value, &capacity) {
+        if volumes::bytes(&self.claim.value, &REQUEST) <= volumes::bytes(&volume.value, &capacity) {
             return Ok(());
         }
         if typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES {

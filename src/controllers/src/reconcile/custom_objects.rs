@@ -41,7 +41,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let remain = delete_objects(&mut plan, view, definition, context.now)?;
     if !remain {
         delete_dependents(&mut plan, view, definition, context)?;
-        if plan.writes.is_empty() {
+        if plan.writes.is_empty() && !plan.has_refusals() {
             let completed = ("False", "InstanceDeletionCompleted", "removed all instances");
             finish(&mut plan, view, object, completed, context.now)?;
             return Ok(plan);

@@ -58,7 +58,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if !is_kept {
             field::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
         }
+
+        // Without its finalizer, an established definition would be deleted before its objects.
+        let group = plan.begin_group();
         plan.update(loaded);
+        if plan.admit_group(group, view, context.now)?.is_some() {
+            in_use.remove(&accepted);
+            in_use.add(&definition.accepted);
+        }
     }
     Ok(plan)
 }

@@ -2,7 +2,9 @@
 
 mod legacy;
 mod members;
+pub(crate) mod zones;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use quilt_proto::Key;
@@ -12,14 +14,13 @@ use serde_json::{Value, json};
 
 use self::members::{Member, Members};
 use super::mirroring;
-use super::slices::{self, Group, Slices, Unchanged};
-use crate::object::map_selector;
-use crate::plan::Plan;
+use super::slices::{self, Group, POD_MANAGER, Slices, Unchanged};
+use crate::object::{Object, map_selector};
+use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 use crate::{deletion, pods, typed};
 
 const SLICE_MAX: usize = 100;
-const MANAGER: &str = "endpointslice-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -30,16 +31,18 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(service) = view.load(key)? else {
         // Endpoints have the Service's name but no owner reference, so garbage collection does not delete them.
         if let Some(endpoints) = view.load(&endpoints_key)? {
+            mirroring::remove(&mut plan, view, endpoints.uid(), context.now)?;
             deletion::delete_object(&mut plan, view, endpoints, context.now)?;
         }
         return Ok(plan);
     };
-    if typed::Metadata(&service.value).deletion_timestamp().is_some()
-        || typed::Service(&service.value).r#type() == "ExternalName"
-    {
-        return Ok(plan);
-    }
+
+    // A Service that a finalizer keeps still carries traffic, so its endpoints follow its Pods.
     if let Some(selector) = map_selector(typed::Service(&service.value).selector()) {
+        if typed::Service(&service.value).r#type() == "ExternalName" {
+            return Ok(plan);
+        }
+
         let mut members = Members::update(kept, view, &service, selector)?;
         // The slices first: large Endpoints alone fill a plan.
         write_slices(&mut plan, view, &service, &mut members, context)?;
@@ -53,6 +56,15 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.rely_on(key, service.revision);
     }
     Ok(plan)
+}
+
+/// Returns which of Kubernetes' three controllers reports such an Event.
+pub(super) fn name_component(event: &PendingEvent) -> &'static str {
+    match event.reason {
+        legacy::FAILED_TO_CREATE | legacy::FAILED_TO_UPDATE => "endpoint-controller",
+        _ if event.regarding.kind == "Service" => "endpoint-slice-controller",
+        _ => "endpoint-slice-mirroring-controller",
+    }
 }
 
 /// The Service's ports as one Pod serves them, without named ports that the Pod does not have.
@@ -113,48 +125,104 @@ fn write_slices(
     members: &mut Members,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    let distribution = typed::Service(&service.value).traffic_distribution();
-    let groups = |loose: &[Vec<Arc<Member>>]| -> Vec<Group> {
-        let group = |alike: &Vec<Arc<Member>>| {
-            let ports = alike.first().map(|first| first.port_list()).unwrap_or_default();
-            Group::new("IPv4", ports, alike.iter().map(|member| member.endpoint(distribution)).collect())
-        };
-        loose.iter().map(group).collect()
-    };
-    let cached = slices::cached(view, service.uid(), MANAGER);
+    let cached = slices::cached(view, service.uid(), POD_MANAGER);
     members.unsettle_changed(&cached);
-    let open =
-        |members: &Members| slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)));
-    let (mut existing, mut loose) = (open(members)?, members.loose());
-    let mut wanted = groups(&loose);
-    if existing.len() < cached.len() {
+    members.share_among_zones(view);
+
+    let mut open = OpenSlices::load(view, service, &cached, members)?;
+    if open.existing.len() < cached.len() {
         let mut has_more = false;
-        for (alike, unplaced) in loose.iter().zip(slices::count_unplaced(&existing, &wanted, SLICE_MAX)) {
+        for (alike, unplaced) in open.loose.iter().zip(slices::count_unplaced(&open.existing, &open.wanted, SLICE_MAX))
+        {
             has_more |= alike.first().is_some_and(|first| members.make_room(&first.ports, unplaced, SLICE_MAX));
         }
         if has_more {
-            (existing, loose) = (open(members)?, members.loose());
-            wanted = groups(&loose);
+            open = OpenSlices::load(view, service, &cached, members)?;
         }
     }
-    if members.count() == 0 {
+
+    let settled = cached.iter().filter(|slice| members.is_settled(&slice.key)).count();
+    if open.wanted.is_empty() && settled == 0 {
         // A Service without Pods has one empty slice, so that clients can tell it from one that was not reconciled yet.
-        wanted.push(Group::new("IPv4", json!([]), Vec::new()));
+        open.wanted.push(Group::new("IPv4", json!([]), Vec::new()));
     }
-    let parts = service.key.parts();
+
+    let reference = ObjectReference::of("v1", "Service", &service.value);
+    if let Some(zones) = &members.zones {
+        zones.report(plan, &reference, &open.existing, settled);
+    }
+
     let slices = Slices {
-        manager: MANAGER,
+        manager: POD_MANAGER,
         capacity: SLICE_MAX,
-        namespace: parts.namespace,
-        service: parts.name,
+        namespace: service.namespace(),
+        service: service.name(),
         owner: pods::controller_reference("v1", "Service", &service.value),
+        is_terminating: service.is_terminating(),
         labels: labels(&service.value),
         annotations: None,
     };
-    for Unchanged { key, revision, group, listed } in slices.write(plan, view, existing, wanted, context)? {
-        if let Some(alike) = loose.get(group) {
+    let mut unwritten = slices.write(plan, view, open.existing, open.wanted, context)?;
+    for Unchanged { key, revision, group, listed } in unwritten.unchanged {
+        if let Some(alike) = open.loose.get(group) {
             members.settle(key, revision, listed.iter().filter_map(|at| alike.get(*at).cloned()).collect());
         }
     }
+    if unwritten.refusal.is_none() && !service.is_terminating() {
+        unwritten.refusal = slices::delete_strays(plan, view, service, context.now)?;
+    }
+
+    let skipped = open.skipped.map(|pod| format!("skipping Pod {}: Node {} Not Found", pod.key.parts().name, pod.node));
+    if let Some(cause) = unwritten.refusal.map(|refusal| refusal.message).or(skipped) {
+        let message =
+            format!("Error updating Endpoint Slices for Service {}/{}: {cause}", service.namespace(), service.name());
+        plan.record_event(reference, EventType::Warning, "FailedToUpdateEndpointSlices", message);
+    }
     Ok(())
+}
+
+/// The slices that are not settled, and what they have to list.
+struct OpenSlices {
+    existing: Vec<StoredObject>,
+    /// The members of each group in `wanted`.
+    loose: Vec<Vec<Arc<Member>>>,
+    wanted: Vec<Group>,
+    /// One of the members that are left out because their Node does not exist.
+    skipped: Option<Arc<Member>>,
+}
+
+impl OpenSlices {
+    fn load(view: &View<'_>, service: &StoredObject, cached: &[&Object], members: &Members) -> Result<Self, LoadError> {
+        let existing = slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)))?;
+        let mut loose = members.loose();
+        let skipped = skip_members_without_node(&mut loose, &existing);
+
+        let distribution = typed::Service(&service.value).traffic_distribution();
+        let make_endpoint = |member: &Arc<Member>| match &members.zones {
+            Some(zones) => zones.make_endpoint(member),
+            None => member.endpoint(distribution),
+        };
+
+        let loose: Vec<_> = loose.chunk_by(|one, next| one.ports == next.ports).map(<[_]>::to_vec).collect();
+        let mut wanted = Vec::new();
+        for alike in &loose {
+            let ports = alike.first().map(|first| first.port_list()).unwrap_or_default();
+            wanted.push(Group::new("IPv4", ports, alike.iter().map(make_endpoint).collect()));
+        }
+        Ok(Self { existing, loose, wanted, skipped })
+    }
+}
+
+/// A Pod whose Node is missing enters no slice. It stays in its slice until it changes, since the Node may register again
+/// at once. Returns one of the members that are taken out.
+fn skip_members_without_node(members: &mut Vec<Arc<Member>>, existing: &[StoredObject]) -> Option<Arc<Member>> {
+    if !members.iter().any(|member| member.lacks_node) {
+        return None;
+    }
+
+    let endpoints = existing.iter().flat_map(|slice| typed::EndpointSlice(&slice.value).endpoints());
+    let listed: HashMap<&str, &Value> =
+        endpoints.map(|endpoint| (typed::Endpoint(endpoint).target_ref_name(), &endpoint["conditions"])).collect();
+    let is_listed = |member: &Member| listed.get(member.key.parts().name) == Some(&&member.conditions());
+    members.extract_if(.., |member| member.lacks_node && !is_listed(member)).last()
 }

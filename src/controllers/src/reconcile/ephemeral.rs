@@ -41,8 +41,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             field::keep(&mut claim, template, path);
         }
         field::push(&mut claim, &["metadata", "ownerReferences"], controller_reference("v1", "Pod", &pod.value));
-        let report = Report { owner: &reference, created: format!("Created claim: {name}"), refused: &refused };
+        let report = Report { owner: &reference, created: String::new(), refused: &refused };
         plan.admit(view, claim_key, claim, context.now, report)?;
+    }
+
+    // Unlike the controllers of workloads, this one reports only its failures, and has one reason for all of them.
+    plan.events.retain(|event| event.kind == EventType::Warning);
+    for event in &mut plan.events {
+        event.reason = "FailedBinding";
     }
     Ok(plan)
 }

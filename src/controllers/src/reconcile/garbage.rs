@@ -17,12 +17,14 @@ use serde_json::Value;
 use crate::definition::Definition;
 use crate::deletion::{delete_object, remove_finalizer};
 use crate::object::{Object, Owner};
-use crate::plan::{EventType, ObjectReference, Plan};
+use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Unresolvable, View};
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
+/// Nothing tells when a webhook stops to undo the removal of a reference.
+const ORPHAN_RETRY_SECS: u64 = 30;
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
 /// Most missing owners of one object that are looked for in them.
@@ -36,7 +38,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if object.deletion.is_some() {
         let holds = |finalizer: &str| object.finalizers.iter().any(|held| held == finalizer);
         if holds(ORPHAN) {
-            orphan(&mut plan, view, object)?;
+            orphan(&mut plan, view, object, context)?;
         } else if holds(FOREGROUND) {
             take_dependents(&mut plan, view, object, context)?;
         }
@@ -54,7 +56,7 @@ pub(crate) fn is_finalizing(object: &Object) -> bool {
 }
 
 /// Removes the references to the owner from its dependents, then the finalizer from the owner.
-fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object) -> Result<(), LoadError> {
+fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
     for dependent in view.cluster.owned_by(&owner.uid) {
         if plan.is_full() {
             return Ok(());
@@ -64,10 +66,24 @@ fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object) -> Result<(), LoadEr
             return Ok(());
         };
         remove_owners(&mut loaded.value, |reference| typed::OwnerReference(reference).uid() == owner.uid);
+
+        let request = plan.begin_group();
         plan.update(loaded);
+        plan.admit_group(request, view, context.now)?;
     }
-    if let Some(loaded) = view.load_if_current(owner)? {
+
+    // A dependent that still refers to the owner would be deleted after it, and admission may refuse or undo an update.
+    let is_orphan = |dependent: &&Value| {
+        let references = typed::Metadata(dependent).owner_references();
+        references.iter().all(|reference| typed::OwnerReference(reference).uid() != owner.uid)
+    };
+    let orphans = plan.writes.iter().filter_map(Write::value).filter(is_orphan).count();
+    if orphans == view.cluster.owned_by(&owner.uid).count()
+        && let Some(loaded) = view.load_if_current(owner)?
+    {
         remove_finalizer(plan, view.cluster, loaded, ORPHAN);
+    } else {
+        plan.requeue(context.now.plus_secs(ORPHAN_RETRY_SECS));
     }
     Ok(())
 }
@@ -99,7 +115,7 @@ fn take_dependents(
     Ok(())
 }
 
-/// Deletes a dependent; in the foreground if it has dependents of its own that block it.
+/// Deletes a dependent; in the foreground if it has dependents of its own.
 fn delete_with_dependents(
     plan: &mut Plan,
     view: &View<'_>,
@@ -107,16 +123,19 @@ fn delete_with_dependents(
     mut loaded: StoredObject,
     context: &ReconcileContext,
 ) -> Result<(), LoadError> {
-    let blocks = |of: &Object| of.owners.iter().any(|owner| owner.uid == dependent.uid && owner.blocks);
-    if dependent.pod().is_some() || !view.cluster.owned_by(&dependent.uid).any(|of| blocks(of)) {
+    if view.cluster.owned_by(&dependent.uid).next().is_none() {
         return delete_object(plan, view, loaded, context.now).map(drop);
     }
+
     if view.cluster.owned_by(&dependent.uid).any(|of| waits_for_dependents(of)) {
         // Objects that own each other would wait for each other forever.
         for reference in field::items_mut(&mut loaded.value, &["metadata", "ownerReferences"]) {
             field::set(reference, &["blockOwnerDeletion"], false);
         }
     }
+
+    // The policy of the owner's deletion replaces the dependent's own.
+    field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held != ORPHAN && held != FOREGROUND);
     field::push(&mut loaded.value, &["metadata", "finalizers"], FOREGROUND);
     delete_object(plan, view, loaded, context.now).map(drop)
 }
@@ -155,7 +174,9 @@ pub(super) fn follow_owners(
         let useless: HashSet<&str> =
             owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
         remove_owners(&mut loaded.value, |reference| useless.contains(typed::OwnerReference(reference).uid()));
+        let request = plan.begin_group();
         plan.update(loaded);
+        plan.admit_group(request, view, context.now)?;
         return Ok(());
     }
     if !owners.waiting.is_empty() {

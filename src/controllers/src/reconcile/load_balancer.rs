@@ -83,6 +83,10 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         let before = service.value["status"].clone();
         let placeholder = placeholder(view, &service)?;
         let is_foreign = placeholder.is_none() && has_foreign_address(&service.value);
+        let holder = format!("Service {}/{}", object.namespace(), object.name());
+        let served_ports = list_served_ports(&service.value);
+
+        let group = plan.begin_group();
         if carriers.is_empty() {
             condition::remove(&mut service.value, CONDITION);
             if !is_foreign {
@@ -101,15 +105,19 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
             let ports = ports_of(&service.value);
             let outcome = check_ports(&service.value, &ports, &holders).and_then(|()| {
                 // Also while it waits for a node, so that a rollout does not give its ports to another Service.
-                let name = format!("Service {}/{}", object.namespace(), object.name());
-                holders.extend(ports.iter().map(|port| (port.clone(), name.clone())));
+                holders.extend(ports.iter().map(|port| (port.clone(), holder.clone())));
                 choose_addresses(view, &carriers, (object, &service.value), &ports, &api)
             });
             write_status(&mut plan, &mut service.value, &ports, outcome, context.now);
-            plan.writes.extend(placeholder.map(|key| Write::Free { key }));
         }
         if service.value["status"] != before {
             plan.update(service);
+            plan.writes.extend(placeholder.map(|key| Write::Free { key }));
+        }
+
+        if plan.admit_group(group, view, context.now)?.is_some() && !is_foreign {
+            // The nodes go on serving what the stored status lists.
+            holders.extend(served_ports.into_iter().map(|port| (port, holder.clone())));
         }
     }
     Ok(plan)
@@ -125,11 +133,15 @@ fn ingress_addresses(service: &Value) -> impl Iterator<Item = &str> {
 
 /// Whether the last reconcile gave it the ports that it wants now.
 fn has_its_ports(service: &Value) -> bool {
-    let Some(entry) = typed::Service(service).status_load_balancer_ingress().first() else {
+    if typed::Service(service).status_load_balancer_ingress().is_empty() {
         return condition::get(service, CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
-    };
-    let held = typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect();
-    ports_of(service).is_subset(&held)
+    }
+    ports_of(service).is_subset(&list_served_ports(service))
+}
+
+fn list_served_ports(service: &Value) -> BTreeSet<Port> {
+    let Some(entry) = typed::Service(service).status_load_balancer_ingress().first() else { return BTreeSet::new() };
+    typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
 /// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.

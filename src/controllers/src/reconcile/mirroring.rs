@@ -9,12 +9,12 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Value, json};
 
-use super::slices::{self, Group, Slices};
+use super::slices::{self, Group, MIRROR_MANAGER, Slices};
+use super::subsets;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 use crate::{deletion, pods, typed};
 
-const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Annotation of Endpoints that are only a lock.
@@ -37,23 +37,23 @@ pub(super) fn mirror(
         typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default(),
         typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default(),
     );
-    let is_deleted = typed::Metadata(&endpoints.value).deletion_timestamp().is_some();
-    if is_deleted || annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
+    if annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
         return remove(plan, view, endpoints.uid(), context.now);
     }
     annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
     let parts = key.parts();
     let slices = Slices {
-        manager: MANAGER,
+        manager: MIRROR_MANAGER,
         capacity: ADDRESSES_MAX,
         namespace: parts.namespace,
         service: parts.name,
         owner: pods::controller_reference("v1", "Endpoints", &endpoints.value),
+        is_terminating: endpoints.is_terminating(),
         labels,
         annotations: Some(annotations),
     };
     let Mirrored { groups, invalid, surplus } = Mirrored::of(&endpoints.value);
-    let existing = slices::load(view, slices::cached(view, endpoints.uid(), MANAGER))?;
+    let existing = slices::load(view, slices::cached(view, endpoints.uid(), MIRROR_MANAGER))?;
     slices.write(plan, view, existing, groups, context)?;
     if plan.writes.is_empty() {
         return Ok(());
@@ -76,7 +76,7 @@ pub(super) fn mirror(
 
 /// Removes the slices that were mirrored from the Endpoints `uid`.
 pub(super) fn remove(plan: &mut Plan, view: &View<'_>, uid: &str, now: Timestamp) -> Result<(), LoadError> {
-    for slice in slices::load(view, slices::cached(view, uid, MANAGER))? {
+    for slice in slices::load(view, slices::cached(view, uid, MIRROR_MANAGER))? {
         if plan.is_full() {
             break;
         }
@@ -100,10 +100,10 @@ impl Mirrored {
         let mut mirrored = Self::default();
         // One slice has one type of address and one list of ports.
         let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
-        for subset in typed::Endpoints(endpoints).subsets() {
+        for subset in &subsets::repack(typed::Endpoints(endpoints).subsets().to_vec()) {
             let ports = typed::EndpointSubset(subset).ports_json().cloned().unwrap_or_else(|| json!([]));
             let group = ports.to_string();
-            let addresses = [("addresses", true), ("notReadyAddresses", false)]
+            let addresses = subsets::ADDRESS_LISTS
                 .into_iter()
                 .flat_map(|(list, is_ready)| field::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
             let mut added = 0;

@@ -29,9 +29,10 @@ pub mod quota;
 pub mod replicaset;
 mod revision;
 mod set;
-mod slices;
+pub(crate) mod slices;
 pub mod statefulset;
 mod statefulset_claims;
+mod subsets;
 pub mod taint;
 pub mod termination;
 pub mod volume;
@@ -167,7 +168,7 @@ impl Controller {
             Self::DaemonSet => "daemonset-controller",
             Self::CronJob => "cronjob-controller",
             Self::Job => "job-controller",
-            Self::Endpoints => "endpoint-slice-mirroring-controller",
+            Self::Endpoints => endpoints::name_component(event),
             Self::LoadBalancer => "service-controller",
             Self::Node if event.reason == taint::EVICTED => "taint-eviction-controller",
             Self::Node => "node-controller",

@@ -1,7 +1,8 @@
 //! Deletion of namespaces: first their Pods, then all other objects in them, then the namespace. Pods are deleted first
 //! because they may use the other objects (configuration, policies, Services) until they have ended.
 //!
-//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes.
+//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. As there, a refused
+//! deletion keeps the namespace and the later objects of its resource, but no other resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +36,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.more = true;
         return Ok(plan);
     }
+
     let mut content = Content::default();
     content.delete_pods(&mut plan, view, key.parts().name, context.now)?;
     if content.remains.is_empty() {
@@ -53,7 +55,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     let mut changed = content.describe(&mut namespace.value, context.now);
-    if !content.remains.is_empty() {
+    if !content.remains.is_empty() || plan.has_refusals() {
         // Objects with finalizers or a grace period are removed later, which causes another reconcile.
         plan.requeue(context.now.plus_secs(REQUEUE_SECS));
         if changed {
@@ -103,15 +105,16 @@ impl Content {
             if plan.is_full() {
                 return Ok(());
             }
+            if let Some(refusal) = delete_pod(plan, view, pod, now)? {
+                self.failures.insert(refusal.message);
+                return Ok(());
+            }
+
             self.count("", "pods", pod.finalizers.iter().map(String::as_str));
-            match pod.deletion {
-                None => drop(delete_pod(plan, view, pod, now)?),
-                Some(due) if pod.finalizers.is_empty() && due.plus_secs(REPORT_SECS) <= now => {
-                    self.failures.insert(format!(
-                        "unexpected items still remain in namespace: {namespace} for gvr: /v1, Resource=pods"
-                    ));
-                }
-                Some(_) => {}
+            if pod.finalizers.is_empty() && pod.deletion.is_some_and(|due| due.plus_secs(REPORT_SECS) <= now) {
+                self.failures.insert(format!(
+                    "unexpected items still remain in namespace: {namespace} for gvr: /v1, Resource=pods"
+                ));
             }
         }
         Ok(())
@@ -138,9 +141,12 @@ impl Content {
                 }
                 match parse(place, record) {
                     Ok(loaded) => {
-                        let finalizers = typed::Metadata(&loaded.value).finalizers().iter();
-                        self.count(group, resource, finalizers.filter_map(Value::as_str));
-                        delete_object(plan, view, loaded, now)?;
+                        let finalizers = typed::Metadata(&loaded.value).finalizers().to_vec();
+                        if let Some(refusal) = delete_object(plan, view, loaded, now)? {
+                            self.failures.insert(refusal.message);
+                            return Ok(());
+                        }
+                        self.count(group, resource, finalizers.iter().filter_map(Value::as_str));
                     }
                     // One unreadable object must not block the others, but the condition must name it.
                     Err(error) => {
@@ -196,7 +202,7 @@ impl Content {
             ),
             (
                 "NamespaceFinalizersRemaining",
-                (!held.is_empty()).then(|| format!("Some finalizers are remaining: {held}")),
+                (!held.is_empty()).then(|| format!("Some content in the namespace has finalizers remaining: {held}")),
                 "SomeFinalizersRemain",
                 "ContentHasNoFinalizers",
                 "All content-preserving finalizers finished",

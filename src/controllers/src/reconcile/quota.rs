@@ -23,7 +23,7 @@ const PAGE: u32 = 500;
 pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(mut stored) = view.load_if_current(object)?.filter(|quota| !quota.is_terminating()) else {
+    let Some(mut stored) = view.load_if_current(object)? else {
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);

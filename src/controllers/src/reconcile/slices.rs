@@ -6,15 +6,22 @@ use std::collections::HashMap;
 use quilt_proto::{Key, Revision};
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{MANAGED_BY, SERVICE_NAME};
 use serde_json::{Map, Value, json};
 
+use crate::admission::Refusal;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
 use crate::{deletion, typed};
 
-const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
+pub(crate) const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
+/// The values of the label that says which controller maintains a slice.
+pub(super) const POD_MANAGER: &str = "endpointslice-controller.k8s.io";
+pub(super) const MIRROR_MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+/// A generated name begins with at most so much of the name of the Service.
+const BASE_BYTES_MAX: usize = 57;
 
 /// Endpoints that can share a slice.
 pub(super) struct Group {
@@ -34,6 +41,8 @@ pub(super) struct Slices<'a> {
     pub(super) service: &'a str,
     /// The owner reference.
     pub(super) owner: Value,
+    /// The owner is being deleted, so it gets no new slices.
+    pub(super) is_terminating: bool,
     pub(super) labels: Map<String, Value>,
     /// `None` leaves them as they are.
     pub(super) annotations: Option<Map<String, Value>>,
@@ -58,6 +67,21 @@ pub(super) struct Unchanged {
     pub(super) listed: Vec<usize>,
 }
 
+/// What [`Slices::write`] has not written.
+#[derive(Default)]
+pub(super) struct Unwritten {
+    pub(super) unchanged: Vec<Unchanged>,
+    /// The first refusal.
+    pub(super) refusal: Option<Refusal>,
+}
+
+/// Where a stored slice differs from what it should be.
+enum Difference {
+    Nowhere,
+    Metadata,
+    Content,
+}
+
 impl Slices<'_> {
     /// Makes `existing` and new slices contain these groups. An empty group gets an empty slice.
     pub(super) fn write(
@@ -67,34 +91,58 @@ impl Slices<'_> {
         existing: Vec<StoredObject>,
         mut groups: Vec<Group>,
         context: &mut ReconcileContext,
-    ) -> Result<Vec<Unchanged>, LoadError> {
+    ) -> Result<Unwritten, LoadError> {
         self.labels.insert(SERVICE_NAME.into(), self.service.into());
         self.labels.insert(MANAGED_BY.into(), self.manager.into());
         let slices = distribute(&existing, &groups, self.capacity);
-        let (mut existing, mut unchanged) = (existing.into_iter(), Vec::new());
+        let may_create = !self.is_terminating && !view.cluster.is_terminating(self.namespace);
+
+        let mut existing = existing.into_iter();
+        let mut unwritten = Unwritten::default();
+        let mut relabeled = Vec::new();
         for Slice { group, members } in slices {
             if plan.is_full() {
                 break;
             }
+
             let content = group.and_then(|number| Some((number, groups.get_mut(number)?.take(&members))));
+            let request = plan.begin_group();
             match (existing.next(), content) {
-                (Some(mut known), Some((group, content))) => {
-                    if self.update(&mut known, content) {
-                        plan.update(known);
-                    } else {
-                        unchanged.push(Unchanged { key: known.key, revision: known.revision, group, listed: members });
+                (Some(mut known), Some((group, content))) => match self.update(&mut known, content) {
+                    Difference::Content => plan.update(known),
+                    Difference::Metadata => relabeled.push(known),
+                    Difference::Nowhere => {
+                        unwritten.unchanged.push(Unchanged {
+                            key: known.key,
+                            revision: known.revision,
+                            group,
+                            listed: members,
+                        });
                     }
+                },
+                (Some(surplus), None) => {
+                    deletion::delete_object(plan, view, surplus, context.now)?;
                 }
-                (Some(surplus), None) => drop(deletion::delete_object(plan, view, surplus, context.now)?),
-                (None, Some((_, content))) => self.create(plan, view, content, context),
-                (None, None) => {}
+                (None, Some((_, content))) if may_create => self.create(plan, view, content, context),
+                (None, _) => {}
             }
+            unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
         }
-        Ok(unchanged)
+
+        // A webhook may undo these updates each time, so they must not take the room of changed endpoints.
+        for slice in relabeled {
+            if plan.is_full() {
+                break;
+            }
+            let request = plan.begin_group();
+            plan.update(slice);
+            unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
+        }
+        Ok(unwritten)
     }
 
     fn create(&self, plan: &mut Plan, view: &View<'_>, slice: Group, context: &mut ReconcileContext) {
-        let base = &self.service[..self.service.floor_char_boundary(57)];
+        let base = &self.service[..self.service.floor_char_boundary(BASE_BYTES_MAX)];
         let name = format!("{base}-{}", context.entropy.suffix());
         let Some(key) = view.cluster.key(SLICES.0, SLICES.1, self.namespace, &name) else { return };
         let mut value = json!({
@@ -111,20 +159,23 @@ impl Slices<'_> {
         plan.create(key, value);
     }
 
-    /// Returns whether that changes anything.
-    fn update(&self, known: &mut StoredObject, slice: Group) -> bool {
+    fn update(&self, known: &mut StoredObject, slice: Group) -> Difference {
         let metadata = known.value.get("metadata").cloned();
-        if typed::EndpointSlice(&known.value).endpoints() != slice.endpoints
-            || known.value.get("ports") != Some(&slice.ports)
-        {
-            field::set(&mut known.value, &["endpoints"], slice.endpoints);
-            field::set(&mut known.value, &["ports"], slice.ports);
+        let has_content =
+            typed::EndpointSlice(&known.value).endpoints() == slice.endpoints && slice.has_ports_of(known);
+        if !has_content || typed::Metadata(&known.value).labels() != Some(&self.labels) {
             let generation = typed::Metadata(&known.value).generation().unwrap_or_default();
             field::set(&mut known.value, &["metadata", "generation"], generation + 1);
         }
         field::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
         self.annotate(&mut known.value);
-        known.value.get("metadata") != metadata.as_ref()
+
+        if !has_content {
+            field::set(&mut known.value, &["endpoints"], slice.endpoints);
+            field::set(&mut known.value, &["ports"], slice.ports);
+            return Difference::Content;
+        }
+        if known.value.get("metadata") == metadata.as_ref() { Difference::Nowhere } else { Difference::Metadata }
     }
 
     fn annotate(&self, slice: &mut Value) {
@@ -147,6 +198,10 @@ impl Group {
         typed::EndpointSlice(&slice.value).address_type() == self.address_type
     }
 
+    fn has_ports_of(&self, slice: &StoredObject) -> bool {
+        typed::EndpointSlice(&slice.value).ports() == field::items(&self.ports, &[])
+    }
+
     /// Moves some endpoints to a group of their own.
     fn take(&mut self, members: &[usize]) -> Self {
         let endpoints = members.iter().filter_map(|member| self.endpoints.get_mut(*member).map(Value::take));
@@ -167,7 +222,7 @@ fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) 
     for (number, group) in groups.iter().enumerate() {
         let mut left: HashMap<_, usize> = group.endpoints.iter().map(identity).zip(0..).collect();
         for (slice, known) in slices.iter_mut().zip(existing) {
-            if slice.group.is_some() || !group.fits(known) || known.value.get("ports") != Some(&group.ports) {
+            if slice.group.is_some() || !group.fits(known) || !group.has_ports_of(known) {
                 continue;
             }
             let endpoints = typed::EndpointSlice(&known.value).endpoints().iter();
@@ -207,11 +262,50 @@ fn distribute(existing: &[StoredObject], groups: &[Group], capacity: usize) -> V
     slices
 }
 
-/// The slices of the owner `uid` that `manager` maintains, in the order of their keys.
+/// The slices of the owner `uid` that `manager` maintains, in the order of their keys. One that is being deleted is
+/// replaced, and so left out.
 pub(super) fn cached<'a>(view: &View<'a>, uid: &str, manager: &str) -> Vec<&'a Object> {
     let owned = view.cluster.owned_by(uid).filter(|object| object.key.parts().resource == SLICES.1);
     let own = owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == manager));
-    own.map(|object| &**object).collect()
+    own.filter(|object| object.deletion.is_none()).map(|object| &**object).collect()
+}
+
+/// Returns the name of the Service, if the object is a slice that has the labels of one with the Service's Pods.
+pub(crate) fn find_service(object: &Object) -> Option<&str> {
+    let parts = object.key.parts();
+    if (parts.group, parts.resource) != SLICES || object.labels.get(MANAGED_BY)? != POD_MANAGER {
+        return None;
+    }
+    object.labels.get(SERVICE_NAME).map(String::as_str)
+}
+
+/// Deletes the slices that an earlier Service of this name has left, or that a backup has brought. Nothing else would
+/// take their addresses out of the traffic.
+pub(super) fn delete_strays(
+    plan: &mut Plan,
+    view: &View<'_>,
+    service: &StoredObject,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let name = service.name();
+    let prefix = name.get(..BASE_BYTES_MAX).map_or_else(|| format!("{name}-"), str::to_owned);
+    let Some(start) = view.cluster.key(SLICES.0, SLICES.1, service.namespace(), &prefix) else { return Ok(None) };
+
+    for slice in view.cluster.after(Some(&start)) {
+        if slice.namespace() != service.namespace() || !slice.name().starts_with(&prefix) {
+            break;
+        }
+
+        let is_stray = find_service(slice) == Some(name) && slice.owners.iter().all(|owner| owner.uid != service.uid());
+        if is_stray
+            && !plan.is_full()
+            && let Some(loaded) = view.load_if_current(slice)?
+            && let Some(refusal) = deletion::delete_object(plan, view, loaded, now)?
+        {
+            return Ok(Some(refusal));
+        }
+    }
+    Ok(None)
 }
 
 pub(super) fn load<'a>(

@@ -9,7 +9,7 @@ use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_P
 use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use serde_json::{Value, json};
 
-use super::claim::has_finalizer;
+use super::claim::{has_finalizer, restore_finalizer};
 use crate::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
 use crate::object::{Facts, Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
@@ -40,15 +40,17 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let is_kept = kept_until.is_some() && !volume.is_terminating();
     if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {
         // The volume was rescued before its node has deleted the data.
-        if let Some(pod) = find_cleaner(view, &volume).filter(|pod| pod.deletion.is_none()) {
-            delete_pod(&mut plan, view, pod, context.now)?;
+        if let Some(pod) = find_cleaner(view, &volume)
+            && delete_pod(&mut plan, view, pod, context.now)?.is_some()
+        {
+            return Ok(plan);
         }
     }
     let phase = match relation {
         Relation::Reserved if !volume.is_terminating() => return Ok(plan),
         Relation::Free | Relation::Reserved => "Available",
         Relation::Bound => "Bound",
-        Relation::Unwanted if volume.annotation(PROVISIONED_BY).is_none() => {
+        Relation::Unwanted if is_reusable(&volume) => {
             let is_ours = field::remove(&mut volume.value, &["metadata", "annotations", BOUND_BY_CONTROLLER]).is_some();
             let reference: &[&str] = if is_ours { &["spec", "claimRef"] } else { &["spec", "claimRef", "uid"] };
             field::remove(&mut volume.value, reference);
@@ -62,12 +64,21 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         Relation::Unwanted | Relation::Left if is_deleted(&volume) => {
             return clean(plan, view, volume, kept_until.is_some(), context);
         }
+        Relation::Unwanted | Relation::Left if lacks_deleter(&volume) => "Failed",
         Relation::Unwanted | Relation::Left => "Released",
     };
     if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {
         remove_finalizer(&mut plan, view.cluster, volume, VOLUME_PROTECTION);
     } else if set_phase(view, &mut volume.value, phase, context.now) {
+        if phase == "Failed" {
+            let message = "no provisioner can delete the data of this volume; delete the data and the volume yourself";
+            field::set(&mut volume.value, &["status", "message"], message);
+            let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+            plan.record_event(regarding, EventType::Warning, "VolumeFailedDelete", message.to_owned());
+        }
         plan.update(volume);
+    } else {
+        restore_finalizer(&mut plan, view, volume, VOLUME_PROTECTION);
     }
     Ok(plan)
 }
@@ -97,6 +108,9 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
 pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
     let is_changed = typed::PersistentVolume(volume).status_phase() != Some(phase);
     field::set(volume, &["status", "phase"], phase);
+    if is_changed {
+        field::remove(volume, &["status", "message"]);
+    }
     if is_changed && view.settings.storage_protocol {
         field::set(volume, &PHASE_TIME, now.rfc3339());
     }
@@ -152,6 +166,19 @@ fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
 fn is_deleted(volume: &StoredObject) -> bool {
     typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES
         && typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
+}
+
+/// Whether a volume that its claim has not taken is offered to other claims.
+fn is_reusable(volume: &StoredObject) -> bool {
+    let is_retained = typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() != "Delete";
+    volume.annotation(PROVISIONED_BY).is_none_or(|provisioner| is_retained && provisioner != LOCAL_VOLUMES)
+}
+
+/// Whether the data should go with the claim, although no provisioner or driver is responsible for it.
+fn lacks_deleter(volume: &StoredObject) -> bool {
+    typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
+        && typed::PersistentVolume(&volume.value).csi_driver().is_empty()
+        && volume.annotation(PROVISIONED_BY).is_none()
 }
 
 /// When the data of a volume whose claim is gone is to be deleted, if that is still to come.
@@ -215,7 +242,18 @@ fn clean(
         plan.delete(&volume.key, volume.revision);
         return Ok(plan);
     }
+
     if view.cluster.get(&key).is_none() {
+        // A rule against deleting the volume is meant for its data, which goes first. The trial is never written: it is
+        // returned only without the deletion, or to have its questions answered.
+        let mut trial = Plan::nothing();
+        let request = trial.begin_group();
+        trial.delete(&volume.key, volume.revision);
+        if trial.admit_group(request, view, context.now)?.is_some() || trial.lacks_answers() {
+            return Ok(trial);
+        }
+
+        let group = plan.begin_group();
         let owner = controller_reference("v1", "PersistentVolume", &volume.value);
         let pod = from_template(&cleaner(volume.name(), node), NAMESPACE, key.parts().name, &owner, context);
         plan.rely_on(&volume.key, volume.revision);
@@ -229,7 +267,9 @@ fn clean(
             let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
             plan.record_event(regarding, EventType::Warning, "DataDeletedEarly", message);
         }
+        plan.admit_group(group, view, context.now)?;
     }
+
     if set_phase(view, &mut volume.value, "Released", context.now) {
         plan.update(volume);
     }

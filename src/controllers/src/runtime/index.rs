@@ -60,8 +60,9 @@ impl ClusterRunner for Index {
     }
 
     /// The addresses of the API are written into all clusters when a replica is lost, and make no work in one without nodes.
+    /// Leases are renewed all the time.
     fn is_woken_by(key: &Key) -> bool {
-        !is_ignored(key) && !is_address_of_api(key)
+        !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
     }
 
     fn add_record(&mut self, key: &Key, record: &Record) {

@@ -80,10 +80,11 @@ views! {
         status: text_or_empty = status,
     }
     Endpoint("discovery.v1.Endpoint") { addresses: items = addresses, target_ref_name: text_or_empty = targetRef.name }
-    EndpointAddress("core.v1.EndpointAddress") { ip: text_or_empty = ip }
+    EndpointAddress("core.v1.EndpointAddress") { ip: text_or_empty = ip, target_ref_uid: text_or_empty = targetRef.uid }
     EndpointSlice("discovery.v1.EndpointSlice") {
         address_type: text_or_empty = addressType,
         endpoints: items = endpoints,
+        ports: items = ports,
     }
     EndpointSubset("core.v1.EndpointSubset") {
         addresses: items = addresses,
@@ -325,7 +326,10 @@ views! {
         node_name: text_or_empty = nodeName,
         source_persistent_volume_name: text_or_empty = source.persistentVolumeName,
     }
-    VolumeAttachmentStatus("storage.v1.VolumeAttachmentStatus") { attached: flag = attached }
+    VolumeAttachmentStatus("storage.v1.VolumeAttachmentStatus") {
+        attach_error_message: text_or_empty = attachError.message,
+        attached: flag = attached,
+    }
     Workload("quilt.v1.Workload") {
         replicas: int = spec.replicas,
         status: get = status,

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::members::Member;
 use super::{SLICE_MAX, labels};
-use crate::plan::{Plan, size};
-use crate::reconcile::mirroring;
+use crate::plan::{EventType, ObjectReference, Plan, size};
+use crate::reconcile::{mirroring, subsets};
 use crate::typed;
 use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 
@@ -25,11 +25,17 @@ const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Endpoints that are larger than a slice stay as they are for a millisecond per address, but no longer than this.
 const PAUSE_MS_MAX: usize = 1_000;
 
+/// The reasons of the Events about a refused write.
+pub(super) const FAILED_TO_CREATE: &str = "FailedToCreateEndpoint";
+pub(super) const FAILED_TO_UPDATE: &str = "FailedToUpdateEndpoint";
+
 /// Whether it is not ready, and the member. This is the order in which addresses get a place.
 type Address = (bool, Arc<Member>);
 
 #[derive(Default)]
 pub(super) struct Addresses {
+    /// The Service has ports, so a Pod that serves none of them is left out.
+    needs_port: bool,
     all: BTreeSet<Address>,
     /// Their size as JSON.
     bytes: usize,
@@ -54,7 +60,15 @@ enum Compared {
 }
 
 impl Addresses {
+    pub(super) fn new(service: &StoredObject) -> Self {
+        Self { needs_port: !typed::Service(&service.value).ports().is_empty(), ..Self::default() }
+    }
+
     pub(super) fn insert(&mut self, member: &Arc<Member>) {
+        if self.needs_port && &*member.ports == "[]" {
+            return;
+        }
+
         // Terminating Pods are only ready where the Service publishes all addresses.
         if member.ready || !member.terminating {
             let address = (!member.ready, Arc::clone(member));
@@ -88,12 +102,7 @@ impl Addresses {
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
         let Some(record) = view.source.record(key)? else {
-            let parts = key.parts();
-            let mut value = json!({ "metadata": context.new_metadata(parts.namespace, parts.name) });
-            self.fill(&mut value, service);
-            self.compared = Compared::Nothing;
-            plan.create(key.clone(), value);
-            return Ok(());
+            return self.create(plan, view, key, service, context);
         };
         let uid = self.observe(key, &record, context.cluster_ms)?;
         // They may be of a time when the Service had no selector.
@@ -111,9 +120,53 @@ impl Addresses {
             let is_large = self.all.len() > SLICE_MAX;
             self.compared =
                 if is_large { Compared::Planned(canonical::encode(&endpoints.value)) } else { Compared::Nothing };
+
+            let reference = ObjectReference::of("v1", "Endpoints", &endpoints.value);
+            let request = plan.begin_group();
             plan.update(endpoints);
+            if let Some(refusal) = plan.admit_group(request, view, context.now)? {
+                let message = format!(
+                    "Failed to update endpoint {}/{}: {}",
+                    service.namespace(),
+                    service.name(),
+                    refusal.message
+                );
+                plan.record_event(reference, EventType::Warning, FAILED_TO_UPDATE, message);
+            }
         } else {
             self.compared = Compared::Right(record.mod_revision);
+        }
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        plan: &mut Plan,
+        view: &View<'_>,
+        key: &Key,
+        service: &StoredObject,
+        context: &mut ReconcileContext,
+    ) -> Result<(), LoadError> {
+        self.compared = Compared::Nothing;
+        if view.cluster.is_terminating(service.namespace()) {
+            return Ok(());
+        }
+
+        let mut value = json!({ "metadata": context.new_metadata(service.namespace(), service.name()) });
+        self.fill(&mut value, service);
+        // Each attempt has another uid, which would make each refusal a new Event.
+        let reference = ObjectReference { uid: String::new(), ..ObjectReference::of("v1", "Endpoints", &value) };
+
+        let request = plan.begin_group();
+        plan.create(key.clone(), value);
+        if let Some(refusal) = plan.admit_group(request, view, context.now)? {
+            let message = format!(
+                "Failed to create endpoint for service {}/{}: {}",
+                service.namespace(),
+                service.name(),
+                refusal.message
+            );
+            plan.record_event(reference, EventType::Warning, FAILED_TO_CREATE, message);
         }
         Ok(())
     }
@@ -167,7 +220,9 @@ impl Addresses {
             });
             field::push(subset, &[if member.ready { "addresses" } else { "notReadyAddresses" }], member.address());
         }
-        subsets.into_values().collect()
+
+        let subsets: Vec<Value> = subsets.into_values().collect();
+        if subsets.len() > 1 { subsets::repack(subsets) } else { subsets }
     }
 }
 

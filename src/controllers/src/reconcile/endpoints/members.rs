@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::legacy::Addresses;
 use super::resolve;
+use super::zones::{self, ZoneShares};
 use crate::object::{Object, Phase};
 use crate::tally::{self, Tally};
 use crate::typed;
@@ -28,10 +29,12 @@ pub(super) struct Member {
     ip: Box<str>,
     pub(super) key: Key,
     uid: Box<str>,
-    node: Box<str>,
+    pub(super) node: Box<str>,
+    /// Its Node does not exist, and the Service does not publish all addresses.
+    pub(super) lacks_node: bool,
     hostname: Option<Box<str>>,
     /// Empty if its node has none. `None` if it has no node, or slices say nothing of zones yet.
-    zone: Option<Box<str>>,
+    pub(super) zone: Option<Box<str>>,
     pub(super) ready: bool,
     serving: bool,
     pub(super) terminating: bool,
@@ -55,6 +58,8 @@ pub(super) struct Members {
     loose: BTreeSet<Arc<Member>>,
     settled: BTreeMap<Key, Settled>,
     pub(super) addresses: Addresses,
+    /// Only a Service with the topology mode `Auto` has them.
+    pub(super) zones: Option<ZoneShares>,
     /// Members with the same ports share them.
     port_lists: BTreeSet<Arc<str>>,
 }
@@ -89,7 +94,8 @@ impl Members {
                 all: HashMap::new(),
                 loose: BTreeSet::new(),
                 settled: BTreeMap::new(),
-                addresses: Addresses::default(),
+                addresses: Addresses::new(service),
+                zones: (view.settings.upstream_objects && zones::are_requested(&service.value)).then(ZoneShares::new),
                 port_lists: BTreeSet::new(),
             })
         });
@@ -128,9 +134,15 @@ impl Members {
             }
             self.loose.remove(&old);
             self.addresses.remove(&old);
+            if let Some(zones) = &mut self.zones {
+                zones.remove(&old);
+            }
         }
         if let Some(new) = new.map(Arc::new) {
             self.addresses.insert(&new);
+            if let Some(zones) = &mut self.zones {
+                zones.insert(&new);
+            }
             self.loose.insert(Arc::clone(&new));
             self.all.insert(new.key.clone(), (new, None));
         }
@@ -140,10 +152,19 @@ impl Members {
         self.all.len()
     }
 
-    /// The members that no settled slice lists, by their ports.
-    pub(super) fn loose(&self) -> Vec<Vec<Arc<Member>>> {
-        let loose: Vec<Arc<Member>> = self.loose.iter().cloned().collect();
-        loose.chunk_by(|one, next| one.ports == next.ports).map(<[_]>::to_vec).collect()
+    /// The members that no settled slice lists, in the order of their ports.
+    pub(super) fn loose(&self) -> Vec<Arc<Member>> {
+        self.loose.iter().cloned().collect()
+    }
+
+    /// Brings the shares of the zones up to date, and unsettles the slices in which a hint changes.
+    pub(super) fn share_among_zones(&mut self, view: &View<'_>) {
+        let Some(zones) = &mut self.zones else { return };
+        for key in zones.share(view) {
+            if let Some(slice) = self.all.get(&key).and_then(|(_, slice)| slice.clone()) {
+                self.unsettle(&slice);
+            }
+        }
     }
 
     pub(super) fn is_settled(&self, slice: &Key) -> bool {
@@ -225,7 +246,13 @@ impl<'a> Reader<'a> {
     fn read(&mut self, view: &View<'_>, pod: &Object) -> Result<Option<Member>, LoadError> {
         let Some(facts) = pod.pod() else { return Ok(None) };
         let is_named = facts.subdomain.as_deref() == Some(self.service.name());
-        let loaded = if self.by_name || is_named { view.load(&pod.key)? } else { None };
+        let is_ipv6 = facts.ip.contains(':');
+        let loaded = if self.by_name || is_named || is_ipv6 { view.load(&pod.key)? } else { None };
+
+        // Services have only IPv4, which may be the second family of a Pod.
+        let ip = if is_ipv6 { loaded.as_ref().and_then(find_ipv4_address) } else { Some(&*facts.ip) };
+        let Some(ip) = ip else { return Ok(None) };
+
         if self.by_name {
             let Some(loaded) = &loaded else { return Ok(None) };
             let resolved = resolve(self.ports, Some(&loaded.value)).to_string();
@@ -235,16 +262,17 @@ impl<'a> Reader<'a> {
         }
         let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| typed::Pod(&pod.value).hostname());
         let hostname = hostname.filter(|hostname| !hostname.is_empty()).map(Into::into);
-        let node = view.cluster.node(&facts.node).filter(|_| view.settings.upstream_objects);
+        let node = view.cluster.node(&facts.node);
         let (serving, terminating) = (view.is_ready(pod), pod.deletion.is_some());
         Ok(Some(Member {
             ports: Arc::clone(&self.resolved),
-            ip: Box::from(&*facts.ip),
+            ip: ip.into(),
             key: pod.key.clone(),
             uid: Box::from(&*pod.uid),
             node: Box::from(&*facts.node),
             hostname,
-            zone: node.map(|node| tally::zone(node).into()),
+            lacks_node: node.is_none() && !self.publish_all,
+            zone: node.filter(|_| view.settings.upstream_objects).map(|node| tally::zone(node).into()),
             ready: (serving && !terminating) || self.publish_all,
             serving,
             terminating,
@@ -252,7 +280,16 @@ impl<'a> Reader<'a> {
     }
 }
 
+fn find_ipv4_address(pod: &StoredObject) -> Option<&str> {
+    let entries = field::items(&pod.value, &["status", "podIPs"]);
+    entries.iter().filter_map(|entry| entry["ip"].as_str()).find(|ip| !ip.contains(':'))
+}
+
 impl Member {
+    pub(super) fn conditions(&self) -> Value {
+        json!({ "ready": self.ready, "serving": self.serving, "terminating": self.terminating })
+    }
+
     pub(super) fn port_list(&self) -> Value {
         serde_json::from_str(&self.ports).unwrap_or_default()
     }
@@ -277,9 +314,8 @@ impl Member {
 
     /// With its zone, and the hints that the Service's `trafficDistribution` asks for.
     pub(super) fn endpoint(&self, distribution: &str) -> Value {
-        let conditions = json!({ "ready": self.ready, "serving": self.serving, "terminating": self.terminating });
         let mut endpoint = self.describe(json!({ "addresses": [self.ip] }));
-        field::set(&mut endpoint, &["conditions"], conditions);
+        field::set(&mut endpoint, &["conditions"], self.conditions());
         let Some(zone) = self.zone.as_deref() else { return endpoint };
         let has_hints = self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
         if !zone.is_empty() {

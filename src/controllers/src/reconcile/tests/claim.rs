@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use crate::reconcile::Controller;
 use crate::world::World;
 
-fn add_default_class(world: &mut World) {
+pub(super) fn add_default_class(world: &mut World) {
     let class = json!({"metadata": {"annotations": {(DEFAULT_CLASS): "true"}}, "provisioner": LOCAL_VOLUMES});
     world.put(&World::key("storage.k8s.io", "storageclasses", "", "local-path"), class);
 }
 
-fn claim(world: &mut World, mode: &str, storage: &str) -> Key {
+pub(super) fn claim(world: &mut World, mode: &str, storage: &str) -> Key {
     let key = World::key("", "persistentvolumeclaims", "default", "data");
     let spec = json!({"accessModes": [mode], "resources": {"requests": {"storage": storage}}});
     world.put(&key, json!({"spec": spec, "status": {"phase": "Pending"}}));
@@ -21,7 +21,7 @@ fn claim(world: &mut World, mode: &str, storage: &str) -> Key {
 }
 
 /// A new Pod that uses the claim.
-fn pod(world: &mut World) -> Key {
+pub(super) fn pod(world: &mut World) -> Key {
     let key = World::key("", "pods", "default", "db");
     let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
     let spec = json!({"containers": [{"name": "main"}], "volumes": [volume]});
@@ -29,7 +29,7 @@ fn pod(world: &mut World) -> Key {
     key
 }
 
-fn phase(world: &World, key: &Key) -> Value {
+pub(super) fn phase(world: &World, key: &Key) -> Value {
     world.get(key).expect("present")["status"]["phase"].clone()
 }
 
@@ -120,7 +120,7 @@ fn a_data_source_or_a_selector_is_refused() {
 }
 
 /// A volume whose claim is about to be deleted, and that claim.
-fn bound_volume() -> (World, Key, Key) {
+pub(super) fn bound_volume() -> (World, Key, Key) {
     let mut world = World::new();
     world.node("n1");
     add_default_class(&mut world);
@@ -240,13 +240,13 @@ fn add_waiting_class(world: &mut World, provisioner: &str) {
     world.put(&World::key("storage.k8s.io", "storageclasses", "", "fast"), class);
 }
 
-fn select_node(world: &mut World, claim: &Key, node: &str) {
+pub(super) fn select_node(world: &mut World, claim: &Key, node: &str) {
     world.change(claim, |claim| claim["metadata"]["annotations"][SELECTED_NODE] = json!(node));
     world.settle();
 }
 
 /// A volume of the driver `disks`, which a provisioner has made for the claim or a scheduler has reserved for it.
-fn reserved_volume(world: &mut World, name: &str) -> Key {
+pub(super) fn reserved_volume(world: &mut World, name: &str) -> Key {
     let key = World::key("", "persistentvolumes", "", name);
     let claim = json!({"namespace": "default", "name": "data", "uid": "uid-persistentvolumeclaims-data"});
     let csi = json!({"driver": "disks", "volumeHandle": "h"});
@@ -393,4 +393,51 @@ fn a_volume_is_not_released_because_the_cache_lacks_its_claim() {
     world.delete(&claim);
     world.apply(&world.plan(Controller::Volume, &volume));
     assert_eq!(phase(&world, &volume), "Released");
+}
+
+#[test]
+fn a_claim_among_kubelets_says_what_to_install() {
+    let mut world = World::new();
+    world.put(&World::key("", "nodes", "", "kubelet"), json!({}));
+    add_default_class(&mut world);
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+
+    let plan = world.plan(Controller::Claim, &key).to_string();
+    assert!(plan.contains("ProvisioningFailed") && plan.contains("install a CSI driver"), "{plan}");
+}
+
+#[test]
+fn a_claim_that_names_its_volume_gets_no_default_class_later() {
+    let mut world = World::new();
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    world.change(&key, |claim| claim["spec"]["volumeName"] = json!("disk"));
+    add_default_class(&mut world);
+    world.settle();
+    assert_eq!(world.get(&key).expect("present")["spec"]["storageClassName"], Value::Null);
+}
+
+#[test]
+fn a_reserved_volume_must_be_large_enough() {
+    let mut world = World::new();
+    let key = claim(&mut world, "ReadWriteOnce", "2Gi");
+    reserved_volume(&mut world, "small");
+    world.settle();
+    assert_eq!(phase(&world, &key), "Pending");
+}
+
+/// Otherwise another claim could get the data that this one still uses.
+#[test]
+fn a_bound_claim_takes_its_freed_volume_again() {
+    let (mut world, volume, _) = bound_volume();
+    world.change(&volume, |volume| volume["spec"]["claimRef"] = Value::Null);
+    world.settle();
+    assert_eq!(world.get(&volume).expect("present")["spec"]["claimRef"]["name"], "data");
+}
+
+#[test]
+fn a_claim_whose_volume_names_another_is_lost() {
+    let (mut world, volume, claim) = bound_volume();
+    world.change(&volume, |volume| volume["spec"]["claimRef"]["uid"] = json!("another"));
+    world.settle();
+    assert_eq!(phase(&world, &claim), "Lost");
 }

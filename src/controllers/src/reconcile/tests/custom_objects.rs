@@ -9,11 +9,11 @@ use crate::definition::FINALIZER;
 use crate::reconcile::Controller;
 use crate::world::World;
 
-fn widget(name: &str) -> Key {
+pub(super) fn widget(name: &str) -> Key {
     World::key("example.com", "widgets", "default", name)
 }
 
-fn config_map(name: &str) -> Key {
+pub(super) fn config_map(name: &str) -> Key {
     World::key("", "configmaps", "default", name)
 }
 
@@ -21,13 +21,13 @@ fn owner(api_version: &str, kind: &str, name: &str, uid: &str) -> Value {
     json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid, "blockOwnerDeletion": true})
 }
 
-fn owned_by_widget(name: &str) -> Value {
+pub(super) fn owned_by_widget(name: &str) -> Value {
     let owner = owner("example.com/v1", "Widget", name, &format!("uid-widgets-{name}"));
     json!({"metadata": {"ownerReferences": [owner]}})
 }
 
 /// Marks an object as deleted, as the API does.
-fn delete(world: &mut World, key: &Key, finalizers: &[&str]) {
+pub(super) fn delete(world: &mut World, key: &Key, finalizers: &[&str]) {
     let now = world.now.rfc3339();
     world.change(key, |object| {
         let held = object["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
@@ -38,7 +38,7 @@ fn delete(world: &mut World, key: &Key, finalizers: &[&str]) {
     });
 }
 
-fn with_widgets() -> World {
+pub(super) fn with_widgets() -> World {
     let mut world = World::new();
     define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     world.settle();

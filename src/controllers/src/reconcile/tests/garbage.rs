@@ -185,3 +185,29 @@ fn references_to_one_name_are_told_apart_by_uid() {
     world.settle();
     assert_eq!(owners_of(&world, &dependent), 1);
 }
+
+#[test]
+fn a_lease_goes_with_its_owner() {
+    let mut world = World::new();
+    let lease = World::key("coordination.k8s.io", "leases", "default", "lock");
+    world.put(&lease, owned(&[owner("v1", "Pod", "gone", "g")]));
+    world.settle();
+    assert_eq!(world.get(&lease), None);
+}
+
+#[test]
+fn a_pod_with_dependents_is_deleted_in_the_foreground_with_its_grace_period() {
+    let mut world = World::new();
+    world.node("n1");
+    let parent = config_map("default", "parent");
+    world.put(&parent, json!({"metadata": {"uid": "p"}}));
+    let pod = World::key("", "pods", "default", "web");
+    world.put(&pod, owned(&[owner("v1", "ConfigMap", "parent", "p")]));
+    world.run_pod(&pod, "n1");
+    let child = config_map("default", "child");
+    world.put(&child, owned(&[owner("v1", "Pod", "web", "uid-pods-web")]));
+
+    delete_foreground(&mut world, &parent);
+    assert_eq!(world.get(&child), None);
+    assert_eq!(world.get(&pod).expect("terminating")["metadata"]["deletionGracePeriodSeconds"], 30);
+}

@@ -111,7 +111,7 @@ fn pods_are_deleted_before_the_objects_they_use() {
         pending(&world, &key),
         [
             "SomeResourcesRemain: Some resources are remaining: configmaps. has 1 resource instances",
-            "SomeFinalizersRemain: Some finalizers are remaining: example.com/hold in 1 resource instances",
+            "SomeFinalizersRemain: Some content in the namespace has finalizers remaining: example.com/hold in 1 resource instances",
         ]
     );
     world.delete(&config);
@@ -135,7 +135,7 @@ fn objects_with_finalizers_do_not_block_others() {
     world.change(&key, |namespace| namespace["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
     assert_eq!(world.get(&free), None);
-    let finalizers = "SomeFinalizersRemain: Some finalizers are remaining: example.com/hold in 450 resource instances";
+    let finalizers = "SomeFinalizersRemain: Some content in the namespace has finalizers remaining: example.com/hold in 450 resource instances";
     assert_eq!(pending(&world, &key)[1], finalizers);
 }
 

@@ -12,6 +12,7 @@ mod custom_objects;
 mod daemonset;
 mod definition;
 mod deletions;
+mod dependent_writes;
 mod deployment;
 mod drain;
 mod finished_pods;

@@ -194,7 +194,7 @@ fn endpoints_of_users_are_mirrored() {
 }
 
 /// A Service with this many ready Pods, whose names end with `suffix`.
-fn large_service(pods: usize, suffix: &str) -> (World, Key) {
+pub(super) fn large_service(pods: usize, suffix: &str) -> (World, Key) {
     let mut world = World::new();
     world.node("n1");
     for number in 0..pods {
@@ -209,13 +209,13 @@ fn large_service(pods: usize, suffix: &str) -> (World, Key) {
     (world, service)
 }
 
-fn ready_pod(world: &mut World, name: &str, ip: &str) {
+pub(super) fn ready_pod(world: &mut World, name: &str, ip: &str) {
     let status = json!({"phase": "Running", "podIP": ip, "conditions": [{"type": "Ready", "status": "True"}]});
     let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"nodeName": "n1"}, "status": status});
     world.put(&World::key("", "pods", "default", name), pod);
 }
 
-fn slice_lengths(world: &World) -> Vec<usize> {
+pub(super) fn slice_lengths(world: &World) -> Vec<usize> {
     let slices = world.all("discovery.k8s.io", "endpointslices");
     let mut lengths: Vec<usize> = slices.iter().map(|(_, slice)| field::items(slice, &["endpoints"]).len()).collect();
     lengths.sort_unstable();
@@ -306,4 +306,69 @@ fn the_ports_of_a_service_do_not_multiply_with_its_pods() {
     }
     world.settle();
     assert_eq!(world.all("discovery.k8s.io", "endpointslices").len(), 3);
+}
+
+#[test]
+fn a_terminating_service_follows_its_pods() {
+    let (mut world, service) = large_service(1, "");
+    super::custom_objects::delete(&mut world, &service, &["example.com/hold"]);
+    ready_pod(&mut world, "new", "10.2.0.1");
+    world.settle();
+    assert_eq!(slice_lengths(&world), [2]);
+}
+
+#[test]
+fn a_slice_without_its_owner_is_replaced() {
+    let (mut world, _) = large_service(1, "");
+    let (slice, _) = world.all("discovery.k8s.io", "endpointslices").remove(0);
+    world.change(&slice, |slice| slice["metadata"]["ownerReferences"] = Value::Null);
+    world.settle();
+    assert_eq!((world.get(&slice), slice_lengths(&world)), (None, vec![1]));
+}
+
+#[test]
+fn a_pod_without_a_node_or_an_ipv4_address_enters_no_slice() {
+    for (path, value) in [(["spec", "nodeName"], "gone"), (["status", "podIP"], "2001:db8::1")] {
+        let (mut world, _) = large_service(0, "");
+        ready_pod(&mut world, "new", "10.2.0.1");
+        world.change(&World::key("", "pods", "default", "new"), |pod| field::set(pod, &path, value));
+        world.settle();
+        assert_eq!(slice_lengths(&world), [0], "{value}");
+    }
+}
+
+#[test]
+fn a_pod_without_the_named_port_is_not_in_the_endpoints() {
+    let (mut world, service) = large_service(1, "");
+    world.change(&service, |service| service["spec"]["ports"][0]["targetPort"] = json!("http"));
+    world.settle();
+    assert_eq!(world.all("", "endpoints")[0].1["subsets"], Value::Null);
+}
+
+/// All Pods run in the zone `east`, which has 4 CPUs.
+#[test]
+fn zones_get_endpoints_by_their_cpu() {
+    let (mut world, service) = large_service(4, "");
+    world.change(&service, |service| {
+        service["metadata"]["annotations"]["service.kubernetes.io/topology-mode"] = json!("Auto");
+    });
+
+    for (node, zone, cpu, expected) in [
+        ("n1", "east", "4", [0, 0]),
+        ("n2", "west", "4", [2, 2]),
+        ("n2", "west", "12", [1, 3]),
+        ("n2", "west", "100", [0, 0]),
+    ] {
+        let key = world.node(node);
+        world.change(&key, |node| {
+            node["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!(zone);
+            node["status"]["allocatable"] = json!({"cpu": cpu});
+        });
+        world.settle();
+
+        let (_, slice) = world.all("discovery.k8s.io", "endpointslices").remove(0);
+        let endpoints = field::items(&slice, &["endpoints"]);
+        let count = |zone: &str| endpoints.iter().filter(|it| it["hints"]["forZones"][0]["name"] == zone).count();
+        assert_eq!(["east", "west"].map(count), expected, "{zone} with {cpu}");
+    }
 }

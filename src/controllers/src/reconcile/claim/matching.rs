@@ -1,0 +1,85 @@
+//! Which of the existing volumes a claim gets.
+
+use quilt_values::stored::StoredObject;
+use quilt_values::volumes::{Claim, Volume};
+use serde_json::Value;
+
+use crate::object::Facts;
+use crate::typed;
+use crate::view::{LoadError, View};
+
+/// Why a volume cannot serve a claim.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum Mismatch {
+    #[error("the volume is marked for deletion")]
+    Terminating,
+    #[error("requested PV is too small")]
+    Size,
+    #[error("storageClassName does not match")]
+    Class,
+    #[error("volumeAttributesClassName does not match")]
+    AttributesClass,
+    #[error("incompatible volumeMode")]
+    VolumeMode,
+    #[error("incompatible accessMode")]
+    AccessMode,
+}
+
+/// Compares all but the selector. The class of a reserved volume does not matter either.
+pub(super) fn find_mismatch(volume: &StoredObject, claim: &StoredObject) -> Option<Mismatch> {
+    const ATTRIBUTES_CLASS: [&str; 2] = ["spec", "volumeAttributesClassName"];
+    let offered = Volume::read(&volume.value);
+    let wanted = Claim::read(&claim.value).storage;
+    let is_block = |object: &StoredObject| object.text(&["spec", "volumeMode"]) == "Block";
+    let mut modes = typed::Claim(&claim.value).access_modes().iter().filter_map(Value::as_str);
+
+    if volume.is_terminating() {
+        Some(Mismatch::Terminating)
+    } else if offered.storage.bytes < wanted.bytes {
+        Some(Mismatch::Size)
+    } else if offered.claim.is_none() && offered.storage.class != wanted.class {
+        Some(Mismatch::Class)
+    } else if volume.text(&ATTRIBUTES_CLASS) != claim.text(&ATTRIBUTES_CLASS) {
+        Some(Mismatch::AttributesClass)
+    } else if is_block(volume) != is_block(claim) {
+        Some(Mismatch::VolumeMode)
+    } else if modes.any(|mode| !offered.storage.has_mode(mode)) {
+        Some(Mismatch::AccessMode)
+    } else {
+        None
+    }
+}
+
+/// Returns a volume that is reserved for the claim. Otherwise it returns the smallest of the `permitted` volumes with the
+/// fewest access modes, which leaves shared volumes to the claims that need them.
+pub(super) fn find_best_volume(
+    view: &View<'_>,
+    claim: &StoredObject,
+    permitted: impl Fn(&Volume) -> bool,
+) -> Result<Option<StoredObject>, LoadError> {
+    let wanted = Claim::read(&claim.value);
+
+    let mut best = None;
+    for object in view.cluster.resource("", "persistentvolumes", "") {
+        let Facts::Volume(facts) = &object.facts else { continue };
+        let is_reserved = view.settings.storage_protocol && facts.claim.as_ref() == Some(&claim.key);
+        if !facts.claim_uid.is_empty() && !is_reserved {
+            continue;
+        }
+
+        let Some(stored) = view.load(&object.key)? else { continue };
+        let volume = Volume::read(&stored.value);
+        let is_free = volume.claim.is_none();
+        let modes = typed::PersistentVolumeSpec(&stored.value["spec"]).access_modes().len();
+        let rank = (is_free, modes, volume.storage.bytes);
+        if best.as_ref().is_some_and(|(lowest, _)| *lowest <= rank) || !volume.suits(&wanted) {
+            continue;
+        }
+
+        let is_usable = if is_free { permitted(&volume) } else { find_mismatch(&stored, claim).is_none() };
+        if is_usable {
+            best = Some((rank, stored));
+        }
+    }
+    Ok(best.map(|(_, volume)| volume))
+}

@@ -1,0 +1,33 @@
+//! Which Services to reconcile after a change of something else than their Pods.
+
+use std::collections::BTreeSet;
+
+use super::Work;
+use crate::reconcile::endpoints::zones;
+use crate::reconcile::{Controller, slices};
+use crate::view::{Change, Cluster};
+
+pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    // A slice may have the labels of a Service that does not own it.
+    if let Some(slice) = &change.after
+        && let Some(name) = slices::find_service(slice)
+        && let Some(service) = cluster.key("", "services", slice.namespace(), name)
+        && cluster.get(&service).is_some()
+    {
+        into.insert((Controller::Endpoints, service));
+    }
+}
+
+/// Queues the Services whose hints follow the capacity of the zones.
+pub(super) fn affected_by_capacity(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let before = change.before.as_deref().and_then(zones::describe_node);
+    if before == change.after.as_deref().and_then(zones::describe_node) {
+        return;
+    }
+
+    for service in cluster.resource("", "services", "") {
+        if service.service().is_some_and(|facts| facts.has_zone_shares) {
+            into.insert((Controller::Endpoints, service.key.clone()));
+        }
+    }
+}
