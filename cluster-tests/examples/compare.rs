@@ -1,4 +1,4 @@
-//! Compares the answers of quiltd with those of kube-apiserver, or an agent with a kubelet. `cargo xtask compare` builds and runs it.
+//! Compares the API, the agent or the controllers of quiltd with those of Kubernetes. `cargo xtask compare` builds and runs it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 use cluster_tests::binary;
+use cluster_tests::compare::controllers::{self, Reference};
 use cluster_tests::compare::node::{self, Peer};
 use cluster_tests::compare::{Comparison, RECORDED, Selection};
 
@@ -17,10 +18,15 @@ struct Arguments {
     #[command(flatten)]
     selection: Selection,
     /// Run the same Pods on an agent and on a kubelet instead. This needs root. --cases is the number of mutants.
-    #[arg(long, conflicts_with_all = ["kinds", "verbose", "output", "upstream", "cache"])]
+    #[arg(long, group = "part", conflicts_with_all = ["kinds", "verbose", "output", "upstream", "cache"])]
     node: bool,
-    /// With --node, run only these cases. `*` stands for any text.
-    #[arg(long = "case", value_name = "NAME", value_delimiter = ',', requires = "node")]
+    /// Play the same scenarios against the controllers and schedulers instead. --cases is the number of seeded ones.
+    #[arg(long, group = "part", conflicts_with_all = ["kinds", "verbose", "output", "cache"])]
+    controllers: bool,
+    #[command(flatten)]
+    options: controllers::Options,
+    /// With --node or --controllers, run only these cases. `*` stands for any text.
+    #[arg(long = "case", value_name = "NAME", value_delimiter = ',', requires = "part")]
     names: Vec<String>,
     /// Send the cases of the recording that the tests replay.
     #[arg(long, conflicts_with_all = ["seed", "cases"])]
@@ -34,7 +40,7 @@ struct Arguments {
     /// Write the differences to DIR/KIND.txt instead of printing them.
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
-    /// A directory with etcd and kube-apiserver. By default they are installed from conda-forge.
+    /// A directory with etcd and the servers of Kubernetes. By default they are installed from conda-forge.
     #[arg(long, value_name = "DIR", required_unless_present = "node")]
     upstream: Option<PathBuf>,
     /// Keep upstream's answers here, and start it only for cases that are new.
@@ -48,8 +54,20 @@ struct Arguments {
 #[tokio::main(flavor = "current_thread")]
 #[expect(clippy::print_stdout, reason = "it is a command")]
 async fn main() -> Result<ExitCode> {
-    let Arguments { mut selection, node, names, recorded, record, verbose, output, upstream, cache, root } =
-        Arguments::parse();
+    let Arguments {
+        mut selection,
+        node,
+        controllers,
+        options,
+        names,
+        recorded,
+        record,
+        verbose,
+        output,
+        upstream,
+        cache,
+        root,
+    } = Arguments::parse();
     if node {
         let peer = match (record, recorded) {
             (true, _) => Peer::Recorder,
@@ -61,6 +79,17 @@ async fn main() -> Result<ExitCode> {
         return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
     }
     let upstream = upstream.unwrap_or_default();
+    if controllers {
+        let reference = match (record, recorded) {
+            (true, _) => Reference::Recorder { programs: upstream },
+            (_, true) => Reference::Recording,
+            _ => Reference::Live { programs: upstream, seed: selection.seed, cases: selection.cases },
+        };
+        let report =
+            controllers::Comparison { root, quiltd: binary::quiltd()?, reference, names, options }.run().await?;
+        print!("{report}");
+        return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+    }
     if recorded || record {
         selection = Selection { kinds: selection.kinds, ..RECORDED };
     }

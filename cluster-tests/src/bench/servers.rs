@@ -76,7 +76,7 @@ impl Sides {
 }
 
 /// The writes of the tenant are still checked against its budget, but never reach it. Earlier releases have no such route.
-pub(super) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
+pub(crate) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
     let most = 1_u64 << 50;
     let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most, "requests": -1});
     change_if_known(cluster, &format!("/api/admin/tenants/{tenant}/budget"), &budget).await
@@ -84,7 +84,7 @@ pub(super) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> 
 
 /// Each replica would take its first backup five minutes after its start, at the cost of whichever row runs then. Backups
 /// have a row of their own. Earlier releases have no such route.
-pub(super) async fn stop_backups(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn stop_backups(cluster: &Cluster) -> Result<()> {
     change_if_known(cluster, "/api/admin/backups/schedule", &json!({"every_seconds": 0})).await
 }
 

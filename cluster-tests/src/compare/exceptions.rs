@@ -15,6 +15,8 @@ const TABLE: &str = "src/objects/differences.yaml";
 pub struct Differences {
     pub api: Exceptions,
     pub node: Exceptions,
+    #[serde(default)]
+    pub controllers: Exceptions,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -28,7 +30,7 @@ pub struct Row {
     findings: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub struct Exceptions(pub Vec<Row>);
 
 impl Differences {

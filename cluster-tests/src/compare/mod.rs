@@ -1,7 +1,8 @@
 //! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. [`node`] does the like
-//! with an agent and a kubelet. `docs/extend/tests.md` describes both.
+//! with an agent and a kubelet, and [`controllers`] with the controllers. `docs/extend/tests.md` describes them.
 
 mod answer;
+pub mod controllers;
 mod exceptions;
 mod mutation;
 pub mod node;
@@ -86,7 +87,7 @@ impl Comparison {
         }
         let server = match running.take() {
             Some(server) => server,
-            None => Box::pin(Server::start_upstream(&self.upstream, &suite.setup)).await?,
+            None => Box::pin(Server::start_upstream(&self.upstream, &[], &suite.setup)).await?,
         };
         let replies = running.insert(server).ask(group).await?;
         if let (Some(cache), Some(file)) = (&self.cache, file) {

@@ -28,6 +28,9 @@ const CONDITIONS: [(&str, &str, [bool; 2]); 4] = [
 /// Upstream's admission reads caches, and nothing shows when they have a write.
 const CACHE_DELAY: Duration = Duration::from_millis(300);
 
+/// The programs of upstream that get a client certificate.
+const COMPONENTS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
+
 /// Stands for the status code of a request whose handler has panicked.
 const NO_ANSWER: u16 = 599;
 
@@ -42,15 +45,20 @@ pub(super) struct Reply {
 /// Its processes are killed when it is dropped.
 #[derive(Debug)]
 pub(super) struct Server {
-    client: Client,
+    pub client: Client,
+    address: String,
     is_upstream: bool,
-    _processes: Vec<Process>,
-    _directory: TempDir,
+    processes: Vec<Process>,
+    pub directory: TempDir,
 }
 
 impl Server {
     /// Starts `etcd` and `kube-apiserver` from a directory.
-    pub(super) async fn start_upstream(programs: &Path, setup: &[(String, Value)]) -> Result<Self> {
+    pub(super) async fn start_upstream(
+        programs: &Path,
+        more_flags: &[&str],
+        setup: &[(String, Value)],
+    ) -> Result<Self> {
         let (directory, url) = (tempfile::tempdir()?, format!("http://{}", free_address(1)?));
         let flags = vec![
             format!("--data-dir={}", directory.path().join("etcd").display()),
@@ -60,13 +68,14 @@ impl Server {
         ];
         let mut etcd = Process::new(programs.join("etcd"), flags, directory.path().join("etcd.log"));
         etcd.start()?;
-        let flags = vec![
+        let mut flags = vec![
             format!("--etcd-servers={url}"),
             // Loopback is refused as its own address, and a host may have no other. Nothing connects to this one.
             "--advertise-address=192.0.2.1".to_owned(),
             "--endpoint-reconciler-type=none".to_owned(),
             "--feature-gates=StrictIPCIDRValidation=true".to_owned(),
         ];
+        flags.extend(more_flags.iter().map(|flag| (*flag).to_owned()));
         Self::start(&programs.join("kube-apiserver"), flags, directory, Some(etcd), setup).await
     }
 
@@ -114,9 +123,35 @@ impl Server {
         }
         let is_upstream = etcd.is_some();
         let processes = [process].into_iter().chain(etcd).collect();
-        let server = Self { client, is_upstream, _processes: processes, _directory: directory };
+        let server = Self { client, address, is_upstream, processes, directory };
         server.wait_for_caches().await;
         Ok(server)
+    }
+
+    /// Starts one of [`COMPONENTS`] under its usual user name. `FILES` in a flag stands for the server's directory.
+    pub(super) fn start_component(&mut self, programs: &Path, name: &str, flags: &str) -> Result<()> {
+        let directory = self.directory.path();
+        let cluster = json!({"server": format!("https://{}", self.address), "certificate-authority": "ca.crt"});
+        let user = json!({"client-certificate": format!("{name}.crt"), "client-key": format!("{name}.key")});
+        let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": name,
+            "clusters": [{"name": name, "cluster": cluster}], "users": [{"name": name, "user": user}],
+            "contexts": [{"name": name, "context": {"cluster": name, "user": name}}]});
+        std::fs::write(directory.join(format!("{name}.conf")), kubeconfig.to_string())?;
+
+        let flags = format!("--kubeconfig=FILES/{name}.conf {flags}");
+        let flags = flags.split_whitespace().map(|flag| flag.replace("FILES", &directory.to_string_lossy())).collect();
+        let mut process = Process::new(programs.join(name), flags, directory.join(format!("{name}.log")));
+        process.start()?;
+        self.processes.push(process);
+        Ok(())
+    }
+
+    /// Fails if a process has ended.
+    pub(super) fn check_processes(&self) -> Result<()> {
+        for process in &self.processes {
+            ensure!(process.is_alive(), "{} has ended: {}", process.program.display(), process.last_words());
+        }
+        Ok(())
     }
 
     /// Returns a reply for each case.
@@ -212,6 +247,12 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
         [("ca.crt", ca.clone()), ("apiserver.crt", server.pem()), ("apiserver.key", server_key.serialize_pem())]
     {
         std::fs::write(directory.join(name), content)?;
+    }
+    for name in COMPONENTS {
+        let key = KeyPair::generate()?;
+        let certificate = describe(&format!("system:{name}"), Vec::new())?.signed_by(&key, &issuer)?;
+        std::fs::write(directory.join(format!("{name}.crt")), certificate.pem())?;
+        std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem())?;
     }
     // Upstream cannot derive the public key from this form of the private one.
     let accounts = KeyPair::generate()?;

@@ -48,6 +48,14 @@ pub(super) struct Types {
 }
 
 impl Types {
+    /// Returns a kind in its newest stable `apiVersion`. The core group comes before others with the same kind.
+    pub(super) fn find_newest(&self, name: &str) -> Option<(&str, &Kind)> {
+        let mut newest_first = self.kinds.iter().rev();
+        let ((api_version, _), kind) =
+            newest_first.find(|((version, kind), _)| kind == name && !version.contains("beta"))?;
+        Some((api_version, kind))
+    }
+
     pub(super) fn load(root: &Path) -> Result<Self> {
         let mut types = Self::default();
         let (mut kind, mut type_name) = (<(String, String)>::default(), String::new());

@@ -33,7 +33,7 @@ fn every_field_of_a_pod_is_compared_or_gets_a_warning() -> Result<()> {
 
 #[test]
 fn the_page_has_every_difference() -> Result<()> {
-    let Differences { api, node } = Differences::load(&root())?;
+    let Differences { api, node, .. } = Differences::load(&root())?;
     page::check_tables("docs/reference/compatibility.md", |name| {
         let (rows, more) = if name == "api" { (&api.0, "") } else { (&node.0, " fields that get a warning |") };
         let format = |Row { difference, reason, fields, .. }: &Row| {

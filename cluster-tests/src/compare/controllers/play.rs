@@ -1,0 +1,412 @@
+//! Plays runs on a control plane, step by step, and takes the facts whenever a run is at rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::json;
+
+use super::actor::{Actor, watch_common_kinds};
+use super::facts::{Facts, UNTIL};
+use super::kubelet;
+use super::mirror::Mirror;
+use super::recording::Checkpoint;
+use super::report::{Judge, Judgement};
+use super::scenario::{Action, Step};
+use super::scene::Scene;
+use super::selector::Selector;
+use super::stage::{Contestant, Stage, StageNeeds};
+use super::variant::{FULL_QUOTA, Hindrance, Run, Variant, build_full_quota};
+use super::webhook::UNMUTATED_LABEL;
+use crate::compare::types::Types;
+
+const STAGES_AT_ONCE: usize = 4;
+const RUNS_AT_ONCE: usize = 100;
+/// Finished runs leave their objects behind, because deleting them takes longer than starting a new control plane.
+const RUNS_PER_STAGE: usize = 400;
+
+/// Upstream is at rest after this long without a change. Its Job controller delays its work by a second.
+const UPSTREAM_REST: Span = Span { time: Duration::from_millis(2_500), pulses: 4 };
+/// quiltd has to stay in the recorded state for this long. Objects of different steps then differ in age.
+const REPLAY_REST: Span = Span { time: Duration::from_millis(1_100), pulses: 2 };
+/// A run that still changes after this long does not come to rest.
+const RESTLESS: Span = Span { time: Duration::from_secs(60), pulses: 80 };
+
+const UNTIL_LIMIT: Duration = Duration::from_secs(150);
+/// A hindrance may keep the awaited state from coming. The second limit is that of long scenarios.
+const HINDERED_LIMITS: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(75)];
+const BACK_OFF_MAX: Duration = Duration::from_secs(45);
+
+/// A length of time, which has passed only when the control plane has also had so many pulses.
+#[derive(Clone, Copy)]
+struct Span {
+    time: Duration,
+    pulses: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Moment {
+    time: Instant,
+    pulses: usize,
+}
+
+impl Moment {
+    fn now(stage: &Stage) -> Self {
+        Self { time: Instant::now(), pulses: stage.pulses.get() }
+    }
+
+    fn is_older_than(self, span: Span, stage: &Stage) -> bool {
+        self.time.elapsed() >= span.time && stage.pulses.get() >= self.pulses + span.pulses
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Course {
+    Free,
+    Hindered,
+    Recovering,
+}
+
+/// The result of a run. Upstream's has checkpoints, and that of quiltd has judgements.
+#[derive(Debug, Default)]
+pub(super) struct Played {
+    pub checkpoints: Vec<Checkpoint>,
+    /// The findings that are not deliberate, each with the step after which it first appeared.
+    pub unwanted: Vec<(String, String)>,
+    /// The deliberate differences that have excused a finding.
+    pub deliberate: BTreeSet<String>,
+    /// The judgement after the last step.
+    pub end: Judgement,
+}
+
+/// Plays all runs, and returns their results by name. A replay on quiltd has a judge.
+pub(super) async fn play_all(
+    contestant: Contestant<'_>,
+    runs: &[Run],
+    types: &Types,
+    judge: Option<&Judge<'_>>,
+) -> Result<BTreeMap<String, Result<Played>>> {
+    let mut groups: BTreeMap<StageNeeds, Vec<&Run>> = BTreeMap::new();
+    for run in runs {
+        let has_webhook = run.variant != Variant::Plain;
+        let needs = StageNeeds { is_alone: run.scenario.alone, loses_nodes: run.scenario.loses_nodes(), has_webhook };
+        groups.entry(needs).or_default().push(run);
+    }
+
+    let mut batches = Vec::new();
+    for (needs, runs) in &mut groups {
+        runs.sort_by_key(|run| (!run.scenario.long, std::cmp::Reverse(run.scenario.steps.len())));
+        for batch in runs.chunks(if needs.is_alone { 1 } else { RUNS_PER_STAGE }) {
+            batches.push(Box::pin(play_batch(contestant, *needs, batch, types, judge)));
+        }
+    }
+
+    stream::iter(batches).buffer_unordered(STAGES_AT_ONCE).try_concat().await
+}
+
+async fn play_batch(
+    contestant: Contestant<'_>,
+    needs: StageNeeds,
+    runs: &[&Run],
+    types: &Types,
+    judge: Option<&Judge<'_>>,
+) -> Result<BTreeMap<String, Result<Played>>> {
+    let stage = &Stage::start(contestant, needs).await?;
+    watch_common_kinds(stage, types)?;
+
+    let plays = stream::iter(runs).map(|run| async move {
+        let scene = &*stage.open_scene().await;
+        let player =
+            Player { stage, scene, run, judge, actor: Actor::new(stage, scene, types), played: Played::default() };
+        let result = tokio::select! {
+            result = Box::pin(player.play()) => result,
+            Err(error) = kubelet::serve(scene) => Err(error),
+        };
+        (run.to_string(), result)
+    });
+
+    tokio::select! {
+        results = plays.buffer_unordered(RUNS_AT_ONCE).collect() => Ok(results),
+        Err(error) = Box::pin(stage.serve()) => Err(error),
+    }
+}
+
+struct Player<'a> {
+    stage: &'a Stage,
+    scene: &'a Scene,
+    run: &'a Run,
+    judge: Option<&'a Judge<'a>>,
+    actor: Actor<'a>,
+    played: Played,
+}
+
+impl Player<'_> {
+    async fn play(mut self) -> Result<Played> {
+        self.set_up().await.context("the set-up")?;
+
+        let result = self.play_steps().await;
+        // A step may well fail after a difference, and the difference says more.
+        if self.played.unwanted.is_empty() {
+            result?;
+        }
+        Ok(self.played)
+    }
+
+    async fn set_up(&mut self) -> Result<()> {
+        let scenario = &self.run.scenario;
+        self.scene.mirror.borrow_mut().normaliser.compares_placement = scenario.placement;
+
+        let mut namespace = json!({"kind": "Namespace", "name": "$NS"});
+        if self.run.variant == Variant::Mutate {
+            self.scene.rules.borrow_mut().of_variant = self.run.variant.list_rules();
+        } else if !scenario.has_webhook() {
+            namespace["labels"] = json!({UNMUTATED_LABEL: ""});
+        }
+        self.actor.create(namespace).await?.expect(201)?;
+        self.actor.join_nodes(&scenario.nodes).await?;
+
+        self.scene.wait_for("ServiceAccount default").await?;
+        self.scene.wait_for("ConfigMap kube-root-ca.crt").await?;
+        for (name, node) in &scenario.nodes {
+            // A new node has a taint until the controllers have seen that it is ready.
+            if node.conditions.is_empty() {
+                self.scene.wait_for(&format!("Node {name} spec.taints.{}.key=", node.taints.len())).await?;
+            }
+        }
+        self.wait_for_quiet().await
+    }
+
+    async fn play_steps(&mut self) -> Result<()> {
+        let steps = &self.run.scenario.steps;
+        let hindered = self.run.find_hindered_steps();
+
+        let free = hindered.as_ref().map_or(steps.len(), |hindered| *hindered.start());
+        for index in 0..free {
+            self.play_step(index, Course::Free).await.with_context(|| format!("step {}", index + 1))?;
+        }
+        let Some(hindered) = hindered else { return Ok(()) };
+
+        self.impose_hindrance(&steps[hindered.clone()]).await?;
+        for index in hindered.clone() {
+            self.play_step(index, Course::Hindered).await.with_context(|| format!("step {}", index + 1))?;
+        }
+
+        self.lift_hindrance().await?;
+        self.finish_step(&steps[*hindered.end()], "recovery", Course::Recovering, Instant::now())
+            .await
+            .context("recovery")
+    }
+
+    async fn impose_hindrance(&mut self, steps: &[Step]) -> Result<()> {
+        self.scene.rules.borrow_mut().of_variant = self.run.variant.list_rules();
+
+        if matches!(self.run.variant, Variant::Hindered(Hindrance::Quota, _)) {
+            // A namespace that is being deleted takes no quota, and needs none.
+            if self.actor.create(build_full_quota(steps)).await?.status.is_success() {
+                self.scene.wait_for(&format!("ResourceQuota {FULL_QUOTA} status.used.count/podtemplates!=")).await?;
+                self.wait_for_quiet().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn lift_hindrance(&self) -> Result<()> {
+        self.scene.rules.borrow_mut().of_variant.clear();
+
+        if matches!(self.run.variant, Variant::Hindered(Hindrance::Quota, _)) {
+            self.scene.delete(&format!("/api/v1/namespaces/$NS/resourcequotas/{FULL_QUOTA}"), &json!({})).await?;
+            self.scene.rules.borrow_mut().first_refusal.get_or_insert_with(Instant::now);
+            self.stage.pulsed.notified().await;
+        }
+        self.wait_for_retries().await
+    }
+
+    /// Upstream doubles its pause after each failure, so a retry may take as long as the failures have lasted.
+    async fn wait_for_retries(&self) -> Result<()> {
+        let first_refusal = self.scene.rules.borrow_mut().first_refusal.take();
+        if let (Some(since), None) = (first_refusal, self.judge) {
+            let pause = tokio::time::sleep(since.elapsed().min(BACK_OFF_MAX));
+            self.stage.pulsed.notified().await;
+            self.actor.nudge_owners().await?;
+            pause.await;
+        }
+        Ok(())
+    }
+
+    async fn play_step(&mut self, index: usize, course: Course) -> Result<()> {
+        let steps = &self.run.scenario.steps;
+        let step = &steps[index];
+        let begun = Instant::now();
+        prepare_checks(&mut self.scene.mirror.borrow_mut(), step, course);
+
+        if let Some(action) = &step.action {
+            self.act(action, step, course).await?;
+        }
+
+        // A step without rest is compared together with the next one that has it.
+        let last = index + steps[index..].iter().position(Step::rests).unwrap_or(0);
+        self.finish_step(step, &(last + 1).to_string(), course, begun).await
+    }
+
+    async fn act(&mut self, action: &Action, step: &Step, course: Course) -> Result<()> {
+        let must_succeed = course == Course::Free && !step.refused;
+        if let (true, Some(selector)) = (must_succeed, action.selector()) {
+            ensure!(!self.scene.mirror.borrow().select(selector).is_empty(), "nothing matches `{}`", selector.text);
+        }
+
+        for reply in Box::pin(self.actor.act(action, step)).await? {
+            if must_succeed && matches!(action, Action::Create(_) | Action::Patch(_)) {
+                ensure!(reply.status.is_success(), "{}: {}", reply.status, reply.body["message"]);
+            }
+            append_to_step(&mut self.scene.mirror.borrow_mut(), "codes", reply.status.as_str());
+        }
+
+        match action {
+            Action::Webhook(_) => self.wait_for_retries().await?,
+            Action::Lose(nodes) => {
+                for node in nodes {
+                    // A webhook may keep the condition from being written. The comparison of the node shows that.
+                    let lost = Selector::parse(&format!("Node {node} status.conditions.Ready.status=Unknown"))?;
+                    self.scene.wait_until(BACK_OFF_MAX, |mirror| !mirror.select(&lost).is_empty()).await;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Waits as the step says, and then takes or judges the checkpoint with this label.
+    async fn finish_step(&mut self, step: &Step, label: &str, course: Course, begun: Instant) -> Result<()> {
+        let expected = self.judge.map(|judge| judge.find_facts(self.run, label)).transpose()?;
+        let skipped = self.wait_for_until(step, course, expected).await?;
+        if course == Course::Free && begun.elapsed().as_secs_f64() < step.not_before {
+            self.scene.mirror.borrow_mut().way.broken.insert("notBefore".to_owned());
+        }
+
+        tokio::time::sleep(Duration::from_secs_f64(step.wait)).await;
+        if !step.rests() {
+            return Ok(());
+        }
+
+        if let (Some(judge), Some(expected)) = (self.judge, expected) {
+            self.judge_state(judge, expected, label, judge.patience + skipped).await?;
+        } else {
+            self.wait_for_quiet().await?;
+            let facts = self.scene.mirror.borrow().collect_facts();
+            self.played.checkpoints.push(Checkpoint { label: label.to_owned(), facts });
+        }
+        self.scene.mirror.borrow_mut().begin_step();
+        Ok(())
+    }
+
+    /// A replay does not wait for what upstream has waited for in vain. Returns the time that it has saved so.
+    async fn wait_for_until(&self, step: &Step, course: Course, expected: Option<&Facts>) -> Result<Duration> {
+        let Some(selector) = &step.until else { return Ok(Duration::ZERO) };
+        let is_reached = |mirror: &Mirror| {
+            let count = mirror.select(selector).len();
+            step.count.map_or(count > 0, |wanted| count == wanted)
+        };
+
+        let hindered_limit = HINDERED_LIMITS[usize::from(self.run.scenario.long)];
+        let limit = match (self.judge, course) {
+            (Some(judge), _) => hindered_limit * 2 + judge.patience,
+            (None, Course::Free) => UNTIL_LIMIT,
+            (None, Course::Hindered) => hindered_limit,
+            (None, Course::Recovering) => hindered_limit + BACK_OFF_MAX / 2,
+        };
+        let missed = format!("missed({})", selector.text);
+        let is_in_vain = expected.and_then(|facts| facts.read_step(UNTIL)).is_some_and(|all| all.contains(&missed));
+        if !is_in_vain && self.scene.wait_until(limit, is_reached).await {
+            return Ok(Duration::ZERO);
+        }
+
+        let mut mirror = self.scene.mirror.borrow_mut();
+        if self.judge.is_none() && course == Course::Free {
+            let mut facts = mirror.collect_facts().0;
+            facts.retain(|subject, _| subject.split(' ').next() == Some(&selector.kind));
+            bail!("not within {limit:?}: {}: {facts:?}", selector.text);
+        }
+        append_to_step(&mut mirror, UNTIL, &missed);
+        Ok(if is_in_vain { hindered_limit } else { Duration::ZERO })
+    }
+
+    async fn wait_for_quiet(&self) -> Result<()> {
+        let rest = if self.judge.is_some() { REPLAY_REST } else { UPSTREAM_REST };
+        self.wait_for_rest(rest).await.map(drop)
+    }
+
+    /// Waits until nothing has changed for a span. Returns the number of changes so far.
+    async fn wait_for_rest(&self, rest: Span) -> Result<usize> {
+        let begun = Moment::now(self.stage);
+        loop {
+            let changes = self.scene.mirror.borrow().changes;
+            if self.stays_unchanged(changes, rest).await {
+                return Ok(changes);
+            }
+
+            if begun.is_older_than(RESTLESS, self.stage) {
+                // The other runs need the time of the controllers.
+                self.scene.delete("/api/v1/namespaces/$NS", &json!({})).await?;
+                bail!("the controllers do not come to rest");
+            }
+        }
+    }
+
+    async fn stays_unchanged(&self, changes: usize, span: Span) -> bool {
+        let begun = Moment::now(self.stage);
+        while !begun.is_older_than(span, self.stage) {
+            self.stage.pulsed.notified().await;
+            if self.scene.mirror.borrow().changes != changes || self.scene.kubelets.borrow().is_busy {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Waits until quiltd rests in the expected state, or has stayed in another one for as long as `patience`.
+    async fn judge_state(
+        &mut self,
+        judge: &Judge<'_>,
+        expected: &Facts,
+        label: &str,
+        patience: Duration,
+    ) -> Result<()> {
+        let patience = Span { time: patience, pulses: 2 * UPSTREAM_REST.pulses };
+        let limit = Span { time: patience.time * 3, pulses: patience.pulses * 6 };
+        let begun = Moment::now(self.stage);
+
+        loop {
+            let changes = self.wait_for_rest(REPLAY_REST).await?;
+            let judgement = judge.judge(self.run, expected, &self.scene.mirror.borrow().collect_facts());
+            let is_new = |finding: &&String| !self.played.unwanted.iter().any(|(_, known)| known == *finding);
+            let new: Vec<String> = judgement.unwanted.iter().filter(is_new).cloned().collect();
+
+            if new.is_empty() || begun.is_older_than(limit, self.stage) || self.stays_unchanged(changes, patience).await
+            {
+                self.played.unwanted.extend(new.into_iter().map(|finding| (label.to_owned(), finding)));
+                self.played.deliberate.extend(judgement.deliberate.iter().cloned());
+                self.played.end = judgement;
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn prepare_checks(mirror: &mut Mirror, step: &Step, course: Course) {
+    mirror.holds.extend(step.hold.iter().cloned());
+    mirror.way.is_ordered |= step.ordered && course == Course::Free;
+    mirror.way.is_disrupted |= match &step.action {
+        Some(Action::Patch(selector)) => matches!(selector.kind.as_str(), "Pod" | "Node"),
+        Some(Action::Delete(_) | Action::Evict(_) | Action::Fail(_) | Action::Unready(_) | Action::Lose(_)) => true,
+        _ => false,
+    };
+}
+
+fn append_to_step(mirror: &mut Mirror, field: &str, word: &str) {
+    let words = mirror.step.entry(field.to_owned()).or_default();
+    if !words.is_empty() {
+        words.push(' ');
+    }
+    words.push_str(word);
+}

@@ -1,0 +1,175 @@
+//! [`Judge`] sorts findings into deliberate and unwanted ones, and [`Report`] sums them up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use super::facts::{Facts, concerns_existence};
+use super::play::Played;
+use super::recording::Recording;
+use super::variant::{Run, Variant};
+use crate::compare::{Exceptions, matches};
+
+pub(super) struct Judge<'a> {
+    pub recording: &'a Recording,
+    pub exceptions: &'a Exceptions,
+    /// How long quiltd may rest in another state than the recorded one.
+    pub patience: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Judgement {
+    pub unwanted: Vec<String>,
+    pub deliberate: BTreeSet<String>,
+    /// Whether other Pods, claims or endpoints exist, deliberately or not.
+    pub differs_in_existence: bool,
+}
+
+impl Judge<'_> {
+    pub(super) fn find_facts(&self, run: &Run, label: &str) -> Result<&Facts> {
+        let mut checkpoints = self.recording.find(run).unwrap_or_default().iter();
+        Ok(&checkpoints.find(|checkpoint| checkpoint.label == label).context("the step is not recorded")?.facts)
+    }
+
+    pub(super) fn judge(&self, run: &Run, theirs: &Facts, ours: &Facts) -> Judgement {
+        let mut judgement = Judgement::default();
+        for finding in theirs.compare(ours) {
+            let is_unseen = run.variant == Variant::Plain && finding.starts_with("Writer ");
+            if is_unseen || run.scenario.racy.iter().any(|pattern| matches(pattern, &finding)) {
+                continue;
+            }
+
+            judgement.differs_in_existence |= concerns_existence(&finding);
+            if let Some(difference) = self.exceptions.explain_line(&run.to_string(), &finding) {
+                judgement.deliberate.insert(difference.to_owned());
+            } else {
+                judgement.unwanted.push(finding);
+            }
+        }
+
+        judgement
+    }
+
+    /// Returns the findings between upstream and itself, in the steps that a hindered run has in common with `allow`.
+    pub(super) fn find_races(&self, run: &Run) -> Vec<(String, String)> {
+        let (Variant::Hindered(..), Some([common @ .., _hindered, _recovery])) =
+            (run.variant, self.recording.find(run))
+        else {
+            return Vec::new();
+        };
+
+        for (model, own) in self.recording.list_models(&run.to_string()).iter().zip(common) {
+            let mut findings = self.judge(run, &model.facts, &own.facts).unwanted;
+            findings.retain(|finding| !finding.starts_with("Broken ") && !finding.starts_with("Writer UPDATE "));
+            if !findings.is_empty() {
+                return findings.into_iter().map(|finding| (own.label.clone(), finding)).collect();
+            }
+        }
+        Vec::new()
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    equal: usize,
+    deliberate: usize,
+    different: usize,
+    end_alike: usize,
+    other_objects: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The lines about each scenario, with the variants that have them.
+    lines: BTreeMap<String, Vec<(String, Vec<String>)>>,
+    areas: BTreeMap<String, Tally>,
+    total: Tally,
+    /// The number of runs with each deliberate difference.
+    deliberate: BTreeMap<String, usize>,
+}
+
+impl Report {
+    #[must_use]
+    pub const fn has_unwanted_differences(&self) -> bool {
+        self.total.different > 0
+    }
+
+    pub(super) fn note(&mut self, run: &Run, line: String) {
+        let lines = self.lines.entry(format!("{}/{}", run.area, run.name)).or_default();
+        match lines.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, variants)) => variants.push(run.variant.to_string()),
+            None => lines.push((line, vec![run.variant.to_string()])),
+        }
+    }
+
+    pub(super) fn add(&mut self, run: &Run, result: &Result<Played>) {
+        match result {
+            Err(error) => self.note(run, format!("error: {error:#}")),
+            Ok(played) => {
+                for (step, finding) in &played.unwanted {
+                    self.note(run, format!("{step}: {finding}"));
+                }
+                for difference in &played.deliberate {
+                    *self.deliberate.entry(difference.clone()).or_default() += 1;
+                }
+            }
+        }
+
+        self.total.add(result);
+        self.areas.entry(run.area.clone()).or_default().add(result);
+    }
+}
+
+impl Tally {
+    fn add(&mut self, result: &Result<Played>) {
+        let Ok(played) = result else {
+            self.different += 1;
+            return;
+        };
+
+        if !played.unwanted.is_empty() {
+            self.different += 1;
+        } else if played.deliberate.is_empty() {
+            self.equal += 1;
+        } else {
+            self.deliberate += 1;
+        }
+        self.end_alike += usize::from(played.end.unwanted.is_empty());
+        self.other_objects += usize::from(played.end.differs_in_existence);
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { equal, deliberate, different, end_alike, other_objects } = *self;
+        let runs = equal + deliberate + different;
+        let percent = 100.0 * end_alike as f64 / runs as f64;
+        write!(f, "{runs} | {equal} | {deliberate} | {different} | {end_alike} ({percent:.1} %) | {other_objects}")
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (scenario, lines) in &self.lines {
+            writeln!(f, "# {scenario}")?;
+            for (line, variants) in lines {
+                writeln!(f, "  {line}   [{}]", variants.join(" "))?;
+            }
+        }
+        for (difference, runs) in &self.deliberate {
+            writeln!(f, "on purpose in {runs} runs: {difference}")?;
+        }
+
+        writeln!(
+            f,
+            "\n| area | runs | equal | differ only on purpose | differ | end alike | end with other Pods, claims or endpoints |"
+        )?;
+        writeln!(f, "| --- | --- | --- | --- | --- | --- | --- |")?;
+        for (area, tally) in &self.areas {
+            writeln!(f, "| {area} | {tally} |")?;
+        }
+        writeln!(f, "| all | {} |", self.total)
+    }
+}

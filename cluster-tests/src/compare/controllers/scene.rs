@@ -1,0 +1,119 @@
+//! [`Scene`]: the part of a shared control plane that belongs to one run.
+//!
+//! The run's namespace is `$NS` in everything that the comparison holds. It is replaced in requests as they are sent, and in
+//! answers, watch events and reviews as they arrive.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use regex::Regex;
+use reqwest::Method;
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::kubelet::Kubelets;
+use super::mirror::Mirror;
+use super::selector::Selector;
+use super::webhook::Rules;
+use crate::client::{Client, Reply};
+use crate::wait::LIMIT;
+
+pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(super) const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
+pub(super) const JSON_PATCH: &str = "application/json-patch+json";
+
+static NAMESPACE: LazyLock<Regex> = LazyLock::new(|| Regex::new("scene[0-9]{4}").expect("the pattern is valid"));
+
+pub(super) struct Scene {
+    pub namespace: String,
+    pub mirror: RefCell<Mirror>,
+    pub rules: RefCell<Rules>,
+    pub kubelets: RefCell<Kubelets>,
+    /// Wakes all that wait for a change of the mirror.
+    pub changed: Notify,
+    client: Client,
+}
+
+/// The scenes of a control plane by their namespaces.
+#[derive(Default)]
+pub(super) struct Scenes(RefCell<BTreeMap<String, Weak<Scene>>>);
+
+impl Scenes {
+    pub(super) fn open(&self, client: &Client) -> Rc<Scene> {
+        let mut scenes = self.0.borrow_mut();
+        let scene = Rc::new(Scene {
+            namespace: format!("scene{:04}", scenes.len()),
+            mirror: RefCell::default(),
+            rules: RefCell::default(),
+            kubelets: RefCell::default(),
+            changed: Notify::new(),
+            client: client.clone(),
+        });
+
+        scenes.insert(scene.namespace.clone(), Rc::downgrade(&scene));
+        scene
+    }
+
+    /// Parses JSON, and returns it with the scene that it mentions, unless that run has ended.
+    pub(super) fn route(&self, json: &str) -> Result<(Option<Rc<Scene>>, Value)> {
+        let scene = NAMESPACE.find(json).and_then(|found| self.0.borrow().get(found.as_str())?.upgrade());
+        Ok((scene, parse_json(json)?))
+    }
+}
+
+fn parse_json(json: &str) -> Result<Value> {
+    NAMESPACE.replace_all(json, regex::NoExpand("$NS")).parse().with_context(|| format!("no JSON: {json:.200}"))
+}
+
+impl Scene {
+    pub(super) fn expand(&self, text: &str) -> String {
+        text.replace("$NS", &self.namespace)
+    }
+
+    pub(super) async fn post(&self, path: &str, body: &Value) -> Result<Reply> {
+        self.write(Method::POST, path, "application/json", body).await
+    }
+
+    pub(super) async fn patch(&self, path: &str, media: &str, body: &Value) -> Result<Reply> {
+        self.write(Method::PATCH, path, media, body).await
+    }
+
+    pub(super) async fn delete(&self, path: &str, options: &Value) -> Result<Reply> {
+        self.write(Method::DELETE, path, "application/json", options).await
+    }
+
+    async fn write(&self, method: Method, path: &str, media: &str, body: &Value) -> Result<Reply> {
+        let request = self.client.request(method, &self.expand(path)).header("content-type", media);
+        let response = request.body(self.expand(&body.to_string())).timeout(LIMIT).send().await?;
+
+        let status = response.status();
+        if status.is_success() {
+            self.mirror.borrow_mut().own_writes += 1;
+        }
+
+        let answer = response.text().await?;
+        Ok(Reply { status, body: parse_json(&answer).unwrap_or(Value::String(answer)) })
+    }
+
+    /// Returns whether the mirror has reached a state within the limit.
+    pub(super) async fn wait_until(&self, limit: Duration, is_reached: impl Fn(&Mirror) -> bool) -> bool {
+        let waiting = async {
+            while !is_reached(&self.mirror.borrow()) {
+                self.changed.notified().await;
+            }
+        };
+        tokio::time::timeout(limit, waiting).await.is_ok()
+    }
+
+    /// Waits until an object matches a selection.
+    pub(super) async fn wait_for(&self, selection: &str) -> Result<()> {
+        let selector = Selector::parse(selection)?;
+        let is_reached = self.wait_until(LIMIT, |mirror| !mirror.select(&selector).is_empty()).await;
+        anyhow::ensure!(is_reached, "not within {LIMIT:?}: {selection}");
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! Makes scenarios from a seed: a workload with a Service and a budget, and a sequence of things that happen to it.
+//!
+//! Upstream must not have a choice that shows later. So only one node takes the Pods that the scheduler places, and all Pods
+//! of one template behave alike.
+
+use quilt_test_support::Rng;
+use serde_json::{Value, json};
+
+pub(super) const AREA: &str = "seeded";
+
+const KINDS: [&str; 9] = [
+    "Deployment",
+    "Deployment",
+    "Deployment",
+    "StatefulSet",
+    "StatefulSet",
+    "DaemonSet",
+    "Job",
+    "ReplicaSet",
+    "ReplicationController",
+];
+
+/// Selects a Pod that runs. There may be none.
+const RUNNING_POD: &str = "Pod live status.phase=Running";
+
+struct SequenceBuilder {
+    rng: Rng,
+    kind: &'static str,
+    steps: Vec<Value>,
+    is_paused: bool,
+    has_lost_node: bool,
+}
+
+/// Returns the source of the scenario with this number.
+pub(super) fn generate(seed: u64, number: usize) -> Value {
+    let mut rng = Rng::of(seed, AREA).child(number as u64);
+    let kind = *rng.one(&KINDS);
+    let mut builder = SequenceBuilder { rng, kind, steps: Vec::new(), is_paused: false, has_lost_node: false };
+
+    builder.create_objects();
+    for _ in 0..builder.rng.between(3, 6) {
+        builder.add_step();
+    }
+    if builder.rng.percent(25) {
+        let policy = *builder.rng.one(&["Background", "Foreground", "Orphan"]);
+        builder.steps.push(json!({"delete": format!("{kind} web"), "with": {"propagationPolicy": policy}}));
+    }
+
+    let nodes = if kind == "DaemonSet" { json!({"a": {}, "c": {}}) } else { json!({"a": {}}) };
+    json!({"nodes": nodes, "steps": builder.steps, "long": builder.has_lost_node})
+}
+
+impl SequenceBuilder {
+    fn create_objects(&mut self) {
+        let mut spec = self.choose_spec();
+        if self.kind != "DaemonSet" {
+            spec["template"]["spec"]["tolerations"] = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists",
+                "effect": "NoExecute", "tolerationSeconds": 3}]);
+        }
+        spec["template"]["spec"]["terminationGracePeriodSeconds"] = self.rng.between(600, 900).into();
+        let mut objects = vec![json!({"kind": self.kind, "name": "web", "spec": spec})];
+
+        if self.rng.percent(60) {
+            let spec = json!({"selector": {"app": "web"}, "ports": [{"port": 80}], "publishNotReadyAddresses": self.rng.percent(20)});
+            objects.push(json!({"kind": "Service", "name": "web", "spec": spec}));
+        }
+        self.steps.push(json!({"create": objects}));
+
+        if self.rng.percent(40) {
+            let limits = [json!({"minAvailable": 2}), json!({"minAvailable": "50%"}), json!({"maxUnavailable": 1})];
+            let has_scale = !matches!(self.kind, "DaemonSet" | "Job");
+            let mut spec = self.rng.one(if has_scale { &limits } else { &limits[..1] }).clone();
+            spec["selector"] = json!({"matchLabels": {"app": "web"}});
+            self.steps.push(json!({"create": {"kind": "PodDisruptionBudget", "name": "web", "spec": spec}}));
+        }
+    }
+
+    fn choose_spec(&mut self) -> Value {
+        let rng = &mut self.rng;
+        let replicas = rng.between(1, 4);
+        let roll = |surge: Value, unavailable: Value| json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+
+        match self.kind {
+            "Deployment" => {
+                let strategies = [
+                    json!({}),
+                    json!({"type": "Recreate"}),
+                    roll(json!(0), json!(1)),
+                    roll(json!(2), json!(0)),
+                    roll(json!("50%"), json!("50%")),
+                ];
+                json!({"replicas": replicas, "strategy": rng.one(&strategies), "revisionHistoryLimit": rng.one(&[0, 1, 10])})
+            }
+            "StatefulSet" => {
+                let strategies = [
+                    json!({}),
+                    json!({}),
+                    json!({"type": "OnDelete"}),
+                    json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}}),
+                ];
+                json!({"replicas": replicas, "serviceName": "web", "updateStrategy": rng.one(&strategies),
+                    "podManagementPolicy": rng.one(&["OrderedReady", "Parallel"])})
+            }
+            "DaemonSet" => {
+                let strategies =
+                    [json!({}), json!({"type": "OnDelete"}), roll(json!(1), json!(0)), roll(json!(0), json!(2))];
+                json!({"updateStrategy": rng.one(&strategies)})
+            }
+            "Job" => json!({"parallelism": replicas, "completions": rng.between(2, 6), "backoffLimit": 0,
+                "completionMode": rng.one(&["NonIndexed", "Indexed"])}),
+            _ => json!({"replicas": replicas}),
+        }
+    }
+
+    fn add_step(&mut self) {
+        let owner = format!("{} web", self.kind);
+        let pod = format!("{RUNNING_POD} {}", self.rng.one(&["first", "last"]));
+
+        let step = match (self.rng.below(20), self.kind) {
+            (0..=5, "Job") => json!({"succeed": pod, "refused": true}),
+            (0..=5, "Deployment" | "StatefulSet") => {
+                json!({"patch": owner, "image": self.rng.one(&["v1", "v2", "v3", "v4-unready"])})
+            }
+            (0..=8, "DaemonSet") => json!({"patch": owner, "image": self.rng.one(&["v1", "v2", "v3"])}),
+            (6..=9, "Job") => json!({"patch": owner, "with": {"spec": {"parallelism": self.rng.below(5)}}}),
+            (0..=9, kind) if kind != "DaemonSet" => json!({"patch": owner, "replicas": self.rng.below(6)}),
+            (10..=12, "Deployment" | "Job") => {
+                self.is_paused = !self.is_paused;
+                let field = if self.kind == "Job" { "suspend" } else { "paused" };
+                json!({"patch": owner, "with": {"spec": {field: self.is_paused}}})
+            }
+            (13..=14, _) => json!({"delete": pod, "refused": true}),
+            (15..=16, _) => json!({"fail": pod, "refused": true}),
+            (17, _) if !self.has_lost_node => return self.lose_node(),
+            _ => json!({"evict": pod, "refused": true}),
+        };
+        self.steps.push(step);
+    }
+
+    fn lose_node(&mut self) {
+        self.has_lost_node = true;
+        self.steps.push(json!({"join": {"b": {}}}));
+        self.steps.push(json!({"lose": "a", "wait": 6}));
+
+        if self.rng.percent(50) {
+            self.steps.push(json!({"restore": "a"}));
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! [`Stage`]: a control plane on which many runs play at once, with its watches, its webhook and its pulse.
+//!
+//! A quiet second proves nothing on a busy machine. So time is also counted in pulses. A pulse is a round trip through a
+//! controller and a watch, and on upstream also through the scheduler and every queue of the controller manager.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, Notify};
+use tokio::task::JoinSet;
+
+use super::manifest::{build_node, complete};
+use super::plane::ControlPlane;
+use super::scenario::ScriptedNode;
+use super::scene::{MERGE_PATCH, Scene, Scenes};
+use super::webhook::Webhook;
+use crate::client::Client;
+use crate::cluster::text;
+use crate::wait::LIMIT;
+
+pub(super) const PULSE_PAUSE: Duration = Duration::from_millis(400);
+/// New runs begin at this rate, so a control plane that falls behind gets less work.
+const STARTS_PER_PULSE: usize = 5;
+/// An Event that arrives later than this shows that others are still queued. Its time is rounded down to seconds.
+const EVENT_DELAY_MAX_MS: i64 = 2_000;
+
+const NODE_TIMEOUT_SECS: u64 = 20;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
+/// Where no node is to be lost, none sends heartbeats. This is the longest timeout that quiltd allows.
+const IDLE_NODE_TIMEOUT_SECS: u64 = 3_600;
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Contestant<'a> {
+    Quiltd(&'a Path),
+    /// The directory with upstream's programs.
+    Upstream(&'a Path),
+}
+
+/// Runs can share a stage if they need the same of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StageNeeds {
+    pub is_alone: bool,
+    pub loses_nodes: bool,
+    pub has_webhook: bool,
+}
+
+pub(super) struct Stage {
+    /// The tasks end only by failing.
+    tasks: RefCell<JoinSet<Result<Infallible>>>,
+    plane: ControlPlane,
+    needs: StageNeeds,
+    scenes: Rc<Scenes>,
+    /// The scene with the objects of the pulse.
+    sentinel: Rc<Scene>,
+    watched: RefCell<BTreeSet<String>>,
+    /// The nodes that send heartbeats. Those of finished runs go on, since losing them would be more work.
+    pub beating: RefCell<BTreeSet<String>>,
+    pub pulses: Cell<usize>,
+    pub pulsed: Notify,
+    has_late_events: Rc<Cell<bool>>,
+    started_runs: Mutex<usize>,
+}
+
+impl Stage {
+    pub(super) async fn start(contestant: Contestant<'_>, needs: StageNeeds) -> Result<Self> {
+        let webhook = Webhook::bind().await?;
+        let timeout = if needs.loses_nodes { NODE_TIMEOUT_SECS } else { IDLE_NODE_TIMEOUT_SECS };
+        let plane = match contestant {
+            Contestant::Quiltd(program) => {
+                Box::pin(ControlPlane::start_quiltd(program, &webhook.address, timeout)).await?
+            }
+            Contestant::Upstream(programs) => Box::pin(ControlPlane::start_upstream(programs, timeout)).await?,
+        };
+        if needs.has_webhook {
+            webhook.register(&plane.client).await?;
+        }
+
+        let scenes = Rc::new(Scenes::default());
+        let mut tasks = JoinSet::new();
+        tasks.spawn_local(webhook.serve(scenes.clone()));
+
+        Ok(Self {
+            tasks: RefCell::new(tasks),
+            sentinel: scenes.open(&plane.client),
+            plane,
+            needs,
+            scenes,
+            watched: RefCell::default(),
+            beating: RefCell::default(),
+            pulses: Cell::default(),
+            pulsed: Notify::new(),
+            has_late_events: Rc::default(),
+            started_runs: Mutex::default(),
+        })
+    }
+
+    /// Waits for the turn of a new run.
+    pub(super) async fn open_scene(&self) -> Rc<Scene> {
+        let mut started = self.started_runs.lock().await;
+        if started.is_multiple_of(STARTS_PER_PULSE) {
+            self.pulsed.notified().await;
+        }
+        *started += 1;
+
+        self.scenes.open(&self.plane.client)
+    }
+
+    /// Mirrors a collection of all namespaces from now on.
+    pub(super) fn watch(&self, kind: &str, path: &str) {
+        if self.watched.borrow_mut().insert(path.to_owned()) {
+            let feed = Feed {
+                client: self.plane.client.clone(),
+                scenes: self.scenes.clone(),
+                has_late_events: self.has_late_events.clone(),
+                kind: kind.to_owned(),
+                path: path.to_owned(),
+                revision: "0".to_owned(),
+            };
+            self.tasks.borrow_mut().spawn_local(feed.follow());
+        }
+    }
+
+    /// Keeps the pulse and the heartbeats going until something fails.
+    pub(super) async fn serve(&self) -> Result<Infallible> {
+        self.sentinel.post("/api/v1/namespaces", &json!({"metadata": {"name": "$NS"}})).await?.expect(201)?;
+        self.sentinel.wait_for("ServiceAccount default").await?;
+
+        // No Pod is evicted while all nodes are lost.
+        if !self.needs.is_alone {
+            self.sentinel.post("/api/v1/nodes", &build_node("$NS", &ScriptedNode::default())).await?.expect(201)?;
+            self.beating.borrow_mut().insert(self.sentinel.namespace.clone());
+        }
+
+        tokio::select! {
+            failure = self.keep_pulse() => failure.context("the pulse has stopped"),
+            failure = self.send_heartbeats(), if self.needs.loses_nodes => failure,
+        }
+    }
+
+    async fn keep_pulse(&self) -> Result<Infallible> {
+        let mut set = json!({"kind": "ReplicaSet", "name": "pulse", "spec": {"replicas": 0}});
+        complete(&mut set);
+        self.sentinel.post("/apis/apps/v1/namespaces/$NS/replicasets", &set).await?.expect(201)?;
+
+        let mut round = 0;
+        loop {
+            round += 1;
+            if let Some(ended) = self.tasks.borrow_mut().try_join_next() {
+                return ended?;
+            }
+
+            tokio::try_join!(self.probe_controllers(round), self.probe_scheduler(round), self.plane.wait_for_queues())?;
+            if !(self.plane.is_upstream() && self.has_late_events.take()) {
+                self.pulses.set(self.pulses.get() + 1);
+                self.pulsed.notify_waiters();
+            }
+            tokio::time::sleep(PULSE_PAUSE).await;
+        }
+    }
+
+    async fn probe_controllers(&self, round: usize) -> Result<()> {
+        let path = "/apis/apps/v1/namespaces/$NS/replicasets/pulse";
+        let set =
+            self.sentinel.patch(path, MERGE_PATCH, &json!({"spec": {"minReadySeconds": round}})).await?.expect(200)?;
+
+        let is_observed = |seen: &Value| seen["status"]["observedGeneration"] == set["metadata"]["generation"];
+        let has_answered = self.sentinel.wait_until(LIMIT, |mirror| mirror.list("ReplicaSet").any(is_observed)).await;
+        ensure!(has_answered, "the controllers do not work");
+        Ok(())
+    }
+
+    async fn probe_scheduler(&self, round: usize) -> Result<()> {
+        // A replay knows the state that it waits for, and can save these writes.
+        if !self.plane.is_upstream() {
+            return Ok(());
+        }
+
+        let name = format!("pulse-{round}");
+        let mut pod = json!({"kind": "Pod", "name": name, "spec": {"nodeSelector": {"no": "node"}}});
+        complete(&mut pod);
+        self.sentinel.post("/api/v1/namespaces/$NS/pods", &pod).await?.expect(201)?;
+        self.sentinel.wait_for(&format!("Pod {name} status.conditions.PodScheduled.status=False")).await?;
+        self.sentinel.delete(&format!("/api/v1/namespaces/$NS/pods/{name}"), &json!({})).await?.expect(200)?;
+        Ok(())
+    }
+
+    async fn send_heartbeats(&self) -> Result<Infallible> {
+        loop {
+            let next = tokio::time::sleep(HEARTBEAT_INTERVAL);
+            let nodes = self.beating.borrow().clone();
+            try_join_all(nodes.iter().map(|node| self.renew_lease(node))).await?;
+            next.await;
+        }
+    }
+
+    pub(super) async fn renew_lease(&self, node: &str) -> Result<()> {
+        let now = format!("{:.6}", jiff::Timestamp::now());
+        let lease = json!({"metadata": {"name": node},
+            "spec": {"holderIdentity": node, "leaseDurationSeconds": 40, "renewTime": now}});
+
+        let mut reply = self.sentinel.patch(&format!("{LEASES}/{node}"), MERGE_PATCH, &lease).await?;
+        if reply.status == 404 {
+            reply = self.sentinel.post(LEASES, &lease).await?;
+        }
+        ensure!(reply.status.is_success() || reply.status == 409, "a heartbeat has failed: {}", reply.body);
+        Ok(())
+    }
+}
+
+/// A watch that hands each event to the mirror of its run.
+struct Feed {
+    client: Client,
+    scenes: Rc<Scenes>,
+    has_late_events: Rc<Cell<bool>>,
+    kind: String,
+    path: String,
+    revision: String,
+}
+
+impl Feed {
+    async fn follow(mut self) -> Result<Infallible> {
+        loop {
+            let path = format!("{}?watch=true&timeoutSeconds=3600&resourceVersion={}", self.path, self.revision);
+            let mut response = self.client.request(Method::GET, &path).send().await?;
+
+            let mut pending = Vec::new();
+            while response.status().is_success()
+                && let Ok(Some(chunk)) = response.chunk().await
+            {
+                pending.extend_from_slice(&chunk);
+                let complete = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+                for line in std::str::from_utf8(&pending[..complete])?.lines() {
+                    self.deliver(line)?;
+                }
+                pending.drain(..complete);
+            }
+
+            // A server ends the watch of a slow client. The kind of a definition may come and go.
+            if !response.status().is_success() {
+                tokio::time::sleep(PULSE_PAUSE).await;
+            }
+        }
+    }
+
+    fn deliver(&mut self, line: &str) -> Result<()> {
+        let (scene, mut event) = self.scenes.route(line)?;
+        let change = text(&event["type"]);
+        let object = event["object"].take();
+        if change == "ERROR" {
+            // A change of a definition discards the history of its kind.
+            ensure!(self.path.contains("scene"), "the watch of {} has failed: {object}", self.path);
+            "0".clone_into(&mut self.revision);
+            return Ok(());
+        }
+        self.revision = text(&object["metadata"]["resourceVersion"]);
+
+        if change != "DELETED"
+            && let Ok(time) = text(&object["lastTimestamp"]).parse::<jiff::Timestamp>()
+            && jiff::Timestamp::now().as_millisecond() - time.as_millisecond() > EVENT_DELAY_MAX_MS
+        {
+            self.has_late_events.set(true);
+        }
+
+        if let Some(scene) = scene {
+            scene.mirror.borrow_mut().apply(&self.kind, &change, object);
+            scene.changed.notify_waiters();
+        }
+        Ok(())
+    }
+}

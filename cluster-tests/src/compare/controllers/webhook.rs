@@ -1,0 +1,209 @@
+//! [`Webhook`]: reviews the writes of controllers by the rules of their run, and notes the accounts that make them.
+
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use super::scene::{Scene, Scenes};
+use crate::client::{Client, crypto_provider};
+use crate::cluster::text;
+use crate::compare::matches;
+
+/// The mutating webhook is not called for a namespace with this label, which saves half of the calls.
+pub(super) const UNMUTATED_LABEL: &str = "compare/unmutated";
+
+/// Leaves out the requests of the comparison itself, and those that are no work of a controller.
+const MATCH_CONDITION: &str =
+    "!('system:masters' in request.userInfo.groups) && !(request.resource.resource in ['events', 'leases'])";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verdict {
+    #[default]
+    Allow,
+    Refuse,
+    Down,
+    Mutate,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Rule {
+    pub answer: Verdict,
+    pub resource: Option<String>,
+    pub operation: Option<String>,
+    pub name: Option<String>,
+    pub user: Option<String>,
+    /// The merge patch of a mutation.
+    pub with: Value,
+}
+
+/// The first rule that matches in each of the two lists applies.
+#[derive(Debug, Default)]
+pub(super) struct Rules {
+    pub of_variant: Vec<Rule>,
+    pub of_scenario: Vec<Rule>,
+    /// When the present rules first failed a write.
+    pub first_refusal: Option<Instant>,
+}
+
+pub(super) struct Webhook {
+    pub address: String,
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    certificate: String,
+}
+
+impl Webhook {
+    pub(super) async fn bind() -> Result<Self> {
+        let key = rcgen::KeyPair::generate()?;
+        let certificate = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.self_signed(&key)?;
+        let config = rustls::ServerConfig::builder_with_provider(crypto_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
+
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
+        Ok(Self { address, listener, acceptor: Arc::new(config).into(), certificate: certificate.pem() })
+    }
+
+    pub(super) async fn register(&self, client: &Client) -> Result<()> {
+        let in_scene = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn",
+            "values": ["default", "kube-system", "kube-public", "kube-node-lease", "scene0000"]});
+        let mutated = json!({"key": UNMUTATED_LABEL, "operator": "DoesNotExist"});
+
+        for (phase, operations, namespaces) in [
+            ("mutating", json!(["CREATE", "UPDATE"]), json!([in_scene, mutated])),
+            ("validating", json!(["*"]), json!([in_scene])),
+        ] {
+            let webhook = json!({
+                "name": "compare.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 30,
+                "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": operations, "resources": ["*/*"]}],
+                "namespaceSelector": {"matchExpressions": namespaces},
+                "matchConditions": [{"name": "controllers", "expression": MATCH_CONDITION}],
+                "clientConfig": {"url": format!("https://{}/{phase}", self.address), "caBundle": STANDARD.encode(&self.certificate)},
+            });
+            let path = format!("/apis/admissionregistration.k8s.io/v1/{phase}webhookconfigurations");
+            client.post(&path, &json!({"metadata": {"name": "compare"}, "webhooks": [webhook]})).await?.expect(201)?;
+        }
+
+        Ok(())
+    }
+
+    pub(super) async fn serve(self, scenes: Rc<Scenes>) -> Result<Infallible> {
+        loop {
+            let (stream, _) = self.listener.accept().await?;
+            // The task ends with its connection.
+            tokio::task::spawn_local(serve_connection(self.acceptor.clone(), stream, scenes.clone()));
+        }
+    }
+}
+
+async fn serve_connection(acceptor: TlsAcceptor, stream: TcpStream, scenes: Rc<Scenes>) -> Result<Infallible> {
+    stream.set_nodelay(true)?;
+    let mut stream = BufReader::new(acceptor.accept(stream).await?);
+
+    loop {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(stream.read_line(&mut head).await? > 0, "the connection is closed");
+        }
+        head.make_ascii_lowercase();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length:")).unwrap_or_default();
+        let mut body = vec![0; length.trim().parse()?];
+        stream.read_exact(&mut body).await?;
+
+        let (scene, review) = scenes.route(std::str::from_utf8(&body)?)?;
+        let request = &review["request"];
+        let response = match scene {
+            None => Some(json!({"allowed": true})),
+            Some(scene) if head.starts_with("post /mutating") => Some(mutate(&scene, request)),
+            Some(scene) => validate(&scene, request),
+        };
+
+        let status = if response.is_some() { "200 OK" } else { "503 Service Unavailable" };
+        let mut answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+        answer["response"]["uid"] = request["uid"].clone();
+        let body = answer.to_string();
+        let head = format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+        stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await?;
+        stream.flush().await?;
+    }
+}
+
+fn mutate(scene: &Scene, request: &Value) -> Value {
+    let mut object = request["object"].clone();
+    for rule in scene.rules.borrow().find(request) {
+        if rule.answer == Verdict::Mutate {
+            json_patch::merge(&mut object, &rule.with);
+        }
+    }
+    if object == request["object"] {
+        return json!({"allowed": true});
+    }
+
+    let patch = json!(json_patch::diff(&request["object"], &object)).to_string();
+    json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(scene.expand(&patch))})
+}
+
+/// Returns `None` if the webhook is down for this request.
+fn validate(scene: &Scene, request: &Value) -> Option<Value> {
+    let user = text(&request["userInfo"]["username"]);
+    let account = user.trim_start_matches("system:serviceaccount:kube-system:");
+    let mut mirror = scene.mirror.borrow_mut();
+    if mirror.writers.insert(format!("{} {} {account}", text(&request["operation"]), name_resource(request))) {
+        mirror.changes += 1;
+    }
+
+    let mut rules = scene.rules.borrow_mut();
+    let failure =
+        rules.find(request).map(|rule| rule.answer).find(|answer| matches!(answer, Verdict::Refuse | Verdict::Down));
+    let Some(failure) = failure else { return Some(json!({"allowed": true})) };
+
+    rules.first_refusal.get_or_insert_with(Instant::now);
+    (failure == Verdict::Refuse).then(|| json!({"allowed": false, "status": {"code": 403, "message": "not now"}}))
+}
+
+fn name_resource(request: &Value) -> String {
+    let name = format!("{}/{}", text(&request["resource"]["resource"]), text(&request["subResource"]));
+    name.trim_end_matches('/').to_owned()
+}
+
+impl Rules {
+    fn find(&self, request: &Value) -> impl Iterator<Item = &Rule> {
+        let lists = [&self.of_variant, &self.of_scenario];
+        lists.into_iter().filter_map(|rules| rules.iter().find(|rule| rule.matches(request)))
+    }
+}
+
+impl Rule {
+    fn matches(&self, request: &Value) -> bool {
+        // The deletion of a collection has no name, and a generated name is not known to a mutating webhook.
+        let names = [
+            &request["name"],
+            &request["oldObject"]["metadata"]["name"],
+            &request["object"]["metadata"]["generateName"],
+        ];
+        let name = names.into_iter().map(text).find(|name| !name.is_empty()).unwrap_or_default();
+
+        let tests = [
+            (&self.resource, name_resource(request)),
+            (&self.operation, text(&request["operation"])),
+            (&self.name, name),
+            (&self.user, text(&request["userInfo"]["username"])),
+        ];
+        tests.iter().all(|(pattern, value)| pattern.as_ref().is_none_or(|pattern| matches(pattern, value)))
+    }
+}
