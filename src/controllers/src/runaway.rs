@@ -154,7 +154,11 @@ impl Runaways {
         let Some(owner) = self.owners.get_mut(&work) else { return };
 
         let is_released = pod.controller().is_none_or(|controller| controller.uid != owner.spec.0);
-        if is_released || change.after.is_none() || pod.deletion.is_some() {
+        // A Pod of a missing node fails first, and may have a successor before it is deleted.
+        let is_stranded = pod.pod().is_some_and(|facts| facts.phase == Phase::Failed)
+            && matches!(explain_deletion(cluster, pod), Cause::MissingNode(_));
+
+        if is_released || is_stranded || change.after.is_none() || pod.deletion.is_some() {
             let cause = if is_released { Cause::Released } else { explain_deletion(cluster, pod) };
             owner.count_setback(&cause, now_ms());
             self.unwatch_pods(&work, |_| true);

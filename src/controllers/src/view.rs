@@ -518,7 +518,7 @@ impl View<'_> {
         pod.pod().is_some_and(|facts| facts.ready_since.is_some() && !self.is_unavailable(&facts.node))
     }
 
-    /// Whether the node sends no heartbeats, reports that it is not ready, or does not exist.
+    /// Whether the node sends no heartbeats, or is an agent that reports that it is not ready.
     #[must_use]
     pub fn is_unavailable(&self, node: &str) -> bool {
         !tally::is_available(self.cluster.node(node).map(|node| &**node))

@@ -12,7 +12,7 @@ use quilt_values::field;
 use quilt_values::well_known::MANAGED_BY;
 use serde_json::Value;
 
-use crate::reconcile::Controller;
+use crate::reconcile::{Controller, job};
 use crate::route::Work;
 use crate::typed;
 use crate::view::LoadError;
@@ -114,7 +114,7 @@ fn name_account(work: &Work, key: &Key, verb: Verb<'_>) -> &'static str {
         (Controller::Addresses, "servicecidrs") if !matches!(verb, Verb::Create(_)) => "service-cidrs-controller",
         (Controller::CustomObjects, _) if *key != work.1 => "generic-garbage-collector",
         (Controller::Job, "jobs") if matches!(verb, Verb::Delete(_)) => "ttl-after-finished-controller",
-        _ if changes("batch.kubernetes.io/job-tracking") => "job-controller",
+        _ if changes(job::FINALIZER) => "job-controller",
         _ if changes("kubernetes.io/pvc-protection") => "pvc-protection-controller",
         _ if changes("kubernetes.io/pv-protection") => "pv-protection-controller",
         _ => name_usual_account(work),

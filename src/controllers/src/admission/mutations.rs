@@ -10,17 +10,18 @@ use serde_json::Value;
 
 use crate::object::{Facts, Object, label_selector};
 use crate::reconcile::deployment::comparable_template;
+use crate::reconcile::job;
 use crate::typed;
 use crate::view::{self, LoadError, View};
 
 /// The fields of `metadata` that only record that a write has happened.
 const BOOKKEEPING: [&str; 3] = ["generation", "managedFields", "resourceVersion"];
-/// The labels and annotations by which an owner tells its objects apart, each after its resource.
-const IDENTIFIERS: [(&str, &str, &str); 4] = [
-    ("pods", "labels", "controller-revision-hash"),
-    ("pods", "annotations", "batch.kubernetes.io/job-completion-index"),
-    ("endpointslices", "labels", SERVICE_NAME),
-    ("endpointslices", "labels", MANAGED_BY),
+/// The labels by which an owner tells its objects apart, each after its resource.
+const IDENTIFIERS: [(&str, &str); 4] = [
+    ("pods", "controller-revision-hash"),
+    ("pods", "batch.kubernetes.io/job-completion-index"),
+    ("endpointslices", SERVICE_NAME),
+    ("endpointslices", MANAGED_BY),
 ];
 
 /// A change after which the owner of a new object would not count it.
@@ -95,13 +96,16 @@ pub(super) fn find_estranging_change(
         return Ok(Some(EstrangingChange::Labels));
     }
 
-    for (_, part, name) in IDENTIFIERS.into_iter().filter(|(of, ..)| *of == resource) {
-        let path = ["metadata", part, name];
+    for (_, name) in IDENTIFIERS.into_iter().filter(|(of, _)| *of == resource) {
+        let path = ["metadata", "labels", name];
         if field::get(planned, &path).is_some_and(|own| field::get(admitted, &path) != Some(own)) {
             return Ok(Some(EstrangingChange::Identifier(name)));
         }
     }
 
+    if job::is_tracked(&before) && !job::is_tracked(&after) {
+        return Ok(Some(EstrangingChange::Identifier(job::FINALIZER)));
+    }
     if reference.kind == "DaemonSet" && find_node(&before) != find_node(&after) {
         return Ok(Some(EstrangingChange::Node));
     }
