@@ -240,6 +240,12 @@ impl Requests<'_> {
         }
         self.decisions.mutators.extend(reviews.list_mutators(kind, key.parts().name));
 
+        // The reviewer returns an object with its kind and version, which a stored one of a built-in kind lacks.
+        if kind.custom.is_none() {
+            field::keep(&mut admitted, &new, &["apiVersion"]);
+            field::keep(&mut admitted, &new, &["kind"]);
+        }
+
         // A mutation changes only what its request may change.
         if action.subresource == "status" {
             field::keep(&mut admitted, &new, &["spec"]);
