@@ -28,6 +28,9 @@ const CONDITIONS: [(&str, &str, [bool; 2]); 4] = [
 /// Upstream's admission reads caches, and nothing shows when they have a write.
 const CACHE_DELAY: Duration = Duration::from_millis(300);
 
+/// Upstream's programs collect garbage when their heaps have grown by this percentage, which trades memory for CPU time.
+const GO_HEAP_GROWTH: &str = "300";
+
 /// The programs of upstream that get a client certificate.
 const COMPONENTS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 
@@ -109,6 +112,7 @@ impl Server {
             format!("--service-account-signing-key-file={files}/accounts.key"),
         ]);
         let mut process = Process::new(program.to_owned(), flags, directory.path().join("apiserver.log"));
+        process.environment.insert("GOGC".to_owned(), GO_HEAP_GROWTH.into());
         process.start()?;
         let client = Client::new(&format!("https://{address}"), &ca, Credential::Certificate(admin))?;
         for path in ["/readyz", "/api/v1/namespaces/default"] {
@@ -141,6 +145,7 @@ impl Server {
         let flags = format!("--kubeconfig=FILES/{name}.conf {flags}");
         let flags = flags.split_whitespace().map(|flag| flag.replace("FILES", &directory.to_string_lossy())).collect();
         let mut process = Process::new(programs.join(name), flags, directory.join(format!("{name}.log")));
+        process.environment.insert("GOGC".to_owned(), GO_HEAP_GROWTH.into());
         process.start()?;
         self.processes.push(process);
         Ok(())

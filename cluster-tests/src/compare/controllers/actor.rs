@@ -172,7 +172,7 @@ impl<'a> Actor<'a> {
         }
         let uid = text(&reply.body["metadata"]["uid"]);
         ensure!(
-            self.scene.wait_until(LIMIT, |mirror| mirror.seen.contains(&uid)).await,
+            self.scene.wait_until(LIMIT, |mirror| mirror.seen.contains_key(&uid)).await,
             "no watch shows {kind} {name}"
         );
         if kind == "CustomResourceDefinition" {
@@ -272,6 +272,7 @@ impl<'a> Actor<'a> {
             change(kubelets.pods.entry(text(&pod["metadata"]["uid"])).or_default());
         }
 
+        kubelets.is_busy = true;
         self.scene.changed.notify_waiters();
     }
 

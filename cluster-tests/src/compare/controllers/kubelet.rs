@@ -30,7 +30,7 @@ pub(super) struct Kubelets {
     pub preset: BTreeSet<String>,
     /// The Pods by their UIDs.
     pub pods: BTreeMap<String, ScriptedPod>,
-    /// Whether a request is under way.
+    /// Whether a request is due or under way.
     pub is_busy: bool,
     addresses: usize,
 }
@@ -63,6 +63,7 @@ pub(super) async fn serve(scene: &Scene) -> Result<Infallible> {
         let duties = list_duties(scene);
         scene.kubelets.borrow_mut().is_busy = !duties.is_empty();
         if duties.is_empty() {
+            scene.changed.notify_waiters();
             scene.changed.notified().await;
         }
 

@@ -29,12 +29,14 @@ pub(super) struct Mirror {
     pub normaliser: Normaliser,
     /// The kinds and names of the objects that the scenario has created itself.
     pub created: BTreeSet<(String, String)>,
-    /// The UIDs of all objects that have existed.
-    pub seen: BTreeSet<String>,
+    /// The last revision of each object that has existed, by its UID.
+    pub seen: BTreeMap<String, u64>,
+    /// The revisions that the answers to the run's own writes have had.
+    written: BTreeMap<String, u64>,
     /// Grows with everything that may change the facts.
     pub changes: usize,
     /// The writes of the scenario and its kubelets.
-    pub own_writes: usize,
+    own_writes: usize,
     /// The operations, resources and accounts that the webhook has seen.
     pub writers: BTreeSet<String>,
     pub step: Fields,
@@ -50,7 +52,7 @@ pub(super) struct Mirror {
 impl Mirror {
     /// Applies an event of a watch, whose type is `change`.
     pub(super) fn apply(&mut self, kind: &str, change: &str, object: Value) {
-        self.seen.insert(text(&object["metadata"]["uid"]));
+        self.seen.extend(read_revision(&object));
         if kind == "Event" {
             self.note_event(object);
             return;
@@ -83,6 +85,16 @@ impl Mirror {
             objects.insert(uid, MirroredObject { value: object, number, normal: OnceCell::new() });
         }
         self.check_holds(kind);
+    }
+
+    pub(super) fn note_own_write(&mut self, answer: &Value) {
+        self.own_writes += 1;
+        self.written.extend(read_revision(answer));
+    }
+
+    /// Whether the watches have shown the run's own writes.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.written.iter().all(|(uid, written)| self.seen.get(uid).is_none_or(|seen| seen >= written))
     }
 
     /// Watches of different kinds overtake each other, so other objects may have mentioned the name already.
@@ -128,6 +140,7 @@ impl Mirror {
         }
 
         self.way = way;
+        self.written.clear();
         self.step.clear();
         self.holds.clear();
     }
@@ -214,4 +227,10 @@ impl Mirror {
             text(&event["type"])
         ))
     }
+}
+
+/// Returns the UID and the revision of an object.
+fn read_revision(object: &Value) -> Option<(String, u64)> {
+    let metadata = &object["metadata"];
+    Some((text(&metadata["uid"]), metadata["resourceVersion"].as_str()?.parse().ok()?))
 }

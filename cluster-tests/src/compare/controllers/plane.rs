@@ -14,8 +14,8 @@ use crate::compare::read;
 use crate::compare::server::Server;
 use crate::wait::{LIMIT, until};
 
-/// Gates that are off in 1.34, and whose fields quiltd serves as 1.36 does.
-const FEATURE_GATES: &str = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,\
+/// The gates of controllers that are off in 1.34 and on in 1.36.
+const FEATURE_GATES: &str = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true,\
     HPAConfigurableTolerance=true,PodTopologyLabelsAdmission=true";
 
 const UNTHROTTLED: &str = "--leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000 --bind-address=127.0.0.1";

@@ -33,6 +33,8 @@ const REPLAY_REST: Span = Span { time: Duration::from_millis(1_100), pulses: 2 }
 /// A run that still changes after this long does not come to rest.
 const RESTLESS: Span = Span { time: Duration::from_secs(60), pulses: 80 };
 
+/// The longest wait for the watches to show an action. Controllers that never rest keep the kubelets busy for longer.
+const ACTION_LIMIT: Duration = Duration::from_secs(20);
 const UNTIL_LIMIT: Duration = Duration::from_secs(150);
 /// A hindrance may keep the awaited state from coming. The second limit is that of long scenarios.
 const HINDERED_LIMITS: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(75)];
@@ -261,6 +263,11 @@ impl Player<'_> {
             }
             append_to_step(&mut self.scene.mirror.borrow_mut(), "codes", reply.status.as_str());
         }
+
+        // What follows must not see the state before the action.
+        self.scene
+            .wait_until(ACTION_LIMIT, |mirror| mirror.has_caught_up() && !self.scene.kubelets.borrow().is_busy)
+            .await;
 
         match action {
             Action::Webhook(_) => self.wait_for_retries().await?,

@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use regex::Regex;
 use reqwest::Method;
 use serde_json::Value;
@@ -91,12 +91,13 @@ impl Scene {
         let response = request.body(self.expand(&body.to_string())).timeout(LIMIT).send().await?;
 
         let status = response.status();
+        let answer = response.text().await?;
+        let body = parse_json(&answer).unwrap_or(Value::String(answer));
         if status.is_success() {
-            self.mirror.borrow_mut().own_writes += 1;
+            self.mirror.borrow_mut().note_own_write(&body);
         }
 
-        let answer = response.text().await?;
-        Ok(Reply { status, body: parse_json(&answer).unwrap_or(Value::String(answer)) })
+        Ok(Reply { status, body })
     }
 
     /// Returns whether the mirror has reached a state within the limit.
@@ -113,7 +114,7 @@ impl Scene {
     pub(super) async fn wait_for(&self, selection: &str) -> Result<()> {
         let selector = Selector::parse(selection)?;
         let is_reached = self.wait_until(LIMIT, |mirror| !mirror.select(&selector).is_empty()).await;
-        anyhow::ensure!(is_reached, "not within {LIMIT:?}: {selection}");
+        ensure!(is_reached, "not within {LIMIT:?}: {selection}");
         Ok(())
     }
 }

@@ -20,6 +20,8 @@ const KINDS: [&str; 9] = [
     "ReplicationController",
 ];
 
+const REPLICAS_MAX: u64 = 5;
+
 /// Selects a Pod that runs. There may be none.
 const RUNNING_POD: &str = "Pod live status.phase=Running";
 
@@ -58,6 +60,9 @@ impl SequenceBuilder {
                 "effect": "NoExecute", "tolerationSeconds": 3}]);
         }
         spec["template"]["spec"]["terminationGracePeriodSeconds"] = self.rng.between(600, 900).into();
+        if self.kind == "StatefulSet" && self.rng.percent(60) {
+            self.add_claims(&mut spec);
+        }
         let mut objects = vec![json!({"kind": self.kind, "name": "web", "spec": spec})];
 
         if self.rng.percent(60) {
@@ -73,6 +78,23 @@ impl SequenceBuilder {
             spec["selector"] = json!({"matchLabels": {"app": "web"}});
             self.steps.push(json!({"create": {"kind": "PodDisruptionBudget", "name": "web", "spec": spec}}));
         }
+    }
+
+    /// Gives a StatefulSet claims, and creates a volume for each ordinal that it can reach.
+    fn add_claims(&mut self, spec: &mut Value) {
+        let size = json!({"storage": "1Gi"});
+        let policies = ["Retain", "Delete"];
+        spec["persistentVolumeClaimRetentionPolicy"] =
+            json!({"whenDeleted": self.rng.one(&policies), "whenScaled": self.rng.one(&policies)});
+        spec["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"},
+            "spec": {"storageClassName": "", "accessModes": ["ReadWriteMany"], "resources": {"requests": size}}}]);
+
+        let build_volume = |ordinal| {
+            json!({"kind": "PersistentVolume", "name": format!("$NS-{ordinal}"),
+                "spec": {"capacity": size, "accessModes": ["ReadWriteMany"], "hostPath": {"path": "/data"},
+                    "claimRef": {"namespace": "$NS", "name": format!("data-web-{ordinal}")}}})
+        };
+        self.steps.push(json!({"create": (0..REPLICAS_MAX).map(build_volume).collect::<Value>()}));
     }
 
     fn choose_spec(&mut self) -> Value {
@@ -123,13 +145,17 @@ impl SequenceBuilder {
             }
             (0..=8, "DaemonSet") => json!({"patch": owner, "image": self.rng.one(&["v1", "v2", "v3"])}),
             (6..=9, "Job") => json!({"patch": owner, "with": {"spec": {"parallelism": self.rng.below(5)}}}),
-            (0..=9, kind) if kind != "DaemonSet" => json!({"patch": owner, "replicas": self.rng.below(6)}),
+            (0..=9, kind) if kind != "DaemonSet" => {
+                json!({"patch": owner, "replicas": self.rng.between(0, REPLICAS_MAX)})
+            }
             (10..=12, "Deployment" | "Job") => {
                 self.is_paused = !self.is_paused;
                 let field = if self.kind == "Job" { "suspend" } else { "paused" };
                 json!({"patch": owner, "with": {"spec": {field: self.is_paused}}})
             }
             (13..=14, _) => json!({"delete": pod, "refused": true}),
+            // A DaemonSet backs off when Pods keep failing on a node.
+            (15..=16, "DaemonSet") => json!({"fail": pod, "refused": true, "wait": 3}),
             (15..=16, _) => json!({"fail": pod, "refused": true}),
             (17, _) if !self.has_lost_node => return self.lose_node(),
             _ => json!({"evict": pod, "refused": true}),
