@@ -24,6 +24,8 @@ use crate::view::{Change, Cluster, LoadError, View};
 const FREE_SETBACKS: u32 = 4;
 const PAUSE_MIN_MS: u64 = 1_000;
 const PAUSE_MAX_MS: u64 = 60_000;
+/// One setback is forgiven for each such time between the owner's last write and its next setback.
+const FORGIVEN_MS: u64 = 70_000;
 /// An owner is forgotten after this time without a setback or a new Pod.
 const KEPT_MS: u64 = 180_000;
 
@@ -195,6 +197,9 @@ impl Owner {
 
     fn count_setback(&mut self, cause: &Cause, now_ms: u64) {
         const DOUBLINGS_MAX: u32 = (PAUSE_MAX_MS / PAUSE_MIN_MS).ilog2() + 1;
+
+        let forgiven = now_ms.saturating_sub(self.active_ms) / FORGIVEN_MS;
+        self.setbacks = self.setbacks.saturating_sub(u32::try_from(forgiven).unwrap_or(u32::MAX));
 
         self.active_ms = now_ms;
         self.setbacks = (self.setbacks + 1).min(FREE_SETBACKS + 1 + DOUBLINGS_MAX);

@@ -22,9 +22,9 @@ pub(crate) type Reviewers = Arc<dyn Fn(&str, &str) -> Result<Option<Arc<dyn Revi
 
 /// The user of the loops that run in Kubernetes' API server.
 const API_SERVER: &str = "system:apiserver";
-/// After this many rounds of questions, a plan with refusals is written with the answers that it has. Each refusal makes
-/// room in it for another write, and so for another question.
-const ROUNDS_WITH_REFUSALS: usize = 12;
+/// After this many rounds of questions, a plan is written with the answers that it has. An object that keeps changing raises a
+/// new question in each round, and so does each refusal that makes room for another write.
+const ROUNDS_MAX: usize = 12;
 
 /// What a request does to an object.
 #[derive(Clone, Copy, Debug)]
@@ -40,11 +40,13 @@ pub struct AccountReviews {
     /// The key has the account, and the subresource through which it updates.
     by_account: Mutex<BTreeMap<(&'static str, &'static str), Arc<Reviews>>>,
     rounds: usize,
+    /// The number of writes that reviewers have refused in the last plans of the cluster's other objects.
+    pub(crate) refused_elsewhere: usize,
 }
 
 impl AccountReviews {
     pub(crate) fn new(work: Work, reviewers: Reviewers) -> Self {
-        Self { work, reviewers, by_account: Mutex::default(), rounds: 0 }
+        Self { work, reviewers, by_account: Mutex::default(), rounds: 0, refused_elsewhere: 0 }
     }
 
     /// Gets the answers that the last plan lacked.
@@ -55,13 +57,22 @@ impl AccountReviews {
         futures::future::try_join_all(fetches).await.map(drop)
     }
 
+    pub(crate) const fn has_asked(&self) -> bool {
+        self.rounds > 0
+    }
+
     pub(super) const fn is_last_round(&self) -> bool {
-        self.rounds >= ROUNDS_WITH_REFUSALS
+        self.rounds >= ROUNDS_MAX
     }
 
     /// Whether the reconcile deletes the objects of this definition.
     pub(super) fn empties_definition(&self, definition: &Key) -> bool {
         self.work.0 == Controller::CustomObjects && self.work.1 == *definition
+    }
+
+    /// Whether the key is that of the Endpoints of the reconciled Service.
+    pub(super) fn deletes_with_service(&self, key: &Key) -> bool {
+        self.work.0 == Controller::Endpoints && key.parts().resource == "endpoints"
     }
 
     /// Returns the reviews of the controller's usual account. Which requests a reviewer wants is the same for all accounts.

@@ -33,8 +33,8 @@ use crate::view::{Allowance, LoadError, View};
 const RETRY_SECS: u64 = 30;
 /// The same if a webhook or a policy has refused it. Nothing tells when that would allow it.
 const REVIEW_RETRY_SECS: u64 = 5;
-/// The retries of one reconcile repeat about this many refused writes a second at most.
-const RETRIED_PER_SEC: u64 = 20;
+/// The retries of one cluster repeat about this many refused writes a second at most.
+const RETRIED_PER_SEC: u64 = 50;
 /// A plan is full after this many refused writes, or after refused objects of this size.
 const REFUSED_MAX: usize = 1_000;
 const REFUSED_BYTES_MAX: usize = 8 << 20;
@@ -95,7 +95,7 @@ pub(crate) struct Decisions {
     /// The quotas that the admitted writes have charged.
     quotas: Vec<Arc<StoredObject>>,
     refusals: Vec<Refusal>,
-    refused_writes: usize,
+    pub(crate) refused_writes: usize,
     refused_bytes: usize,
     /// The stored versions of the objects whose writes were dropped.
     dropped: Vec<(Key, Revision)>,
@@ -377,7 +377,8 @@ impl Plan {
         let Some(retry_secs) = refusals.iter().map(|refusal| refusal.retry_secs).min() else { return };
         let message = refusals[0].message.clone();
 
-        let least_secs = self.decisions.refused_writes as u64 / RETRIED_PER_SEC;
+        let refused_writes = self.decisions.refused_writes + view.reviews.refused_elsewhere;
+        let least_secs = refused_writes as u64 / RETRIED_PER_SEC;
         self.requeue(now.plus_secs(retry_secs.max(least_secs)));
 
         if self.events.iter().all(|event| event.kind != EventType::Warning)

@@ -24,6 +24,7 @@ use crate::plan::Write;
 use crate::view::{LoadError, View};
 use crate::{runaway, typed};
 
+const ANNOTATIONS: [&str; 2] = ["metadata", "annotations"];
 const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
 const GENERATION: [&str; 2] = ["metadata", "generation"];
 /// The fields that only a deletion sets.
@@ -211,7 +212,11 @@ impl Requests<'_> {
     /// Returns the stored object with the changes that are admitted: those of its status, the others, both or none.
     fn admit_updates(&mut self, kind: &Kind, old: &StoredObject, new: &Value) -> Result<Value, LoadError> {
         let StoredObject { key, value: old, .. } = old;
-        let is_only_status = Reviews::default().update(kind, Part::Whole, old, new).subresource == "status";
+        // Only the controller of Deployments sends annotations with a status.
+        let has_annotations =
+            kind.plural != "deployments" && field::get(old, &ANNOTATIONS) != field::get(new, &ANNOTATIONS);
+        let is_only_status =
+            !has_annotations && Reviews::default().update(kind, Part::Whole, old, new).subresource == "status";
         if is_only_status || kind.subresource("status").is_none() {
             return Ok(self.send_update(kind, key, old, new.clone())?.unwrap_or_else(|| old.clone()));
         }
@@ -252,10 +257,22 @@ impl Requests<'_> {
         } else if kind.subresource("status").is_some() {
             field::keep(&mut admitted, &new, &["status"]);
         }
+
+        if admitted.get("spec") != new.get("spec")
+            && let Some(generation) = field::int(old, &GENERATION)
+        {
+            let is_changed = admitted.get("spec") != old.get("spec");
+            field::set(&mut admitted, &GENERATION, generation.saturating_add(is_changed.into()));
+        }
         Ok(Some(admitted))
     }
 
     fn send_deletion(&mut self, kind: &Kind, old: &StoredObject) -> Result<bool, LoadError> {
+        // Kubernetes deletes Endpoints in its storage, together with their Service.
+        if self.view.reviews.deletes_with_service(&old.key) {
+            return Ok(true);
+        }
+
         let parts = old.key.parts();
         let options = json!({"preconditions": {"uid": old.uid()}});
         let subject = Subject {
@@ -320,9 +337,9 @@ impl Requests<'_> {
                 }
                 Ok(true)
             }
-            Err(Stop::Unanswered) if self.view.reviews.is_last_round() && !decisions.refusals.is_empty() => {
-                let message = "the write was postponed, because admission has refused many others".to_owned();
-                decisions.refusals.push(Refusal::new(message));
+            Err(Stop::Unanswered) if self.view.reviews.is_last_round() => {
+                let message = "the write is postponed, because objects kept changing during their review".to_owned();
+                decisions.refusals.push(Refusal { message, retry_secs: 1 });
                 Ok(false)
             }
             Err(Stop::Unanswered) => {

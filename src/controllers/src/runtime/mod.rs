@@ -10,6 +10,7 @@ mod metrics;
 mod queue;
 mod refusals;
 mod resync;
+mod retries;
 mod runner;
 #[cfg(test)]
 mod simulation;

@@ -39,6 +39,7 @@ use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
 use crate::runtime::resync::Resync;
+use crate::runtime::retries::Retries;
 use crate::scaling::{HistoryChange, ScalingHistory};
 use crate::view::{LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
@@ -139,6 +140,7 @@ pub(super) struct Runner<'a> {
     writing_events: bool,
     charges: Charges,
     refusals: Refusals,
+    retries: Retries,
     /// Nothing is reconciled before this time: see [`WritePaces::count_plan`].
     resume_at: Instant,
     large_plans: LargePlans,
@@ -174,6 +176,7 @@ impl<'a> Runner<'a> {
             writing_events: false,
             charges: Charges::default(),
             refusals: Refusals::default(),
+            retries: Retries::default(),
             resume_at: Instant::now(),
             large_plans: LargePlans::default(),
             in_flight: FuturesUnordered::new(),
@@ -328,6 +331,7 @@ impl<'a> Runner<'a> {
             },
             reviews: AccountReviews::new(work.clone(), Arc::clone(reviewers)),
         });
+        attempt.reviews.refused_elsewhere = self.retries.count_others(&work);
 
         let (mut context, now) = (attempt.context.clone(), Instant::now());
         let view = View {
@@ -355,6 +359,10 @@ impl<'a> Runner<'a> {
             self.in_review.push(Box::pin(async move { (work, attempt.reviews.fetch().await.map(|()| attempt)) }));
             return false;
         }
+
+        let refused_writes = if attempt.reviews.has_asked() { plan.decisions.refused_writes } else { 0 };
+        self.retries.note_refused(&work, refused_writes);
+
         let may_rest = !plan.more && !plan.creates_objects();
         tracing::debug!(controller = work.0.name(), key = ?work.1, %plan, "reconciled");
         if let Some(again) = plan.requeue_at {

@@ -85,13 +85,22 @@ impl World {
     pub(crate) fn plan_under(&self, webhook: Option<Webhook>, work: &Work, entropy: &Entropy) -> Plan {
         let mut reviews = make_reviews(work, webhook);
         loop {
-            let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy: entropy.clone() };
-            let plan = work.0.reconcile(&self.make_view(work, &reviews), &work.1, &mut context).expect("readable");
-            if !plan.lacks_answers() {
+            if let Some(plan) = self.plan_or_ask(&mut reviews, work, entropy) {
                 return plan;
             }
-            reviews.fetch().now_or_never().expect("it answers at once").expect("the questions end");
         }
+    }
+
+    /// Reconciles once. Returns the plan, or fetches the answers that it lacks.
+    pub(crate) fn plan_or_ask(&self, reviews: &mut AccountReviews, work: &Work, entropy: &Entropy) -> Option<Plan> {
+        let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy: entropy.clone() };
+        let plan = work.0.reconcile(&self.make_view(work, reviews), &work.1, &mut context).expect("readable");
+        if !plan.lacks_answers() {
+            return Some(plan);
+        }
+
+        reviews.fetch().now_or_never().expect("it answers at once").expect("the questions end");
+        None
     }
 
     /// Repeats the reconcile of `plan` under a webhook that allows everything. Describes the result if it is another one.

@@ -12,9 +12,11 @@ use serde_json::{Value, json};
 use super::active;
 use super::definition::{define, names};
 use super::refused::replica_set;
+use crate::entropy::Entropy;
 use crate::plan::WRITES_MAX;
 use crate::reconcile::Controller;
 use crate::world::World;
+use crate::world::reviewer::make_reviews;
 
 fn describe(question: &Question) -> String {
     format!("{} {}/{}", question.operation.word(), question.kind.plural, question.subresource)
@@ -87,6 +89,22 @@ fn pods_are_created_once_although_the_status_is_refused() {
     world.settle();
     assert_eq!(active(&world), 2);
     assert!(world.events.iter().any(|event| event.reason == "FailedAdmission" && event.message.contains("denied")));
+}
+
+#[test]
+fn an_owner_that_changes_during_each_review_gets_its_pods() {
+    let mut world = World::new();
+    let work = (Controller::ReplicaSet, replica_set(&mut world, 5));
+    let mut reviews = make_reviews(&work, Some(Arc::new(|_, _| Ok(None))));
+
+    let plan = loop {
+        world.change(&work.1, |_| {});
+        if let Some(plan) = world.plan_or_ask(&mut reviews, &work, &Entropy::new(1)) {
+            break plan;
+        }
+    };
+    world.apply(&plan);
+    assert_eq!(active(&world), 5);
 }
 
 #[test]

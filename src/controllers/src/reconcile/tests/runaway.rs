@@ -141,6 +141,21 @@ fn pods_that_have_run_are_replaced_at_once() {
 }
 
 #[test]
+fn pending_pods_that_are_seldom_deleted_are_replaced_at_once() {
+    let mut world = World::new();
+    replica_set(&mut world, 1);
+    world.settle();
+
+    for _ in 0..10 {
+        world.pass(120, &[]);
+        let (pod, _) = world.all("", "pods").pop().expect("a Pod");
+        world.delete(&pod);
+        world.settle();
+        assert_eq!(active(&world), 1);
+    }
+}
+
+#[test]
 fn a_fight_with_a_webhook_is_slowed_down() {
     let mut world = World::new();
     let calls = AtomicU64::new(0);
