@@ -77,7 +77,8 @@ pub(crate) async fn heartbeat(
     }
 
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
-    if call.attempts.may_be_reviewed(cluster) {
+    let is_reviewed = call.attempts.may_be_reviewed(cluster);
+    if is_reviewed {
         // A webhook that refuses the report, or hangs, must not cost a node its Pods.
         let _counted =
             quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
@@ -102,6 +103,9 @@ pub(crate) async fn heartbeat(
         }
         field::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
         apply_state(state, node, &now);
+        if is_reviewed {
+            leave_taints_to_controller(node, &before);
+        }
         if *node != before {
             // A new leader, which has received no heartbeats yet, sees by this that the agent is alive.
             note_heartbeat(node, &now);
@@ -143,6 +147,20 @@ pub(crate) async fn heartbeat(
     match refused {
         Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
         None => Ok(Reply::success()),
+    }
+}
+
+/// Makes the return of a node a change of its status alone. A webhook for Nodes may run on this very node, and is then out of
+/// reach until the node is ready.
+fn leave_taints_to_controller(node: &mut Value, before: &Value) {
+    const TAINTS: [&str; 2] = ["spec", "taints"];
+    let is_of_absence = |taint: &Value| {
+        [well_known::TAINT_NOT_READY, well_known::TAINT_UNREACHABLE].contains(&field::text_or_empty(taint, &["key"]))
+    };
+
+    let others = field::items(before, &TAINTS).iter().filter(|taint| !is_of_absence(taint));
+    if others.eq(field::items(node, &TAINTS)) {
+        field::keep(node, before, &TAINTS);
     }
 }
 

@@ -160,3 +160,26 @@ async fn policies_review_manifests() {
         assert!(report[issues][0].to_string().contains("it is bad"), "{report}");
     }
 }
+
+#[tokio::test]
+async fn a_node_becomes_ready_although_its_taints_must_not_change() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&cluster, "n1", json!({})).await;
+    let manifest = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: p}
+spec:
+  matchConstraints: {resourceRules: [{operations: [UPDATE], apiGroups: [''], apiVersions: [v1], resources: [nodes]}]}
+  validations: [{expression: 'object.spec == oldObject.spec'}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: p}
+spec: {policyName: p, validationActions: [Deny]}";
+    let body = json!({"cluster_id": cluster, "application": "policy", "manifest": manifest});
+    assert_eq!(plane.tenant("POST", "/api/k8s/apply", body).await.expect(202)["status"], "succeeded");
+
+    plane.ready(&node).await;
+}
