@@ -273,7 +273,6 @@ impl Brake {
     /// Forgets a node that was removed.
     pub(crate) fn forget(&self, node: &str) {
         self.state.lock().reported.remove(node);
-        self.sightings.forget_node(node);
     }
 }
 

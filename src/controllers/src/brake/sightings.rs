@@ -15,7 +15,9 @@ pub(crate) struct Sightings(Mutex<HashMap<String, Sighting>>);
 
 #[derive(Debug)]
 struct Sighting {
+    uid: String,
     first_ms: u64,
+    removed_ms: Option<u64>,
     /// Each has the time at which it was first seen.
     taints: Vec<Taint>,
     /// When the node has lost its last taints, and which these were.
@@ -32,8 +34,17 @@ impl Sightings {
     pub(crate) fn note_node(&self, node: &Object, context: &ReconcileContext) -> NodeNews {
         let now_ms = context.cluster_ms;
         let mut nodes = self.0.lock();
-        let new = Sighting { first_ms: now_ms, taints: Vec::new(), lifted: None };
-        let seen = nodes.entry(node.name().to_owned()).or_insert(new);
+        if nodes.get(node.name()).is_some_and(|seen| node.uid != seen.uid.as_str() || seen.removed_ms.is_some()) {
+            nodes.remove(node.name());
+        }
+        let new = || Sighting {
+            uid: node.uid.to_string(),
+            first_ms: now_ms,
+            removed_ms: None,
+            taints: Vec::new(),
+            lifted: None,
+        };
+        let seen = nodes.entry(node.name().to_owned()).or_insert_with(new);
 
         let before = std::mem::take(&mut seen.taints);
         let times: HashMap<_, _> = before.iter().filter_map(|taint| Some((&taint.key, taint.since?))).collect();
@@ -55,7 +66,14 @@ impl Sightings {
         self.0.lock().get(node.name())?.taints.iter().find(|taint| taint.key == key)?.since
     }
 
-    pub(super) fn forget_node(&self, node: &str) {
-        self.0.lock().remove(node);
+    /// Returns the uid of a node whose removal is news. A later call forgets the node.
+    pub(crate) fn note_removal(&self, node: &str, now_ms: u64) -> Option<String> {
+        let mut nodes = self.0.lock();
+        let seen = nodes.get_mut(node)?;
+        if *seen.removed_ms.get_or_insert(now_ms) == now_ms {
+            return Some(seen.uid.clone());
+        }
+        nodes.remove(node);
+        None
     }
 }

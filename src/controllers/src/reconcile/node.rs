@@ -35,7 +35,7 @@ const NEW_NODE_SECS: u64 = 60;
 /// admission refuses writes nothing, and so does not hold up the later ones either.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
+    let Some(object) = view.cluster.get(key) else { return Ok(report_removal(view, key.parts().name, context)) };
     let Some(facts) = object.node() else { return Ok(plan) };
     let Some(node) = view.load_if_current(object)? else { return Ok(plan) };
     report_changes(&mut plan, view, object, &node.value, context);
@@ -79,6 +79,18 @@ fn report_changes(plan: &mut Plan, view: &View<'_>, object: &Object, node: &Valu
         let message = format!("Node {0} event: Registered Node {0} in Controller", object.name());
         plan.record_event(ObjectReference::of("v1", "Node", node), EventType::Normal, "RegisteredNode", message);
     }
+}
+
+fn report_removal(view: &View<'_>, name: &str, context: &ReconcileContext) -> Plan {
+    let mut plan = Plan::nothing();
+    let Some(uid) = view.brake.sightings.note_removal(name, context.cluster_ms) else { return plan };
+
+    let node = ObjectReference::of("v1", "Node", &json!({"metadata": {"name": name, "uid": uid}}));
+    let message = format!("Node {name} event: Removing Node {name} from Controller");
+    plan.record_event(node, EventType::Normal, "RemovingNode", message);
+    // The next reconcile forgets the node.
+    plan.requeue(context.now.plus_secs(1));
+    plan
 }
 
 /// Returns whether the node has been silent for its whole timeout. If not, the plan looks again when it would be.
