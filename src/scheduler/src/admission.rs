@@ -32,6 +32,8 @@ pub(crate) struct Attempt {
     pub(crate) reviews: Reviews,
     /// The time in conditions. With another one they would be another question.
     pub(crate) now: Timestamp,
+    /// Why no node takes the Pod, as it was first put. In a busy cluster the text changes faster than a webhook answers.
+    pub(crate) explanation: Option<String>,
     /// Why admission has refused the Pod's node. Only the Pod's condition is then left to write.
     pub(crate) failure: Option<String>,
 }
@@ -59,7 +61,7 @@ impl From<Unanswered> for Hindrance {
 
 impl Attempt {
     pub(crate) fn new(reviewer: Option<Arc<dyn Reviewer>>, now: Timestamp) -> Self {
-        Self { reviews: Reviews::new(reviewer), now, failure: None }
+        Self { reviews: Reviews::new(reviewer), now, explanation: None, failure: None }
     }
 
     /// Returns the request, if the reviewer may want to see it.

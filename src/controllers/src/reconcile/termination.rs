@@ -50,13 +50,6 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     if !node.labels.contains_key(AGENT) {
-        // The scheduler only marks its victims, also those without a grace period.
-        if deletion <= context.now
-            && pod.finalizers.is_empty()
-            && view.load_if_current(pod)?.is_some_and(|loaded| is_forced(&loaded.value))
-        {
-            plan.delete_cached(pod);
-        }
         return Ok(plan);
     }
     if facts.phase >= Phase::Succeeded {

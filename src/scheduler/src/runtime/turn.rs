@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use quilt_proto::{Key, Txn};
+use quilt_proto::{Compare, Key, Op, Txn};
 use quilt_raft::{Consistency, ProposeError, RunnerError, View};
 use quilt_values::event::EventType;
 use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -127,6 +128,7 @@ impl Runner {
                 }
             }
             let is_rejected = !evicted.is_empty() && self.propose(evicted.finish().0).await?.is_some();
+            self.remove_graceless_victims(&evictions).await?;
             self.settle_evictions(evictions, is_rejected);
             self.write_refusals(refused, view).await?;
         }
@@ -280,7 +282,7 @@ impl Runner {
         &mut self,
         pod: Pod,
         mut message: String,
-        attempt: Attempt,
+        mut attempt: Attempt,
         decisions: &mut Decisions,
         read: Read<'_>,
         now: Timestamp,
@@ -288,6 +290,14 @@ impl Runner {
         let Some(key) = &pod.key else { return };
         tracing::debug!(reason = message, "no node fits");
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
+        if attempt.reviews.are_on() {
+            let reviewed = attempt.explanation.get_or_insert_with(|| message.clone());
+            if *reviewed != message {
+                message.clone_from(reviewed);
+                self.queue.retry(key, pod.priority, pod.created, Instant::now());
+            }
+        }
+
         self.waits_for_others |= pod.rules.wait_for_others();
         let preemption = self.preemptor.preempt(&self.snapshot, &pod);
         let is_stranded = match preemption {
@@ -391,6 +401,21 @@ impl Runner {
                 self.queue.retry(&key, pod.priority, pod.created, Instant::now());
             }
         }
+    }
+
+    /// Removes the victims that have no grace period, now that watchers have seen why they go. If this fails, their nodes
+    /// remove them.
+    async fn remove_graceless_victims(&mut self, evictions: &[(Pod, Eviction, String)]) -> Result<(), RunnerError> {
+        for victim in evictions.iter().flat_map(|(_, eviction, _)| &eviction.victims) {
+            let key = &victim.summary.meta.key;
+            let record = self.shared.replica.own_view().get(key)?;
+            let Some(pod) = record.and_then(|record| StoredObject::parse(key.clone(), &record).ok()) else { continue };
+
+            if field::int(&pod.value, &["metadata", "deletionGracePeriodSeconds"]) == Some(0) && !pod.has_finalizers() {
+                self.propose(Txn::new(vec![Compare::at(key, pod.revision)], vec![Op::delete(key)])).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Reports the evictions, or queues the Pods for which they were to be made again.
