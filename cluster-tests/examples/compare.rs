@@ -21,7 +21,7 @@ struct Arguments {
     #[arg(long, group = "part", conflicts_with_all = ["kinds", "verbose", "output", "upstream", "cache"])]
     node: bool,
     /// Play the same scenarios against the controllers and schedulers instead. --cases is the number of seeded ones.
-    #[arg(long, group = "part", conflicts_with_all = ["kinds", "verbose", "output", "cache"])]
+    #[arg(long, group = "part", conflicts_with_all = ["kinds", "output", "cache"])]
     controllers: bool,
     #[command(flatten)]
     options: controllers::Options,
@@ -34,7 +34,7 @@ struct Arguments {
     /// Write that recording. The differences that remain are listed in it as known.
     #[arg(long, conflicts_with_all = ["seed", "cases", "kinds"])]
     record: bool,
-    /// Print the request and both answers of each case that differs.
+    /// Print the request and both answers of each case that differs; with --controllers, each scenario that differs.
     #[arg(long)]
     verbose: bool,
     /// Write the differences to DIR/KIND.txt instead of printing them.
@@ -87,6 +87,9 @@ async fn main() -> Result<ExitCode> {
         };
         let report =
             controllers::Comparison { root, quiltd: binary::quiltd()?, reference, names, options }.run().await?;
+        if verbose {
+            report.scenarios.iter().for_each(|scenario| println!("{scenario}"));
+        }
         print!("{report}");
         return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
     }

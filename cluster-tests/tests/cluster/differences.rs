@@ -1,9 +1,10 @@
-//! quiltd gives the answers of kube-apiserver and of a kubelet, as `cargo xtask compare --record` has recorded them.
+//! quiltd behaves like the API, the kubelet and the controllers of Kubernetes, as `cargo xtask compare --record` has recorded them.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use cluster_tests::binary;
+use cluster_tests::compare::controllers::{self, Options, Reference};
 use cluster_tests::compare::node::{self, Comparison, Peer};
 use cluster_tests::compare::{self, Differences, Row};
 use quilt_test_support::page;
@@ -25,6 +26,39 @@ async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
     Ok(())
 }
 
+fn prepare_replay(options: Options) -> Result<controllers::Comparison> {
+    // Only a run that differs waits for so long.
+    let options = Options { patience: 60, ..options };
+    Ok(controllers::Comparison {
+        root: root(),
+        quiltd: binary::quiltd()?,
+        reference: Reference::Recording,
+        names: Vec::new(),
+        options,
+    })
+}
+
+#[tokio::test]
+async fn controllers_behave_as_recorded() -> Result<()> {
+    let report = prepare_replay(Options { short: true, sample: true, ..Options::default() })?.run().await?;
+    ensure!(!report.has_unwanted_differences(), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "takes minutes"]
+async fn controllers_behave_as_recorded_in_the_long_form() -> Result<()> {
+    let report = prepare_replay(Options::default())?.run().await?;
+    ensure!(!report.has_unwanted_differences(), "{report}");
+    Ok(())
+}
+
+#[test]
+fn every_scenario_is_recorded_in_every_variant() -> Result<()> {
+    assert_eq!(prepare_replay(Options::default())?.list_unrecorded()?, [""; 0]);
+    Ok(())
+}
+
 #[test]
 fn every_field_of_a_pod_is_compared_or_gets_a_warning() -> Result<()> {
     assert_eq!(node::list_missing_fields(&root())?, [""; 0]);
@@ -33,9 +67,13 @@ fn every_field_of_a_pod_is_compared_or_gets_a_warning() -> Result<()> {
 
 #[test]
 fn the_page_has_every_difference() -> Result<()> {
-    let Differences { api, node, .. } = Differences::load(&root())?;
+    let Differences { api, node, controllers } = Differences::load(&root())?;
     page::check_tables("docs/reference/compatibility.md", |name| {
-        let (rows, more) = if name == "api" { (&api.0, "") } else { (&node.0, " fields that get a warning |") };
+        let (rows, more) = match name {
+            "api" => (&api.0, ""),
+            "controllers" => (&controllers.0, ""),
+            _ => (&node.0, " fields that get a warning |"),
+        };
         let format = |Row { difference, reason, fields, .. }: &Row| {
             let fields = fields.iter().map(|field| format!("`{field}`")).collect::<Vec<_>>().join(", ");
             format!(

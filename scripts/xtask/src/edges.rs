@@ -126,9 +126,6 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("xtask", &["quilt-build", "quilt-proto", "quilt-objects"]),
 ];
 
-/// Crates that the tests of a crate may depend on besides.
-const FOR_TESTS: &[(&str, &str)] = &[("quilt-scheduler", "quilt-objects")];
-
 /// External crates that only some crates may use, and why. A trailing `*` matches any suffix.
 const EXTERNAL: &[(&str, &[&str], &str)] = &[
     ("rocksdb", &["quilt-storage"], "only quilt-storage uses the database"),
@@ -247,8 +244,7 @@ fn check_package(package: &Package) -> Vec<String> {
         if INTERNAL.iter().any(|(internal, _)| *internal == other) {
             if !(allowed.contains(&other)
                 || other == name
-                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other))
-                || (is_for_tests && FOR_TESTS.contains(&(name, other))))
+                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other)))
             {
                 errors.push(format!("{name} must not depend on {other}"));
             }

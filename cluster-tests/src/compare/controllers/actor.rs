@@ -20,9 +20,8 @@ use crate::wait::{LIMIT, until};
 const WATCHED_KINDS: &str = "Namespace Node ServiceAccount ConfigMap Event Pod ReplicaSet ControllerRevision Job Endpoints \
     EndpointSlice PersistentVolumeClaim PersistentVolume VolumeAttachment";
 
-/// Upstream reconciles an object of these kinds after any update.
-const NUDGED_KINDS: &str =
-    "Deployment ReplicaSet ReplicationController StatefulSet DaemonSet Job CronJob Service Endpoints";
+/// Upstream reconciles an object of these kinds after any update. A CronJob would lose its new Job in a conflict.
+const NUDGED_KINDS: &str = "Deployment ReplicaSet ReplicationController StatefulSet DaemonSet Job Service Endpoints";
 
 /// Where the API serves a kind.
 #[derive(Clone, Debug)]
@@ -97,13 +96,7 @@ impl<'a> Actor<'a> {
                     replies.push(self.scene.delete(&path, &options).await?);
                 }
             }
-            Action::Evict(selector) => {
-                for (path, pod) in self.locate(selector)? {
-                    let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction",
-                        "metadata": {"name": pod["metadata"]["name"]}, "deleteOptions": options});
-                    replies.push(self.scene.post(&format!("{path}/eviction"), &eviction).await?);
-                }
-            }
+            Action::Evict(selector) => return self.evict(selector, &options).await,
             Action::Fail(pods) => self.set_state(pods, ProgramState::Exited(step.exit_code.unwrap_or(1)), step),
             Action::Succeed(pods) => self.set_state(pods, ProgramState::Exited(0), step),
             Action::Unready(pods) => self.set_state(pods, ProgramState::Unready, step),
@@ -246,6 +239,27 @@ impl<'a> Actor<'a> {
         self.scene.patch(path, if step.strategic { STRATEGIC_PATCH } else { MERGE_PATCH }, &body).await
     }
 
+    /// Evicts Pods while the kubelets pause, so that no replacement gets ready in between.
+    async fn evict(&self, selector: &Selector, options: &Value) -> Result<Vec<Reply>> {
+        let nodes = std::mem::take(&mut self.scene.kubelets.borrow_mut().nodes);
+
+        let mut replies = Vec::new();
+        for (path, pod) in self.locate(selector)? {
+            let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction",
+                "metadata": {"name": pod["metadata"]["name"]}, "deleteOptions": options});
+            replies.push(self.scene.post(&format!("{path}/eviction"), &eviction).await?);
+        }
+
+        // A budget knows Pods by name. It has to see one terminate before a StatefulSet replaces it.
+        if self.scene.mirror.borrow().list("PodDisruptionBudget").next().is_some() {
+            self.stage.wait_for_pulses(3).await;
+        }
+
+        self.scene.kubelets.borrow_mut().nodes = nodes;
+        self.scene.changed.notify_waiters();
+        Ok(replies)
+    }
+
     /// Ends the back-off of upstream's controllers by a write to each owner that changes nothing that is compared.
     pub(super) async fn nudge_owners(&self) -> Result<()> {
         for kind in NUDGED_KINDS.split(' ') {
@@ -295,9 +309,7 @@ impl<'a> Actor<'a> {
         self.scene.patch(&format!("/api/v1/nodes/{name}/status"), MERGE_PATCH, &status).await?.expect(200)?;
 
         // Until upstream has looked at the node again, it takes back the readiness of its Pods.
-        for _ in 0..4 {
-            self.stage.pulsed.notified().await;
-        }
+        self.stage.wait_for_pulses(4).await;
         self.start_kubelet(&name)
     }
 

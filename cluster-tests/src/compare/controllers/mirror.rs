@@ -57,8 +57,10 @@ impl Mirror {
             self.note_event(object);
             return;
         }
-        self.changes += 1;
-        self.writes += 1;
+        if !(kind == "Pod" && change == "MODIFIED" && self.changes_only_message(&object)) {
+            self.changes += 1;
+            self.writes += 1;
+        }
 
         let metadata = &object["metadata"];
         if change == "ADDED" && !self.created.contains(&(kind.to_owned(), text(&metadata["name"]))) {
@@ -85,6 +87,15 @@ impl Mirror {
             objects.insert(uid, MirroredObject { value: object, number, normal: OnceCell::new() });
         }
         self.check_holds(kind);
+    }
+
+    /// The message of a pending Pod counts all nodes, so it is written again whenever another run begins.
+    fn changes_only_message(&self, pod: &Value) -> bool {
+        let Some(before) = self.get("Pod", &text(&pod["metadata"]["uid"])) else { return false };
+        let read_message = |pod: &Value| text(&pod["status"]["conditions"][0]["message"]);
+
+        read_message(before) != read_message(pod)
+            && self.normaliser.normalise("Pod", before).compared == self.normaliser.normalise("Pod", pod).compared
     }
 
     pub(super) fn note_own_write(&mut self, answer: &Value) {

@@ -1,8 +1,8 @@
 //! Plays the same scenarios against quiltd and against upstream's controller manager and scheduler, with scripted nodes.
 //!
-//! A scenario under one variant of admission is a run. Upstream plays it first, and the
-//! facts after each step are recorded. quiltd then has to come to rest with the same facts, and keep
-//! the same promises on the way. `docs/extend/scenarios.md` describes the files and the commands.
+//! A *run* is a scenario under one variant of admission. Upstream plays it first, and the *facts* after each step are
+//! recorded. quiltd then has to come to rest with the same facts, and keep the same promises on the way. A *finding* is a
+//! line that says where it has not. `scenario.rs` describes the files, and `docs/extend/tests.md` the commands.
 
 mod actor;
 mod facts;
@@ -19,6 +19,8 @@ mod scene;
 mod seeded;
 mod selector;
 mod stage;
+#[cfg(test)]
+mod tests;
 mod variant;
 mod way;
 mod webhook;
@@ -37,7 +39,7 @@ use self::scenario::Scenario;
 use self::stage::Contestant;
 use self::variant::Run;
 use super::types::Types;
-use super::{Differences, Exceptions, matches, read};
+use super::{Differences, Exceptions, hash, matches, read};
 
 const FILES: &str = "cluster-tests/compare/controllers";
 
@@ -68,6 +70,9 @@ pub struct Options {
     /// With --controllers, leave out the scenarios that are marked as long.
     #[arg(long, requires = "controllers")]
     pub short: bool,
+    /// With --controllers, run only one variant of each scenario, which its name decides.
+    #[arg(long, requires = "controllers")]
+    pub sample: bool,
     /// With --controllers and --record, also record the scenarios that have not changed.
     #[arg(long, requires_all = ["controllers", "record"])]
     pub again: bool,
@@ -95,11 +100,21 @@ impl Comparison {
         tokio::task::LocalSet::new().run_until(Box::pin(self.compare())).await
     }
 
+    /// Returns the names of the runs that the recordings lack, or have for an earlier form of their scenario.
+    pub fn list_unrecorded(&self) -> Result<Vec<String>> {
+        let runs = self.list_runs()?;
+        let recording = self.load_recording(&runs)?;
+        Ok(runs.iter().filter(|run| recording.find(run).is_none()).map(Run::to_string).collect())
+    }
+
     async fn compare(&self) -> Result<Report> {
         let types = Types::load(&self.root)?;
         let exceptions = self.load_exceptions()?;
         let all = self.list_runs()?;
-        let selected: Vec<Run> = all.iter().filter(|run| self.selects(run)).cloned().collect();
+        let mut selected: Vec<Run> = all.iter().filter(|run| self.selects(run)).cloned().collect();
+        if self.options.sample {
+            selected = take_sample(&selected);
+        }
         ensure!(!selected.is_empty(), "no scenario is selected");
 
         let is_recorder = matches!(self.reference, Reference::Recorder { .. });
@@ -246,6 +261,11 @@ impl Comparison {
         recording.0.retain(|name, recorded| recorded.digest == *digests[name]);
         Ok(recording)
     }
+}
+
+fn take_sample(runs: &[Run]) -> Vec<Run> {
+    let scenarios = runs.chunk_by(|left, right| left.area == right.area && left.name == right.name);
+    scenarios.filter_map(|variants| variants.iter().min_by_key(|run| hash(&run.to_string()))).cloned().collect()
 }
 
 fn list_areas(runs: &[Run]) -> BTreeSet<&str> {

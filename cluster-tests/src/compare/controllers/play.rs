@@ -147,10 +147,13 @@ impl Player<'_> {
     async fn play(mut self) -> Result<Played> {
         self.set_up().await.context("the set-up")?;
 
-        let result = self.play_steps().await;
-        // A step may well fail after a difference, and the difference says more.
-        if self.played.unwanted.is_empty() {
-            result?;
+        if let Err(error) = self.play_steps().await {
+            if self.played.unwanted.is_empty() {
+                return Err(error);
+            }
+            // An earlier difference may explain the failure, so the report has both.
+            self.played.unwanted.push(("error".to_owned(), format!("{error:#}")));
+            self.played.end.unwanted.push(error.to_string());
         }
         Ok(self.played)
     }
@@ -219,7 +222,7 @@ impl Player<'_> {
         if matches!(self.run.variant, Variant::Hindered(Hindrance::Quota, _)) {
             self.scene.delete(&format!("/api/v1/namespaces/$NS/resourcequotas/{FULL_QUOTA}"), &json!({})).await?;
             self.scene.rules.borrow_mut().first_refusal.get_or_insert_with(Instant::now);
-            self.stage.pulsed.notified().await;
+            self.stage.wait_for_pulses(1).await;
         }
         self.wait_for_retries().await
     }
@@ -227,9 +230,11 @@ impl Player<'_> {
     /// Upstream doubles its pause after each failure, so a retry may take as long as the failures have lasted.
     async fn wait_for_retries(&self) -> Result<()> {
         let first_refusal = self.scene.rules.borrow_mut().first_refusal.take();
+        self.scene.mirror.borrow_mut().way.has_retries |= first_refusal.is_some();
+
         if let (Some(since), None) = (first_refusal, self.judge) {
             let pause = tokio::time::sleep(since.elapsed().min(BACK_OFF_MAX));
-            self.stage.pulsed.notified().await;
+            self.stage.wait_for_pulses(1).await;
             self.actor.nudge_owners().await?;
             pause.await;
         }
@@ -363,7 +368,7 @@ impl Player<'_> {
     async fn stays_unchanged(&self, changes: usize, span: Span) -> bool {
         let begun = Moment::now(self.stage);
         while !begun.is_older_than(span, self.stage) {
-            self.stage.pulsed.notified().await;
+            self.stage.wait_for_pulses(1).await;
             if self.scene.mirror.borrow().changes != changes || self.scene.kubelets.borrow().is_busy {
                 return false;
             }

@@ -12,6 +12,14 @@ use super::recording::Recording;
 use super::variant::{Run, Variant};
 use crate::compare::{Exceptions, matches};
 
+/// Patterns of findings that upstream decides by chance in any scenario.
+const RACES: &[&str] = &[
+    // The API server's repair loop races with the creation of a Service.
+    "Event Service * Warning ClusterIPNotAllocated: present => -",
+    // This Event has no namespace, so upstream merges those of different runs.
+    "Event Endpoints * Warning FailedToCreateEndpoint: *",
+];
+
 pub(super) struct Judge<'a> {
     pub recording: &'a Recording,
     pub exceptions: &'a Exceptions,
@@ -37,7 +45,8 @@ impl Judge<'_> {
         let mut judgement = Judgement::default();
         for finding in theirs.compare(ours) {
             let is_unseen = run.variant == Variant::Plain && finding.starts_with("Writer ");
-            if is_unseen || run.scenario.racy.iter().any(|pattern| matches(pattern, &finding)) {
+            let mut races = run.scenario.racy.iter().map(String::as_str).chain(RACES.iter().copied());
+            if is_unseen || races.any(|pattern| matches(pattern, &finding)) {
                 continue;
             }
 
@@ -82,6 +91,8 @@ struct Tally {
 
 #[derive(Debug, Default)]
 pub struct Report {
+    /// The scenarios that differ, each as an entry of a file.
+    pub scenarios: BTreeSet<String>,
     /// The lines about each scenario, with the variants that have them.
     lines: BTreeMap<String, Vec<(String, Vec<String>)>>,
     areas: BTreeMap<String, Tally>,
@@ -97,6 +108,8 @@ impl Report {
     }
 
     pub(super) fn note(&mut self, run: &Run, line: String) {
+        self.scenarios.insert(format!("{}: {}", run.name, run.scenario.text));
+
         let lines = self.lines.entry(format!("{}/{}", run.area, run.name)).or_default();
         match lines.iter_mut().find(|(known, _)| *known == line) {
             Some((_, variants)) => variants.push(run.variant.to_string()),

@@ -1,5 +1,38 @@
-//! [`Scenario`]: nodes and steps, as the files in `cluster-tests/compare/controllers/` have them. `docs/extend/scenarios.md`
-//! describes the format.
+//! [`Scenario`]: nodes and steps, as the files `cluster-tests/compare/controllers/AREA.yaml` have them.
+//!
+//! A file maps names to scenarios. Keys that begin with `.` only hold anchors. The fields of [`Scenario`] and [`Step`], and the
+//! variants of [`Action`], are the keys of the format. [`Selector`] has the syntax of selections.
+//!
+//! ```yaml
+//! stuck-rollout:
+//!   nodes: {a: {}, b: {labels: {disk: ssd}, capacity: {cpu: 2}}}
+//!   steps:
+//!   - create: {kind: Deployment, name: web, spec: {replicas: 3}}
+//!   - {patch: Deployment web, with: {spec: {progressDeadlineSeconds: 5}}, image: unready,
+//!      until: Deployment web status.conditions.Progressing.reason=ProgressDeadlineExceeded}
+//!   - {evict: Pod web-r1-* first, hit: true}
+//! ```
+//!
+//! # Objects
+//!
+//! Runs share a control plane, and `$NS` in any text is the run's namespace. The names of cluster-scoped objects, of further
+//! namespaces and of the groups of definitions must contain it. The real name of node `a` is `$NS-a`.
+//!
+//! - `apiVersion` follows from `kind`. `name`, `namespace`, `labels`, `annotations` and `finalizers` may stand at the top.
+//!   `status` is written after the creation.
+//! - `owner: Kind name` adds a reference to a controller. Any owner reference without a `uid` gets that of the named object.
+//! - Pods and templates get what they lack: the label `app: NAME`, their owner's selector, and a container `main` with the image
+//!   `v1`. They always select the run's nodes.
+//! - A CustomResourceDefinition needs only `spec.names.kind`. Its group is then `$NS.example`.
+//!
+//! A scripted kubelet makes a Pod ready at once, and removes a terminating one. Words in the first image change that: `unready`,
+//! `pending`, `succeed`, `fail`, and `linger`, which keeps it terminating until `release`. The kubelet leaves a Pod that was
+//! created with a status alone, until a step says otherwise.
+//!
+//! # Timers and races
+//!
+//! Rest is a few seconds without a change. So each timer must be awaited with `until` or `wait`, or be minutes away. Upstream
+//! must have no choice that shows: to tell equal Pods apart, give one a label.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +47,23 @@ use crate::compare::hash;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Scenario {
+    /// By default there is one node, `a`.
     pub nodes: BTreeMap<String, ScriptedNode>,
     pub steps: Vec<Step>,
+    /// The gate leaves the scenario out, because it waits for more than about 20 s.
     pub long: bool,
+    /// The node of each Pod is compared, and not only whether it has one.
     pub placement: bool,
+    /// Each run gets a control plane without other nodes.
     pub alone: bool,
+    /// Patterns of findings that upstream itself decides by a race.
     pub racy: Vec<String>,
     /// A hash of all that decides upstream's result.
     #[serde(skip)]
     pub digest: String,
+    /// The scenario as JSON, which a file may contain too.
+    #[serde(skip)]
+    pub text: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -31,6 +72,7 @@ pub(super) struct ScriptedNode {
     pub labels: BTreeMap<String, Value>,
     pub annotations: BTreeMap<String, String>,
     pub taints: Vec<Value>,
+    /// By default a node has 8 CPUs, 32Gi of memory, and room for 110 Pods.
     pub capacity: BTreeMap<String, Value>,
     pub conditions: BTreeMap<String, String>,
 }
@@ -40,20 +82,32 @@ pub(super) struct ScriptedNode {
 pub(super) struct Step {
     #[serde(skip)]
     pub action: Option<Action>,
+    /// The options of a deletion or an eviction, or a patch: a map is a merge patch, and a list is a JSON patch.
     pub with: Option<Value>,
+    /// The patch is a strategic one.
     pub strategic: bool,
+    /// The patch also sets the image of the first container.
     pub image: Option<String>,
+    /// The patch also sets `spec.replicas`.
     pub replicas: Option<u32>,
+    /// The kubelet reports this exit code, and this number of restarts.
     pub exit_code: Option<i32>,
     pub restarts: Option<u32>,
+    /// A creation or a patch may fail, and the selection may be empty.
     pub refused: bool,
+    /// The step waits until some object matches, or exactly `count` objects.
     pub until: Option<Selector>,
     pub count: Option<usize>,
+    /// `until` must take at least this many seconds.
     pub not_before: f64,
+    /// The step then waits for this many seconds.
     pub wait: f64,
+    /// With `false` the next step follows at once, without a comparison.
     pub rest: Option<bool>,
     pub hold: Vec<Hold>,
+    /// The order in which Pods are created and deleted is compared.
     pub ordered: bool,
+    /// Variants hinder the controllers during this step. By default webhooks hit the last action, and the quota the first.
     pub hit: bool,
 }
 
@@ -64,14 +118,18 @@ pub(super) enum Action {
     Patch(Selector),
     Delete(Selector),
     Evict(Selector),
+    /// This action and the next three are reports of the kubelet.
     Fail(Selector),
     Succeed(Selector),
     Unready(Selector),
     Ready(Selector),
+    /// Ends Pods that linger.
     Release(Selector),
     Join(BTreeMap<String, ScriptedNode>),
+    /// Stops the heartbeats and kubelets of nodes, and waits until they are `Unknown`.
     Lose(Vec<String>),
     Restore(Vec<String>),
+    /// Replaces the scenario's rules for the writes of controllers.
     Webhook(Vec<Rule>),
 }
 
@@ -128,12 +186,13 @@ impl Step {
 
 impl Scenario {
     pub(super) fn parse(mut source: Value) -> Result<Self> {
+        let text = source.to_string();
         let fields = source.as_object_mut().context("a scenario is a map")?;
         fields.entry("nodes").or_insert_with(|| json!({"a": {}}));
         let decisive = json!(["nodes", "steps", "placement", "alone"].map(|key| fields.get(key)));
         let steps: Vec<Value> = serde_json::from_value(fields.remove("steps").context("a scenario has steps")?)?;
 
-        let mut scenario: Self = serde_json::from_value(source)?;
+        let mut scenario = Self { text, ..serde_json::from_value(source)? };
         scenario.digest = format!("{:08x}", hash(&decisive.to_string()) >> 32);
         for (index, step) in steps.into_iter().enumerate() {
             scenario.steps.push(Step::parse(step).with_context(|| format!("step {}", index + 1))?);

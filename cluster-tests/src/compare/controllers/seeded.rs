@@ -25,10 +25,20 @@ const REPLICAS_MAX: u64 = 5;
 /// Selects a Pod that runs. There may be none.
 const RUNNING_POD: &str = "Pod live status.phase=Running";
 
+/// The findings that upstream decides by a race.
+const RACY: [&str; 2] = [
+    // The controller may or may not see the instant between a Pod and its replacement.
+    "Event PodDisruptionBudget web Normal NoPods: *",
+    // The controller sees the first Pods of a new ReplicaSet before or after it reports the set.
+    "Deployment web status.conditions.Progressing.reason: NewReplicaSetCreated => ReplicaSetUpdated",
+];
+
 struct SequenceBuilder {
     rng: Rng,
     kind: &'static str,
     steps: Vec<Value>,
+    /// The parallelism of an indexed Job.
+    indexes: Option<u64>,
     is_paused: bool,
     has_lost_node: bool,
 }
@@ -37,7 +47,8 @@ struct SequenceBuilder {
 pub(super) fn generate(seed: u64, number: usize) -> Value {
     let mut rng = Rng::of(seed, AREA).child(number as u64);
     let kind = *rng.one(&KINDS);
-    let mut builder = SequenceBuilder { rng, kind, steps: Vec::new(), is_paused: false, has_lost_node: false };
+    let mut builder =
+        SequenceBuilder { rng, kind, steps: Vec::new(), indexes: None, is_paused: false, has_lost_node: false };
 
     builder.create_objects();
     for _ in 0..builder.rng.between(3, 6) {
@@ -49,12 +60,15 @@ pub(super) fn generate(seed: u64, number: usize) -> Value {
     }
 
     let nodes = if kind == "DaemonSet" { json!({"a": {}, "c": {}}) } else { json!({"a": {}}) };
-    json!({"nodes": nodes, "steps": builder.steps, "long": builder.has_lost_node})
+    json!({"nodes": nodes, "steps": builder.steps, "long": builder.has_lost_node, "racy": RACY})
 }
 
 impl SequenceBuilder {
     fn create_objects(&mut self) {
         let mut spec = self.choose_spec();
+        if spec["completionMode"] == "Indexed" {
+            self.indexes = spec["parallelism"].as_u64();
+        }
         if self.kind != "DaemonSet" {
             spec["template"]["spec"]["tolerations"] = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists",
                 "effect": "NoExecute", "tolerationSeconds": 3}]);
@@ -144,7 +158,7 @@ impl SequenceBuilder {
                 json!({"patch": owner, "image": self.rng.one(&["v1", "v2", "v3", "v4-unready"])})
             }
             (0..=8, "DaemonSet") => json!({"patch": owner, "image": self.rng.one(&["v1", "v2", "v3"])}),
-            (6..=9, "Job") => json!({"patch": owner, "with": {"spec": {"parallelism": self.rng.below(5)}}}),
+            (6..=9, "Job") => json!({"patch": owner, "with": {"spec": {"parallelism": self.choose_parallelism()}}}),
             (0..=9, kind) if kind != "DaemonSet" => {
                 json!({"patch": owner, "replicas": self.rng.between(0, REPLICAS_MAX)})
             }
@@ -163,10 +177,23 @@ impl SequenceBuilder {
         self.steps.push(step);
     }
 
+    /// An indexed Job keeps all its Pods or none, because upstream would choose among them by chance.
+    fn choose_parallelism(&mut self) -> u64 {
+        let wanted = self.rng.below(REPLICAS_MAX);
+        let Some(indexes) = &mut self.indexes else { return wanted };
+
+        *indexes = if wanted < *indexes { 0 } else { wanted };
+        *indexes
+    }
+
     fn lose_node(&mut self) {
         self.has_lost_node = true;
         self.steps.push(json!({"join": {"b": {}}}));
-        self.steps.push(json!({"lose": "a", "wait": 6}));
+        self.steps.push(json!({"lose": "a", "wait": 6, "rest": self.kind != "DaemonSet"}));
+        if self.kind == "DaemonSet" {
+            // A taint does not make upstream count the nodes again.
+            self.steps.push(json!({"patch": "DaemonSet web", "with": {"metadata": {"labels": {"counted": "again"}}}}));
+        }
 
         if self.rng.percent(50) {
             self.steps.push(json!({"restore": "a"}));

@@ -1,4 +1,12 @@
 //! [`Selector`]: chooses objects in a way that means the same on both control planes, whatever names they generate.
+//!
+//! ```text
+//! Kind[/subresource] [NAME] [PATH=VALUE | PATH!=VALUE | ready | unready | terminating | live | first | last]...
+//! ```
+//!
+//! Names, paths and values are those of the recordings, and `*` stands for any text. The second ReplicaSet, revision or Job
+//! of `web` is `web-r2`, and a random suffix is `?`. An absent field is empty. `first` and `last` take one object by name and
+//! then by age, and a terminating one only if there is no other.
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;

@@ -65,7 +65,7 @@ pub(super) struct Stage {
     /// The nodes that send heartbeats. Those of finished runs go on, since losing them would be more work.
     pub beating: RefCell<BTreeSet<String>>,
     pub pulses: Cell<usize>,
-    pub pulsed: Notify,
+    pulsed: Notify,
     has_late_events: Rc<Cell<bool>>,
     started_runs: Mutex<usize>,
 }
@@ -101,6 +101,12 @@ impl Stage {
             has_late_events: Rc::default(),
             started_runs: Mutex::default(),
         })
+    }
+
+    pub(super) async fn wait_for_pulses(&self, count: usize) {
+        for _ in 0..count {
+            self.pulsed.notified().await;
+        }
     }
 
     /// Waits for the turn of a new run.

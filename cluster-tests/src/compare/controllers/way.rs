@@ -18,6 +18,8 @@ pub(super) struct Way {
     pub is_ordered: bool,
     /// Whether the scenario itself takes Pods away, so that their owners cannot keep them available.
     pub is_disrupted: bool,
+    /// Whether refused writes are retried. The ReplicaSets of a Deployment then catch up in any order.
+    pub has_retries: bool,
     pub broken: BTreeSet<String>,
     /// The UIDs of the Pods that were running at the start. Others may be deleted before or after they get a node.
     running: BTreeSet<String>,
@@ -134,7 +136,9 @@ impl Way {
                 }
             };
 
-            check("surge", &|promise| seen.most_active > promise.most_active.max(seen.active_at_start));
+            if !(self.has_retries && owner.starts_with("Deployment ")) {
+                check("surge", &|promise| seen.most_active > promise.most_active.max(seen.active_at_start));
+            }
             check("recreation", &|promise| seen.has_overlapped && promise.forbids_overlap);
             if !self.is_disrupted {
                 check("order", &|promise| seen.has_overtaken && promise.forbids_overtaking);

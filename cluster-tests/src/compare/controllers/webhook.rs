@@ -37,6 +37,7 @@ pub(super) enum Verdict {
     Mutate,
 }
 
+/// A rule applies to the writes that match all its patterns. A resource may have a subresource, as in `nodes/status`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Rule {
