@@ -104,6 +104,14 @@ async fn eviction() {
     assert_eq!(held.headers["retry-after"], "1");
     let held = held.refusal(429, "TooManyRequests");
     assert_eq!(held["details"]["causes"][0]["reason"], "DisruptionBudget");
+
+    let observed = json!({"status": {"observedGeneration": 1, "currentHealthy": 1, "desiredHealthy": 1}});
+    plane.patch(&format!("{budgets}/b/status"), merge, &observed).await.expect(200);
+    let exhausted = plane.post(&path, &json!({})).await;
+    assert!(!exhausted.headers.contains_key("retry-after"));
+    let cause = "The disruption budget b needs 1 healthy pods and has 1 currently";
+    assert_eq!(exhausted.refusal(429, "TooManyRequests")["details"]["causes"][0]["message"], cause);
+
     let allowed = json!({"status": {"disruptionsAllowed": 1, "observedGeneration": 1, "currentHealthy": 1,
         "desiredHealthy": 0, "expectedPods": 1}});
     plane.patch(&format!("{budgets}/b/status"), merge, &allowed).await.expect(200);

@@ -10,9 +10,9 @@ use quilt_proto::{Compare, KeyPrefix, Op, Revision};
 use quilt_raft::View;
 use quilt_values::disruption::Disruption;
 use quilt_values::label_selector::LabelSelector;
-use quilt_values::status::Status;
+use quilt_values::status::{Reason, Status};
 use quilt_values::{condition, field, phase};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
@@ -26,9 +26,10 @@ use crate::store::{PAGE, records};
 use crate::write::delete::{self, DeleteOptions};
 use crate::write::{ObjectWrite, metadata};
 
-/// `Retry-After` of a refused eviction. Clients wait this long several times before they tell their user anything, and
-/// budgets are updated within milliseconds here.
+/// `Retry-After` while the status of a budget is about an earlier spec. Budgets are updated within milliseconds here.
 const RETRY_SECONDS: u32 = 1;
+/// A budget with more entries in `disruptedPods` allows no eviction until its controller has caught up.
+const DISRUPTED_PODS_MAX: usize = 2_000;
 
 fn target() -> Target<'static> {
     registry().target("policy", "v1", "Eviction").expect("the kinds table has Eviction: a test checks it")
@@ -112,24 +113,55 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
         0 => return Ok(None),
         1 => covering.remove(0),
         _ => {
-            return Err(Problem::internal(
-                "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
-            ));
+            let message =
+                "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
+            return Err(Status::new(Reason::InternalError, message).into());
         }
     };
     if !condition::is_true(&pod, "Ready") && allows_unready(&budget) {
         return Ok(None);
     }
-    let allowed = field::int(&budget, &["status", "disruptionsAllowed"]).unwrap_or(0);
-    let seen = field::int(&budget, &["status", "observedGeneration"]).unwrap_or(0);
-    let generation = field::int(&budget, &["metadata", "generation"]).unwrap_or(0);
-    if allowed <= 0 || seen < generation {
-        let name = field::text_or_empty(&budget, &["metadata", "name"]);
-        return Err(Status::disruption_budget(name, RETRY_SECONDS).into());
-    }
-    field::set(&mut budget, &["status", "disruptionsAllowed"], allowed - 1);
-    field::set(&mut budget, &["status", "disruptedPods", write.name], now);
+    take_disruption(&mut budget, write.name, now)?;
     Ok(Some((Compare::at(&key, Revision::new(revision)), records::put(write.store(), kind, &key, &budget)?)))
+}
+
+/// Counts the eviction of a Pod in the status of a budget, if the budget allows it.
+fn take_disruption(budget: &mut Value, pod: &str, now: &str) -> Result<(), Status> {
+    let name = field::text_or_empty(budget, &["metadata", "name"]);
+    let count = |name: &str| field::int(budget, &["status", name]).unwrap_or(0);
+    let seen = count("observedGeneration");
+    let allowed = count("disruptionsAllowed");
+
+    let refusal = Status::disruption_budget(name, RETRY_SECONDS);
+    let failure = condition::get(budget, "DisruptionAllowed").filter(|known| known["reason"] == "SyncFailed");
+    if seen < field::int(budget, &["metadata", "generation"]).unwrap_or(0) && (failure.is_none() || allowed > 0) {
+        return Err(refusal);
+    }
+    if field::map(budget, &["status", "disruptedPods"]).is_some_and(|pods| pods.len() > DISRUPTED_PODS_MAX) {
+        return Err(Status::forbidden(budgets().into(), name, "too many evictions are not confirmed yet"));
+    }
+    if allowed <= 0 {
+        let why = match failure {
+            Some(failure) => format!("cannot count its Pods: {}", field::text_or_empty(failure, &["message"])),
+            None => {
+                format!("needs {} healthy pods and has {} currently", count("desiredHealthy"), count("currentHealthy"))
+            }
+        };
+        // With `Retry-After`, a client would try ten times before it tells its user.
+        let refusal = Status { details: None, ..refusal };
+        return Err(refusal.with_cause("DisruptionBudget", format!("The disruption budget {name} {why}"), ""));
+    }
+
+    field::set(budget, &["status", "disruptionsAllowed"], allowed - 1);
+    field::set(budget, &["status", "disruptedPods", pod], now);
+    if allowed == 1 {
+        let exhausted = json!({
+            "type": "DisruptionAllowed", "status": "False", "reason": "InsufficientPods", "message": "",
+            "observedGeneration": seen, "lastTransitionTime": now,
+        });
+        condition::set(budget, exhausted);
+    }
+    Ok(())
 }
 
 /// Whether a Pod that is not ready can be evicted without taking from the budget.
