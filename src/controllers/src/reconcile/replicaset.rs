@@ -56,7 +56,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     if has_strays && object.deletion.is_none() {
         // Which Pods are missing is known only once these writes are stored. They cause another reconcile.
-        claim(&mut plan, view, key, &object.uid, &selector, &owner, |_| true)?;
+        claim_pods(&mut plan, view, object, &selector, &owner)?;
         plan.rely_on(key, set.revision);
         return Ok(plan);
     }
@@ -176,32 +176,26 @@ pub(super) fn generated_name(name: &str, context: &mut ReconcileContext) -> Stri
     format!("{}-{}", &name[..name.floor_char_boundary(57)], context.entropy.suffix())
 }
 
-/// The Pods of a set: its own that still match, and matching orphans, which it adopts. `may_own` is a condition besides
-/// the selector.
-pub(super) fn claim(
+/// Releases the active Pods of a set that no longer match, and adopts the active orphans that do.
+fn claim_pods(
     plan: &mut Plan,
     view: &View<'_>,
-    key: &Key,
-    uid: &str,
+    set: &Object,
     selector: &LabelSelector,
     owner: &Value,
-    may_own: impl Fn(&Object) -> bool,
-) -> Result<Vec<Arc<Object>>, LoadError> {
-    let mut claimed = Vec::new();
-    for pod in view.cluster.pods_of(uid) {
-        if selector.matches_labels(&pod.labels) && may_own(pod) {
-            claimed.push(Arc::clone(pod));
-        } else if pod.deletion.is_none() {
-            replace_owner(plan, view, pod, uid, None)?;
+) -> Result<(), LoadError> {
+    for pod in view.cluster.pods_of(&set.uid).filter(|pod| pod.namespace() == set.namespace()) {
+        if pod.is_active_pod() && !selector.matches_labels(&pod.labels) {
+            replace_owner(plan, view, pod, &set.uid, None)?;
         }
     }
-    for pod in view.cluster.pods_matching(key.parts().namespace, selector) {
-        if pod.controller().is_none() && pod.is_active_pod() && may_own(pod) {
-            replace_owner(plan, view, pod, uid, Some(owner))?;
-            claimed.push(Arc::clone(pod));
+
+    for pod in view.cluster.pods_matching(set.namespace(), selector) {
+        if pod.is_active_pod() && pod.controller().is_none() {
+            replace_owner(plan, view, pod, &set.uid, Some(owner))?;
         }
     }
-    Ok(claimed)
+    Ok(())
 }
 
 /// Replaces an object's references to the owner `uid`, if the plan has room. A `reference` adopts the object, and `None`
