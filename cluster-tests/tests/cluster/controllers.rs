@@ -67,6 +67,49 @@ spec:
       containers: [{name: main, image: none, command: ['false']}]
 ";
 
+/// Protects Secrets by their kind and their data, neither of which a controller reads.
+const POLICY: &str = r#"
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: keep}
+spec:
+  matchConstraints:
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [secrets]}]
+  validations: [{expression: "oldObject.kind == 'Secret' && !has(oldObject.data.keep)", message: it is still needed}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: keep}
+spec: {policyName: keep, validationActions: [Deny]}
+"#;
+
+const ORPHANS: &str = r"
+apiVersion: v1
+kind: Secret
+metadata: {name: kept, ownerReferences: [{apiVersion: v1, kind: ConfigMap, name: gone, uid: gone}]}
+stringData: {keep: a}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: other, ownerReferences: [{apiVersion: v1, kind: ConfigMap, name: gone, uid: gone}]}
+stringData: {other: a}
+";
+
+const PROTECTION: &str = r"
+$ kubectl apply -f - < policy
+...created
+$ kubectl apply -f - < orphans
+...created
+$ until kubectl get events --field-selector=reason=FailedAdmission --no-headers
+...secret/kept ...it is still needed
+$ until kubectl get secrets -o name
+secret/kept
+$ kubectl delete validatingadmissionpolicybinding keep
+...deleted
+$ until kubectl get secrets
+No resources found in default namespace.
+";
+
 const ROLLOUTS: &str = r#"
 $ kubectl apply -f - < web
 deployment.apps/web created
@@ -211,7 +254,14 @@ $ kubectl get --raw /quilt/scheduling?pod=late
 
 async fn replay(transcript: &str) -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
-    let inputs = [("web", WEB), ("autoscaler", AUTOSCALER), ("sets", SETS), ("failing", FAILING)];
+    let inputs = [
+        ("web", WEB),
+        ("autoscaler", AUTOSCALER),
+        ("sets", SETS),
+        ("failing", FAILING),
+        ("policy", POLICY),
+        ("orphans", ORPHANS),
+    ];
     transcript::replay(&cluster, &Kubectl::new(&cluster)?, transcript, &inputs).await?;
     cluster.passed();
     Ok(())
@@ -239,4 +289,10 @@ async fn kubectl_runs_jobs() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn the_scheduler_tells_the_reason_of_each_node() -> Result<()> {
     replay(REJECTIONS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
+async fn a_policy_protects_a_secret_from_garbage_collection() -> Result<()> {
+    replay(PROTECTION).await
 }

@@ -131,6 +131,7 @@ impl Requests<'_> {
         let Some(mut old) = self.view.load(key)? else { return Ok(true) };
 
         let kind = wanted.iter().find(|kind| kind.api_version() == old.text(&["apiVersion"])).unwrap_or(any_version);
+        // The schema of a custom kind may have rules for this field, which is not stored.
         field::set(&mut old.value, &["kind"], &*kind.kind);
         admit(self, kind, &old)
     }
@@ -244,12 +245,6 @@ impl Requests<'_> {
             return Ok(None);
         }
         self.decisions.mutators.extend(reviews.list_mutators(kind, key.parts().name));
-
-        // The reviewer returns an object with its kind and version, which a stored one of a built-in kind lacks.
-        if kind.custom.is_none() {
-            field::keep(&mut admitted, &new, &["apiVersion"]);
-            field::keep(&mut admitted, &new, &["kind"]);
-        }
 
         // A mutation changes only what its request may change.
         if action.subresource == "status" {

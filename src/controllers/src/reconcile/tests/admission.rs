@@ -45,8 +45,6 @@ pub(super) fn mutate(world: &mut World, resource: &'static str, change: impl Fn(
         }
 
         let mut object = question.object.clone();
-        object["apiVersion"] = json!(question.kind.api_version());
-        object["kind"] = json!(&*question.kind.kind);
         change(&mut object);
         Ok(Some(object))
     });

@@ -9,6 +9,7 @@ mod parameters;
 mod reserved;
 mod reviewer;
 pub mod reviews;
+mod stored_form;
 pub(crate) mod turns;
 
 use quilt_api_types::tenants::PodSecurityLevel;

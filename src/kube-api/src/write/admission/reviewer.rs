@@ -26,7 +26,7 @@ use quilt_values::{document, field};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::configured;
+use super::{configured, stored_form};
 use crate::access::audit::PendingEvent;
 use crate::access::authn::secret::fresh_id;
 use crate::access::authz::{self, Attributes};
@@ -57,6 +57,8 @@ pub(super) struct ClusterReviewer {
     identity: Arc<Identity>,
     author: Arc<Author>,
     audit_event: PendingEvent,
+    /// The objects of its questions are in their [stored form](stored_form).
+    is_for_controller: bool,
 }
 
 /// The reviewer for a controller, which appears as the service account `kube-system/{account}`, or as the user `account`
@@ -82,6 +84,7 @@ pub fn reviewer_of_controller(
         author: Arc::new(Author { user: user_info(&identity), options: Value::Null }),
         identity: Arc::new(identity),
         audit_event: PendingEvent::default(),
+        is_for_controller: true,
     })))
 }
 
@@ -167,6 +170,7 @@ impl ClusterReviewer {
             identity: Arc::new(write.identity.clone()),
             author: Arc::new(Author { user: user_info(write.identity), options }),
             audit_event: write.attempts.audit_event().clone(),
+            is_for_controller: false,
         }
     }
 
@@ -180,6 +184,20 @@ impl ClusterReviewer {
     }
 
     async fn answer(&self, question: Question) -> Answer {
+        if !self.is_for_controller {
+            return self.answer_served(question).await;
+        }
+
+        let mut answer = match stored_form::complete_question(&self.writer.store, &self.cluster, &question) {
+            Ok(served) => self.answer_served(served).await,
+            Err(problem) => Answer::from(Err(status_of(problem))),
+        };
+        let strip = |mutated| stored_form::strip_mutated(&question.kind, &question.object, mutated);
+        answer.verdict = answer.verdict.map(|mutated| mutated.and_then(strip));
+        answer
+    }
+
+    async fn answer_served(&self, question: Question) -> Answer {
         let (phase, mut remarks) = (question.phase, Remarks::default());
         let verdict = match AdmissionRequest::new(question, Arc::clone(&self.author)) {
             Ok(request) if phase == Phase::Mutate => self.mutate(&request, &mut remarks).await,
