@@ -48,10 +48,13 @@ impl Set {
 
         let owner = pods::controller_reference("apps/v1", kind, &loaded.value);
         let claimant = Claimant { object, reference: &owner, selector: &selector, finalizer: None };
-        let Some(pods) = claimant.claim_pods(plan, view, may_own)? else { return Ok(None) };
+        let pods = claimant.claim_pods(plan, view, may_own)?;
 
         let Some(mut history) = History::load(view, &loaded, &selector, &owner)? else { return Ok(None) };
-        history.record(view, &loaded, &owner, hash_label, context);
+        // As in Kubernetes, a StatefulSet records its template only once it has its Pods.
+        if pods.is_some() || kind == "DaemonSet" {
+            history.record(view, &loaded, &owner, hash_label, context);
+        }
         if !is_ending(view, &loaded) && !history.write_changes(plan, view, context.now)? {
             let mut status = typed::StatefulSet(&loaded.value).status().cloned().unwrap_or_default();
             if let Allowance::Refused(why) = view.allowance {
@@ -61,6 +64,7 @@ impl Set {
             return Ok(None);
         }
 
+        let Some(pods) = pods else { return Ok(None) };
         view.cluster.failures.forget_quiet_places(&object.uid, context.now);
         let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
