@@ -64,7 +64,8 @@ impl Set {
             return Ok(None);
         }
 
-        let Some(pods) = pods else { return Ok(None) };
+        // No webhook is asked about the Pods of a revision that may yet be refused.
+        let Some(pods) = pods.filter(|_| !plan.lacks_answers()) else { return Ok(None) };
         view.cluster.failures.forget_quiet_places(&object.uid, context.now);
         let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
