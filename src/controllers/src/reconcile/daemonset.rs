@@ -98,7 +98,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
     let mut status = status(&set.value, &sites, history.collisions);
-    let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
+    let is_at_rest = set.value.get("status") == Some(&status)
+        && sites.iter().all(|site| !site.is_wanted || site.old_member().is_none());
+    let mut reconciler =
+        Reconciler { view, is_at_rest, set: &set, owner: &owner, reference, template, plan: &mut plan };
     reconciler.run(&sites, context)?;
     replicaset::note_refused_plan(&mut status, view, &plan, context.now);
 
@@ -199,6 +202,8 @@ fn sites(
 
 struct Reconciler<'a, 'v> {
     view: &'a View<'v>,
+    /// The status is unchanged, and every node that is to have a Pod is updated.
+    is_at_rest: bool,
     set: &'a StoredObject,
     owner: &'a Value,
     reference: ObjectReference,
@@ -311,6 +316,11 @@ impl Reconciler<'_, '_> {
         max_unavailable: i64,
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
+        // The updates of 0.4.0 have left old Pods on such nodes, and an upgrade alone deletes no Pod.
+        if self.is_at_rest {
+            return Ok(());
+        }
+
         let mut left = max_unavailable;
         let mut candidates = Vec::new();
         for site in sites.iter().filter(|site| !site.members.is_empty()) {

@@ -268,3 +268,23 @@ fn pods_have_the_generation_of_their_template() {
     world.settle();
     assert_eq!(world.all("", "pods")[0].1["metadata"]["labels"]["pod-template-generation"], "4");
 }
+
+#[test]
+fn an_old_pod_on_a_tainted_node_stays_until_the_set_changes() {
+    let mut world = World::new();
+    let [_, tainted] = ["n1", "n2"].map(|name| world.node(name));
+    let key = daemon_set(&mut world, &rolling(0, 1), &json!({}));
+    roll_out(&mut world);
+    world.change(&tainted, |node| node["spec"]["taints"] = json!([{"key": "mine", "effect": "NoSchedule"}]));
+    world.settle();
+
+    let (left, _) = world.all("", "pods").into_iter().find(|(_, pod)| node_of(pod) == "n2").expect("it may stay");
+    world.change(&left, |pod| pod["metadata"]["labels"]["controller-revision-hash"] = json!("earlier"));
+    world.restart();
+    roll_out(&mut world);
+    assert_eq!(active(&world), on_each(&["n1", "n2"]));
+
+    set_image(&mut world, &key, "log:2");
+    roll_out(&mut world);
+    assert_eq!(active(&world), on_each(&["n1"]));
+}
