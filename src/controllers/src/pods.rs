@@ -32,6 +32,7 @@ pub fn from_template(
     context: &mut ReconcileContext,
 ) -> Value {
     let mut metadata = context.new_metadata(namespace, name);
+    field::set(&mut metadata, &["generation"], 1);
     field::set(&mut metadata, &["ownerReferences"], json!([owner]));
     for kept in ["labels", "annotations", "finalizers"] {
         if let Some(value) = field::get(template, &["metadata", kept]) {

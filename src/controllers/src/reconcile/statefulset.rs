@@ -132,6 +132,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     live.extend([current.name().to_owned(), newest.name().to_owned()]);
     let mut status = status(&set.value, &desired, &members, current, newest, history.collisions);
     if set::is_ending(view, &set) {
+        // Its revisions may be gone already, which completes no update.
+        field::keep(&mut status, typed::StatefulSet(&set.value).status().unwrap_or(&Value::Null), &["currentRevision"]);
         set::write_status(&mut plan, set, status);
         return Ok(plan);
     }
@@ -247,15 +249,20 @@ impl Reconciler<'_, '_> {
     /// Sets the owners of the claims of all wanted Pods, in whatever state these are. A Pod that was surplus for a while
     /// would otherwise take its claims with it. Returns the first ordinal for which that is refused.
     fn keep_claims(&mut self, now: Timestamp) -> Result<Option<i64>, LoadError> {
+        // Only a changed policy is reported as an update. The first owner of a claim is a part of its creation.
+        let set = &self.set.value;
+        let is_spec_new = typed::StatefulSet(set).status_observed_generation() != typed::Metadata(set).generation();
+
         let mut blocked = None;
         for (ordinal, member) in self.members.range(self.desired.ordinals.clone()) {
             if self.plan.is_full() {
                 break;
             }
-            // For a pending Pod, this is a part of its creation.
             let has_started = member.pod.pod().is_some_and(|facts| facts.phase != Phase::Pending);
             match self.claims.set_owners(self.plan, *ordinal, &member.pod, true, now)? {
-                OwnerChange::Written if has_started => UPDATE.report(self.plan, self.reference, &member.pod, None),
+                OwnerChange::Written if is_spec_new && has_started => {
+                    UPDATE.report(self.plan, self.reference, &member.pod, None)
+                }
                 OwnerChange::Refused(why) => {
                     UPDATE.report(self.plan, self.reference, &member.pod, Some(&why));
                     blocked.get_or_insert(*ordinal);

@@ -305,6 +305,7 @@ views! {
         status: get = status,
         status_collision_count: int = status.collisionCount,
         status_current_revision: text_or_empty = status.currentRevision,
+        status_observed_generation: int = status.observedGeneration,
     }
     StorageClass("storage.v1.StorageClass") { mount_options: get = mountOptions, reclaim_policy: text = reclaimPolicy }
     SuccessPolicy("batch.v1.SuccessPolicy") { rules: items = rules }

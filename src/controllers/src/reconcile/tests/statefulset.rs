@@ -64,6 +64,7 @@ fn pods_are_created_in_order() {
     }
     let all = world.all("", "pods");
     let pod = &all[2].1;
+    assert_eq!(pod["metadata"]["generation"], 1);
     let labels = &pod["metadata"]["labels"];
     assert_eq!(
         (&labels["statefulset.kubernetes.io/pod-name"], &labels["apps.kubernetes.io/pod-index"]),
