@@ -192,7 +192,7 @@ impl History {
 
     /// Writes the revisions that have changed. Returns whether the newest one is admitted: no Pod may name it otherwise.
     pub(super) fn write_changes(&self, plan: &mut Plan, view: &View<'_>, now: Timestamp) -> Result<bool, LoadError> {
-        let Some((newest, older)) = self.revisions.split_last() else { return Ok(false) };
+        let Some((newest, older)) = self.revisions.split_last() else { return Ok(true) };
         for revision in older.iter().filter(|revision| revision.change == Change::Updated) {
             if !plan.is_full() {
                 plan.update(revision.unfold());

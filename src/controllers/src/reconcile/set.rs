@@ -55,7 +55,10 @@ impl Set {
         if pods.is_some() || kind == "DaemonSet" {
             history.record(view, &loaded, &owner, hash_label, context);
         }
-        if !is_ending(view, &loaded) && !history.write_changes(plan, view, context.now)? {
+        let is_admitted = is_ending(view, &loaded) || history.write_changes(plan, view, context.now)?;
+        // No webhook is asked about Pods while their revision may yet be refused.
+        if !is_admitted || plan.lacks_answers() {
+            plan.withdraw_writes(|written| written.parts().resource == "pods");
             let mut status = typed::StatefulSet(&loaded.value).status().cloned().unwrap_or_default();
             if let Allowance::Refused(why) = view.allowance {
                 note_refusal(&mut status, Some(why), context.now);
@@ -64,8 +67,7 @@ impl Set {
             return Ok(None);
         }
 
-        // No webhook is asked about the Pods of a revision that may yet be refused.
-        let Some(pods) = pods.filter(|_| !plan.lacks_answers()) else { return Ok(None) };
+        let Some(pods) = pods else { return Ok(None) };
         view.cluster.failures.forget_quiet_places(&object.uid, context.now);
         let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))

@@ -261,7 +261,7 @@ impl Reconciler<'_, '_> {
             let has_started = member.pod.pod().is_some_and(|facts| facts.phase != Phase::Pending);
             match self.claims.set_owners(self.plan, *ordinal, &member.pod, true, now)? {
                 OwnerChange::Written if is_spec_new && has_started => {
-                    UPDATE.report(self.plan, self.reference, &member.pod, None)
+                    UPDATE.report(self.plan, self.reference, &member.pod, None);
                 }
                 OwnerChange::Refused(why) => {
                     UPDATE.report(self.plan, self.reference, &member.pod, Some(&why));
@@ -337,6 +337,11 @@ impl Reconciler<'_, '_> {
                 lowest_down = Some(*ordinal);
             }
             surplus.push(*ordinal);
+        }
+
+        // No webhook is asked about a deletion that a refusal may yet rule out.
+        if self.plan.lacks_answers() {
+            return Ok(false);
         }
 
         for ordinal in surplus {
