@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::deletion::{delete_object, rely_on_absent_node};
 use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
-use crate::plan::{EventType, Plan, WRITES_MAX};
+use crate::plan::{EventType, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -104,16 +104,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
         if user.is_some() || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
             attached.extend(facts.is_attached.then(|| volume.name_in_status()));
-        } else if unused.len() < WRITES_MAX
-            && let Some(attachment) = view.load(&object.key)?
-        {
-            if delete_object(&mut Plan::nothing(), view, attachment.clone(), context.now)?.is_none() {
-                unused.push(attachment);
-            } else {
-                // The plan notes the refusal outside the group, so that the other volumes are still detached.
-                delete_object(&mut plan, view, attachment, context.now)?;
-                attached.extend(facts.is_attached.then(|| volume.name_in_status()));
-            }
+        } else {
+            unused.push(object);
         }
     }
 
@@ -124,15 +116,22 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     // A kubelet mounts what its Node lists as attached, so a volume is detached only if it leaves that list.
-    let group = plan.begin_group();
+    let request = plan.begin_group();
+    match node {
+        Some(node) => report_attached(&mut plan, node, attached),
+        None => rely_on_absent_node(&mut plan, view.cluster, name),
+    }
+    if plan.admit_group(request, view, context.now)?.is_some() {
+        return Ok(plan);
+    }
+
     for attachment in unused {
-        rely_on_absent_node(&mut plan, view.cluster, name);
-        delete_object(&mut plan, view, attachment, context.now)?;
+        if !plan.is_full()
+            && let Some(loaded) = view.load(&attachment.key)?
+        {
+            delete_object(&mut plan, view, loaded, context.now)?;
+        }
     }
-    if let Some(node) = node {
-        report_attached(&mut plan, node, attached);
-    }
-    plan.admit_group(group, view, context.now)?;
     Ok(plan)
 }
 
@@ -237,7 +236,7 @@ fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<S
     if after != before {
         field::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
         plan.update(node);
-    } else if !plan.writes.is_empty() {
+    } else {
         plan.rely_on(&node.key, node.revision);
     }
 }

@@ -28,6 +28,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 const PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
+const EXTERNAL_PROVISIONING: &str = "ExternalProvisioning";
 const SOURCE_RETRY_SECS: u64 = 15;
 const NEEDS_AGENT: &str = "only nodes of quiltd agent serve this class. For kubelets, install a CSI driver or Rancher's \
     local-path-provisioner, and create the claim again with a StorageClass of that provisioner";
@@ -59,7 +60,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         binder.take_named_volume()?;
     }
 
-    let is_provisioning = plan.creates_objects();
+    let is_provisioning =
+        plan.creates_objects() || plan.events.iter().any(|event| event.reason == EXTERNAL_PROVISIONING);
     if claim.value == before {
         restore_finalizer(&mut plan, view, claim, CLAIM_PROTECTION);
     } else {
@@ -343,7 +345,7 @@ impl<'a> Binder<'a> {
              system administrator. If volume creation is delayed, please verify that the provisioner is running and \
              correctly registered."
         );
-        self.report(EventType::Normal, "ExternalProvisioning", message);
+        self.report(EventType::Normal, EXTERNAL_PROVISIONING, message);
     }
 
     /// Creates a volume for a directory of a node.

@@ -48,10 +48,21 @@ fn slices_follow_pods_while_endpoints_are_refused() {
 }
 
 #[test]
+fn endpoints_go_with_their_service_whatever_admission_says() {
+    let (mut world, service) = large_service(1, "");
+    refuse(&mut world, Operation::Delete, "endpoints");
+    world.delete(&service);
+    world.settle();
+    assert!(world.all("", "endpoints").is_empty());
+}
+
+#[test]
 fn a_label_that_a_webhook_adds_causes_no_further_writes() {
     let (mut world, _) = large_service(1, "");
     world.review(|_, question| {
         let mut object = question.object.clone();
+        object["apiVersion"] = json!(question.kind.api_version());
+        object["kind"] = json!(&*question.kind.kind);
         object["metadata"]["labels"]["added"] = json!("yes");
         Ok((question.phase == Phase::Mutate).then_some(object))
     });
@@ -168,7 +179,7 @@ fn the_data_of_a_protected_volume_stays() {
 }
 
 #[test]
-fn a_node_lists_a_volume_exactly_as_long_as_it_is_attached() {
+fn a_volume_is_not_detached_while_its_node_lists_it() {
     for (operation, resource) in [(Operation::Delete, "volumeattachments"), (Operation::Update, "nodes")] {
         let mut world = World::new();
         let node = world.node("n1");
@@ -188,7 +199,8 @@ fn a_node_lists_a_volume_exactly_as_long_as_it_is_attached() {
         world.delete(&pod);
         world.settle();
         let is_listed = |world: &World| super::status(world, &node)["volumesAttached"] != Value::Null;
-        assert!(world.get(&attachment).is_some() && is_listed(&world), "{resource}");
+        assert!(world.get(&attachment).is_some(), "{resource}");
+        assert_eq!(is_listed(&world), resource == "nodes");
 
         allow_and_retry(&mut world);
         assert!(world.get(&attachment).is_none() && !is_listed(&world), "{resource}");
