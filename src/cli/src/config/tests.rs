@@ -36,6 +36,20 @@ fn other_spellings_mean_the_same() {
 }
 
 #[test]
+fn a_key_with_a_plus_appends_to_earlier_files() {
+    let mut settings = Settings::new(Role::Server, &Cli::command(), &ArgMatches::default());
+    let mut add_file = |name: &str, text: &str| {
+        let parsed = file::parse(&mut settings, Path::new(name), text, &Source::DropIn(name.into()));
+        parsed.map(|()| settings.values("name").join(" ")).map_err(|error| exit::first_line(&error))
+    };
+
+    assert_eq!(add_file("1", "name+: a\nid: 1").as_deref(), Ok("a"));
+    assert_eq!(add_file("2", "name+: [b, c]").as_deref(), Ok("a b c"));
+    assert_eq!(add_file("3", "name: d").as_deref(), Ok("d"));
+    assert!(add_file("4", "id+: 2").is_err_and(|error| error.contains("remove the +")));
+}
+
+#[test]
 fn errors_name_line_and_key() {
     for (text, expected) in [
         ("id: 1\nlistn: x", "2: unknown key 'listn'; did you mean 'listen'?"),

@@ -91,7 +91,13 @@ pub fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) 
             };
             let is_list = matches!(setting.flag.get_action(), ArgAction::Append);
             anyhow::ensure!(is_list || items.len() == 1, "{place}: '{key}' takes one value, not a list");
+
             let mut values = Vec::new();
+            // As in k3s, such a key appends to the values of earlier files, but not to a default.
+            if key.trim_end().ends_with('+') && setting.is_from_file() {
+                anyhow::ensure!(is_list, "{place}: '{key}' takes one value, so nothing can be appended; remove the +");
+                values.clone_from(&setting.values);
+            }
             for item in items {
                 let found = parse_item(setting, item, written, path);
                 values.extend(found.map_err(|why| anyhow::anyhow!("{place}: invalid value for '{key}': {why}"))?);
