@@ -78,6 +78,9 @@ pub(super) fn unknown_kind(subject: &Subject, api_version: &str) -> Issue {
         None if group == "helm.cattle.io" => {
             issue.hint("this kind belongs to k3s: install the chart with helm upgrade --install")
         }
+        None if subject.kind == "PodSecurityPolicy" => {
+            issue.hint("Kubernetes has removed this kind: label the namespace with pod-security.kubernetes.io/enforce")
+        }
         None => issue.hint("a custom resource needs its CustomResourceDefinition, in the cluster or in the manifest"),
         Some(kind) if kind.kind == subject.kind => issue.hint(&format!("use apiVersion {}", versions.join(" or "))),
         Some(kind) => issue.hint(&format!("write {} with apiVersion {}", kind.kind, versions.join(" or "))),

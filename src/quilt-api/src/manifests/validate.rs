@@ -8,6 +8,7 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::cluster_kinds;
 use quilt_kube_api::write::{admission, metadata};
 use quilt_objects::apply::{self, Force, Writer};
+use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_objects::rules::custom;
 use quilt_shares::allowance;
@@ -69,6 +70,11 @@ pub(super) fn validate(
     })
 }
 
+/// Whether a kind that is not served is one of Kubernetes in another version. The group of a custom kind has a dot.
+fn is_outdated(group: &str, kind: &str) -> bool {
+    !group.contains('.') || registry().kinds().iter().any(|known| known.group == group && known.kind == kind)
+}
+
 impl Validation {
     /// Checks one object. Returns its kind if that is known.
     fn check(
@@ -89,7 +95,7 @@ impl Validation {
             |kind: &&Arc<Kind>| kind.group == group && kind.version == version && kind.kind == subject.kind;
         let found = built_in(api_version, &subject.kind).or_else(|| self.defined.iter().find(is_defined).cloned());
         let Some(kind) = found else {
-            if cluster_kinds::is_built_in(group, version) {
+            if cluster_kinds::is_built_in(group, version) || is_outdated(group, &subject.kind) {
                 self.errors.push(unknown_kind(subject, api_version));
             } else {
                 let message =

@@ -489,6 +489,16 @@ async fn manifests_are_validated_without_a_cluster() {
     let only = DATABASES.split("---").next().expect("a document");
     assert_eq!(codes(&validate(only, false).await["warnings"]), ["KIND_NOT_BUILT_IN"]);
     assert_eq!(validate(only, true).await["valid"], false);
+
+    for (version, kind, hint) in [
+        ("extensions/v1beta1", "DaemonSet", "use apiVersion apps/v1"),
+        ("networking.k8s.io/v1beta1", "Ingress", "use apiVersion networking.k8s.io/v1"),
+        ("policy/v1beta1", "PodSecurityPolicy", "pod-security.kubernetes.io/enforce"),
+    ] {
+        let outdated = validate(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}"), false).await;
+        assert_eq!(codes(&outdated["errors"]), ["UNKNOWN_KIND"]);
+        assert!(outdated["errors"].to_string().contains(hint), "{outdated}");
+    }
 }
 
 /// Text that cannot be read is refused with its place. Manifests that are too large are refused before anything is
