@@ -20,7 +20,7 @@ pub fn name(path: &Path) -> String {
     if is_stdin(path) { "standard input".to_owned() } else { path.display().to_string() }
 }
 
-/// The text of a file in any encoding that editors write, without a byte-order mark.
+/// The text of a file in any encoding that editors write, without a byte-order mark. Its lines end with LF or CR LF.
 pub fn read(path: &Path) -> anyhow::Result<String> {
     read_up_to(path, BYTES_MAX)
 }
@@ -42,10 +42,11 @@ pub fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
     }
     anyhow::ensure!(bytes.len() <= bytes_max, "{name} has more than {bytes_max} bytes");
     let text = document::utf8(&bytes).map_err(|error| located(&name, &error))?.into_owned();
-    String::from_utf8(text).map_err(|error| match document::yaml_documents(error.as_bytes()) {
+    let text = String::from_utf8(text).map_err(|error| match document::yaml_documents(error.as_bytes()) {
         Err(error) => located(&name, &error),
         Ok(_) => error.into(),
-    })
+    })?;
+    Ok(document::replace_bare_returns(&text).into_owned())
 }
 
 /// The documents of a text.
@@ -80,6 +81,7 @@ mod tests {
         };
         assert_eq!(read_as(b"\xEF\xBB\xBFa: 1\n"), Ok("a: 1\n".to_owned()));
         assert_eq!(read_as(b"\xFF\xFEa\0:\0 \x001\0"), Ok("a: 1".to_owned()));
+        assert_eq!(read_as(b"# a\rb=1\r"), Ok("# a\nb=1\n".to_owned()));
         let latin = read_as(b"a: 1\nb: \xE4\n").expect_err("not UTF-8");
         assert!(latin.starts_with(&format!("{name}:2:4: invalid UTF-8")), "{latin}");
         let wrong = documents("a.yaml", "a: 1\nb: [1\nc: 2\n").expect_err("invalid").to_string();

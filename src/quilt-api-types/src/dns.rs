@@ -66,7 +66,8 @@ impl DnsSettings {
             let Ok(mut blocks) = outermost.inspect_err(|why| warn("", why)) else { continue };
             room -= text.len();
             let depth = blocks.len();
-            for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+            let lines = text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split('\r'));
+            for (line, number) in lines.zip(1..) {
                 for part in line.split('#').next().unwrap_or_default().split_inclusive(['{', '}']) {
                     let words: Vec<&str> = part.trim_end_matches(['{', '}']).split_whitespace().collect();
                     let inner = settings.read_words(blocks.last(), &words, part.ends_with('{'));
@@ -212,6 +213,16 @@ mod tests {
         }
         for name in ["apps", "a.git.example", &format!("{}apps", "a.".repeat(124))] {
             assert_eq!(settings.rewrite_name(name), None);
+        }
+    }
+
+    #[test]
+    fn a_comment_ends_with_any_line_end() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = ["# Ours.", "rewrite name a b", "unknown"].join(end);
+            let (settings, warnings) = DnsSettings::read(&json!({"data": {"a.override": text}}));
+            assert_eq!(settings.rewrite_name("a").as_deref(), Some("b"), "{end:?}");
+            assert!(matches!(&warnings[..], [only] if only.contains("line 3,")), "{end:?}: {warnings:?}");
         }
     }
 

@@ -24,6 +24,23 @@ pub fn utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
     }
 }
 
+/// Replaces each CR that ends a line alone with LF. Every offset in the text stays the same.
+#[must_use]
+pub fn replace_bare_returns(text: &str) -> Cow<'_, str> {
+    let has_bare_return = text.split('\r').skip(1).any(|rest| !rest.starts_with('\n'));
+    if !has_bare_return {
+        return Cow::Borrowed(text);
+    }
+
+    let mut parts = text.split('\r');
+    let mut replaced = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        replaced.push(if part.starts_with('\n') { '\r' } else { '\n' });
+        replaced.push_str(part);
+    }
+    Cow::Owned(replaced)
+}
+
 fn utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, [u8]>, DecodeError> {
     let broken = || DecodeError::Encoding("UTF-16 with an incomplete character");
     let (pairs, rest) = text.as_chunks::<2>();
@@ -37,6 +54,11 @@ fn utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, [u8]>, DecodeE
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_bare_returns_are_replaced() {
+        assert_eq!(replace_bare_returns("\ra\r\nb\r\r\nc\r"), "\na\r\nb\n\r\nc\n");
+    }
 
     /// A text is the same in each encoding that editors write.
     #[test]

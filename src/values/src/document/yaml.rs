@@ -84,6 +84,7 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
     }
     let bytes = text::utf8(body)?;
     let text = std::str::from_utf8(&bytes).map_err(|error| not_utf8(&bytes, error))?;
+    let text = &*text::replace_bare_returns(text);
     if let Some(offset) = comment::in_json(text) {
         return Err(error_at(text, offset, comment::PROBLEM));
     }

@@ -77,6 +77,7 @@ pub fn read(text: &str) -> Result<Vec<Document>, ManifestError> {
     if text.len() > BYTES_MAX {
         return Err(ManifestError::TooLarge { bytes: text.len() });
     }
+    let text = &*document::replace_bare_returns(text);
     // Clients join several files into one manifest, and each may begin with a byte-order mark.
     let text = &text.strip_prefix('\u{feff}').unwrap_or(text).replace("\n\u{feff}", "\n");
     let found = match parse(text) {

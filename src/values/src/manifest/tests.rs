@@ -47,6 +47,7 @@ fn forms() {
     ];
     for form in forms {
         assert_eq!(objects(&form), Ok(both()), "{form}");
+        assert_eq!(objects(&form.replace('\n', "\r")), Ok(both()), "with CR: {form}");
     }
     // The items of a list of one kind have no type of their own.
     let list = json!({"apiVersion": "apps/v1", "kind": "DeploymentList", "items": [{"metadata": {"name": "d"}}, null]});

@@ -225,3 +225,11 @@ fn json_is_read_as_the_yaml_parser_reads_it() {
         assert_eq!(yaml(text.as_bytes()).expect("valid"), documents[0].parsed, "{text}");
     }
 }
+
+#[test]
+fn the_last_block_keeps_its_line_end() {
+    for end in ["\n", "\r\n", "\r"] {
+        let text = "# A comment.\na: |\n  b\n  c\n".replace('\n', end);
+        assert_eq!(yaml(text.as_bytes()).map(|parsed| parsed.value), Ok(json!({"a": "b\nc\n"})), "{end:?}");
+    }
+}
