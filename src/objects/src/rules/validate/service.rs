@@ -21,12 +21,6 @@ const UNCHANGEABLE: &str = "may not change once set";
 
 pub(super) fn check_annotations(service: &Subject<'_>, findings: &mut Findings) {
     let get = |key: &str| field::get(service.value, &["metadata", "annotations", key]);
-    let mode = get(TOPOLOGY_HINTS).or_else(|| get(TOPOLOGY_MODE));
-    if mode.is_some_and(|mode| *mode == "Auto" || *mode == "auto") {
-        findings
-            .without_effect
-            .push(format!("annotation {TOPOLOGY_MODE} has no effect here: use spec.trafficDistribution"));
-    }
     let Some(hints) = get(TOPOLOGY_HINTS) else { return };
     findings.warnings.push(format!("annotation {TOPOLOGY_HINTS} is deprecated, please use {TOPOLOGY_MODE} instead"));
     if let Some(mode) = get(TOPOLOGY_MODE).filter(|mode| *mode != hints) {
