@@ -1,8 +1,8 @@
 //! Deletion of namespaces: first their Pods, then all other objects in them, then the namespace. Pods are deleted first
 //! because they may use the other objects (configuration, policies, Services) until they have ended.
 //!
-//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. As there, a refused
-//! deletion keeps the namespace and the later objects of its resource, but no other resource.
+//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. A refused deletion
+//! keeps the namespace and the later objects of its resource. A refused Pod also keeps all other resources.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,14 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
+use crate::admission::Refusal;
 use crate::deletion::{delete_object, delete_pod, remove};
-use crate::plan::{Plan, WRITES_MAX};
+use crate::plan::{Plan, WRITES_MAX, Write};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View, parse};
 
 const FINALIZER: &str = "kubernetes";
+const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
 /// When to check again what remains, if no change requires it before.
 const REQUEUE_SECS: u64 = 5;
 /// Time that a node has after a Pod's grace period to report its end, before the Pod counts as stuck.
@@ -37,7 +39,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    let mut content = Content::default();
+    let mut content = Content { is_retry: condition::is_true(&namespace.value, CONTENT_FAILURE), ..Content::default() };
     content.delete_pods(&mut plan, view, key.parts().name, context.now)?;
     if content.remains.is_empty() {
         for (group, resource) in resources(view) {
@@ -84,6 +86,10 @@ struct Content {
     held: BTreeMap<String, usize>,
     /// What is not removed although no finalizer holds it.
     failures: BTreeSet<String>,
+    /// What admission has said about those that it has refused.
+    refusals: Vec<String>,
+    /// An earlier attempt has failed.
+    is_retry: bool,
 }
 
 impl Content {
@@ -94,6 +100,20 @@ impl Content {
         }
     }
 
+    /// Notes the outcome of a deletion, and returns whether to go on with the later objects of its resource.
+    fn note_deletion(&mut self, plan: &Plan, key: &Key, refusal: Option<Refusal>) -> bool {
+        let parts = key.parts();
+        if let Some(refusal) = refusal {
+            self.failures.insert(format!("{}/{}", parts.resource, parts.name));
+            self.refusals.push(refusal.message);
+            return false;
+        }
+
+        // Most likely the first object is refused again, so a webhook answers for it before it gets the others.
+        let is_alike = |write: &&Write| write.key().parts().resource == parts.resource;
+        !(self.is_retry && plan.lacks_answers() && plan.writes.iter().filter(is_alike).count() == 1)
+    }
+
     fn delete_pods(
         &mut self,
         plan: &mut Plan,
@@ -101,13 +121,14 @@ impl Content {
         namespace: &str,
         now: Timestamp,
     ) -> Result<(), LoadError> {
+        let mut goes_on = true;
         for pod in view.cluster.resource("", "pods", namespace) {
             if plan.is_full() {
                 return Ok(());
             }
-            if let Some(refusal) = delete_pod(plan, view, pod, now)? {
-                self.failures.insert(refusal.message);
-                return Ok(());
+            if goes_on {
+                let refusal = delete_pod(plan, view, pod, now)?;
+                goes_on = self.note_deletion(plan, &pod.key, refusal);
             }
 
             self.count("", "pods", pod.finalizers.iter().map(String::as_str));
@@ -142,8 +163,8 @@ impl Content {
                 match parse(place, record) {
                     Ok(loaded) => {
                         let finalizers = typed::Metadata(&loaded.value).finalizers().to_vec();
-                        if let Some(refusal) = delete_object(plan, view, loaded, now)? {
-                            self.failures.insert(refusal.message);
+                        let refusal = delete_object(plan, view, loaded, now)?;
+                        if !self.note_deletion(plan, place, refusal) {
                             return Ok(());
                         }
                         self.count(group, resource, finalizers.iter().filter_map(Value::as_str));
@@ -158,6 +179,25 @@ impl Content {
         }
     }
 
+    fn describe_failures(&self, namespace: &Value) -> Option<String> {
+        if self.failures.is_empty() {
+            return None;
+        }
+
+        let failures = Vec::from_iter(self.failures.iter().cloned()).join(", ");
+        let summary = format!("Failed to delete all resource types, {} remaining: {failures}", self.failures.len());
+        if self.refusals.is_empty() {
+            return Some(summary);
+        }
+
+        // The text of a refusal may differ each time, and each new message would cause another attempt at once.
+        let start = format!("{summary}: ");
+        match condition::get(namespace, CONTENT_FAILURE).map(|known| typed::Condition(known).message()) {
+            Some(known) if known.starts_with(&start) => Some(known.to_owned()),
+            _ => Some(start + &self.refusals.join("; ")),
+        }
+    }
+
     /// Writes the conditions of the namespace; returns whether any changed.
     fn describe(&self, namespace: &mut Value, now: Timestamp) -> bool {
         let list = |items: Vec<String>| items.join(", ");
@@ -167,8 +207,7 @@ impl Content {
             .map(|((resource, group), count)| format!("{resource}.{group} has {count} resource instances"));
         let held = self.held.iter().map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"));
         let (remains, held) = (list(remains.collect()), list(held.collect()));
-        let failures = list(self.failures.iter().cloned().collect());
-        let count = self.failures.len();
+        let failures = self.describe_failures(namespace);
         let mut changed = false;
         for (kind, problem, reason, ok_reason, ok_message) in [
             (
@@ -186,9 +225,8 @@ impl Content {
                 "All legacy kube types successfully parsed",
             ),
             (
-                "NamespaceDeletionContentFailure",
-                (!failures.is_empty())
-                    .then(|| format!("Failed to delete all resource types, {count} remaining: {failures}")),
+                CONTENT_FAILURE,
+                failures,
                 "ContentDeletionFailed",
                 "ContentDeleted",
                 "All content successfully deleted, may be waiting on finalization",

@@ -1,5 +1,8 @@
 //! Under admission that refuses or mutates: which writes for Services, garbage, namespaces and storage fall together.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use quilt_objects::admission::review::{Operation, Phase};
 use quilt_proto::Key;
 use quilt_values::status::Status;
@@ -10,6 +13,7 @@ use super::condition;
 use super::custom_objects::{config_map, delete, owned_by_widget, widget, with_widgets};
 use super::service::{large_service, ready_pod, slice_lengths};
 use crate::definition;
+use crate::reconcile::Controller;
 use crate::world::World;
 
 /// Refuses an operation on the objects of a resource.
@@ -107,7 +111,7 @@ fn an_owner_stays_until_all_its_dependents_are_orphans() {
 }
 
 #[test]
-fn a_namespace_stays_with_a_protected_object_and_loses_the_rest() {
+fn a_namespace_stays_with_a_protected_object() {
     for (group, resource) in [("", "secrets"), ("", "pods"), ("example.com", "widgets")] {
         let mut world = with_widgets();
         let namespace = create_namespace(&mut world);
@@ -119,12 +123,33 @@ fn a_namespace_stays_with_a_protected_object_and_loses_the_rest() {
         world.settle();
 
         assert!(world.get(&guarded).is_some(), "{resource}");
-        assert_eq!(world.get(&config_map("free")), None, "{resource}");
+        assert_eq!(world.get(&config_map("free")).is_some(), resource == "pods", "only a Pod keeps the rest");
         assert_eq!(condition(&world, &namespace, "NamespaceDeletionContentFailure").0, "True");
 
         allow_and_retry(&mut world);
         assert_eq!(world.get(&namespace), None, "{resource}");
     }
+}
+
+#[test]
+fn the_retry_of_a_namespace_asks_once_and_writes_nothing() {
+    let mut world = World::new();
+    let namespace = create_namespace(&mut world);
+    for name in ["a", "b", "c"] {
+        world.put(&config_map(name), json!({}));
+    }
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    world.review(move |_, question| match &*question.kind.plural {
+        "configmaps" => Err(Status::bad_request(format!("call {}", counted.fetch_add(1, Ordering::Relaxed)))),
+        _ => Ok(None),
+    });
+    delete(&mut world, &namespace, &[]);
+    world.settle();
+
+    let earlier_calls = calls.load(Ordering::Relaxed);
+    assert!(world.plan(Controller::Namespace, &namespace).writes.is_empty());
+    assert_eq!(calls.load(Ordering::Relaxed), earlier_calls + 1);
 }
 
 #[test]
