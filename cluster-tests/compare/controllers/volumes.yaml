@@ -1,0 +1,85 @@
+# Claims, volumes and attachments.
+.offer: &offer {storageClassName: $NS, accessModes: [ReadWriteOnce], capacity: {storage: 2Gi}, csi: {driver: $NS.example, volumeHandle: h}}
+.wish: &wish {storageClassName: $NS, accessModes: [ReadWriteOnce], resources: {requests: {storage: 2Gi}}}
+.volume: &volume {kind: PersistentVolume, name: $NS-disk, spec: *offer}
+.claim: &claim {kind: PersistentVolumeClaim, name: data, spec: *wish}
+.mounts: &mounts [{name: data, persistentVolumeClaim: {claimName: data}}]
+.class: &class {kind: StorageClass, name: $NS, provisioner: $NS.example}
+
+best-volume:
+  steps:
+  - create:
+    - {<<: *volume, name: $NS-small, spec: {<<: *offer, capacity: {storage: 1Gi}, claimRef: {namespace: $NS, name: data}}}
+    - {<<: *volume, name: $NS-shared, spec: {<<: *offer, accessModes: [ReadWriteOnce, ReadWriteMany]}}
+    - {<<: *volume, name: $NS-block, spec: {<<: *offer, volumeMode: Block}}
+    - {<<: *volume, name: $NS-fits, spec: {<<: *offer, capacity: {storage: 3Gi}}}
+    - {<<: *volume, name: $NS-large, spec: {<<: *offer, capacity: {storage: 4Gi}}}
+  - {create: *claim, hit: true, until: PersistentVolumeClaim status.phase=Bound}
+  - {delete: PersistentVolumeClaim data, hit: true}
+  - {patch: PersistentVolume $NS-fits, with: {spec: {claimRef: null}}}
+
+named-volume:
+  steps:
+  - create: [*volume, {<<: *volume, name: $NS-block, spec: {<<: *offer, volumeMode: Block}}]
+  - create:
+    - {<<: *claim, spec: {<<: *wish, volumeName: $NS-disk, selector: {matchLabels: {a: b}}}}
+    - {<<: *claim, name: mismatch, spec: {<<: *wish, volumeName: $NS-block}}
+    - {<<: *claim, name: missing, spec: {<<: *wish, volumeName: $NS-missing}}
+  - create:
+    - {<<: *claim, name: second, spec: {<<: *wish, volumeName: $NS-disk}}
+    - {<<: *claim, name: copy, annotations: &bound {pv.kubernetes.io/bind-completed: "yes"}, spec: {<<: *wish, volumeName: $NS-disk}}
+    - {<<: *claim, name: lost, annotations: *bound, spec: {<<: *wish, volumeName: $NS-missing}}
+    hit: true
+  - {patch: PersistentVolume $NS-disk, with: {spec: {claimRef: {uid: other}}}, until: PersistentVolumeClaim data status.phase=Lost}
+
+protection:
+  steps:
+  - create: *volume
+  - create: *claim
+  - create: {kind: Pod, name: db, spec: {volumes: *mounts}}
+  - {patch: PersistentVolume $NS-disk, with: {metadata: {finalizers: null}, spec: {claimRef: null}}, wait: 1, rest: false}
+  - {patch: PersistentVolumeClaim data, with: {metadata: {finalizers: null}}, until: PersistentVolume spec.claimRef.name=data}
+  - {delete: PersistentVolume $NS-disk, rest: false}
+  - {delete: PersistentVolumeClaim data}
+  - {delete: Pod db}
+
+reclaiming:
+  steps:
+  - create:
+    - {<<: *volume, spec: &left {<<: *offer, persistentVolumeReclaimPolicy: Delete, claimRef: {namespace: $NS, name: gone, uid: gone}}}
+    - {<<: *volume, name: $NS-nfs, spec: &nfs {<<: *left, csi: null, nfs: {server: nfs.example, path: /}}}
+    - {<<: *volume, name: $NS-made, annotations: {pv.kubernetes.io/provisioned-by: example.com/nfs}, spec: *nfs}
+  - {patch: PersistentVolume $NS-nfs, with: {spec: {claimRef: null}}}
+
+provisioning:
+  steps:
+  - create: [{<<: *class, allowVolumeExpansion: true}, {<<: *class, name: $NS-late, volumeBindingMode: WaitForFirstConsumer}]
+  - create:
+    - *claim
+    - {<<: *claim, name: late, spec: {<<: *wish, storageClassName: $NS-late}}
+    - {<<: *claim, name: unknown, spec: {<<: *wish, storageClassName: $NS-unknown}}
+    - {<<: *claim, name: classless, spec: {<<: *wish, storageClassName: "", selector: {matchLabels: {run: $NS}}}}
+    hit: true
+    until: PersistentVolumeClaim data metadata.annotations.volume.kubernetes.io/storage-provisioner=$NS.example
+  - {create: *volume, until: PersistentVolumeClaim data status.phase=Bound}
+  - {patch: PersistentVolumeClaim data, with: {spec: {resources: {requests: {storage: 3Gi}}}}}
+
+ephemeral:
+  steps:
+  - create:
+      kind: Pod
+      name: db
+      spec: {nodeName: $NS-a, volumes: [{name: tmp, ephemeral: {volumeClaimTemplate: {metadata: {labels: {a: b}}, spec: *wish}}}]}
+    hit: true
+  - delete: Pod db
+
+attachment:
+  nodes: {a: {}, b: {}}
+  steps:
+  - {patch: Node, with: {metadata: {annotations: {volumes.kubernetes.io/controller-managed-attach-detach: "true"}}}, rest: false}
+  - create: *volume
+  - create: *claim
+  - {create: {kind: Pod, name: one, spec: {nodeName: $NS-a, volumes: *mounts}}, hit: true}
+  - {patch: VolumeAttachment/status, with: {status: {attached: true}}, until: Node a status.volumesAttached.0.name=kubernetes*}
+  - create: {kind: Pod, name: two, spec: {nodeName: $NS-b, volumes: *mounts}}
+  - {delete: Pod one, hit: true, until: VolumeAttachment spec.nodeName=$NS-a, count: 0}
