@@ -38,6 +38,7 @@ const WRITTEN: &[(&str, &str)] = &[
     ("controllers/src/pods.rs", "core.v1.Pod"),
     ("controllers/src/reconcile/autoscaler/metrics.rs", "autoscaling.v2.MetricStatus"),
     ("controllers/src/reconcile/endpoints/members.rs", "discovery.v1.Endpoint"),
+    ("controllers/src/reconcile/node.rs", "core.v1.NodeCondition"),
     ("controllers/src/reconcile/ownership.rs", "core.v1.Pod"),
     ("controllers/src/reconcile/workload.rs", "core.v1.Pod"),
 ];
