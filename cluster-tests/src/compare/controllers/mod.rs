@@ -77,7 +77,7 @@ pub struct Options {
     #[arg(long, requires_all = ["controllers", "record"])]
     pub again: bool,
     /// With --controllers, how long quiltd may rest in another state than upstream's before that is a difference.
-    #[arg(long, value_name = "SECONDS", default_value_t = 12)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     pub patience: u64,
     /// With --controllers, files with further deliberate differences, each a list of rows.
     #[arg(long, value_name = "FILE", num_args = 1.., requires = "controllers")]

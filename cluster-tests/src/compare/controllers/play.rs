@@ -21,10 +21,11 @@ use super::variant::{FULL_QUOTA, Hindrance, Run, Variant, build_full_quota};
 use super::webhook::UNMUTATED_LABEL;
 use crate::compare::types::Types;
 
-const STAGES_AT_ONCE: usize = 4;
 const RUNS_AT_ONCE: usize = 100;
 /// Finished runs leave their objects behind, because deleting them takes longer than starting a new control plane.
-const RUNS_PER_STAGE: usize = 400;
+const UPSTREAM_SHARING: Sharing = Sharing { runs_per_stage: 400, stages_at_once: 3 };
+/// quiltd writes about 20 Events a second for a cluster, and would drop those of many runs.
+const REPLAY_SHARING: Sharing = Sharing { runs_per_stage: 25, stages_at_once: 6 };
 
 /// Upstream is at rest after this long without a change. Its Job controller delays its work by a second.
 const UPSTREAM_REST: Span = Span { time: Duration::from_millis(2_500), pulses: 4 };
@@ -39,6 +40,11 @@ const UNTIL_LIMIT: Duration = Duration::from_secs(150);
 /// A hindrance may keep the awaited state from coming. The second limit is that of long scenarios.
 const HINDERED_LIMITS: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(75)];
 const BACK_OFF_MAX: Duration = Duration::from_secs(45);
+
+struct Sharing {
+    runs_per_stage: usize,
+    stages_at_once: usize,
+}
 
 /// A length of time, which has passed only when the control plane has also had so many pulses.
 #[derive(Clone, Copy)]
@@ -96,15 +102,17 @@ pub(super) async fn play_all(
         groups.entry(needs).or_default().push(run);
     }
 
+    let sharing = if judge.is_some() { REPLAY_SHARING } else { UPSTREAM_SHARING };
     let mut batches = Vec::new();
-    for (needs, runs) in &mut groups {
+    // The runs that wait longest begin first.
+    for (needs, runs) in groups.iter_mut().rev() {
         runs.sort_by_key(|run| (!run.scenario.long, std::cmp::Reverse(run.scenario.steps.len())));
-        for batch in runs.chunks(if needs.is_alone { 1 } else { RUNS_PER_STAGE }) {
+        for batch in runs.chunks(if needs.is_alone { 1 } else { sharing.runs_per_stage }) {
             batches.push(Box::pin(play_batch(contestant, *needs, batch, types, judge)));
         }
     }
 
-    stream::iter(batches).buffer_unordered(STAGES_AT_ONCE).try_concat().await
+    stream::iter(batches).buffer_unordered(sharing.stages_at_once).try_concat().await
 }
 
 async fn play_batch(

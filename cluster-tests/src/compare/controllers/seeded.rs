@@ -26,9 +26,11 @@ const REPLICAS_MAX: u64 = 5;
 const RUNNING_POD: &str = "Pod live status.phase=Running";
 
 /// The findings that upstream decides by a race.
-const RACY: [&str; 2] = [
+const RACY: [&str; 3] = [
     // The controller may or may not see the instant between a Pod and its replacement.
     "Event PodDisruptionBudget web Normal NoPods: *",
+    // The same holds for the instant between the deletion of an owner and that of its Pods.
+    "Event PodDisruptionBudget web Warning CalculateExpectedPodCountFailed: *",
     // The controller sees the first Pods of a new ReplicaSet before or after it reports the set.
     "Deployment web status.conditions.Progressing.reason: NewReplicaSetCreated => ReplicaSetUpdated",
 ];
