@@ -5,6 +5,7 @@
 #   cases     the cases of the comparison to which the row applies. `*` stands for any text.
 #   findings  what the row excuses in them: for the API `CLASS PLACE: UPSTREAM => QUILTD`, and for nodes
 #             `kubelet: LINE` or `agent: LINE`, a line that only this node has. After the deletion it also matches with `/end`.
+#             For controllers it is `SUBJECT PATH: UPSTREAM => QUILTD`, and a case is `AREA/SCENARIO/VARIANT`.
 
 api:
   - difference: Fields that 1.34 lacks are stored
@@ -251,3 +252,75 @@ node:
     reason: as in Kubernetes 1.36
     cases: ['*pod-resources*']
     findings: ['agent: allocatedResources.*', 'agent: resources.*']
+
+controllers:
+  - difference: A refused write for which upstream has no Event gets the Event `FailedAdmission`
+    reason: upstream only logs it, and tenants cannot read the log
+    cases: ['*']
+    findings: ['Event * Warning FailedAdmission: - => present']
+  - difference: A `NoExecute` taint gets `timeAdded` once a Pod tolerates it for a limited time
+    reason: a new leader continues the toleration, where upstream starts it again
+    cases: ['nodes/toleration-ends/*']
+    findings: ['Node a spec.taints.0.timeAdded: - => TIME']
+  - difference: The binding of a Pod removes its `nominatedNodeName`
+    reason: so does Kubernetes since 1.35
+    cases: ['scheduler/preemption*', 'scheduler/nominated-*']
+    findings: ['Pod urgent status.nominatedNodeName: * => -']
+  - difference: The anti-affinity of a nominated Pod always keeps less important Pods off its node
+    reason: upstream places the replacement of a victim there, and then preempts that too
+    cases: ['scheduler/nominated-anti-affinity/*']
+    findings: ['*Pod successor*']
+  - difference: A Pod that only waits for its finalizers is not deleted a second time
+    reason: upstream's request changes nothing
+    cases: ['nodes/deleted-before-binding/*']
+    findings: ['Writer DELETE pods pod-garbage-collector: present => -']
+  - difference: The Pods of a silent node count as not ready even if admission refuses to mark them
+    reason: upstream goes on sending them traffic
+    cases: ['nodes/mark-refused/*']
+    findings: ['ReplicaSet web status.*Replicas: 1 => -']
+  - difference: While a deleted namespace waits for its Pods, its conditions count them
+    reason: upstream says meanwhile that all content is removed
+    cases: ['garbage/namespace-with-*pod/*']
+    findings: ['Namespace * status.conditions.Namespace*Remaining.*']
+  - difference: A slice that a finalizer keeps after its deletion is replaced
+    reason: upstream stops to update the slices of that Service
+    cases: ['endpoints/terminating-slice/*']
+    findings: ['EndpointSlice *']
+  - difference: A mirrored slice keeps its `generateName`
+    reason: upstream drops it with some updates, and nothing reads it
+    cases: ['endpoints/*']
+    findings: ['EndpointSlice * metadata.generateName: - => *']
+  - difference: A deleted namespace keeps its other objects while admission protects one of its Pods
+    reason: upstream deletes the Secrets and network policies of that running Pod
+    cases: ['garbage/namespace-with-protected-pod/*', 'garbage/namespace-with-pod/refuse*', 'garbage/namespace-with-pod/down*']
+    findings: ['ConfigMap *: - => present', 'ServiceAccount *: - => present', 'Writer DELETE * namespace-controller: present => -']
+  - difference: A definition that may have objects has the cleanup finalizer
+    reason: upstream adds it at the deletion
+    cases: ['*']
+    findings: ['CustomResourceDefinition * metadata.finalizers.0: - => customresourcecleanup*']
+  - difference: After a refused detachment, a volume for one node is attached elsewhere only once it is detached
+    reason: upstream attaches it to the second node while the first still has it
+    cases: ['volumes/attachment/refuse*', 'volumes/attachment/down*']
+    findings: ['VolumeAttachment *#2: present => -']
+  - difference: A Pod that has ended does not delay the deletion of its claim
+    reason: it never mounts the volume again, and earlier releases did not wait for it
+    cases: ['volumes/claim-of-an-ended-pod/*']
+    findings: ['PersistentVolume * status.phase: Bound => Released', 'PersistentVolumeClaim data: present => -', 'Writer UPDATE persistentvolumeclaims pvc-protection-controller: - => present']
+  - difference: A Job's Pod whose deletion is refused still counts in `status.ready`
+    reason: it is ready; upstream subtracts it as if it were deleted
+    cases: ['jobs/*/refuse*', 'jobs/*/down*']
+    findings: ['Job * status.ready: 0 => *']
+  - difference: A Job reports `FailedDelete` also if the removal of its finalizer from a surplus Pod is refused
+    reason: the Pod is deleted in the same write, so that it cannot run on uncounted; upstream only logs the refusal
+    cases: ['jobs/work-queue/*']
+    findings: ['Event Job * Warning FailedDelete: - => present']
+  - difference: A Job without labels gets the generated labels of its template also if a webhook changes it
+    reason: upstream gives them only to a Job that no webhook has changed, so `--selector job-name=…` would depend on webhooks
+    cases: ['cronjobs/*/mutate']
+    findings: ['Job * metadata.labels.*controller-uid: - => *', 'Job * metadata.labels.*job-name: - => *']
+  - difference: The scheduler gives Pods the annotation `quilt.sh/replica-index`
+    reason: the Quilt API shows it as the index of a placement
+  - difference: Endpoints and slices lack the annotation `endpoints.kubernetes.io/last-change-trigger-time`
+    reason: it only feeds a latency metric of kube-proxy
+  - difference: Nodes lack the annotation `node.alpha.kubernetes.io/ttl`
+    reason: by default, kubelets watch the Secrets and ConfigMaps that it lets them cache

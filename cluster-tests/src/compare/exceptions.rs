@@ -15,7 +15,6 @@ const TABLE: &str = "src/objects/differences.yaml";
 pub struct Differences {
     pub api: Exceptions,
     pub node: Exceptions,
-    #[serde(default)]
     pub controllers: Exceptions,
 }
 
@@ -30,7 +29,7 @@ pub struct Row {
     findings: Vec<String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct Exceptions(pub Vec<Row>);
 
 impl Differences {

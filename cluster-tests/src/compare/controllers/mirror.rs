@@ -121,7 +121,7 @@ impl Mirror {
 
     fn note_event(&mut self, event: Value) {
         let message = text(&event["message"]);
-        // Upstream reports each node at each start of its controller manager. That would be a difference in every run.
+        // Upstream's `RegisteredNode` says that its controller manager has first seen a node, also after a restart.
         if event["reason"] == "RegisteredNode" || STALE_MESSAGES.iter().any(|stale| message.contains(stale)) {
             return;
         }
