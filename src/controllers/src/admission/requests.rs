@@ -299,12 +299,17 @@ impl Requests<'_> {
         value: &mut Value,
     ) -> Result<Vec<StoredObject>, Stop> {
         let view = self.view;
-        let is_status = old.is_some_and(|old| reviews.update(kind, Part::Whole, old, value).subresource == "status");
+        // With `Part::Whole`, the chain would choose the subresource again after the mutation.
+        let part = match old {
+            None => Part::Whole,
+            Some(old) if reviews.update(kind, Part::Whole, old, value).subresource == "status" => Part::Status,
+            Some(_) => Part::Subresource,
+        };
         let request = Request {
             cluster: view.cluster.id(),
             kind,
             namespace: key.parts().namespace,
-            part: if is_status { Part::Status } else { Part::Whole },
+            part,
             old,
             author: Author::Controller,
             is_dry_run: false,
