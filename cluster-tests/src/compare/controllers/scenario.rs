@@ -1,4 +1,4 @@
-//! [`Scenario`]: nodes and steps, as the files `cluster-tests/compare/controllers/AREA.yaml` have them.
+//! [`Scenario`]: nodes and steps, as the YAML files in `cluster-tests/compare/controllers/` have them.
 //!
 //! A file maps names to scenarios. Keys that begin with `.` only hold anchors. The fields of [`Scenario`] and [`Step`], and the
 //! variants of [`Action`], are the keys of the format. [`Selector`] has the syntax of selections.

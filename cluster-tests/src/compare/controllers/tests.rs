@@ -78,6 +78,7 @@ fn broken_promises_are_found() {
         ("Deployment", &rolling, "+web-a-1 +web-a-2", "+web-b-1 -web-a-1 +web-b-2 -web-a-2", None),
         ("Deployment", &rolling, "+web-a-1 +web-a-2", "+web-b-1 +web-b-2 -web-a-1 -web-a-2", Some("surge")),
         ("Deployment", &rolling, "+web-a-1 +web-a-2", "?web-b-1 -web-a-1", Some("availability")),
+        ("Deployment", &rolling, "+web-a-1 ?web-a-2", "+web-b-1 -web-a-1", None),
         ("Deployment", &recreate, "+web-a-1", "-web-a-1 !web-a-1 +web-b-1", None),
         ("Deployment", &recreate, "+web-a-1", "-web-a-1 +web-b-1 !web-a-1", Some("recreation")),
         ("StatefulSet", &ordered, "+web-0", "+web-1 ?web-2", None),

@@ -34,6 +34,7 @@ pub(super) struct Way {
 #[derive(Debug, Default)]
 struct Extremes {
     active_at_start: usize,
+    ready_at_start: usize,
     /// The most active Pods after a creation.
     most_active: usize,
     /// The fewest ready Pods after the deletion of a ready one.
@@ -57,7 +58,9 @@ impl Way {
     pub(super) fn begin<'a>(pods: impl Iterator<Item = &'a Value>) -> Self {
         let mut way = Self::default();
         for pod in pods.filter(|pod| is_active(pod)) {
-            way.extremes.entry(name_owner(pod)).or_default().active_at_start += 1;
+            let extremes = way.extremes.entry(name_owner(pod)).or_default();
+            extremes.active_at_start += 1;
+            extremes.ready_at_start += usize::from(is_ready(pod));
             if pod["status"]["phase"] == "Running" {
                 way.running.insert(text(&pod["metadata"]["uid"]));
             }
@@ -142,7 +145,10 @@ impl Way {
             check("recreation", &|promise| seen.has_overlapped && promise.forbids_overlap);
             if !self.is_disrupted {
                 check("order", &|promise| seen.has_overtaken && promise.forbids_overtaking);
-                check("availability", &|promise| seen.fewest_ready.is_some_and(|ready| ready < promise.fewest_ready));
+
+                // An owner that has had too few ready Pods from the start may still swap one for another.
+                let after_loss = seen.fewest_ready.filter(|ready| *ready < seen.ready_at_start);
+                check("availability", &|promise| after_loss.is_some_and(|ready| ready < promise.fewest_ready));
             }
         }
 
