@@ -137,3 +137,29 @@ status-refused:
   - {create: {kind: Pod, name: stray, spec: {nodeName: $NS-gone}}, hit: true}
   - {webhook: [{answer: refuse, resource: pods/status}], wait: 85}
   - {webhook: [], until: Pod stray, count: 0}
+
+one-of-two-taints-is-lifted:
+  steps:
+  - create:
+    - {kind: Pod, name: both, spec: {tolerations: [{key: k, operator: Exists}, {key: l, operator: Exists}]}}
+    - {kind: Pod, name: one, spec: {containers: [{image: linger}], tolerations: [{key: k, operator: Exists}]}}
+    - {kind: Pod, name: negative, spec: {tolerations: [{operator: Exists, effect: NoExecute, tolerationSeconds: -5}]}}
+    - {kind: Pod, name: exact, spec: {tolerations: [{key: k, value: v}, {key: l, operator: Exists}]}}
+  - {patch: Node a, with: {spec: {taints: [{key: k, value: v, effect: NoExecute}, {key: l, effect: NoExecute}]}}}
+  - {patch: Node a, with: {spec: {taints: [{key: k, value: w, effect: NoExecute}]}}}
+
+bound-to-tainted-node:
+  nodes: {a: {taints: [{key: k, effect: NoExecute}]}}
+  steps:
+  - create: {kind: Pod, name: late, spec: {<<: *on-a, containers: [{image: pending-linger}]}}
+
+node-joins-late:
+  steps:
+  - {create: {kind: Pod, name: early, spec: {nodeName: $NS-b}}, hit: true}
+  - join: {b: {}}
+
+out-of-service-but-ready:
+  long: true
+  steps:
+  - {create: {kind: Pod, name: slow, spec: {containers: [{image: linger}]}}, hit: true}
+  - {patch: Node a, with: {spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}, wait: 25}
