@@ -106,7 +106,7 @@ pub(super) fn propose(
         .filter_map(|pod| if let PodState::Ready(used) = pod.state { Some((used, pod.request)) } else { None })
         .collect();
     if counted.is_empty() {
-        return Err("did not receive metrics for any ready pods".to_owned());
+        return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
     }
     let (ratio, utilization, average) = measure(&counted, target)?;
     let proposal = |replicas| Proposal { replicas, utilization, average };
@@ -181,6 +181,6 @@ mod tests {
         assert_eq!(replicas(&[Ready(100), Ready(100), Ready(100), Unready], 4), 1);
         assert_eq!(replicas(&[Ready(500), Missing], 2), 2, "exactly on target");
         let nothing = propose(&pods(&[Unready, Missing]), 2, Target::Utilization(50), TOLERANCE);
-        assert_eq!(nothing, Err("did not receive metrics for any ready pods".to_owned()));
+        assert_eq!(nothing, Err("did not receive metrics for targeted pods (pods might be unready)".to_owned()));
     }
 }

@@ -2,6 +2,7 @@
 //! since a guess from the Pods that are left would shrink with each eviction.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::split_api_version;
@@ -34,7 +35,9 @@ pub(super) fn sum_scales<'a>(
     let mut scales = BTreeMap::new();
     for controller in controllers {
         let owner = find_deployment(view, budget, controller).unwrap_or(controller);
-        scales.insert(&owner.uid, read_scale(view, budget, owner)?);
+        if let Entry::Vacant(unknown) = scales.entry(&owner.uid) {
+            unknown.insert(read_scale(view, budget, owner)?);
+        }
     }
 
     Ok(scales.into_values().fold(0, i64::saturating_add).clamp(0, i32::MAX.into()))

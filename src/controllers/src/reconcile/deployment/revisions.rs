@@ -21,13 +21,15 @@ const HISTORY_BYTES_MAX: usize = 2000;
 
 /// Adds a revision to a list. Drops the oldest ones if it becomes too long.
 fn with_revision(history: &str, number: i64) -> String {
-    let mut all: Vec<&str> = history.split(',').filter(|earlier| !earlier.is_empty()).collect();
-    let number = number.to_string();
-    all.push(&number);
-    while all.iter().map(|earlier| earlier.len() + 1).sum::<usize>() > HISTORY_BYTES_MAX + 1 {
-        all.remove(0);
+    let all = format!("{history},{number}");
+
+    let mut kept = all.trim_start_matches(',');
+    while kept.len() > HISTORY_BYTES_MAX
+        && let Some((_, later)) = kept.split_once(',')
+    {
+        kept = later;
     }
-    all.join(",")
+    kept.to_owned()
 }
 
 /// Returns the annotations that a Deployment and its sets pass on to each other.
@@ -153,7 +155,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty.
+    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. A refusal does not hold back the
+    /// status, as it does in upstream: the rollout is complete.
     pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
         let keep = typed::Deployment(&self.before).revision_history_limit().unwrap_or(10);
         let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();

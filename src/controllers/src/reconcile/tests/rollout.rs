@@ -147,3 +147,30 @@ fn an_annotation_rolls_back() {
     edit(&mut world, &key, &["metadata", "annotations", "deprecated.deployment.rollback.to"], "0");
     assert_eq!(world.get(&key).expect("present")["spec"]["template"]["spec"]["containers"][0]["image"], "v1");
 }
+
+#[test]
+fn a_rollout_completes_although_its_old_set_must_stay() {
+    let (mut world, key) = start(1);
+    refuse(&mut world, Operation::Delete, "replicasets");
+    edit(&mut world, &key, &["spec", "revisionHistoryLimit"], 0);
+    set_image(&mut world, &key, "v2");
+
+    run_to_the_end(&mut world);
+    assert_eq!(condition(&world, &key, "Progressing").1, "NewReplicaSetAvailable");
+    assert_eq!(world.all("apps", "replicasets").len(), 2);
+}
+
+#[test]
+fn a_huge_list_of_revisions_is_cut() {
+    const HISTORY: [&str; 3] = ["metadata", "annotations", "deployment.kubernetes.io/revision-history"];
+
+    let (mut world, key) = start(0);
+    let (set, _) = world.all("apps", "replicasets").remove(0);
+    edit(&mut world, &set, &HISTORY, "7,".repeat(120_000) + "7");
+
+    for image in ["v2", "v1"] {
+        set_image(&mut world, &key, image);
+        world.settle();
+    }
+    assert_eq!(field::text_or_empty(&world.get(&set).expect("present"), &HISTORY), "7,".repeat(999) + "1");
+}
