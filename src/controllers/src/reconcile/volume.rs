@@ -46,6 +46,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             return Ok(plan);
         }
     }
+
+    let has_failed = typed::PersistentVolume(&volume.value).status_phase() == Some("Failed");
     let phase = match relation {
         Relation::Reserved if !volume.is_terminating() => return Ok(plan),
         Relation::Free | Relation::Reserved => "Available",
@@ -64,7 +66,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         Relation::Unwanted | Relation::Left if is_deleted(&volume) => {
             return clean(plan, view, volume, kept_until.is_some(), context);
         }
-        Relation::Unwanted | Relation::Left if lacks_deleter(&volume) => "Failed",
+        Relation::Unwanted | Relation::Left if has_failed || lacks_deleter(&volume) => "Failed",
         Relation::Unwanted | Relation::Left => "Released",
     };
     if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {

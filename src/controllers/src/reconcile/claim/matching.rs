@@ -2,6 +2,7 @@
 
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{Claim, Volume};
+use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::Value;
 
 use crate::object::Facts;
@@ -76,7 +77,12 @@ pub(super) fn find_best_volume(
             continue;
         }
 
-        let is_usable = if is_free { permitted(&volume) } else { find_mismatch(&stored, claim).is_none() };
+        // A reserved directory grows with its claim, and its data would be deleted if the claim got another volume.
+        let is_usable = if is_free {
+            permitted(&volume)
+        } else {
+            volume.driver == LOCAL_VOLUMES || find_mismatch(&stored, claim).is_none()
+        };
         if is_usable {
             best = Some((rank, stored));
         }

@@ -441,3 +441,19 @@ fn a_claim_whose_volume_names_another_is_lost() {
     world.settle();
     assert_eq!(phase(&world, &claim), "Lost");
 }
+
+#[test]
+fn a_directory_that_is_handed_to_a_larger_claim_keeps_its_data() {
+    let (mut world, volume, key) = bound_volume();
+    world.delete(&key);
+    world.settle();
+
+    claim(&mut world, "ReadWriteOnce", "2Gi");
+    world.change(&key, |claim| claim["metadata"]["uid"] = json!("larger"));
+    world.change(&volume, |volume| volume["spec"]["claimRef"]["uid"] = json!("larger"));
+    select_node(&mut world, &key, "n1");
+
+    assert!(world.all("", "pods").is_empty(), "no Pod deletes the directory");
+    assert_eq!(phase(&world, &volume), "Bound");
+    assert_eq!(super::status(&world, &key)["capacity"]["storage"], "2Gi");
+}
