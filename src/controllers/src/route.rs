@@ -89,10 +89,15 @@ pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
 #[must_use]
 pub fn is_ignored(key: &Key) -> bool {
     let parts = key.parts();
-    matches!(
-        (parts.group, parts.resource, parts.namespace),
-        ("internal.quilt.sh", ..) | ("", "events", _) | ("coordination.k8s.io", "leases", "kube-node-lease")
-    )
+    matches!((parts.group, parts.resource), ("internal.quilt.sh", _) | ("", "events")) || is_node_lease(key)
+}
+
+/// The group, the resource and the namespace of the Leases that kubelets renew.
+const NODE_LEASES: (&str, &str, &str) = ("coordination.k8s.io", "leases", "kube-node-lease");
+
+pub(crate) fn is_node_lease(key: &Key) -> bool {
+    let parts = key.parts();
+    (parts.group, parts.resource, parts.namespace) == NODE_LEASES
 }
 
 /// Whether changes of this object cause work even if it is not cached: the roles that an aggregated one may gather.
@@ -107,6 +112,11 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
     if change.versions().any(|object| object.node().is_some()) {
         affected_by_node(cluster, change.key.parts().name, into);
         services::affected_by_capacity(cluster, change, into);
+        if change.after.is_none() {
+            let (group, resource, namespace) = NODE_LEASES;
+            let lease = cluster.key(group, resource, namespace, change.key.parts().name);
+            into.extend(lease.map(|key| (Controller::Garbage, key)));
+        }
     }
     work_without_pods_of_node(cluster, change, deleted_uid, into);
 }

@@ -18,6 +18,7 @@ use crate::definition::Definition;
 use crate::deletion::{delete_object, remove_finalizer};
 use crate::object::{Object, Owner};
 use crate::plan::{EventType, ObjectReference, Plan, Write};
+use crate::route::is_node_lease;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Unresolvable, View};
 
@@ -33,6 +34,10 @@ const SEARCHED_OWNERS_MAX: usize = 8;
 const GUARDED_OWNERS_MAX: usize = 8;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    if is_node_lease(key) {
+        return collect_node_lease(view, key, context);
+    }
+
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     if object.deletion.is_some() {
@@ -47,6 +52,17 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if !object.owners.is_empty() {
         follow_owners(&mut plan, view, object, context)?;
     }
+    Ok(plan)
+}
+
+/// The Leases of kubelets change too often for the cache, so the deletion of a Node has its Lease read.
+fn collect_node_lease(view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let Some(record) = view.source.record(key)? else { return Ok(plan) };
+    let lease = Object::read(key, Revision::new(record.mod_revision), &record.value)
+        .map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
+
+    follow_owners(&mut plan, view, &lease, context)?;
     Ok(plan)
 }
 

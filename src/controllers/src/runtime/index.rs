@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::heartbeats::HeartbeatError;
 use crate::object::Object;
 use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
+use crate::route::{Work, is_cached, is_followed, is_ignored, is_node_lease, is_plain, work_of, work_of_uncached};
 use crate::runtime::runner::{Memory, Runner, Shared};
 use crate::view::{Change, Cluster};
 
@@ -115,11 +115,6 @@ impl ClusterRunner for Index {
     fn into_inbox(self) -> RunnerInbox<Self::Message> {
         self.inbox
     }
-}
-
-fn is_node_lease(key: &Key) -> bool {
-    let parts = key.parts();
-    (parts.group, parts.resource, parts.namespace) == ("coordination.k8s.io", "leases", "kube-node-lease")
 }
 
 /// Whether it is the Endpoints of the API or one of their slices, whose names may end in a port.

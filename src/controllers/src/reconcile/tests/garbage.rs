@@ -211,3 +211,18 @@ fn a_pod_with_dependents_is_deleted_in_the_foreground_with_its_grace_period() {
     assert_eq!(world.get(&child), None);
     assert_eq!(world.get(&pod).expect("terminating")["metadata"]["deletionGracePeriodSeconds"], 30);
 }
+
+#[test]
+fn a_node_takes_only_a_lease_that_it_owns() {
+    for is_owned in [true, false] {
+        let mut world = World::new();
+        let node = world.node("n1");
+        let lease = World::key("coordination.k8s.io", "leases", "kube-node-lease", "n1");
+        world.put(&lease, if is_owned { owned(&[owner("v1", "Node", "n1", "uid-nodes-n1")]) } else { json!({}) });
+        assert!(world.plan(Controller::Garbage, &lease).writes.is_empty());
+
+        world.delete(&node);
+        world.settle();
+        assert_eq!(world.get(&lease).is_none(), is_owned);
+    }
+}
