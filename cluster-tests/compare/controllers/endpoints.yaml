@@ -121,3 +121,26 @@ mirroring:
     with: {subsets: [{addresses: [{ip: 192.0.2.1}], notReadyAddresses: [{ip: 192.0.2.1}], ports: [{port: 81}]}]}
     hit: true
   - {patch: Endpoints db, with: {metadata: {labels: {endpointslice.kubernetes.io/skip-mirror: "true"}}}}
+
+slices-of-others:
+  steps:
+  - create:
+    - &foreign
+      kind: EndpointSlice
+      name: web-mesh
+      labels: {kubernetes.io/service-name: web, endpointslice.kubernetes.io/managed-by: mesh.example}
+      addressType: IPv4
+      endpoints: [{addresses: [192.0.2.1]}]
+    - <<: *foreign
+      name: web-db-copy
+      labels: {kubernetes.io/service-name: web-db, endpointslice.kubernetes.io/managed-by: endpointslice-controller.k8s.io}
+  - create: [*service, {kind: Service, name: web-db, spec: {ports: [{port: 80}]}}]
+
+orphaned-slice:
+  # Upstream's API server and its controller race to delete the Endpoints of a deleted Service.
+  racy: ["Writer DELETE endpoints *"]
+  steps:
+  - {create: {<<: *pod, name: one}, until: Pod one ready}
+  - {create: *service, hit: true}
+  - {delete: Service web, with: {propagationPolicy: Orphan}}
+  - create: *service

@@ -100,3 +100,15 @@ namespace-with-protected-pod:
   - {create: [*parent, {kind: Pod, name: guarded}], hit: true}
   - webhook: [{answer: refuse, resource: pods, operation: DELETE}]
   - {delete: Namespace $NS, until: Namespace $NS status.conditions.NamespaceDeletionContentFailure.status=True}
+
+own-owner:
+  steps:
+  - create: [*parent, *child]
+  - {patch: ConfigMap parent, with: {metadata: {ownerReferences: [{kind: ConfigMap, name: parent}]}}}
+  - {delete: ConfigMap parent, with: {propagationPolicy: Orphan}}
+
+leases:
+  steps:
+  - create: [*parent, {kind: Lease, name: lock, owner: ConfigMap parent}, {<<: *child, owner: Lease lock}]
+  - {delete: ConfigMap parent, with: {propagationPolicy: Orphan}}
+  - {delete: Lease lock, with: {propagationPolicy: Foreground}}

@@ -83,3 +83,40 @@ attachment:
   - {patch: VolumeAttachment/status, with: {status: {attached: true}}, until: Node a status.volumesAttached.0.name=kubernetes*}
   - create: {kind: Pod, name: two, spec: {nodeName: $NS-b, volumes: *mounts}}
   - {delete: Pod one, hit: true, until: VolumeAttachment spec.nodeName=$NS-a, count: 0}
+
+small-reserved-volume:
+  steps:
+  - create:
+    - {<<: *class, volumeBindingMode: WaitForFirstConsumer}
+    - {<<: *volume, name: $NS-small, spec: {<<: *offer, capacity: {storage: 1Gi}, claimRef: {namespace: $NS, name: data}}}
+    - *volume
+  - {create: *claim, hit: true}
+  - {create: {kind: Pod, name: db, spec: {volumes: *mounts}}, until: Pod db ready}
+
+claim-of-an-ended-pod:
+  steps:
+  - {create: *volume, hit: true}
+  - create: *claim
+  - create: {kind: Pod, name: db, spec: {restartPolicy: Never, containers: [{image: succeed}], volumes: *mounts}}
+  - delete: PersistentVolumeClaim data
+
+failed-volume:
+  steps:
+  - create: {<<: *volume, spec: *nfs}
+  - {patch: PersistentVolume $NS-disk, with: {spec: {persistentVolumeReclaimPolicy: Retain}}}
+  - delete: PersistentVolume $NS-disk
+
+ephemeral-in-the-foreground:
+  steps:
+  - create:
+    - {kind: ConfigMap, name: parent}
+    - kind: Pod
+      name: db
+      owner: ConfigMap parent
+      spec:
+        nodeName: $NS-a
+        terminationGracePeriodSeconds: 600
+        containers: [{image: linger}]
+        volumes: [{name: tmp, ephemeral: {volumeClaimTemplate: {spec: *wish}}}]
+  - {delete: ConfigMap parent, with: {propagationPolicy: Foreground}, hit: true}
+  - release: Pod db

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quilt_objects::admission::review::{Operation, Phase};
+use quilt_objects::rules::system_objects::addresses::SERVICE_CIDRS;
 use quilt_proto::Key;
 use quilt_values::status::Status;
 use serde_json::{Value, json};
@@ -11,20 +12,21 @@ use serde_json::{Value, json};
 use super::claim::{add_default_class, bound_volume, claim, phase, pod, reserved_volume, select_node};
 use super::condition;
 use super::custom_objects::{config_map, delete, owned_by_widget, widget, with_widgets};
+use super::definition::{define, names};
 use super::service::{large_service, ready_pod, slice_lengths};
 use crate::definition;
 use crate::reconcile::Controller;
 use crate::world::World;
 
 /// Refuses an operation on the objects of a resource.
-fn refuse(world: &mut World, operation: Operation, resource: &'static str) {
+pub(super) fn refuse(world: &mut World, operation: Operation, resource: &'static str) {
     world.review(move |_, question| {
         let is_hit = question.operation == operation && &*question.kind.plural == resource;
         if is_hit { Err(Status::bad_request("guarded")) } else { Ok(None) }
     });
 }
 
-fn allow_and_retry(world: &mut World) {
+pub(super) fn allow_and_retry(world: &mut World) {
     world.stop_reviewing();
     world.pass(30, &["n1"]);
 }
@@ -65,8 +67,6 @@ fn a_label_that_a_webhook_adds_causes_no_further_writes() {
     let (mut world, _) = large_service(1, "");
     world.review(|_, question| {
         let mut object = question.object.clone();
-        object["apiVersion"] = json!(question.kind.api_version());
-        object["kind"] = json!(&*question.kind.kind);
         object["metadata"]["labels"]["added"] = json!("yes");
         Ok((question.phase == Phase::Mutate).then_some(object))
     });
@@ -230,4 +230,56 @@ fn a_volume_is_not_detached_while_its_node_lists_it() {
         allow_and_retry(&mut world);
         assert!(world.get(&attachment).is_none() && !is_listed(&world), "{resource}");
     }
+}
+
+/// Refuses to add a finalizer to the object of this name, and allows changes of its status.
+fn refuse_finalizer(world: &mut World, name: &'static str) {
+    world.review(move |_, question| {
+        let is_added = question.object["metadata"]["finalizers"] != question.old["metadata"]["finalizers"];
+        if is_added && &*question.name == name { Err(Status::bad_request("guarded")) } else { Ok(None) }
+    });
+}
+
+fn has_condition(world: &World, key: &Key, kind: &str) -> bool {
+    quilt_values::condition::is_true(&world.get(key).expect("present"), kind)
+}
+
+#[test]
+fn a_range_is_not_ready_without_its_finalizer() {
+    let mut world = World::new();
+    let range = World::key(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "", "more");
+    world.put(&range, json!({"spec": {"cidrs": ["10.200.0.0/24"]}}));
+    refuse_finalizer(&mut world, "more");
+    world.settle();
+    assert!(!has_condition(&world, &range, "Ready"));
+
+    allow_and_retry(&mut world);
+    assert!(has_condition(&world, &range, "Ready"));
+}
+
+#[test]
+fn a_refused_definition_is_not_established_and_holds_no_names() {
+    let mut world = World::new();
+    let refused = define(&mut world, "example.com", &names("gadgets", "Widget"), "Cluster");
+    let rival = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
+    refuse_finalizer(&mut world, "gadgets.example.com");
+    world.settle();
+    assert!(!has_condition(&world, &refused, "Established"));
+    assert!(has_condition(&world, &rival, "Established"));
+
+    allow_and_retry(&mut world);
+    assert_eq!(condition(&world, &refused, "NamesAccepted").0, "False");
+}
+
+#[test]
+fn a_stray_slice_stays_while_its_replacement_is_refused() {
+    let (mut world, _) = large_service(1, "");
+    let (slice, _) = world.all("discovery.k8s.io", "endpointslices").remove(0);
+    refuse(&mut world, Operation::Create, "endpointslices");
+    world.change(&slice, |slice| slice["metadata"]["ownerReferences"] = Value::Null);
+    world.settle();
+    assert!(world.get(&slice).is_some());
+
+    allow_and_retry(&mut world);
+    assert_eq!((world.get(&slice), slice_lengths(&world)), (None, vec![1]));
 }

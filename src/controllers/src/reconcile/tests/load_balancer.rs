@@ -1,9 +1,12 @@
 //! Load balancers on the addresses of nodes.
 
+use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
+use quilt_values::status::Status;
 use quilt_values::well_known::{INTERNAL_GROUP, POD_NETWORK};
 use serde_json::{Value, json};
 
+use super::dependent_writes::{allow_and_retry, refuse};
 use super::{condition, status};
 use crate::plan::EventType;
 use crate::reconcile::Controller;
@@ -183,4 +186,34 @@ fn a_service_with_very_many_ports_gets_fewer_addresses() {
     let ports: Value = (20_000..25_000).map(|port| json!({"port": port, "protocol": "TCP"})).collect();
     world.change(&service, |service| service["spec"]["ports"] = ports.clone());
     assert_eq!(addresses(&mut world, &service).len(), 8);
+}
+
+#[test]
+fn a_refused_status_has_no_event_of_success() {
+    let mut world = World::new();
+    carrier(&mut world, 1);
+    let web = balancer(&mut world, "web", 80);
+    refuse(&mut world, Operation::Update, "services");
+    assert_eq!(addresses(&mut world, &web), NONE);
+    assert!(!world.events.iter().any(|event| event.regarding.name == "web" && event.kind == EventType::Normal));
+
+    allow_and_retry(&mut world);
+    assert_eq!(addresses(&mut world, &web), ["10.0.0.1"]);
+}
+
+#[test]
+fn a_port_stays_taken_while_the_status_of_its_holder_is_refused() {
+    let mut world = World::new();
+    carrier(&mut world, 1);
+    let holder = balancer(&mut world, "holder", 80);
+    let waiting = balancer(&mut world, "waiting", 80);
+    world.settle();
+
+    world
+        .review(|_, question| if &*question.name == "holder" { Err(Status::bad_request("guarded")) } else { Ok(None) });
+    world.change(&holder, |service| service["spec"]["ports"][0]["port"] = json!(81));
+    assert_eq!(addresses(&mut world, &waiting), NONE);
+
+    allow_and_retry(&mut world);
+    assert_eq!(addresses(&mut world, &waiting), ["10.0.0.1"]);
 }
