@@ -240,7 +240,7 @@ impl Brake {
     }
 
     /// When a Pod has to leave a node that has had the taint `since` then, if it tolerates that for `seconds`. Only time
-    /// in which a leader has served counts.
+    /// in which a leader has served counts, and none before the node was last ready.
     pub(crate) fn due(
         &self,
         view: &View<'_>,
@@ -250,7 +250,8 @@ impl Brake {
         context: &ReconcileContext,
     ) -> Timestamp {
         let now_ms = context.cluster_ms;
-        let since_ms = now_ms.saturating_sub(context.now.0.saturating_sub(since.0));
+        let tainted_ms = now_ms.saturating_sub(context.now.0.saturating_sub(since.0));
+        let since_ms = tainted_ms.max(self.sightings.find_return(node).unwrap_or_default());
         let seconds = if view.urgency == Urgency::Now { 0 } else { seconds };
         let tolerated_ms = seconds.saturating_mul(1000).saturating_sub(view.heartbeats.served_ms(since_ms, now_ms));
         let ready = node.node().map(|facts| facts.ready).unwrap_or_default();

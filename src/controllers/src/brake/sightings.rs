@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use quilt_values::timestamp::Timestamp;
 
-use crate::object::{Object, Taint};
+use crate::object::{Object, Ready, Taint};
 use crate::view::ReconcileContext;
 
 #[derive(Debug, Default)]
@@ -18,6 +18,8 @@ struct Sighting {
     uid: String,
     first_ms: u64,
     removed_ms: Option<u64>,
+    /// When the node was last ready, although it had the taint of a lost one.
+    ready_ms: Option<u64>,
     /// Each has the time at which it was first seen.
     taints: Vec<Taint>,
     /// When the node has lost its last taints, and which these were.
@@ -41,10 +43,14 @@ impl Sightings {
             uid: node.uid.to_string(),
             first_ms: now_ms,
             removed_ms: None,
+            ready_ms: None,
             taints: Vec::new(),
             lifted: None,
         };
         let seen = nodes.entry(node.name().to_owned()).or_insert_with(new);
+        if node.node().is_some_and(|facts| facts.ready == Ready::Yes && facts.unavailable_since.is_some()) {
+            seen.ready_ms = Some(now_ms);
+        }
 
         let before = std::mem::take(&mut seen.taints);
         let times: HashMap<_, _> = before.iter().filter_map(|taint| Some((&taint.key, taint.since?))).collect();
@@ -64,6 +70,11 @@ impl Sightings {
     /// Returns when the taint with this key was first seen.
     pub(crate) fn find_taint(&self, node: &Object, key: &str) -> Option<Timestamp> {
         self.0.lock().get(node.name())?.taints.iter().find(|taint| taint.key == key)?.since
+    }
+
+    /// Returns when the node was last seen ready with the taint of a lost one, because admission had kept that.
+    pub(super) fn find_return(&self, node: &Object) -> Option<u64> {
+        self.0.lock().get(node.name())?.ready_ms
     }
 
     /// Returns the uid of a node whose removal is news. A later call forgets the node.

@@ -12,6 +12,7 @@ use quilt_values::well_known::{AGENT, POD_AGENT};
 use quilt_values::{condition, field};
 use serde_json::Value;
 
+use super::budget::DISRUPTION_TARGET;
 use super::{job, taint};
 use crate::deletion::{mark_deleted, rely_on_absent_node, remove_finalizer};
 use crate::object::{Object, Phase, Ready};
@@ -20,7 +21,6 @@ use crate::tally::NodeAbsence;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
-pub(super) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// For how long a Pod waits for its missing Node, as in Kubernetes. A kubelet may register late, or again.
 const QUARANTINE_MS: u64 = 40_000;
 

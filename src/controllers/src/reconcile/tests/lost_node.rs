@@ -121,6 +121,23 @@ fn a_taint_that_cannot_be_removed_evicts_nothing() {
 }
 
 #[test]
+fn a_second_loss_is_tolerated_anew_although_the_taint_has_stayed() {
+    let (mut world, node, pod) = start_cluster();
+    world.change(&pod, |pod| pod["spec"]["tolerations"] = json!([{"operator": "Exists", "tolerationSeconds": 300}]));
+    world.pass(40, &["n2"]);
+    refuse(&mut world, Operation::Update, "n1");
+    report_node(&mut world, &node, "True");
+    world.pass(600, &["n1", "n2"]);
+
+    world.pass(40, &["n2"]);
+    assert_eq!(condition_of_node(&world, &node), "Unknown");
+    world.pass(290, &["n2"]);
+    assert!(is_active(&world, &pod));
+    world.pass(10, &["n2"]);
+    assert!(!is_active(&world, &pod));
+}
+
+#[test]
 fn a_protected_pod_holds_up_no_other() {
     let (mut world, node, protected) = start_cluster();
     let other = run_pod(&mut world, "q", "n1");
