@@ -82,3 +82,17 @@ lost-node:
   - {lose: b, until: Pod unready, wait: 2, rest: false}
   - {patch: DaemonSet log, image: v2}
   - restore: b
+
+outdated-on-tainted-nodes:
+  nodes: {a: {}, b: &tainted {taints: [{key: mine, effect: NoSchedule}]}, c: *tainted}
+  steps:
+  - create: {<<: *log, spec: {updateStrategy: {type: OnDelete}, template: {spec: {tolerations: [{key: mine, operator: Exists}]}}}}
+  - {patch: DaemonSet log, with: {spec: {template: {spec: {tolerations: null}}}}}
+  - {delete: Pod spec.nodeName=$NS-a}
+  - {patch: DaemonSet log, with: {spec: {updateStrategy: {type: RollingUpdate}}}}
+
+deleted-revisions:
+  steps:
+  - create: [*log, {kind: StatefulSet, name: db}]
+  - {delete: ControllerRevision, wait: 1, rest: false}
+  - {patch: StatefulSet db, replicas: 2}

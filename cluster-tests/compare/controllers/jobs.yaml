@@ -96,3 +96,11 @@ refused-status:
   - webhook: [{answer: refuse, resource: jobs/status}]
   - succeed: Pod ready
   - webhook: []
+
+nothing-to-run:
+  steps:
+  - create:
+    - {kind: Job, name: none, spec: {completions: 0}}
+    - {kind: Job, name: late, spec: {activeDeadlineSeconds: 0}}
+    - {<<: *sum, spec: {parallelism: 0}}
+  - {patch: Job sum, with: {spec: {parallelism: 1}}}

@@ -87,3 +87,36 @@ refused-revision:
   - {patch: StatefulSet db, image: v2, rest: false}
   - {patch: DaemonSet log, image: v2}
   - webhook: []
+
+claims-of-an-orphaned-set:
+  steps:
+  - create: &deleting
+      kind: StatefulSet
+      name: db
+      spec: {<<: *claims, replicas: 2, persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete, whenScaled: Delete}}
+  - {delete: StatefulSet db, with: {propagationPolicy: Orphan}}
+  - create: {kind: StatefulSet, name: db, spec: {<<: *claims, replicas: 1}}
+  - delete: StatefulSet db
+
+claims-of-moved-ordinals:
+  steps:
+  - create: *deleting
+  - fail: Pod db-1
+  - {patch: StatefulSet db, with: {spec: {ordinals: {start: 1}}}}
+  - {patch: StatefulSet db, with: {spec: {persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain}}}, hit: true}
+  - delete: StatefulSet db
+
+claims-with-a-second-owner:
+  steps:
+  - create:
+    - {kind: ConfigMap, name: backup}
+    - {kind: PersistentVolumeClaim, name: data-db-1, metadata: {ownerReferences: [{kind: ConfigMap, name: backup}]}, spec: *storage}
+  - create: *deleting
+  - {patch: StatefulSet db, replicas: 0}
+
+partition-with-a-start:
+  steps:
+  - create: {kind: StatefulSet, name: db, spec: {replicas: 3, ordinals: {start: 2}, revisionHistoryLimit: 0}}
+  - {patch: StatefulSet db, image: v2, with: {spec: {updateStrategy: {rollingUpdate: {partition: 9}}}}}
+  - {patch: StatefulSet db, with: {spec: {updateStrategy: {rollingUpdate: {partition: 2}}}}}
+  - {patch: StatefulSet db, replicas: 0}
