@@ -4,6 +4,7 @@
 //!
 //! - A new Pod is deleted, or leaves its owner, before it has run.
 //! - The owner creates another ReplicaSet or ControllerRevision.
+//! - A StatefulSet creates a claim with owners, but no Pod. The claim is garbage at once if those owners do not exist.
 //! - A mutation undoes an update, and changes something else, so that the controller is woken again.
 //!
 //! After a few setbacks, each one begins a [`Pause`], in which such writes are refused with the cause. The owner still deletes
@@ -79,6 +80,8 @@ enum Cause {
     Deleted,
     #[error("new {0} are changed or deleted")]
     Revision(String),
+    #[error("new claims are deleted; check that the owners in their template exist")]
+    Claim,
     #[error("updates of {resource} {name:?} are undone")]
     Overridden { resource: String, name: String },
 }
@@ -90,7 +93,10 @@ impl SpecVersion {
 
     /// Returns the version of the plan's owner, if the plan can lead to a setback.
     pub(crate) fn find_in_plan(plan: &Plan, view: &View<'_>, key: &Key) -> Result<Option<Self>, LoadError> {
-        if plan.decisions.overridden.is_none() && !list_created(plan).any(|new| is_pod(new) || is_revision(new)) {
+        let may_repeat = plan.decisions.overridden.is_some()
+            || list_created(plan).any(|new| is_pod(new) || is_revision(new))
+            || (key.parts().resource == "statefulsets" && restores_owned_claim(plan));
+        if !may_repeat {
             return Ok(None);
         }
 
@@ -230,11 +236,23 @@ fn list_created(plan: &Plan) -> impl Iterator<Item = &Key> {
     plan.writes.iter().filter(|write| matches!(write, Write::Create { .. })).map(Write::key)
 }
 
+fn restores_owned_claim(plan: &Plan) -> bool {
+    let creates_owned_claim = |write: &Write| {
+        let Write::Create { key, value } = write else { return false };
+        key.parts().resource == "persistentvolumeclaims" && !typed::Metadata(value).owner_references().is_empty()
+    };
+    !list_created(plan).any(is_pod) && plan.writes.iter().any(creates_owned_claim)
+}
+
 /// Finds a write that one spec needs only once, if at all.
 fn find_repetition(plan: &Plan) -> Option<Cause> {
     if let Some(key) = &plan.decisions.overridden {
         let parts = key.parts();
         return Some(Cause::Overridden { resource: parts.resource.to_owned(), name: parts.name.to_owned() });
+    }
+
+    if restores_owned_claim(plan) {
+        return Some(Cause::Claim);
     }
 
     let revision = list_created(plan).find(|key| is_revision(key))?;
@@ -243,7 +261,9 @@ fn find_repetition(plan: &Plan) -> Option<Cause> {
 
 fn has_run(controller: Controller, pod: &Object) -> bool {
     match pod.pod().map(|facts| facts.phase) {
-        Some(Phase::Running | Phase::Succeeded) => true,
+        Some(Phase::Running) => true,
+        // A StatefulSet replaces such a Pod at once.
+        Some(Phase::Succeeded) => controller != Controller::StatefulSet,
         // These controllers delay the successor of a failed Pod themselves.
         Some(Phase::Failed) => matches!(controller, Controller::Job | Controller::DaemonSet | Controller::ReplicaSet),
         _ => false,

@@ -98,10 +98,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
     let mut status = status(&set.value, &sites, history.collisions);
-    let is_at_rest = set.value.get("status") == Some(&status)
-        && sites.iter().all(|site| !site.is_wanted || site.old_member().is_none());
-    let mut reconciler =
-        Reconciler { view, is_at_rest, set: &set, owner: &owner, reference, template, plan: &mut plan };
+    view.cluster.failures.forget_quiet_places(set.uid(), context.now);
+    let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
     reconciler.run(&sites, context)?;
     replicaset::note_refused_plan(&mut status, view, &plan, context.now);
 
@@ -202,8 +200,6 @@ fn sites(
 
 struct Reconciler<'a, 'v> {
     view: &'a View<'v>,
-    /// The status is unchanged, and every node that is to have a Pod is updated.
-    is_at_rest: bool,
     set: &'a StoredObject,
     owner: &'a Value,
     reference: ObjectReference,
@@ -316,18 +312,22 @@ impl Reconciler<'_, '_> {
         max_unavailable: i64,
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
-        // The updates of 0.4.0 have left old Pods on such nodes, and an upgrade alone deletes no Pod.
-        if self.is_at_rest {
-            return Ok(());
-        }
+        let is_updating = sites.iter().any(|site| site.is_wanted && site.old_member().is_some());
+        let mut occupied: Vec<&Site> = sites.iter().filter(|site| !site.members.is_empty()).collect();
+        // Leftovers go first, because they would stay once the other nodes are updated.
+        occupied.sort_by_key(|site| site.is_wanted);
 
         let mut left = max_unavailable;
         let mut candidates = Vec::new();
-        for site in sites.iter().filter(|site| !site.members.is_empty()) {
+        for site in occupied {
             if !site.live().any(|member| member.readiness.is_available) {
                 left -= 1;
             }
             let Some(old) = site.old_member() else { continue };
+            if !is_updating && self.is_leftover(&old.pod)? {
+                continue;
+            }
+
             if old.readiness.is_available {
                 candidates.push(old);
             } else {
@@ -336,6 +336,13 @@ impl Reconciler<'_, '_> {
         }
 
         try_candidates(candidates, left, context, |old, context| self.delete(&old.pod, context))
+    }
+
+    /// Whether an old Pod is from 0.4.0, which gave Pods no generation. Its updates have skipped the nodes that would get no
+    /// new Pod, and an upgrade must not delete the Pods there.
+    fn is_leftover(&self, pod: &Object) -> Result<bool, LoadError> {
+        let generation = self.view.load(&pod.key)?.and_then(|loaded| typed::Metadata(&loaded.value).generation());
+        Ok(generation.unwrap_or_default() == 0)
     }
 
     /// Creates new Pods beside available old ones on up to `max_surge` nodes, and beside all other old ones.

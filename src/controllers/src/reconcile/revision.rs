@@ -129,7 +129,10 @@ impl History {
     ) {
         let template = typed::StatefulSet(&owner.value).template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
-        if let Some(index) = self.revisions.iter().rposition(|revision| revision.has_wanted_template) {
+
+        // 0.4.0 has given a revision that was being deleted a successor, whose number may be lower. The Pods name that one.
+        let equal = self.revisions.iter().enumerate().filter(|(_, revision)| revision.has_wanted_template);
+        if let Some((index, _)) = equal.max_by_key(|(_, revision)| !revision.object.is_terminating()) {
             if index + 1 < self.revisions.len() {
                 let mut revision = self.revisions.remove(index);
                 if revision.number() != number {

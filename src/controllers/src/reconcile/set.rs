@@ -68,7 +68,6 @@ impl Set {
         }
 
         let Some(pods) = pods else { return Ok(None) };
-        view.cluster.failures.forget_quiet_places(&object.uid, context.now);
         let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
     }

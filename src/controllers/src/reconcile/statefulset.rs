@@ -35,10 +35,8 @@ const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 /// Most available Pods whose versions a plan relies on.
 const RELIES_ON_MAX: usize = 1000;
-/// So many Pods of an ordinal that end one after the other are replaced at once.
-const PROMPT_RESTARTS: usize = 3;
-/// After those, this is the least time between the creation of a Pod and that of its successor.
-const RESTART_SECS: u64 = 10;
+/// A deletion that waits for the owners of claims is tried again after this time.
+const RETRY_SECS: u64 = 10;
 /// Most ordinals in a batch of a parallel set.
 const BATCH_MAX: i64 = 500;
 
@@ -260,7 +258,8 @@ impl Reconciler<'_, '_> {
             }
             let has_started = member.pod.pod().is_some_and(|facts| facts.phase != Phase::Pending);
             match self.claims.set_owners(self.plan, *ordinal, &member.pod, true, now)? {
-                OwnerChange::Written if is_spec_new && has_started => {
+                OwnerChange::Replaced if has_started => UPDATE.report(self.plan, self.reference, &member.pod, None),
+                OwnerChange::Added if is_spec_new && has_started => {
                     UPDATE.report(self.plan, self.reference, &member.pod, None);
                 }
                 OwnerChange::Refused(why) => {
@@ -302,12 +301,6 @@ impl Reconciler<'_, '_> {
         }
 
         if pod.is_finished_pod() {
-            let earlier = self.view.cluster.failures.note_pod(self.set.uid(), pod.name(), &pod.uid, context.now);
-            let restart_at = pod.created.plus_secs(RESTART_SECS);
-            if earlier >= PROMPT_RESTARTS && restart_at > context.now {
-                self.plan.requeue(restart_at);
-                return Ok(Progress::Waiting);
-            }
             return self.delete(&pod, context);
         }
 
@@ -412,6 +405,14 @@ impl Reconciler<'_, '_> {
     fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<Progress, LoadError> {
         if pod.deletion.is_some() || self.written.contains(&pod.key) {
             return Ok(Progress::Waiting);
+        }
+
+        // Admission may have kept `keep_claims` from taking the claims back.
+        let wanted = ordinal(self.set.name(), pod.name()).filter(|ordinal| self.desired.ordinals.contains(ordinal));
+        if wanted.is_some_and(|ordinal| self.claims.is_any_owned_by(ordinal, pod)) {
+            DELETE.report(self.plan, self.reference, pod, Some("it owns a claim that would be deleted with it"));
+            self.plan.requeue(context.now.plus_secs(RETRY_SECS));
+            return Ok(Progress::Failed);
         }
 
         let writes_before = self.plan.writes.len();

@@ -34,7 +34,10 @@ pub(super) enum Supply {
 /// What a plan does about the owners of a Pod's claims.
 pub(super) enum OwnerChange {
     None,
-    Written,
+    /// A claim that belonged to neither the set nor the Pod gets one of them as its owner.
+    Added,
+    /// A claim loses the set or the Pod as its owner, or passes from one to the other.
+    Replaced,
     /// The plan is full.
     Postponed,
     /// With the message of the refusal.
@@ -231,10 +234,16 @@ impl<'a, 'v> Claims<'a, 'v> {
             }
             // A mutation may have restored the claim.
             if plan.writes.len() > writes_before {
-                change = OwnerChange::Written;
+                let was_owned = cached.owners.iter().any(|owner| is_ours(&owner.uid));
+                change = if was_owned { OwnerChange::Replaced } else { OwnerChange::Added };
             }
         }
         Ok(change)
+    }
+
+    pub(super) fn is_any_owned_by(&self, ordinal: i64, pod: &Object) -> bool {
+        let mut claims = self.of(ordinal).filter_map(|(_, key)| self.view.cluster.get(&key));
+        claims.any(|claim| claim.owners.iter().any(|owner| owner.uid == pod.uid))
     }
 
     fn names_set_or_pod(&self, owner: &Owner, pod: &Object) -> bool {

@@ -270,7 +270,7 @@ fn pods_have_the_generation_of_their_template() {
 }
 
 #[test]
-fn an_old_pod_on_a_tainted_node_stays_until_the_set_changes() {
+fn a_pod_that_an_earlier_release_has_left_on_a_tainted_node_stays_until_the_next_update() {
     let mut world = World::new();
     let [_, tainted] = ["n1", "n2"].map(|name| world.node(name));
     let key = daemon_set(&mut world, &rolling(0, 1), &json!({}));
@@ -279,12 +279,16 @@ fn an_old_pod_on_a_tainted_node_stays_until_the_set_changes() {
     world.settle();
 
     let (left, _) = world.all("", "pods").into_iter().find(|(_, pod)| node_of(pod) == "n2").expect("it may stay");
-    world.change(&left, |pod| pod["metadata"]["labels"]["controller-revision-hash"] = json!("earlier"));
+    world.change(&left, |pod| {
+        pod["metadata"]["labels"]["controller-revision-hash"] = json!("earlier");
+        quilt_values::field::remove(pod, &["metadata", "generation"]);
+    });
     world.restart();
+    world.node("n3");
     roll_out(&mut world);
-    assert_eq!(active(&world), on_each(&["n1", "n2"]));
+    assert_eq!(active(&world), on_each(&["n1", "n2", "n3"]));
 
     set_image(&mut world, &key, "log:2");
     roll_out(&mut world);
-    assert_eq!(active(&world), on_each(&["n1"]));
+    assert_eq!(active(&world), on_each(&["n1", "n3"]));
 }

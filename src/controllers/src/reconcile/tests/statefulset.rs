@@ -172,8 +172,7 @@ fn a_failed_update_can_be_corrected() {
     assert_eq!(images(&world), ["db:2"; 2]);
 }
 
-/// A Pod that has ended is replaced, whatever its exit code, but the fourth in a row not within ten seconds of
-/// its creation.
+/// A Pod that has ended is replaced, whatever its exit code. Pods that keep ending before they have run are braked.
 #[test]
 fn an_ended_pod_is_replaced() {
     for phase in ["Succeeded", "Failed"] {
@@ -182,22 +181,23 @@ fn an_ended_pod_is_replaced() {
         stateful_set(&mut world, 2, &json!({}));
         roll_out(&mut world);
         let pod = World::key("", "pods", "default", "db-0");
-        for _ in 0..3 {
+        let end_pod = |world: &mut World| {
             world.change(&pod, |pod| pod["status"] = json!({"phase": phase}));
             world.settle();
+        };
+        for _ in 0..5 {
+            end_pod(&mut world);
             assert_eq!(world.get(&pod).expect("a new one")["status"]["phase"], "Pending");
-            world.run_pods("n1");
         }
 
-        world.change(&pod, |pod| {
-            pod["metadata"]["uid"] = json!("ended");
-            pod["status"] = json!({"phase": phase});
-        });
-        world.pass(9, &["n1"]);
-        assert!(world.get(&pod).expect("the ended one")["metadata"]["deletionTimestamp"].is_null(), "{phase}");
-        world.pass(1, &["n1"]);
+        for pause in [1, 2, 4, 8] {
+            end_pod(&mut world);
+            for _ in 0..pause {
+                assert_eq!(pods(&world), ["db-1"], "{phase} {pause}");
+                world.pass(1, &["n1"]);
+            }
+        }
         roll_out(&mut world);
-        assert_ne!(world.get(&pod).expect("a new one")["metadata"]["uid"], "ended", "{phase}");
         assert_eq!(pods(&world), ["db-0", "db-1"]);
     }
 }
@@ -356,6 +356,22 @@ fn a_revision_that_is_being_deleted_replaces_no_pod() {
         revision["metadata"]["finalizers"] = json!(["a.example/keep"]);
         revision["metadata"]["deletionTimestamp"] = json!(now);
     });
+    world.settle();
+    assert_eq!(pods(&world), ["db-0"]);
+}
+
+#[test]
+fn the_successor_of_a_deleted_revision_stays_the_newest() {
+    let mut world = World::new();
+    world.node("n1");
+    stateful_set(&mut world, 1, &json!({}));
+    roll_out(&mut world);
+
+    let (_, successor) = world.all("apps", "controllerrevisions").remove(0);
+    let metadata = json!({"ownerReferences": successor["metadata"]["ownerReferences"],
+        "finalizers": ["a.example/keep"], "deletionTimestamp": world.now});
+    let key = World::key("apps", "controllerrevisions", "default", "db-deleted");
+    world.put(&key, json!({"metadata": metadata, "data": successor["data"], "revision": 5}));
     world.settle();
     assert_eq!(pods(&world), ["db-0"]);
 }

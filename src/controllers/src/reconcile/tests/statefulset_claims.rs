@@ -1,8 +1,10 @@
 //! Claims of StatefulSets, and how long they are kept.
 
+use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use super::hindered_owners::refuse;
 use super::statefulset::stateful_set;
 use crate::reconcile::Controller;
 use crate::world::World;
@@ -157,4 +159,39 @@ fn claims_get_the_owners_and_finalizers_of_their_template() {
             assert_eq!(claim["metadata"]["finalizers"][0], "a.example/keep");
         }
     }
+}
+
+#[test]
+fn a_wanted_pod_is_not_deleted_while_it_owns_its_claim() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = with_claims(&mut world, "Retain", "Delete");
+    world.change(&key, |set| set["spec"]["podManagementPolicy"] = json!("OrderedReady"));
+    run(&mut world);
+    let claim = World::key("", "persistentvolumeclaims", "default", "data-db-0");
+    let before = world.get(&claim).expect("present");
+
+    world.change(&key, |set| set["spec"]["replicas"] = json!(0));
+    world.settle();
+    refuse(&mut world, Operation::Update, "persistentvolumeclaims");
+    world.change(&key, |set| set["spec"]["replicas"] = json!(1));
+    let pod = World::key("", "pods", "default", "db-0");
+    world.change(&pod, |pod| pod["status"] = json!({"phase": "Failed"}));
+    world.settle();
+
+    world.stop_reviewing();
+    world.pass(10, &["n1"]);
+    run(&mut world);
+    assert_eq!(world.get(&pod).expect("a new one")["status"]["phase"], "Running");
+    assert_eq!(world.get(&claim).expect("present")["metadata"]["uid"], before["metadata"]["uid"]);
+}
+
+#[test]
+fn claims_whose_owner_is_gone_are_not_created_without_end() {
+    let mut world = World::new();
+    let key = with_claims(&mut world, "Retain", "Retain");
+    let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "gone"}]);
+    world.change(&key, |set| set["spec"]["volumeClaimTemplates"][0]["metadata"]["ownerReferences"] = owners);
+    world.settle();
+    assert!(world.events.iter().any(|event| event.message.contains("new claims are deleted")), "{:?}", world.events);
 }
