@@ -129,10 +129,12 @@ impl Invariants {
     fn counted_once(&mut self, state: &World) -> Result<(), Violation> {
         let own = || pods(state).filter(|pod| app(pod) == "sum");
         self.job_pods.extend(own().map(|pod| pod.uid.to_string()));
-        let released = self.job_pods.len() - own().filter(|pod| job::is_tracked(pod)).count();
         let status = &object(state, "jobs", "sum")["status"];
+        let uncounted = own().filter(|pod| job::is_tracked(pod) && !has_completed_index(pod, status)).count();
+        let expected = self.job_pods.len() - uncounted;
         let counted = number(&status["succeeded"]) + number(&status["failed"]);
-        require(counted == released, "a Job counts each Pod once", || format!("{released} Pods: {status}"))?;
+        require(counted == expected, "a Job counts each Pod once", || format!("{expected} Pods: {status}"))?;
+
         let running = active(state, "sum").count();
         require(running <= PARALLELISM, "a Job keeps to its parallelism", || format!("{running} Pods"))
     }
@@ -155,6 +157,21 @@ impl Invariants {
             format!("{ready} Pods are ready")
         })
     }
+}
+
+/// As in Kubernetes, the success of an index counts even while admission makes its Pod keep the finalizer.
+fn has_completed_index(pod: &Object, status: &Value) -> bool {
+    let Some(index) = pod.labels.get("batch.kubernetes.io/job-completion-index") else { return false };
+    let parse = |text: &str| text.parse::<usize>().expect("an index");
+    let has_index = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        (parse(first)..=parse(last)).contains(&parse(index))
+    };
+
+    let failed = status["uncountedTerminatedPods"]["failed"].as_array();
+    pod.pod().is_some_and(|facts| facts.phase == Phase::Succeeded)
+        && failed.is_none_or(|uids| uids.iter().all(|uid| uid != pod.uid.as_str()))
+        && status["completedIndexes"].as_str().is_some_and(|ranges| ranges.split(',').any(has_index))
 }
 
 /// Counts the Pods of a Deployment without those that their ReplicaSets try to delete.
