@@ -318,6 +318,10 @@ controllers:
     reason: upstream gives them only to a Job that no webhook has changed, so `--selector job-name=…` would depend on webhooks
     cases: ['cronjobs/*/mutate']
     findings: ['Job * metadata.labels.*controller-uid: - => *', 'Job * metadata.labels.*job-name: - => *']
+  - difference: A DaemonSet does not merge ControllerRevisions that have the same template
+    reason: the Pods of each count as updated, so none needs a new label
+  - difference: An indexed Job reads a Pod's index from the label `batch.kubernetes.io/job-completion-index`, not from the annotation
+    reason: its Pods have both, and `JOB_COMPLETION_INDEX` comes from the label
   - difference: The scheduler gives Pods the annotation `quilt.sh/replica-index`
     reason: the Quilt API shows it as the index of a placement
   - difference: Endpoints and slices lack the annotation `endpoints.kubernetes.io/last-change-trigger-time`
