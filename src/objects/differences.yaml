@@ -322,6 +322,20 @@ controllers:
     reason: the Pods of each count as updated, so none needs a new label
   - difference: An indexed Job reads a Pod's index from the label `batch.kubernetes.io/job-completion-index`, not from the annotation
     reason: its Pods have both, and `JOB_COMPLETION_INDEX` comes from the label
+  - difference: A rollout completes although admission refuses to delete an old ReplicaSet
+    reason: upstream stops writing the status, so a healthy Deployment looks unavailable
+    cases: ['deployments/protected-history/*']
+    findings: ['Deployment web status.*Replicas: *', 'Deployment web status.conditions.Available.*']
+  - difference: A ReplicaSet whose new Pods keep failing waits up to 256 s before the next one, with the Event `BackOff`
+    reason: upstream creates Pods as fast as a node rejects them, and each one stays in the store
+  - difference: A disruption budget stops counting a Pod as soon as its labels no longer match
+    reason: upstream counts it until another Pod changes, and may allow one eviction too many
+    cases: ['budgets/relabelled-pod/*']
+    findings: ['PodDisruptionBudget all status.*: 2 => 1']
+  - difference: An owner that does not converge backs off, and a mutated object that it would not recognize is refused
+    reason: upstream creates objects without end, and tenants share the control plane
+  - difference: A node that has returned loses no Pod, even if admission keeps its `NoExecute` taint
+    reason: upstream evicts the Pods of a healthy node
   - difference: The scheduler gives Pods the annotation `quilt.sh/replica-index`
     reason: the Quilt API shows it as the index of a placement
   - difference: Endpoints and slices lack the annotation `endpoints.kubernetes.io/last-change-trigger-time`
