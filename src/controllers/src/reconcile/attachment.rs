@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quilt_proto::Key;
-use quilt_values::field;
 use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use quilt_values::volumes::{attachment_name, name_in_use};
 use quilt_values::well_known::LOCAL_VOLUMES;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::deletion::{delete_object, rely_on_absent_node};
-use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
+use crate::object::{AttachmentFacts, Facts, Object, Phase, Ready, VolumeFacts};
 use crate::plan::{EventType, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
@@ -173,7 +174,15 @@ fn is_mounted(
     if facts.out_of_service || !in_use.contains(&volume.name_in_status().into()) {
         return false;
     }
-    let Some(end) = facts.unavailable_since.map(|since| since.plus_secs(UNMOUNT_SECS_MAX)) else { return true };
+
+    // Admission may have kept the taint of an earlier loss, so the condition counts too.
+    let Some(tainted) = facts.unavailable_since else { return true };
+    if facts.ready == Ready::Yes {
+        return true;
+    }
+    let lost = condition::get(&node.value, "Ready").and_then(|ready| ready["lastTransitionTime"].as_str());
+    let end = tainted.max(lost.and_then(Timestamp::parse).unwrap_or_default()).plus_secs(UNMOUNT_SECS_MAX);
+
     if context.now < end {
         plan.requeue(end);
     }

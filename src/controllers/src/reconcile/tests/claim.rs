@@ -359,6 +359,13 @@ fn a_volume_is_attached_where_its_pod_is() {
     world.run_pod(&key, "n2");
     assert_eq!(nodes(&mut world), ["n1"]);
     assert_eq!(attached(&world), json!([{"name": NAME, "devicePath": ""}]));
+
+    // A ready node may still have the taint of an earlier loss.
+    let taint =
+        json!({"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": "2020-01-01T00:00:00Z"});
+    world.change(&first, |node| node["spec"]["taints"] = json!([taint]));
+    assert!(world.plan(Controller::Attachment, &first).writes.is_empty());
+
     world.change(&first, |node| node["status"]["volumesInUse"] = json!([]));
     assert_eq!(nodes(&mut world), ["n2"]);
     assert!(attached(&world).is_null());
