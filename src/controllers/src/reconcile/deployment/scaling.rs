@@ -71,7 +71,12 @@ impl Rollout<'_> {
         let is_saturated = |set: &Set| {
             set.replicas() == wanted && set.scaled_for() == Some(wanted) && set.count("availableReplicas") == wanted
         };
-        if self.new_set().is_some_and(is_saturated) {
+        if let Some(new) = self.new_set().filter(|set| is_saturated(set)) {
+            // Release 0.4.0, whose Pods have no generation, kept the old Pods of a paused rollout. An upgrade deletes none.
+            let mut pods = self.view.cluster.pods_of(new.loaded.uid()).filter_map(|pod| pod.pod());
+            if !self.was_scaled() && pods.any(|facts| facts.generation == 0) {
+                return Vec::new();
+            }
             return self.list_active_old_sets().into_iter().map(|old| (old, 0)).collect();
         }
 

@@ -82,6 +82,23 @@ fn a_paused_deployment_scales_its_youngest_set() {
 }
 
 #[test]
+fn a_paused_rollout_keeps_its_old_pod_only_if_an_earlier_release_began_it() {
+    for (generation, pods) in [(None, 2), (Some(1), 1)] {
+        let (mut world, key) = start(1);
+        set_image(&mut world, &key, "v2");
+        world.settle();
+        edit(&mut world, &key, &["spec", "paused"], true);
+
+        for (pod, _) in world.all("", "pods") {
+            world.change(&pod, |pod| pod["metadata"]["generation"] = json!(generation));
+        }
+        world.run_pods("n1");
+        world.settle();
+        assert_eq!(active(&world), pods);
+    }
+}
+
+#[test]
 fn a_refused_set_is_a_condition_and_an_event() {
     let (mut world, key) = start(1);
     refuse(&mut world, Operation::Create, "replicasets");
