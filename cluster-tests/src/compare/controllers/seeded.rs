@@ -191,7 +191,9 @@ impl SequenceBuilder {
     fn lose_node(&mut self) {
         self.has_lost_node = true;
         self.steps.push(json!({"join": {"b": {}}}));
-        self.steps.push(json!({"lose": "a", "wait": 6, "rest": self.kind != "DaemonSet"}));
+
+        let tainted = "Node a spec.taints.0.effect=NoExecute";
+        self.steps.push(json!({"lose": "a", "until": tainted, "wait": 5, "rest": self.kind != "DaemonSet"}));
         if self.kind == "DaemonSet" {
             // A taint does not make upstream count the nodes again.
             self.steps.push(json!({"patch": "DaemonSet web", "with": {"metadata": {"labels": {"counted": "again"}}}}));
