@@ -234,7 +234,7 @@ fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> 
     nodes
 }
 
-type Rank = (bool, Phase, bool, i64, Reverse<usize>, Reverse<Timestamp>, Reverse<u64>, Reverse<Timestamp>, Key);
+type Rank = (bool, Phase, bool, i64, Reverse<usize>, Reverse<Timestamp>, Reverse<(u32, u32)>, Reverse<Timestamp>, Key);
 
 /// The order in which surplus Pods are deleted: first those that are unbound, pending, not ready, of low deletion cost,
 /// on a node with many others of the Deployment, ready for the shortest time, restarted most often, youngest.
@@ -248,7 +248,7 @@ fn deletion_rank(view: &View<'_>, pod: &Object, pods_per_node: &HashMap<String, 
         cost.unwrap_or_default(),
         Reverse(pods_per_node.get(facts.node.as_str()).copied().unwrap_or_default()),
         Reverse(facts.ready_since.unwrap_or_default()),
-        Reverse(facts.restarts),
+        Reverse(facts.most_restarts),
         Reverse(pod.created),
         pod.key.clone(),
     )

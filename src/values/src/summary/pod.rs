@@ -1,6 +1,6 @@
 //! [`PodFacts`]: what is kept of a Pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -38,6 +38,8 @@ pub struct PodFacts {
     pub ended: Option<Timestamp>,
     /// Restarts of all containers.
     pub restarts: u64,
+    /// The most restarts of one regular container, and of one sidecar. Surplus Pods are ranked by them.
+    pub most_restarts: (u32, u32),
     /// A container waits to be started again after a failure, or has failed.
     pub failing: bool,
     /// The scheduler has found no node for it.
@@ -152,7 +154,6 @@ impl Facts for PodFacts {
                 .iter()
                 .any(|one| is_a(one, "PodResizePending") && one.reason.as_deref() == Some("Infeasible"));
         }
-        let restarts = all().filter_map(|container| u64::try_from(container.restart_count?).ok());
         let phase = match status.phase.as_deref().unwrap_or_default() {
             "Running" => Phase::Running,
             "Succeeded" => Phase::Succeeded,
@@ -170,7 +171,11 @@ impl Facts for PodFacts {
             bound: true_since("PodScheduled").flatten(),
             started: time(status.start_time.as_deref()),
             ended: if phase >= Phase::Succeeded { all().filter_map(RawContainer::ended_at).max() } else { None },
-            restarts: restarts.fold(0, u64::saturating_add),
+            restarts: all().map(|container| u64::from(container.restarts())).sum(),
+            most_restarts: (
+                containers.iter().map(RawContainer::restarts).fold(0, u32::max),
+                spec.find_most_sidecar_restarts(&init_containers),
+            ),
             failing: containers.iter().any(RawContainer::is_failing),
             unschedulable: conditions
                 .iter()
@@ -241,6 +246,15 @@ struct RawContainerSpec<'a> {
 }
 
 impl<'a> RawSpec<'a> {
+    fn find_most_sidecar_restarts(&self, statuses: &[RawContainer<'_>]) -> u32 {
+        let all = self.init_containers.iter().flatten().flatten();
+        let sidecars = all.filter(|container| container.restart_policy.map(RawValue::get) == Some(r#""Always""#));
+        let names: BTreeSet<_> = sidecars.map(|sidecar| sidecar.name.map(RawValue::get)).collect();
+
+        let of_sidecars = statuses.iter().filter(|status| names.contains(&status.name.map(RawValue::get)));
+        of_sidecars.map(RawContainer::restarts).fold(0, u32::max)
+    }
+
     /// Adds the `allocatedResources` of the status.
     fn add_allocations<'b>(
         &mut self,
@@ -375,6 +389,10 @@ struct RawTerminated {
 }
 
 impl RawContainer<'_> {
+    fn restarts(&self) -> u32 {
+        self.restart_count.and_then(|count| count.try_into().ok()).unwrap_or_default()
+    }
+
     fn ended_at(&self) -> Option<Timestamp> {
         time(self.state.as_ref()?.terminated.as_ref()?.finished_at.as_deref())
     }

@@ -365,7 +365,7 @@ impl<'a> JobSync<'a> {
             let facts = pod.pod().cloned().unwrap_or_default();
             let ready_since = facts.ready_since.unwrap_or_default();
             let progress = (!facts.node.is_empty(), facts.phase, view.is_ready(pod));
-            (progress, Reverse(ready_since), Reverse(facts.restarts), Reverse(pod.created), pod.key.clone())
+            (progress, Reverse(ready_since), Reverse(facts.most_restarts), Reverse(pod.created), pod.key.clone())
         });
         let (mut surplus, mut kept) = (Vec::new(), Vec::new());
         let mut taken = BTreeSet::new();

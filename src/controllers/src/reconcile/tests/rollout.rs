@@ -191,3 +191,24 @@ fn a_huge_list_of_revisions_is_cut() {
     }
     assert_eq!(field::text_or_empty(&world.get(&set).expect("present"), &HISTORY), "7,".repeat(999) + "1");
 }
+
+#[test]
+fn the_pod_with_the_most_restarted_container_goes_first() {
+    let (mut world, key) = start(4);
+    let pods = world.all("", "pods");
+    let restarts = [[2, 2, 0, 9], [2, 0, 1, 0], [2, 2, 8, 0], [3, 0, 0, 0]];
+    for ((pod, _), [first, second, sidecar, setup]) in pods.iter().zip(restarts) {
+        world.change(pod, |pod| {
+            pod["spec"]["initContainers"] = json!([{"name": "sidecar", "restartPolicy": "Always"}, {"name": "setup"}]);
+            pod["status"]["containerStatuses"] = json!([{"restartCount": first}, {"restartCount": second}]);
+            pod["status"]["initContainerStatuses"] =
+                json!([{"name": "sidecar", "restartCount": sidecar}, {"name": "setup", "restartCount": setup}]);
+        });
+    }
+
+    for replicas in [3, 2, 1] {
+        edit(&mut world, &key, &["spec", "replicas"], replicas);
+        let pod = world.get(&pods[replicas].0);
+        assert!(pod.is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()), "{replicas}");
+    }
+}
