@@ -1,6 +1,6 @@
 //! Plans the deletion of an object: at once, with a grace period, or behind finalizers.
 
-use quilt_proto::{Compare, Op, Revision};
+use quilt_proto::{Compare, Key, Op, Revision};
 use quilt_raft::View;
 use quilt_values::field;
 use quilt_values::status::Status;
@@ -36,7 +36,7 @@ pub fn plan(write: &ObjectWrite<'_>, view: &View, options: &DeleteOptions) -> Re
     plan_with(write, view, options, |_| {})
 }
 
-/// Plans the deletion of one object. If that only marks it as deleted, `change` is applied too.
+/// Plans the deletion of one object. If the object stays for now, `change` is applied too.
 pub(crate) fn plan_with(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -54,9 +54,9 @@ pub(crate) fn plan_with(
     compares.extend(review_deletion(write, view, &old, || describe(options))?);
     let deletion = match running_grace(&old) {
         None => (lifecycle.deletion)(&old, options.grace_seconds)?,
-        // It is being deleted already. Only a request for a shorter grace period changes anything.
+        // It is being deleted already. Only a request for a shorter grace period changes that deletion.
         Some(running) => match options.grace_seconds.filter(|asked| *asked < running) {
-            None => return Ok(WritePlan::Unchanged(Deleted::Marked(old))),
+            None => return plan_change_only(write, &key, compares, old, change),
             Some(0) => Deletion::Now,
             Some(grace_seconds) => Deletion::Graceful { grace_seconds },
         },
@@ -97,6 +97,24 @@ pub(crate) fn plan_with(
         ops.extend(claims.ops);
     }
     Ok(WritePlan::commit(compares, ops, Deleted::Marked(new)))
+}
+
+/// Applies `change` to an object whose deletion goes on as it is.
+fn plan_change_only(
+    write: &ObjectWrite<'_>,
+    key: &Key,
+    compares: Vec<Compare>,
+    old: Value,
+    change: impl FnOnce(&mut Value),
+) -> Result<WritePlan<Deleted>, Problem> {
+    let mut new = old.clone();
+    change(&mut new);
+    if records::same(&old, &new) {
+        return Ok(WritePlan::Unchanged(Deleted::Marked(old)));
+    }
+
+    let put = records::put_any_version(write.store(), write.kind, key, &new)?;
+    Ok(WritePlan::commit(compares, vec![put], Deleted::Marked(new)))
 }
 
 /// The options as webhooks and policies see them.
