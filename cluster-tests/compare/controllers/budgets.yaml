@@ -76,3 +76,28 @@ two-budgets:
   - delete: PodDisruptionBudget second
   - {patch: PodDisruptionBudget/status all, with: {status: {disruptedPods: {a: "2020-01-01T00:00:00Z", gone: "2020-01-01T00:00:00Z"}}}}
   - {evict: Pod a, with: {gracePeriodSeconds: 300}}
+
+mixed-owners:
+  steps:
+  - create: [{kind: ReplicaSet, name: set, spec: {replicas: 1}}, {kind: ReplicationController, name: old, spec: {replicas: 1}}, {kind: Pod, name: bare}]
+  - create: {<<: *budget, spec: {minAvailable: 100%, selector: {matchExpressions: [{key: app, operator: NotIn, values: [other]}]}}}
+  - {evict: Pod bare, with: {preconditions: {uid: other}, dryRun: [All]}}
+  - evict: Pod bare
+  - evict: Pod set-*
+  - {patch: PodDisruptionBudget all, with: {spec: {minAvailable: null, maxUnavailable: 9}}}
+  - {patch: ReplicaSet set, replicas: 0}
+
+owner-is-gone:
+  steps:
+  - create: [{<<: *member, name: a}, {<<: *member, name: b}]
+  - create: *budget
+  - {delete: StatefulSet a, hit: true}
+  - evict: Pod
+  - release: Pod a-0
+
+relabelled-pod:
+  steps:
+  - create: {kind: Pod, name: a, labels: {app: web}}
+  - create: {kind: Pod, name: b, labels: {app: web}}
+  - {create: {<<: *budget, spec: {minAvailable: 2, selector: {matchLabels: {app: web}}}}, hit: true}
+  - {patch: Pod a, with: {metadata: {labels: {app: other}}}}

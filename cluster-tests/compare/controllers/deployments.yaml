@@ -147,3 +147,43 @@ change-of-strategy:
   - {patch: Deployment web, image: v2-unready, replicas: 3}
   - {patch: Deployment web, with: {spec: {strategy: {type: Recreate, rollingUpdate: null}}}, hit: true}
   - {patch: Deployment web, image: v1, with: {spec: {strategy: {type: RollingUpdate}}}}
+
+protected-history:
+  steps:
+  - {create: *one, hit: true}
+  - {patch: Deployment web, image: v2}
+  - webhook: [{answer: refuse, resource: replicasets, operation: DELETE}]
+  - {patch: Deployment web, with: {spec: {revisionHistoryLimit: 0}}}
+  - unready: Pod
+  - ready: Pod
+  - webhook: []
+
+sets-changed-by-hand:
+  steps:
+  - create: *one
+  - {patch: Deployment web, image: v2}
+  - {patch: ReplicaSet web-r2, with: {spec: {minReadySeconds: 1}}, hit: true}
+  - {patch: ReplicaSet web-r1, with: {metadata: {annotations: {deployment.kubernetes.io/revision: "5"}}}}
+  - {patch: ReplicaSet web-r2, with: {metadata: {annotations: {deployment.kubernetes.io/revision: null}}}}
+  - *pause
+  - delete: ReplicaSet web-r2
+
+foreign-set:
+  steps:
+  - create: {kind: ReplicaSet, name: old, labels: {app: web}, spec: {replicas: 1, selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web}}}}}
+  - create: *two
+  - {patch: Deployment web, image: v2}
+
+no-replicas:
+  steps:
+  - create: {kind: Deployment, name: web, spec: {replicas: 0, revisionHistoryLimit: 0}}
+  - {patch: Deployment web, image: v2}
+  - {patch: Deployment web, image: v3, with: {spec: {strategy: {type: Recreate, rollingUpdate: null}}}}
+  - {patch: Deployment web, replicas: 1}
+
+recreate-undone:
+  steps:
+  - create: {kind: Deployment, name: web, spec: {replicas: 1, strategy: {type: Recreate}, template: {spec: {containers: [{image: linger}]}}}}
+  - {patch: Deployment web, image: v2}
+  - {patch: Deployment web, replicas: 2}
+  - {patch: Deployment web, image: linger}

@@ -38,3 +38,13 @@ replication-controller:
   - {patch: ReplicationController/scale web, replicas: 1, hit: true}
   - {patch: ReplicationController web, with: {spec: {selector: {app: new}, template: {metadata: {labels: {app: new}}}}}}
   - delete: ReplicationController web
+
+most-restarts:
+  steps:
+  - create:
+    - {<<: *pod, name: often, spec: {containers: [{image: unready}]}}
+    - {<<: *pod, name: evenly, spec: {containers: [{image: unready}, {name: second}]}}
+  - create: {kind: ReplicaSet, name: web, spec: {replicas: 2}}
+  - {unready: Pod often, restarts: 3}
+  - {unready: Pod evenly, restarts: 2}
+  - {patch: ReplicaSet web, replicas: 1}
