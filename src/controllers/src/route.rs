@@ -150,6 +150,10 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
     if let Some(uid) = deleted_uid {
         for dependent in cluster.owned_by(uid) {
             into.insert((Controller::Garbage, dependent.key.clone()));
+            // Garbage collection does not change a Pod that is being deleted, so nothing else would release it.
+            if dependent.deletion.is_some() && job::is_tracked(dependent) {
+                into.insert((Controller::Termination, dependent.key.clone()));
+            }
         }
     }
     affected_by_definition(cluster, change, into);

@@ -392,3 +392,22 @@ fn only_own_jobs_run() {
     });
     assert_eq!(world.plan(Controller::Job, &key).writes.len(), 1);
 }
+
+#[test]
+fn a_terminating_pod_is_released_when_its_job_is_deleted() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = job(&mut world, &json!({"podReplacementPolicy": "Failed"}));
+    world.settle();
+    world.run_pods("n1");
+
+    let pod = running(&world).remove(0);
+    let now = world.now;
+    world.change(&pod, |pod| crate::deletion::mark_deleted(pod, now, 30));
+    world.settle();
+    assert!(world.get(&pod).expect("present")["metadata"]["finalizers"].is_array());
+
+    world.delete(&key);
+    world.settle();
+    assert!(world.get(&pod).expect("present")["metadata"]["finalizers"].is_null());
+}
