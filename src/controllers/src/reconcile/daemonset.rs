@@ -19,6 +19,7 @@ use crate::deletion::rely_on_absent_node;
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
+use crate::reconcile::node::readiness::may_serve;
 use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};
 use crate::reconcile::set::{self, Set};
@@ -198,6 +199,11 @@ fn sites(
     sites
 }
 
+/// Whether a node that should have a Pod still has an old one.
+fn is_updating(sites: &[Site]) -> bool {
+    sites.iter().any(|site| site.is_wanted && site.old_member().is_some())
+}
+
 struct Reconciler<'a, 'v> {
     view: &'a View<'v>,
     set: &'a StoredObject,
@@ -228,7 +234,7 @@ impl Reconciler<'_, '_> {
             if site.is_wanted && is_empty {
                 lacking.push(site);
             }
-            surplus.extend(self.find_surplus(site, max_surge, context).into_iter().map(|member| (site, member)));
+            surplus.extend(self.find_surplus(site, max_surge, context)?.into_iter().map(|member| (site, member)));
         }
 
         // An update waits until every node has the Pods that it should have.
@@ -251,13 +257,19 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the Pods of a node that have ended, are too many, or may not stay.
-    fn find_surplus<'s>(&mut self, site: &'s Site, max_surge: i64, context: &ReconcileContext) -> Vec<&'s Member> {
+    fn find_surplus<'s>(
+        &mut self,
+        site: &'s Site,
+        max_surge: i64,
+        context: &ReconcileContext,
+    ) -> Result<Vec<&'s Member>, LoadError> {
         if !site.exists {
             // The node may register again. If it does not, `termination` removes the Pods that are bound to it.
-            return site.live().filter(|member| member.pod.pod().is_some_and(|facts| facts.node.is_empty())).collect();
+            let unbound = site.live().filter(|member| member.pod.pod().is_some_and(|facts| facts.node.is_empty()));
+            return Ok(unbound.collect());
         }
         if !site.may_stay {
-            return site.live().collect();
+            return Ok(site.live().collect());
         }
 
         let mut surplus = Vec::new();
@@ -276,11 +288,11 @@ impl Reconciler<'_, '_> {
 
         kept.sort_by_key(|member| member.is_new);
         if let [old, new] = kept[..]
-            && (new.readiness.is_available || !old.readiness.is_ready)
+            && (new.readiness.is_available || (!old.readiness.is_ready && !self.is_in_doubt(old)?))
         {
             surplus.push(old);
         }
-        surplus
+        Ok(surplus)
     }
 
     /// Whether a Pod that has ended is replaced now. The first one on a node is replaced at once, the second one when it is
@@ -312,7 +324,7 @@ impl Reconciler<'_, '_> {
         max_unavailable: i64,
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
-        let is_updating = sites.iter().any(|site| site.is_wanted && site.old_member().is_some());
+        let is_updating = is_updating(sites);
         let mut occupied: Vec<&Site> = sites.iter().filter(|site| !site.members.is_empty()).collect();
         // Leftovers go first, because they would stay once the other nodes are updated.
         occupied.sort_by_key(|site| site.is_wanted);
@@ -324,7 +336,7 @@ impl Reconciler<'_, '_> {
                 left -= 1;
             }
             let Some(old) = site.old_member() else { continue };
-            if !is_updating && self.is_leftover(&old.pod)? {
+            if self.is_in_doubt(old)? || (!is_updating && self.is_leftover(&old.pod)?) {
                 continue;
             }
 
@@ -338,6 +350,11 @@ impl Reconciler<'_, '_> {
         try_candidates(candidates, left, context, |old, context| self.delete(&old.pod, context))
     }
 
+    /// Whether a Pod may only seem unready, because of an outage of the control plane. An update would replace all such Pods at once.
+    fn is_in_doubt(&self, member: &Member) -> Result<bool, LoadError> {
+        Ok(!member.readiness.is_ready && may_serve(self.view, &member.pod)?)
+    }
+
     /// Whether an old Pod is from 0.4.0, which gave Pods no generation. Its updates have skipped the nodes that would get no
     /// new Pod, and an upgrade must not delete the Pods there.
     fn is_leftover(&self, pod: &Object) -> Result<bool, LoadError> {
@@ -347,6 +364,7 @@ impl Reconciler<'_, '_> {
 
     /// Creates new Pods beside available old ones on up to `max_surge` nodes, and beside all other old ones.
     fn surge(&mut self, sites: &[Site], max_surge: i64, context: &mut ReconcileContext) -> Result<(), LoadError> {
+        let is_updating = is_updating(sites);
         let mut left = max_surge;
         // The number of available Pods beyond those that are wanted.
         let mut spare = 0;
@@ -358,10 +376,13 @@ impl Reconciler<'_, '_> {
             let Some(old) = site.old_member() else { continue };
             match (site.is_wanted, old.readiness.is_available) {
                 _ if site.new_member().is_some() => left -= 1,
+                _ if !site.exists || self.is_in_doubt(old)? || (!is_updating && self.is_leftover(&old.pod)?) => {}
                 (true, true) => candidates.push(site),
                 (true, false) => unavailable.push((site, old)),
-                (false, true) if site.exists => unwanted.push(old),
-                (false, _) => {}
+                (false, true) => unwanted.push(old),
+                (false, false) => {
+                    self.delete(&old.pod, context)?;
+                }
             }
         }
 

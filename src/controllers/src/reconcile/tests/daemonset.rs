@@ -292,3 +292,40 @@ fn a_pod_that_an_earlier_release_has_left_on_a_tainted_node_stays_until_the_next
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1", "n3"]));
 }
+
+fn start_on_three_nodes(strategy: &Value) -> (World, Key) {
+    let mut world = World::new();
+    for node in ["a", "b", "c"] {
+        world.node(node);
+    }
+
+    let key = daemon_set(&mut world, strategy, &json!({}));
+    world.settle();
+    run(&mut world);
+    world.settle();
+    (world, key)
+}
+
+#[test]
+fn an_outage_during_an_update_deletes_no_further_pod() {
+    for strategy in [rolling(0, 1), rolling(1, 0)] {
+        let (mut world, key) = start_on_three_nodes(&strategy);
+        set_image(&mut world, &key, "log:2");
+        world.settle();
+        let before = active(&world);
+
+        world.pass(100, &[]);
+        assert_eq!(active(&world), before, "{strategy}");
+    }
+}
+
+#[test]
+fn a_surge_deletes_the_old_pod_of_a_lost_node() {
+    let (mut world, key) = start_on_three_nodes(&rolling(1, 0));
+    world.pass(100, &["a", "b"]);
+    assert!(active(&world).contains_key("c"));
+
+    set_image(&mut world, &key, "log:2");
+    world.settle();
+    assert!(!active(&world).contains_key("c"));
+}
