@@ -79,6 +79,14 @@ pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<b
     })
 }
 
+/// Whether the Pod has become ready later than its containers, as it does when the mark is taken back. Its `minReadySeconds`
+/// then count again.
+pub(in crate::reconcile) fn is_ready_again(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
+    let Some(loaded) = view.load(&pod.key)? else { return Ok(false) };
+    let read_time = |kind| Timestamp::parse(condition::get(&loaded.value, kind)?["lastTransitionTime"].as_str()?);
+    Ok(read_time("ContainersReady").is_some_and(|containers| read_time("Ready") > Some(containers)))
+}
+
 fn read_reason(pod: &Value) -> Option<&str> {
     condition::get(pod, "Ready").map(|ready| typed::Condition(ready).reason())
 }

@@ -306,16 +306,36 @@ fn start_on_three_nodes(strategy: &Value) -> (World, Key) {
     (world, key)
 }
 
+/// Returns the Pods that have started and are not being deleted.
+fn list_running(world: &World) -> Vec<Key> {
+    let runs = |pod: &Value| pod["status"]["phase"] == "Running" && pod["metadata"]["deletionTimestamp"].is_null();
+    world.all("", "pods").into_iter().filter(|(_, pod)| runs(pod)).map(|(key, _)| key).collect()
+}
+
 #[test]
 fn an_outage_during_an_update_deletes_no_further_pod() {
     for strategy in [rolling(0, 1), rolling(1, 0)] {
         let (mut world, key) = start_on_three_nodes(&strategy);
+        world.change(&key, |set| set["spec"]["minReadySeconds"] = json!(30));
+        for (pod, _) in world.all("", "pods") {
+            let ready = json!({"type": "ContainersReady", "status": "True", "lastTransitionTime": world.now});
+            world.change(&pod, |pod| quilt_values::field::push(pod, &["status", "conditions"], ready));
+        }
+        world.pass(31, &["a", "b", "c"]);
+
         set_image(&mut world, &key, "log:2");
         world.settle();
-        let before = active(&world);
+        let before = list_running(&world);
 
         world.pass(100, &[]);
-        assert_eq!(active(&world), before, "{strategy}");
+        assert_eq!(list_running(&world), before, "{strategy}");
+
+        for node in ["a", "b", "c"] {
+            world.node(node);
+        }
+        world.pass(1, &["a", "b", "c"]);
+        assert_eq!(list_running(&world), before, "{strategy}");
+        assert_eq!(super::active(&world), before.len() + 1, "{strategy}");
     }
 }
 
