@@ -33,8 +33,9 @@ use crate::view::{Allowance, LoadError, View};
 const RETRY_SECS: u64 = 30;
 /// The same if a webhook or a policy has refused it. Nothing tells when that would allow it.
 const REVIEW_RETRY_SECS: u64 = 5;
-/// The retries of one cluster repeat about this many refused writes a second at most.
+/// The retries of one cluster repeat about this many refused writes a second, unless that would take longer than the maximum.
 const RETRIED_PER_SEC: u64 = 50;
+const RETRY_SECS_MAX: u64 = 60;
 /// A plan is full after this many refused writes, or after refused objects of this size.
 const REFUSED_MAX: usize = 1_000;
 const REFUSED_BYTES_MAX: usize = 8 << 20;
@@ -378,7 +379,7 @@ impl Plan {
         let message = refusals[0].message.clone();
 
         let refused_writes = self.decisions.refused_writes + view.reviews.refused_elsewhere;
-        let least_secs = refused_writes as u64 / RETRIED_PER_SEC;
+        let least_secs = (refused_writes as u64 / RETRIED_PER_SEC).min(RETRY_SECS_MAX);
         self.requeue(now.plus_secs(retry_secs.max(least_secs)));
 
         if self.events.iter().all(|event| event.kind != EventType::Warning)
