@@ -28,7 +28,7 @@ async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
 
 fn prepare_replay(options: Options) -> Result<controllers::Comparison> {
     // Only a run that differs waits for so long.
-    let options = Options { patience: 60, ..options };
+    let options = Options { timeout: 60, ..options };
     Ok(controllers::Comparison {
         root: root(),
         quiltd: binary::quiltd()?,

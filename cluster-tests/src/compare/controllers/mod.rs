@@ -78,7 +78,7 @@ pub struct Options {
     pub again: bool,
     /// With --controllers, how long quiltd may rest in another state than upstream's before that is a difference.
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
-    pub patience: u64,
+    pub timeout: u64,
     /// With --controllers, files with further deliberate differences, each a list of rows.
     #[arg(long, value_name = "FILE", num_args = 1.., requires = "controllers")]
     pub differences: Vec<PathBuf>,
@@ -129,7 +129,7 @@ impl Comparison {
         let judge = Judge {
             recording: &recording,
             exceptions: &exceptions,
-            patience: Duration::from_secs(self.options.patience),
+            timeout: Duration::from_secs(self.options.timeout),
         };
         let recorded: Vec<Run> = selected.iter().filter(|run| recording.find(run).is_some()).cloned().collect();
         let mut results = play_all(Contestant::Quiltd(&self.quiltd), &recorded, &types, Some(&judge)).await?;

@@ -310,7 +310,7 @@ impl Player<'_> {
         }
 
         if let (Some(judge), Some(expected)) = (self.judge, expected) {
-            self.judge_state(judge, expected, label, judge.patience + skipped).await?;
+            self.judge_state(judge, expected, label, judge.timeout + skipped).await?;
         } else {
             self.wait_for_quiet().await?;
             let facts = self.scene.mirror.borrow().collect_facts();
@@ -330,7 +330,7 @@ impl Player<'_> {
 
         let hindered_limit = HINDERED_LIMITS[usize::from(self.run.scenario.long)];
         let limit = match (self.judge, course) {
-            (Some(judge), _) => hindered_limit * 2 + judge.patience,
+            (Some(judge), _) => hindered_limit * 2 + judge.timeout,
             (None, Course::Free) => UNTIL_LIMIT,
             (None, Course::Hindered) => hindered_limit,
             (None, Course::Recovering) => hindered_limit + BACK_OFF_MAX / 2,
@@ -384,16 +384,10 @@ impl Player<'_> {
         true
     }
 
-    /// Waits until quiltd rests in the expected state, or has stayed in another one for as long as `patience`.
-    async fn judge_state(
-        &mut self,
-        judge: &Judge<'_>,
-        expected: &Facts,
-        label: &str,
-        patience: Duration,
-    ) -> Result<()> {
-        let patience = Span { time: patience, pulses: 2 * UPSTREAM_REST.pulses };
-        let limit = Span { time: patience.time * 3, pulses: patience.pulses * 6 };
+    /// Waits until quiltd rests in the expected state, or has stayed in another one for as long as `timeout`.
+    async fn judge_state(&mut self, judge: &Judge<'_>, expected: &Facts, label: &str, timeout: Duration) -> Result<()> {
+        let timeout = Span { time: timeout, pulses: 2 * UPSTREAM_REST.pulses };
+        let limit = Span { time: timeout.time * 3, pulses: timeout.pulses * 6 };
         let begun = Moment::now(self.stage);
 
         loop {
@@ -402,7 +396,7 @@ impl Player<'_> {
             let is_new = |finding: &&String| !self.played.unwanted.iter().any(|(_, known)| known == *finding);
             let new: Vec<String> = judgement.unwanted.iter().filter(is_new).cloned().collect();
 
-            if new.is_empty() || begun.is_older_than(limit, self.stage) || self.stays_unchanged(changes, patience).await
+            if new.is_empty() || begun.is_older_than(limit, self.stage) || self.stays_unchanged(changes, timeout).await
             {
                 self.played.unwanted.extend(new.into_iter().map(|finding| (label.to_owned(), finding)));
                 self.played.deliberate.extend(judgement.deliberate.iter().cloned());

@@ -24,7 +24,7 @@ pub(super) struct Judge<'a> {
     pub recording: &'a Recording,
     pub exceptions: &'a Exceptions,
     /// How long quiltd may rest in another state than the recorded one.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 #[derive(Debug, Default)]

@@ -175,7 +175,7 @@ fn a_selection_prefers_pods_that_are_not_terminating() {
 fn a_deliberate_difference_excuses_only_its_findings_and_hides_no_missing_pod() {
     let exceptions =
         serde_json::from_value(json!([{"difference": "d", "cases": ["a/*"], "findings": ["Pod x: *"]}])).unwrap();
-    let judge = Judge { recording: &Recording::default(), exceptions: &exceptions, patience: Duration::ZERO };
+    let judge = Judge { recording: &Recording::default(), exceptions: &exceptions, timeout: Duration::ZERO };
     let run = &list_runs(&json!([{}]))[0];
 
     let judgement = judge.judge(run, &parse_facts("Pod x\nJob y"), &Facts::default());
