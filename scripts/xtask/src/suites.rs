@@ -332,7 +332,7 @@ fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
     errors
 }
 
-/// Of two middle values, this returns the lower one.
+/// Returns the median of the values. If their number is even, the lower of the two middle values counts.
 fn find_median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[(values.len() - 1) / 2]
