@@ -20,8 +20,8 @@ struct Sighting {
     removed_ms: Option<u64>,
     /// When the node was last ready, although it had the taint of a lost one.
     ready_ms: Option<u64>,
-    /// Each has the time at which it was first seen.
-    taints: Vec<Taint>,
+    /// By key. Each has the time at which it was first seen with its value.
+    taints: HashMap<String, Taint>,
     /// When the node has lost its last taints, and which these were.
     lifted: Option<(u64, Vec<Taint>)>,
 }
@@ -44,7 +44,7 @@ impl Sightings {
             first_ms: now_ms,
             removed_ms: None,
             ready_ms: None,
-            taints: Vec::new(),
+            taints: HashMap::new(),
             lifted: None,
         };
         let seen = nodes.entry(node.name().to_owned()).or_insert_with(new);
@@ -53,15 +53,16 @@ impl Sightings {
         }
 
         let before = std::mem::take(&mut seen.taints);
-        let times: HashMap<_, _> = before.iter().filter_map(|taint| Some((&taint.key, taint.since?))).collect();
         for taint in node.node().iter().flat_map(|facts| &facts.taints).filter(|taint| taint.effect == "NoExecute") {
-            let since = times.get(&taint.key).copied().unwrap_or(context.now);
-            seen.taints.push(Taint { since: Some(since), ..taint.clone() });
+            // Other tolerations may match a new value, so their time begins with it.
+            let known = before.get(&taint.key).filter(|known| known.value == taint.value);
+            let since = known.and_then(|known| known.since).unwrap_or(context.now);
+            seen.taints.insert(taint.key.clone(), Taint { since: Some(since), ..taint.clone() });
         }
 
         seen.lifted.take_if(|(at_ms, _)| *at_ms != now_ms);
         if seen.taints.is_empty() && !before.is_empty() {
-            seen.lifted = Some((now_ms, before));
+            seen.lifted = Some((now_ms, before.into_values().collect()));
         }
         let lifted_taints = seen.lifted.clone().map(|(_, taints)| taints).unwrap_or_default();
         NodeNews { is_first: seen.first_ms == now_ms, lifted_taints }
@@ -69,7 +70,7 @@ impl Sightings {
 
     /// Returns when the taint with this key was first seen.
     pub(crate) fn find_taint(&self, node: &Object, key: &str) -> Option<Timestamp> {
-        self.0.lock().get(node.name())?.taints.iter().find(|taint| taint.key == key)?.since
+        self.0.lock().get(node.name())?.taints.get(key)?.since
     }
 
     /// Returns when the node was last seen ready with the taint of a lost one, because admission had kept that.

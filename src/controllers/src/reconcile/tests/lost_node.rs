@@ -167,6 +167,27 @@ fn a_toleration_runs_even_if_its_taint_cannot_be_dated() {
 }
 
 #[test]
+fn a_new_value_of_a_taint_is_tolerated_anew() {
+    let (mut world, node, pod) = start_cluster();
+    let tolerations =
+        json!([{"key": "stage", "value": "live"}, {"key": "stage", "value": "old", "tolerationSeconds": 60}]);
+    world.change(&pod, |pod| pod["spec"]["tolerations"] = tolerations);
+    let set_stage = |world: &mut World, value: &str| {
+        let taint = json!({"key": "stage", "value": value, "effect": "NoExecute"});
+        world.change(&node, |node| node["spec"]["taints"] = json!([taint]));
+        world.settle();
+    };
+    set_stage(&mut world, "live");
+    world.pass(600, &["n1", "n2"]);
+
+    set_stage(&mut world, "old");
+    world.pass(59, &["n1", "n2"]);
+    assert!(is_active(&world, &pod));
+    world.pass(1, &["n1", "n2"]);
+    assert!(!is_active(&world, &pod));
+}
+
+#[test]
 fn a_users_taint_with_a_managed_key_evicts_even_finished_pods() {
     let (mut world, node, pod) = start_cluster();
     world.change(&pod, |pod| pod["status"]["phase"] = json!("Succeeded"));
