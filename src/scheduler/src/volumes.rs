@@ -263,16 +263,18 @@ impl VolumeIndex {
 
     /// Whether the node would have more volumes of a driver than it takes.
     fn exceeds_limits(&self, node: &str, added: &[(&Key, &str)], freed: &[(String, Key)]) -> bool {
-        let mut used: Vec<&Key> = self.used.get(node).into_iter().flatten().collect();
-        for (_, claim) in freed.iter().filter(|(place, _)| place == node) {
-            if let Some(position) = used.iter().position(|known| *known == claim) {
-                used.swap_remove(position);
-            }
+        let mut uses: HashMap<&Key, usize> = HashMap::new();
+        for claim in self.used.get(node).into_iter().flatten() {
+            *uses.entry(claim).or_default() += 1;
         }
+        for (_, claim) in freed.iter().filter(|(place, _)| place == node) {
+            uses.entry(claim).and_modify(|count| *count = count.saturating_sub(1));
+        }
+        uses.retain(|_, count| *count > 0);
 
         self.limits.get(node).into_iter().flatten().any(|(driver, limit)| {
             let mut claims: BTreeSet<&Key> =
-                used.iter().copied().filter(|claim| self.driver(claim) == Some(driver.as_str())).collect();
+                uses.keys().copied().filter(|claim| self.driver(claim) == Some(driver.as_str())).collect();
             let before = claims.len();
             claims.extend(added.iter().filter(|(_, own)| *own == driver.as_str()).map(|(claim, _)| *claim));
             claims.len() > before.max(usize::try_from(*limit).unwrap_or_default())

@@ -185,3 +185,18 @@ fn preemption_frees_a_place_for_a_volume() {
     let found = Preemptor::default().preempt(&snapshot, &Pod { priority: 1, ..using("high", "high") });
     assert!(matches!(found, Preemption::Evict(eviction) if eviction.victims.len() == 1));
 }
+
+#[test]
+fn a_volume_keeps_its_place_while_a_pod_that_stays_uses_it() {
+    let mut snapshot = cluster([node("a", 1, &json!({}))]);
+    store(&mut snapshot, "csinodes", "a", json!({"spec": {"drivers": [{"name": "d", "allocatable": {"count": 1}}]}}));
+    for name in ["shared", "new"] {
+        store(&mut snapshot, "persistentvolumes", name, json!({"spec": {"csi": {"driver": "d"}}}));
+        claim(&mut snapshot, name, &json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}));
+    }
+    put(&mut snapshot, "low", using("low", "shared"), "a");
+    put(&mut snapshot, "high", Pod { priority: 2, ..using("high", "shared") }, "a");
+
+    let found = Preemptor::default().preempt(&snapshot, &Pod { priority: 1, ..using("new", "new") });
+    assert!(matches!(found, Preemption::Nowhere(None)));
+}
