@@ -8,7 +8,7 @@ use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::labels::Labels;
 use quilt_values::volumes::{Claim, Class, Volume, bytes, read_selector};
-use quilt_values::well_known::{AGENT, LOCAL_VOLUMES};
+use quilt_values::well_known::AGENT;
 use serde_json::Value;
 
 use crate::node::Node;
@@ -228,8 +228,6 @@ impl VolumeIndex {
             let class = class.filter(|class| class.needs_node() && claim.volume.is_empty()).ok_or(UNBOUND)?;
             let unbound = self.unbound.iter().filter_map(|name| self.volumes.get(name));
             let mut volumes: Vec<&Volume> = unbound.filter(|volume| volume.suits(claim)).collect();
-            // The binder passes over a reserved volume that is too small, unless it is a directory.
-            volumes.retain(|volume| volume.storage.bytes >= claim.storage.bytes || volume.driver == LOCAL_VOLUMES);
             volumes.sort_by_key(|volume| volume.rank());
             let has_room =
                 |room: &&Capacity| room.class == claim.storage.class && room.bytes_max >= claim.storage.bytes;

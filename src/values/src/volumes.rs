@@ -190,17 +190,20 @@ impl Volume {
         if self.is_terminating || !(claim.volume.is_empty() || claim.volume == self.name) {
             return false;
         }
-        if let Some(ClaimReference { namespace, name, uid }) = &self.claim {
-            let own = &claim.reference;
-            return *name == own.name && *namespace == own.namespace && (uid.is_empty() || *uid == own.uid);
-        }
+
         let (offered, wanted) = (&self.storage, &claim.storage);
-        offered.class == wanted.class
-            && offered.attributes_class == wanted.attributes_class
+        let fits = offered.attributes_class == wanted.attributes_class
             && offered.is_block == wanted.is_block
             && offered.bytes >= wanted.bytes
-            && wanted.access_modes.iter().all(|mode| offered.has_mode(mode))
-            && claim.selector.matches_labels(&self.labels)
+            && wanted.access_modes.iter().all(|mode| offered.has_mode(mode));
+        let Some(ClaimReference { namespace, name, uid }) = &self.claim else {
+            return fits && offered.class == wanted.class && claim.selector.matches_labels(&self.labels);
+        };
+
+        let own = &claim.reference;
+        let is_reserved = *name == own.name && *namespace == own.namespace && (uid.is_empty() || *uid == own.uid);
+        // A reserved directory grows with its claim, and its data would be deleted if the claim got another volume.
+        is_reserved && (fits || self.driver == LOCAL_VOLUMES)
     }
 
     /// Of the volumes that suit it, a claim gets the lowest: one that is reserved for it, or else the smallest.

@@ -147,6 +147,20 @@ fn unbound_claims_choose_among_nodes() {
     }
 }
 
+/// The binder passes over it, so the Pod would wait for ever.
+#[test]
+fn a_reserved_volume_of_another_mode_does_not_choose_the_node() {
+    let mut snapshot = two_hosts();
+    let class = json!({"provisioner": "disks", "volumeBindingMode": "WaitForFirstConsumer"});
+    store(&mut snapshot, "storageclasses", "fast", class);
+    claim(&mut snapshot, "data", &json!({"spec": {"storageClassName": "fast"}}));
+
+    let mut volume = on("b");
+    merge(&mut volume, &json!({"spec": {"volumeMode": "Block", "claimRef": {"namespace": "default", "name": "data"}}}));
+    store(&mut snapshot, "persistentvolumes", "disk", volume);
+    assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
+}
+
 #[test]
 fn an_ephemeral_volume_needs_a_claim_of_its_pod() {
     let mut snapshot = two_hosts();

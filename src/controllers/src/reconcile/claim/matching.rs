@@ -2,7 +2,6 @@
 
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{Claim, Volume};
-use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::Value;
 
 use crate::object::Facts;
@@ -26,7 +25,7 @@ pub(super) enum Mismatch {
     AccessMode,
 }
 
-/// Compares all but the selector. The class of a reserved volume does not matter either.
+/// Returns why a claim cannot have the free volume that it names. Its selector does not matter.
 pub(super) fn find_mismatch(volume: &StoredObject, claim: &StoredObject) -> Option<Mismatch> {
     const ATTRIBUTES_CLASS: [&str; 2] = ["spec", "volumeAttributesClassName"];
     let offered = Volume::read(&volume.value);
@@ -38,7 +37,7 @@ pub(super) fn find_mismatch(volume: &StoredObject, claim: &StoredObject) -> Opti
         Some(Mismatch::Terminating)
     } else if offered.storage.bytes < wanted.bytes {
         Some(Mismatch::Size)
-    } else if offered.claim.is_none() && offered.storage.class != wanted.class {
+    } else if offered.storage.class != wanted.class {
         Some(Mismatch::Class)
     } else if volume.text(&ATTRIBUTES_CLASS) != claim.text(&ATTRIBUTES_CLASS) {
         Some(Mismatch::AttributesClass)
@@ -77,13 +76,7 @@ pub(super) fn find_best_volume(
             continue;
         }
 
-        // A reserved directory grows with its claim, and its data would be deleted if the claim got another volume.
-        let is_usable = if is_free {
-            permitted(&volume)
-        } else {
-            volume.driver == LOCAL_VOLUMES || find_mismatch(&stored, claim).is_none()
-        };
-        if is_usable {
+        if !is_free || permitted(&volume) {
             best = Some((rank, stored));
         }
     }
