@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::admission::Report;
 use crate::deletion::rely_on_absent_node;
-use crate::object::{Object, Phase};
+use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
 use crate::reconcile::node::readiness::{is_ready_again, may_serve};
@@ -62,6 +62,8 @@ struct Site {
     is_wanted: bool,
     /// A Pod that is there may stay.
     may_stay: bool,
+    /// It is ready again, and is not wanted only because it still has the taint of its absence.
+    is_returning: bool,
     /// The longest-lived one first.
     members: Vec<Member>,
 }
@@ -167,10 +169,14 @@ fn sites(
         let is_selected = rules.select(node.name(), &node.labels);
         let taints = node.node().map(|facts| facts.taints.as_slice()).unwrap_or_default();
         let mut refusing = taints.iter().filter(|taint| !rules.tolerate(&taint.key, &taint.value, &taint.effect));
+        let is_wanted = is_selected && refusing.clone().next().is_none();
+        let is_back = node.node().is_some_and(|facts| facts.ready == Ready::Yes)
+            && refusing.clone().all(|taint| matches!(taint.key.as_str(), TAINT_NOT_READY | TAINT_UNREACHABLE));
         let site = Site {
             node: node.name().to_owned(),
             exists: true,
-            is_wanted: is_selected && refusing.clone().next().is_none(),
+            is_wanted,
+            is_returning: is_selected && is_back && !is_wanted,
             may_stay: is_selected && refusing.all(|taint| taint.effect != "NoExecute"),
             ..Site::default()
         };
@@ -217,6 +223,8 @@ impl Reconciler<'_, '_> {
     fn run(&mut self, sites: &[Site], context: &mut ReconcileContext) -> Result<(), LoadError> {
         let on_delete = typed::DaemonSet(&self.set.value).update_strategy_type().is_some_and(|kind| kind == "OnDelete");
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
+        // No node is wanted during an outage. A percentage must still allow the surge that has begun.
+        let wanted = wanted.max(1);
         let bound = |field: &str| {
             let value = typed::DaemonSet(&self.set.value)
                 .update_strategy_rolling_update()
@@ -377,11 +385,13 @@ impl Reconciler<'_, '_> {
         let mut unavailable = Vec::new();
         let mut unwanted = Vec::new();
         for site in sites {
-            spare += i64::from(site.live().any(|member| member.readiness.is_available)) - i64::from(site.is_wanted);
+            let needs_pod = site.is_wanted || site.is_returning;
+            spare += i64::from(site.live().any(|member| member.readiness.is_available)) - i64::from(needs_pod);
             let Some(old) = site.old_member() else { continue };
             match (site.is_wanted, old.readiness.is_available) {
                 _ if site.new_member().is_some() => left -= 1,
-                _ if !site.exists || self.is_in_doubt(old)? || (!is_updating && self.is_leftover(&old.pod)?) => {}
+                _ if !site.exists || site.is_returning => {}
+                _ if self.is_in_doubt(old)? || (!is_updating && self.is_leftover(&old.pod)?) => {}
                 (true, true) => candidates.push(site),
                 (true, false) => unavailable.push((site, old)),
                 (false, true) => unwanted.push(old),

@@ -349,3 +349,27 @@ fn a_surge_deletes_the_old_pod_of_a_lost_node() {
     world.settle();
     assert!(!active(&world).contains_key("c"));
 }
+
+#[test]
+fn a_surge_keeps_the_old_pod_of_a_node_that_is_back_and_still_tainted() {
+    let (mut world, key) = start_on_three_nodes(&rolling(1, 0));
+    set_image(&mut world, &key, "log:2");
+    world.settle();
+
+    let taints = json!([{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]);
+    world.change(&World::key("", "nodes", "", "c"), |node| node["spec"]["taints"] = taints);
+    let plan = world.plan(Controller::DaemonSet, &key);
+    assert!(plan.writes.iter().all(|write| *write.key() == key));
+}
+
+#[test]
+fn an_outage_keeps_the_new_pod_of_a_surge_in_percent() {
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "10%", "maxUnavailable": 0}});
+    let (mut world, key) = start_on_three_nodes(&strategy);
+    set_image(&mut world, &key, "log:2");
+    world.settle();
+    let before = active(&world);
+
+    world.pass(100, &[]);
+    assert_eq!(active(&world), before);
+}
