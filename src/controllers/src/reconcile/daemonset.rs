@@ -19,7 +19,7 @@ use crate::deletion::rely_on_absent_node;
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
-use crate::reconcile::node::readiness::{is_ready_again, may_serve};
+use crate::reconcile::node::readiness::is_in_doubt;
 use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};
 use crate::reconcile::set::{self, Set};
@@ -358,14 +358,8 @@ impl Reconciler<'_, '_> {
         try_candidates(candidates, left, context, |old, context| self.delete(&old.pod, context))
     }
 
-    /// Whether a Pod may only seem unavailable, because of an outage of the control plane. An update would replace all such Pods
-    /// at once.
     fn is_in_doubt(&self, member: &Member) -> Result<bool, LoadError> {
-        match member.readiness {
-            Readiness { is_available: true, .. } => Ok(false),
-            Readiness { is_ready: true, .. } => is_ready_again(self.view, &member.pod),
-            Readiness { is_ready: false, .. } => may_serve(self.view, &member.pod),
-        }
+        is_in_doubt(self.view, &member.pod, member.readiness)
     }
 
     /// Whether an old Pod is from 0.4.0, which gave Pods no generation. Its updates have skipped the nodes that would get no

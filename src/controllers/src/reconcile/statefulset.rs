@@ -20,6 +20,7 @@ use crate::deletion::delete_pod;
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
+use crate::reconcile::node::readiness::is_in_doubt;
 use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;
 use crate::reconcile::set::{self, Set};
@@ -376,21 +377,22 @@ impl Reconciler<'_, '_> {
         let updated =
             || self.members.range(self.desired.partition..self.desired.ordinals.end).map(|(_, member)| member);
         let down = self.desired.replicas() - count(all().filter(|member| member.is_up()).count());
-        let outdated: Vec<(Arc<Object>, bool)> = updated()
+        let outdated: Vec<(Arc<Object>, Readiness)> = updated()
             .rev()
             .filter(|member| !member.has(self.newest) && !member.is_terminating())
-            .map(|member| (Arc::clone(&member.pod), member.is_up()))
+            .map(|member| (Arc::clone(&member.pod), member.readiness))
             .collect();
         let complete = count(updated().filter(|member| member.has(self.newest) && member.is_up()).count());
         let being_replaced = self.desired.ordinals.end - self.desired.partition - count(outdated.len()) - complete;
         let mut replaceable = max_unavailable - being_replaced;
         let mut stoppable = max_unavailable - down;
 
-        for (pod, is_up) in outdated {
+        for (pod, readiness) in outdated {
             if replaceable <= 0 || self.plan.is_full() {
                 break;
             }
-            if is_up && stoppable <= 0 {
+            let is_up = readiness.is_available;
+            if stoppable <= 0 && (is_up || is_in_doubt(self.view, &pod, readiness)?) {
                 continue;
             }
             stoppable -= i64::from(is_up);

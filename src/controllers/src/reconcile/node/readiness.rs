@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, Plan};
+use crate::pods::Readiness;
 use crate::typed;
 use crate::view::{LoadError, View};
 
@@ -59,6 +60,19 @@ pub(super) fn restore_pods(plan: &mut Plan, view: &View<'_>, node: &Object, now:
     Ok(())
 }
 
+/// Whether a Pod may only seem unavailable, because of an outage of the control plane. An update must not take it for down.
+pub(in crate::reconcile) fn is_in_doubt(
+    view: &View<'_>,
+    pod: &Object,
+    readiness: Readiness,
+) -> Result<bool, LoadError> {
+    match readiness {
+        Readiness { is_available: true, .. } => Ok(false),
+        Readiness { is_ready: true, .. } => is_ready_again(view, pod),
+        Readiness { is_ready: false, .. } => may_serve(view, pod),
+    }
+}
+
 /// Whether the Pod was ready by the last report of a node that is not taken for lost. The node's silence may be the fault of
 /// the control plane.
 pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
@@ -81,7 +95,7 @@ pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<b
 
 /// Whether the Pod has become ready later than its containers, as it does when the mark is taken back. Its `minReadySeconds`
 /// then count again.
-pub(in crate::reconcile) fn is_ready_again(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
+fn is_ready_again(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
     let Some(loaded) = view.load(&pod.key)? else { return Ok(false) };
     let read_time = |kind| Timestamp::parse(condition::get(&loaded.value, kind)?["lastTransitionTime"].as_str()?);
     Ok(read_time("ContainersReady").is_some_and(|containers| read_time("Ready") > Some(containers)))

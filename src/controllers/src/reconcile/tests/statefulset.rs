@@ -375,3 +375,20 @@ fn the_successor_of_a_deleted_revision_stays_the_newest() {
     world.settle();
     assert_eq!(pods(&world), ["db-0"]);
 }
+
+#[test]
+fn an_outage_does_not_release_an_update_that_waits_for_a_lower_pod() {
+    let mut world = World::new();
+    world.node("n1");
+    let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1, "partition": 1}});
+    let key = stateful_set(&mut world, 3, &json!({"updateStrategy": rolling, "podManagementPolicy": "Parallel"}));
+    roll_out(&mut world);
+
+    let lowest = World::key("", "pods", "default", "db-0");
+    world.change(&lowest, |pod| pod["status"]["conditions"][0]["status"] = json!("False"));
+    set_image(&mut world, &key, "db:2");
+    world.settle();
+
+    world.pass(100, &[]);
+    assert_eq!(pods(&world), ["db-0", "db-1", "db-2"]);
+}
