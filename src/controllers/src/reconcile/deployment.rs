@@ -165,6 +165,8 @@ impl Rollout<'_> {
         if let Some(revision) = self.find_requested_rollback() {
             return self.roll_back(revision);
         }
+        self.drop_ignored_rollback();
+
         if self.was_scaled() {
             self.scale()?;
             self.report_counts();

@@ -187,6 +187,13 @@ impl Rollout<'_> {
         annotation(&self.before, ROLLBACK_TO).parse().ok().filter(|_| is_new)
     }
 
+    /// Removes a request that an earlier release has ignored. The next change of the spec would make it seem new.
+    pub(super) fn drop_ignored_rollback(&mut self) {
+        if annotation(&self.before, ROLLBACK_TO).parse::<i64>().is_ok() {
+            field::remove(&mut self.deployment.value, &["metadata", "annotations", ROLLBACK_TO]);
+        }
+    }
+
     /// Gives the Deployment the template and the annotations of a revision. Revision 0 stands for the previous one.
     pub(super) fn roll_back(&mut self, revision: i64) -> Result<(), Stop> {
         if self.new.is_none() && !self.desired.recreate {

@@ -166,6 +166,18 @@ fn an_annotation_rolls_back() {
 }
 
 #[test]
+fn scaling_does_not_revive_a_rollback_that_an_earlier_release_has_ignored() {
+    let (mut world, key) = start(1);
+    set_image(&mut world, &key, "v2");
+    run_to_the_end(&mut world);
+    world.change(&key, |object| object["metadata"]["annotations"]["deprecated.deployment.rollback.to"] = json!("0"));
+    world.settle();
+
+    edit(&mut world, &key, &["spec", "replicas"], 2);
+    assert_eq!(world.get(&key).expect("present")["spec"]["template"]["spec"]["containers"][0]["image"], "v2");
+}
+
+#[test]
 fn a_rollout_completes_although_its_old_set_must_stay() {
     let (mut world, key) = start(1);
     refuse(&mut world, Operation::Delete, "replicasets");
