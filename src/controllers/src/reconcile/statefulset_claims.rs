@@ -2,6 +2,7 @@
 //! collection: as the retention policy says, they belong to the set, to a Pod that is scaled away, or to nobody.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use quilt_objects::admission::check_alone;
 use quilt_objects::kinds::registry::registry;
@@ -101,12 +102,7 @@ impl<'a, 'v> Claims<'a, 'v> {
             }
             if claim.is_terminating() {
                 supply = Supply::Lacking;
-                let message = format!(
-                    "create Pod {pod} in StatefulSet {} failed error: pvc {} is being deleted",
-                    self.set.name(),
-                    claim.name()
-                );
-                plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
+                self.report_terminating_claim(plan, pod, claim.name());
             }
         }
 
@@ -132,9 +128,24 @@ impl<'a, 'v> Claims<'a, 'v> {
     }
 
     /// Whether the Pod `name` exists and has this uid.
+    /// A Pod that exists waits for its new claim, and the scheduler reports that.
+    fn report_terminating_claim(&self, plan: &mut Plan, pod: &str, claim: &str) {
+        if self.find_pod(pod).is_some() {
+            return;
+        }
+
+        let set = self.set.name();
+        let message = format!("create Pod {pod} in StatefulSet {set} failed error: pvc {claim} is being deleted");
+        plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
+    }
+
+    fn find_pod(&self, name: &str) -> Option<&Arc<Object>> {
+        let key = self.view.cluster.key("", "pods", self.set.namespace(), name)?;
+        self.view.cluster.get(&key)
+    }
+
     fn has_pod(&self, uid: &str, name: &str) -> bool {
-        let key = self.view.cluster.key("", "pods", self.set.namespace(), name);
-        key.and_then(|key| self.view.cluster.get(&key)).is_some_and(|pod| pod.uid == uid)
+        self.find_pod(name).is_some_and(|pod| pod.uid == uid)
     }
 
     fn new_claim(&self, template: &Value, name: &str, context: &mut ReconcileContext) -> Value {

@@ -195,3 +195,23 @@ fn claims_whose_owner_is_gone_are_not_created_without_end() {
     world.settle();
     assert!(world.events.iter().any(|event| event.message.contains("new claims are deleted")), "{:?}", world.events);
 }
+
+#[test]
+fn a_terminating_claim_is_reported_only_if_it_keeps_a_pod_from_being_created() {
+    let mut world = World::new();
+    with_claims(&mut world, "Retain", "Retain");
+    world.settle();
+    let has_failed = |world: &World| world.events.iter().any(|event| event.reason == "FailedCreate");
+
+    world.change(&World::key("", "persistentvolumeclaims", "default", "data-db-1"), |claim| {
+        claim["metadata"]["finalizers"] = json!(["example.com/hold"]);
+        claim["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    });
+    world.restart();
+    world.settle();
+    assert!(!has_failed(&world));
+
+    world.delete(&World::key("", "pods", "default", "db-1"));
+    world.settle();
+    assert!(has_failed(&world));
+}
