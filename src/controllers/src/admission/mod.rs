@@ -382,9 +382,8 @@ impl Plan {
         let least_secs = (refused_writes as u64 / RETRIED_PER_SEC).min(RETRY_SECS_MAX);
         self.requeue(now.plus_secs(retry_secs.max(least_secs)));
 
-        if self.events.iter().all(|event| event.kind != EventType::Warning)
-            && let Some(regarding) = view.cluster.refer_to(key)
-        {
+        let is_reported = self.events.iter().any(|event| event.message.contains(&message));
+        if !is_reported && let Some(regarding) = view.cluster.refer_to(key) {
             self.record_event(regarding, EventType::Warning, "FailedAdmission", message);
         }
     }
