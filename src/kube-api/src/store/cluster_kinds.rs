@@ -230,6 +230,19 @@ pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) ->
     Ok(found)
 }
 
+/// Returns the served versions of one custom resource. `view` must not be pending.
+pub(crate) fn kinds_of_resource(
+    store: &Store,
+    view: &View,
+    cluster: &str,
+    group: &str,
+    plural: &str,
+) -> Result<Vec<Arc<Kind>>, Problem> {
+    let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &format!("{plural}.{group}")) else { return Ok(Vec::new()) };
+    let Some(revision) = view.revision_of(&key)? else { return Ok(Vec::new()) };
+    Ok(store.definitions.parsed_here(view, &key, revision)?.kinds.clone())
+}
+
 fn is_at(kind: &Kind, group: &str, version: &str, plural: &str) -> bool {
     kind.group == group && kind.version == version && kind.plural == plural
 }

@@ -33,7 +33,7 @@ use crate::access::authz::{self, Attributes};
 use crate::access::identity::{self, AUTHENTICATED, Identity, IdentityKind, Scope};
 use crate::http::problem::Problem;
 use crate::outbound::webhook::{self, Slot, Target};
-use crate::store::cluster_kinds::{CustomKind, is_built_in, kinds_of_group};
+use crate::store::cluster_kinds::{CustomKind, is_built_in, kinds_of_group, kinds_of_resource};
 use crate::store::{self, directory, records};
 use crate::write::conversion::Hook;
 use crate::write::{ObjectWrite, Writer, object_key};
@@ -139,9 +139,8 @@ impl Reviewer for ClusterReviewer {
 
     fn find_custom_kinds(&self, resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
         let store = &self.writer.store;
-        let kinds =
-            kinds_of_group(store, &store.replica.own_view(), &self.cluster, resource.group).map_err(status_of)?;
-        Ok(kinds.into_iter().map(|(kind, _)| kind).filter(|kind| kind.plural == resource.plural).collect())
+        let view = store.replica.own_view();
+        kinds_of_resource(store, &view, &self.cluster, resource.group, resource.plural).map_err(status_of)
     }
 }
 
