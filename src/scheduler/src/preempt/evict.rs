@@ -49,7 +49,13 @@ impl Eviction {
             field::set(pod, &NOMINATED, self.node.as_str());
             unschedulable(pod, message, attempt.now);
         };
-        if attempt.update_object(&mut nominated, Part::Status, read, nominate).map_err(&mut note_refusal) == Ok(true) {
+        let nomination = attempt.update_object(&mut nominated, Part::Status, read, nominate);
+        // Without the nomination, the successors of the victims would take the room, and be evicted in turn.
+        if matches!(nomination, Err(Hindrance::Refused(_))) {
+            self.victims.clear();
+            self.displaced.clear();
+        }
+        if nomination.map_err(&mut note_refusal) == Ok(true) {
             changed.push(nominated);
         }
 

@@ -26,7 +26,7 @@ impl Reviewer for Webhook {
         let answer = |question: &'a Question| async move {
             match (question.name.as_str(), question.operation) {
                 ("hanging", _) => std::future::pending().await,
-                ("refused", Operation::Create) | ("protected", Operation::Delete) => {
+                ("refused", Operation::Create) | ("protected", Operation::Delete) | ("frozen", Operation::Update) => {
                     Err(Status::bad_request("denied")).into()
                 }
                 ("mutated", Operation::Create) => {
@@ -94,4 +94,20 @@ async fn preemption_deletes_only_what_admission_allows() {
         running.stop().await;
         replica.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_whose_nomination_is_refused_evicts_no_other() {
+    let (replica, running) = start_scheduler(1, &["victim"]).await;
+    await_field(&replica, "victim", "/spec/nodeName", "n").await;
+
+    let mut frozen = pod("web");
+    frozen["spec"]["priority"] = json!(9);
+    propose(&replica, vec![put(&key("pods", "frozen"), frozen)]).await;
+    let names_refusal = |event: &Value| event.to_string().contains("preemption: denied");
+    until("an Event names the refusal", async || list(&replica, "events").await.iter().any(names_refusal)).await;
+
+    assert!(read_pod(&replica, "victim").await["metadata"]["deletionTimestamp"].is_null());
+    running.stop().await;
+    replica.shutdown().await;
 }
