@@ -200,8 +200,10 @@ impl Requests<'_> {
         }
 
         if released != old.value {
-            if self.send_update(kind, &old.key, &old.value, released)?.is_none() {
-                return Ok(false);
+            let Some(admitted) = self.send_update(kind, &old.key, &old.value, released)? else { return Ok(false) };
+            if !field::items(&admitted, &FINALIZERS).is_empty() {
+                let message = format!("a mutation keeps a finalizer of {} {:?}", kind.kind, old.key.parts().name);
+                return self.conclude(Err(Stop::Refused(Refusal { message, retry_secs: REVIEW_RETRY_SECS })));
             }
             if typed::Metadata(&old.value).deletion_timestamp().is_some() {
                 return Ok(true);

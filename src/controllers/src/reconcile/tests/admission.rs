@@ -169,6 +169,24 @@ fn a_protected_custom_object_outlives_its_owner_until_it_may_go() {
 }
 
 #[test]
+fn an_object_stays_while_a_mutation_keeps_its_last_finalizer() {
+    let mut world = World::new();
+    let held = json!(["kubernetes.io/pvc-protection"]);
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = World::key("", "persistentvolumeclaims", "default", "data");
+    world.put(&claim, json!({"metadata": {"deletionTimestamp": world.now, "finalizers": held}, "spec": spec}));
+
+    mutate(&mut world, "persistentvolumeclaims", move |claim| claim["metadata"]["finalizers"] = held.clone());
+    world.settle();
+    assert!(world.events.iter().any(|event| event.message.contains("a mutation keeps a finalizer")));
+    assert!(world.get(&claim).is_some());
+
+    world.stop_reviewing();
+    world.pass(5, &[]);
+    assert!(world.get(&claim).is_none());
+}
+
+#[test]
 fn a_collected_pod_with_a_finalizer_gets_its_grace_period() {
     let mut world = World::new();
     world.node("a");

@@ -76,9 +76,11 @@ fn a_kubelet_takes_back_the_mark_itself() {
 #[test]
 fn a_refused_mark_is_named_beside_the_warning_about_its_pod() {
     let (mut world, ..) = start_cluster();
-    world.review(|_: &str, question: &Question| {
-        if question.name == "p" { Err(Status::bad_request("denied")) } else { Ok(None) }
-    });
+    world.review(
+        |_: &str, question: &Question| {
+            if question.name == "p" { Err(Status::bad_request("denied")) } else { Ok(None) }
+        },
+    );
     world.pass(40, &["n2"]);
 
     assert!(world.events.iter().any(|event| event.reason == "NodeNotReady" && event.message == "Node is not ready"));
