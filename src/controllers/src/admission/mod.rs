@@ -40,6 +40,9 @@ const RETRY_SECS_MAX: u64 = 60;
 const REFUSED_MAX: usize = 1_000;
 const REFUSED_BYTES_MAX: usize = 8 << 20;
 
+/// The reason of the Event about a refusal that the controller does not report itself.
+pub(crate) const FAILED_ADMISSION: &str = "FailedAdmission";
+
 /// Why a write is not stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
@@ -384,7 +387,7 @@ impl Plan {
 
         let is_reported = self.events.iter().any(|event| event.message.contains(&message));
         if !is_reported && let Some(regarding) = view.cluster.refer_to(key) {
-            self.record_event(regarding, EventType::Warning, "FailedAdmission", message);
+            self.record_event(regarding, EventType::Warning, FAILED_ADMISSION, message);
         }
     }
 

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::adapters::MetricReader;
-use crate::admission::{AccountReviews, Reviewers};
+use crate::admission::{AccountReviews, FAILED_ADMISSION, Reviewers};
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
@@ -108,6 +108,8 @@ pub(super) struct Memory {
     node_recorder: Recorder,
     /// Events about refused plans. They do not wait behind the others.
     refusal_recorder: Recorder,
+    /// Events about refused writes. Each retry repeats them, so they would fill the queue of the others.
+    admission_recorder: Recorder,
 }
 
 impl Memory {
@@ -119,6 +121,7 @@ impl Memory {
             recorder: Recorder::new(cluster),
             node_recorder: Recorder::new(cluster),
             refusal_recorder: Recorder::new(cluster),
+            admission_recorder: Recorder::new(cluster),
         }
     }
 }
@@ -473,14 +476,19 @@ impl<'a> Runner<'a> {
     }
 
     /// The most urgent first.
-    const fn recorders(&mut self) -> [&mut Recorder; 3] {
-        [&mut self.memory.refusal_recorder, &mut self.memory.recorder, &mut self.memory.node_recorder]
+    const fn recorders(&mut self) -> [&mut Recorder; 4] {
+        let Memory { refusal_recorder, recorder, node_recorder, admission_recorder, .. } = &mut *self.memory;
+        [refusal_recorder, recorder, node_recorder, admission_recorder]
     }
 
     fn record(&mut self, controller: Controller, events: Vec<PendingEvent>) {
-        let dropped = self.memory.recorder.dropped();
-        events.into_iter().for_each(|event| self.memory.recorder.add(controller.component(&event), event));
-        self.shared.metrics.dropped(self.memory.recorder.dropped() - dropped);
+        let Memory { recorder, admission_recorder, .. } = &mut *self.memory;
+        for event in events {
+            let recorder = if event.reason == FAILED_ADMISSION { &mut *admission_recorder } else { &mut *recorder };
+            let dropped = recorder.dropped();
+            recorder.add(controller.component(&event), event);
+            self.shared.metrics.dropped(recorder.dropped() - dropped);
+        }
     }
 
     /// When Events are to be written, unless some are being written.
