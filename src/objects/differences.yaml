@@ -260,8 +260,18 @@ controllers:
     findings: ['Event * Warning FailedAdmission: - => present']
   - difference: A `NoExecute` taint gets `timeAdded` once a Pod tolerates it for a limited time
     reason: a new leader continues the toleration, where upstream starts it again
-    cases: ['nodes/toleration-ends/*']
+    cases: ['nodes/toleration-*']
     findings: ['Node a spec.taints.0.timeAdded: - => TIME']
+  - difference: A Pod whose `tolerationSeconds` are changed is evicted at the new time
+    reason: upstream keeps the first time until its controller manager restarts
+    cases: ['nodes/toleration-changes/*']
+    findings: ['*Pod long*']
+  - difference: A Pod without finalizers that is evicted with no grace period never shows `DisruptionTarget`
+    reason: it is removed in one write; upstream first writes the condition
+    cases: ['budgets/empty-selector/*']
+    findings: ['Deleted Pod web-* disruption: EvictionByEvictionAPI => -']
+  - difference: A Secret for the token of a missing ServiceAccount is refused
+    reason: upstream accepts it, and then deletes it without a message
   - difference: The binding of a Pod removes its `nominatedNodeName`
     reason: so does Kubernetes since 1.35
     cases: ['scheduler/preemption*', 'scheduler/nominated-*']
@@ -270,6 +280,8 @@ controllers:
     reason: upstream places the replacement of a victim there, and then preempts that too
     cases: ['scheduler/nominated-anti-affinity/*']
     findings: ['*Pod successor*']
+  - difference: A Pod preempts no other while admission refuses its status
+    reason: its nomination cannot be stored, so the successors of its victims would be evicted without end
   - difference: A Pod that only waits for its finalizers is not deleted a second time
     reason: upstream's request changes nothing
     cases: ['nodes/deleted-before-binding/*']
@@ -328,6 +340,10 @@ controllers:
     findings: ['Deployment web status.*Replicas: *', 'Deployment web status.conditions.Available.*']
   - difference: A ReplicaSet whose new Pods keep failing waits up to 256 s before the next one, with the Event `BackOff`
     reason: upstream creates Pods as fast as a node rejects them, and each one stays in the store
+  - difference: The condition `ReplicaFailure` names the latest refusal
+    reason: upstream keeps the first one until a reconcile succeeds
+    cases: ['defaults/quota-by-priority/refuse*', 'defaults/quota-by-priority/down*']
+    findings: ['ReplicaSet urgent status.conditions.ReplicaFailure.reason: FailedCreate => FailedDelete']
   - difference: A disruption budget stops counting a Pod as soon as its labels no longer match
     reason: upstream counts it until another Pod changes, and may allow one eviction too many
     cases: ['budgets/relabelled-pod/*']

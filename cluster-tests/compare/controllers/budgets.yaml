@@ -101,3 +101,20 @@ relabelled-pod:
   - create: {kind: Pod, name: b, labels: {app: web}}
   - {create: {<<: *budget, spec: {minAvailable: 2, selector: {matchLabels: {app: web}}}}, hit: true}
   - {patch: Pod a, with: {metadata: {labels: {app: other}}}}
+
+empty-selector:
+  steps:
+  - create: [{kind: ReplicaSet, name: web, spec: {replicas: 3}}, {kind: Pod, name: waiting, spec: {containers: [{image: pending}]}}]
+  - create: [{<<: *budget, spec: {minAvailable: 100%, selector: {}}}, {<<: *budget, name: none, spec: {maxUnavailable: 0}}]
+  - {evict: Pod waiting, hit: true}
+  - evict: Pod web-* first
+  - {patch: PodDisruptionBudget all, with: {spec: {minAvailable: 34%}}}
+  - {evict: Pod web-* first, with: {gracePeriodSeconds: 0}}
+
+owner-without-a-pod:
+  steps:
+  - create: [{<<: *member, name: a}, {<<: *member, name: b}]
+  - {create: *budget, hit: true}
+  - webhook: [{answer: refuse, resource: pods, operation: CREATE}]
+  - evict: Pod a-0
+  - release: Pod a-0

@@ -46,3 +46,23 @@ aggregation:
   - {delete: ClusterRole $NS-b, hit: true}
   - {delete: ClusterRole $NS, rest: false}
   - {patch: ClusterRole $NS-a, with: {metadata: {labels: null}}}
+
+quota-by-priority:
+  steps:
+  - create:
+    - {kind: PriorityClass, name: $NS-high, value: 100}
+    - kind: ResourceQuota
+      name: high
+      spec: {hard: {pods: 1}, scopeSelector: {matchExpressions: [{scopeName: PriorityClass, operator: In, values: [$NS-high]}]}}
+  - create:
+    - {kind: ReplicaSet, name: urgent, spec: {replicas: 2, template: {spec: {priorityClassName: $NS-high}}}}
+    - {kind: ReplicaSet, name: web, spec: {replicas: 2}}
+  - {patch: ReplicaSet urgent, replicas: 0}
+
+limit-range:
+  steps:
+  - create: {kind: LimitRange, name: all, spec: {limits: [{type: Container, default: {cpu: 200m}, max: {cpu: 1}}]}}
+  - create:
+    - {kind: ReplicaSet, name: web, spec: {replicas: 1}}
+    - {kind: Job, name: greedy, spec: {template: {spec: {containers: [{resources: {limits: {cpu: 2}}}]}}}}
+    hit: true

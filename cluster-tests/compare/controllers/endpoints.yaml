@@ -144,3 +144,8 @@ orphaned-slice:
   - {create: *service, hit: true}
   - {delete: Service web, with: {propagationPolicy: Orphan}}
   - create: *service
+
+readiness-gate:
+  steps:
+  - create: [{kind: ReplicaSet, name: web, spec: {replicas: 1, template: {spec: {readinessGates: [{conditionType: example.com/open}]}}}}, *service]
+  - {patch: Pod/status web-*, strategic: true, with: {status: {conditions: [{type: example.com/open, status: "True"}]}}}

@@ -104,3 +104,18 @@ nothing-to-run:
     - {kind: Job, name: late, spec: {activeDeadlineSeconds: 0}}
     - {<<: *sum, spec: {parallelism: 0}}
   - {patch: Job sum, with: {spec: {parallelism: 1}}}
+
+enough-successes:
+  steps:
+  - create:
+      <<: *sum
+      spec:
+        completionMode: Indexed
+        completions: 4
+        parallelism: 4
+        template: *lingering
+        successPolicy: {rules: [{succeededIndexes: 1-3, succeededCount: 2}]}
+  - succeed: Pod sum-0-*
+  - succeed: Pod sum-1-*
+  - {succeed: Pod sum-3-*, hit: true}
+  - release: Pod terminating

@@ -163,3 +163,13 @@ out-of-service-but-ready:
   steps:
   - {create: {kind: Pod, name: slow, spec: {containers: [{image: linger}]}}, hit: true}
   - {patch: Node a, with: {spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}, wait: 25}
+
+toleration-changes:
+  steps:
+  - create:
+    - {kind: Pod, name: zero, spec: {tolerations: [{key: k, operator: Exists, effect: NoExecute, tolerationSeconds: -1}]}}
+    - {kind: Pod, name: long, spec: {tolerations: [{key: k, operator: Exists, effect: NoExecute, tolerationSeconds: 600}]}}
+    - {kind: Pod, name: other, spec: {tolerations: [{key: k, value: other, effect: NoExecute}]}}
+    hit: true
+  - {patch: Node a, with: *evicting}
+  - {patch: Pod long, with: [{op: replace, path: /spec/tolerations/0/tolerationSeconds, value: 0}]}

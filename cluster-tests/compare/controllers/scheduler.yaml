@@ -139,3 +139,102 @@ nomination-is-lost:
   - create: [*high, {kind: PriorityClass, name: $NS-top, value: 200}, {kind: Pod, name: victim, spec: {containers: *lingering}}]
   - {create: *urgent, hit: true}
   - create: {kind: Pod, name: top, spec: {priorityClassName: $NS-top, containers: *large}}
+
+overhead-and-host-addresses:
+  steps:
+  - create:
+    - {kind: RuntimeClass, name: $NS, handler: runc, overhead: {podFixed: {cpu: 4}}}
+    - {kind: Pod, name: holder, spec: {containers: [{ports: [{containerPort: 80, hostPort: 80, hostIP: 192.0.2.1}]}]}}
+  - create:
+    - {kind: Pod, name: heavy, spec: {runtimeClassName: $NS, containers: *large}}
+    - {kind: Pod, name: whole, spec: {resources: {requests: {cpu: 9}}}}
+    - {kind: Pod, name: beside, spec: {containers: [{ports: [{containerPort: 80, hostPort: 80, hostIP: 192.0.2.2}]}]}}
+    - {kind: Pod, name: any, spec: {containers: [{ports: *http}]}}
+    - {kind: Pod, name: foreign, spec: {schedulerName: other}}
+
+node-terms:
+  placement: true
+  nodes: {a: {labels: {cores: "2"}}, b: {labels: {cores: "8", disk: ssd}}, c: {}}
+  steps:
+  - create:
+    - kind: Pod
+      name: by-name
+      spec:
+        affinity:
+          nodeAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution:
+              nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: NotIn, values: [$NS-a]}], matchExpressions: [{key: cores, operator: Exists}]}]
+    - kind: Pod
+      name: either
+      spec:
+        affinity:
+          nodeAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution:
+              nodeSelectorTerms: [{}, {matchExpressions: [{key: cores, operator: Lt, values: ["4"]}]}]
+    - kind: Pod
+      name: plain
+      spec:
+        affinity:
+          nodeAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: cores, operator: DoesNotExist}]}]}
+
+affinity-by-keys-and-namespaces:
+  steps:
+  - create: [{kind: Namespace, name: $NS-two, labels: {team: $NS}}, {kind: Pod, name: db, labels: {app: db, version: one}}]
+  - create: {kind: Pod, name: cache, namespace: $NS-two}
+  - create:
+    - kind: Pod
+      name: same-version
+      labels: {version: two}
+      spec:
+        affinity:
+          podAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution:
+            - {<<: &db {labelSelector: {matchLabels: {app: db}}, topologyKey: kubernetes.io/hostname}, matchLabelKeys: [version]}
+    - kind: Pod
+      name: other-version
+      labels: {version: two}
+      spec: {affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{<<: *db, mismatchLabelKeys: [version]}]}}}
+    - kind: Pod
+      name: by-name
+      spec:
+        affinity:
+          podAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution: [{<<: &cache {<<: *db, labelSelector: {matchLabels: {app: cache}}}, namespaces: [$NS-two]}]
+    - kind: Pod
+      name: apart
+      spec:
+        affinity:
+          podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{<<: *cache, namespaceSelector: {matchLabels: {team: $NS}}}]}
+
+spread-by-keys-and-policy:
+  nodes: {a: {labels: {disk: ssd}}, b: {taints: [{key: k, effect: NoSchedule}]}}
+  steps:
+  - create: {kind: Pod, name: old, labels: {app: web, version: one}}
+  - create:
+    - {kind: Pod, name: new, labels: {app: web, version: two}, spec: {topologySpreadConstraints: [{<<: *even, matchLabelKeys: [version]}]}}
+    - {kind: Pod, name: honours, labels: {app: web}, spec: {nodeSelector: {disk: ssd}, topologySpreadConstraints: [*even]}}
+    - {kind: Pod, name: anyway, labels: {app: web}, spec: {topologySpreadConstraints: [{<<: *even, whenUnsatisfiable: ScheduleAnyway}]}}
+    - kind: Pod
+      name: ignores
+      labels: {app: web}
+      spec: {nodeSelector: {disk: ssd}, topologySpreadConstraints: [{<<: *even, nodeAffinityPolicy: Ignore}]}
+
+room-of-a-driver:
+  placement: true
+  nodes: {a: {labels: {rack: one}}, b: {labels: {rack: two}}, c: {labels: {rack: three}}}
+  racy: ['Event PersistentVolumeClaim data Normal WaitForPodScheduled:*']
+  steps:
+  - create:
+    - {kind: CSIDriver, name: $NS.example, spec: {storageCapacity: true}}
+    - kind: StorageClass
+      name: $NS
+      provisioner: $NS.example
+      volumeBindingMode: WaitForFirstConsumer
+      allowedTopologies: [{matchLabelExpressions: [{key: rack, values: [two, three]}]}]
+    - {<<: &room {kind: CSIStorageCapacity, storageClassName: $NS, capacity: 9Gi}, name: one, nodeTopology: {matchLabels: {rack: one}}}
+    - {<<: *room, name: two, maximumVolumeSize: 1Mi, nodeTopology: {matchLabels: {rack: two}}}
+  - create: {kind: PersistentVolumeClaim, name: data, spec: {storageClassName: $NS, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+  - create: {kind: Pod, name: db, spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}}
+  - create: {<<: *room, name: three, nodeTopology: {matchLabels: {rack: three}}}
+    until: PersistentVolumeClaim data metadata.annotations.volume.kubernetes.io/storage-provisioner=$NS.example

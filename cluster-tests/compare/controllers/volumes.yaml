@@ -120,3 +120,35 @@ ephemeral-in-the-foreground:
         volumes: [{name: tmp, ephemeral: {volumeClaimTemplate: {spec: *wish}}}]
   - {delete: ConfigMap parent, with: {propagationPolicy: Foreground}, hit: true}
   - release: Pod db
+
+one-pod-and-few-volumes:
+  steps:
+  - create:
+    - {kind: CSINode, name: $NS-a, spec: {drivers: [{name: $NS.example, nodeID: a, allocatable: {count: 1}}]}}
+    - {<<: *volume, spec: {<<: *offer, accessModes: [ReadWriteOncePod]}}
+    - {<<: *volume, name: $NS-more, spec: {<<: *offer, csi: {driver: $NS.example, volumeHandle: more}}}
+  - create: [{<<: *claim, spec: {<<: *wish, accessModes: [ReadWriteOncePod]}}, {<<: *claim, name: more}]
+  - {create: {kind: Pod, name: one, spec: {volumes: *mounts}}, until: Pod one ready}
+  - create:
+    - {kind: Pod, name: two, spec: {volumes: *mounts}}
+    - {kind: Pod, name: more, spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: more}}]}}
+  - {delete: Pod more, rest: false}
+  - {delete: Pod one, until: Pod two ready}
+
+driver-without-attachments:
+  steps:
+  - {patch: Node a, with: {metadata: {annotations: {volumes.kubernetes.io/controller-managed-attach-detach: "true"}}}, rest: false}
+  - create: [{kind: CSIDriver, name: $NS.example, spec: {attachRequired: false}}, *volume]
+  - create: *claim
+  - create: {kind: Pod, name: db, spec: {volumes: *mounts}}
+
+attributes-class:
+  steps:
+  - create:
+    - {kind: VolumeAttributesClass, name: $NS-fast, driverName: $NS.example, parameters: {iops: "9"}}
+    - *volume
+    - {<<: *volume, name: $NS-fast, spec: {<<: *offer, capacity: {storage: 3Gi}, volumeAttributesClassName: $NS-fast}}
+  - {create: {<<: *claim, spec: {<<: *wish, volumeAttributesClassName: $NS-fast}}, hit: true}
+  - delete: VolumeAttributesClass $NS-fast
+  - {delete: PersistentVolumeClaim data, rest: false}
+  - delete: PersistentVolume $NS-fast
