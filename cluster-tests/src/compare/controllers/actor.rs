@@ -304,6 +304,8 @@ impl<'a> Actor<'a> {
         let node = self.nodes.get(short_name).with_context(|| format!("there is no node {short_name}"))?;
         let name = format!("$NS-{short_name}");
         self.stage.renew_lease(&self.scene.expand(&name)).await?;
+        // On a busy control plane, the wait below can be longer than the node timeout.
+        self.stage.beating.borrow_mut().insert(self.scene.expand(&name));
 
         let status = json!({"status": {"conditions": build_node_conditions(node)}});
         self.scene.patch(&format!("/api/v1/nodes/{name}/status"), MERGE_PATCH, &status).await?.expect(200)?;
