@@ -49,7 +49,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "chaos",
-        budget: 340,
+        budget: 325,
         phase: Phase::Early,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
@@ -58,7 +58,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "kubelet",
-        budget: 140,
+        budget: 130,
         phase: Phase::Early,
         tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
         paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
@@ -80,14 +80,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "containers",
-        budget: 290,
+        budget: 275,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
-        budget: 65,
+        budget: 60,
         phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
@@ -103,7 +103,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "benchmarks",
-        budget: 55,
+        budget: 50,
         phase: Phase::Early,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
@@ -154,7 +154,7 @@ const SUITES: &[Suite] = &[
             cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 210, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 260, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One real case of each kind, which `./scripts/test` runs if its needs are at hand.
