@@ -23,6 +23,7 @@ use crate::reconcile::node::readiness::is_in_doubt;
 use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};
 use crate::reconcile::set::{self, Set};
+use crate::reconcile::taint::is_of_unavailable_node;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -170,8 +171,8 @@ fn sites(
         let taints = node.node().map(|facts| facts.taints.as_slice()).unwrap_or_default();
         let mut refusing = taints.iter().filter(|taint| !rules.tolerate(&taint.key, &taint.value, &taint.effect));
         let is_wanted = is_selected && refusing.clone().next().is_none();
-        let is_back = node.node().is_some_and(|facts| facts.ready == Ready::Yes)
-            && refusing.clone().all(|taint| matches!(taint.key.as_str(), TAINT_NOT_READY | TAINT_UNREACHABLE));
+        let is_back =
+            node.node().is_some_and(|facts| facts.ready == Ready::Yes) && refusing.clone().all(is_of_unavailable_node);
         let site = Site {
             node: node.name().to_owned(),
             exists: true,

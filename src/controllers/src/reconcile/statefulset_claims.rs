@@ -127,7 +127,6 @@ impl<'a, 'v> Claims<'a, 'v> {
         Ok(supply)
     }
 
-    /// Whether the Pod `name` exists and has this uid.
     /// A Pod that exists waits for its new claim, and the scheduler reports that.
     fn report_terminating_claim(&self, plan: &mut Plan, pod: &str, claim: &str) {
         if self.find_pod(pod).is_some() {
@@ -144,6 +143,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         self.view.cluster.get(&key)
     }
 
+    /// Whether the Pod `name` exists and has this uid.
     fn has_pod(&self, uid: &str, name: &str) -> bool {
         self.find_pod(name).is_some_and(|pod| pod.uid == uid)
     }
