@@ -7,11 +7,14 @@ use cluster_tests::hosts::Hosts;
 use cluster_tests::pages::{self, Page};
 
 /// SeaweedFS listens on loopback. nginx serves it to the hosts as `https://s3.example.org`.
+///
+/// Without `-master.port.grpc`, the master redirects the other components to itself. If one of them reconnects too quickly,
+/// both then spin for as long as they run (seaweedfs/seaweedfs#10892).
 const START_STORE: &str = r#"
 mkdir weed
 echo '{"identities": [{"name": "quiltd", "actions": ["Admin", "Read", "List", "Write"],
     "credentials": [{"accessKey": "EXAMPLEID", "secretKey": "example-secret"}]}]}' > weed.json
-weed server -dir=weed -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
+weed server -dir=weed -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none -master.port.grpc=19333 \
     -master.volumeSizeLimitMB=64 -volume.port=8081 -volume.max=100 -s3 -s3.port.iceberg=0 -s3.config=weed.json > weed.log 2>&1 &
 echo 'user root; pid /run/s3.pid; error_log stderr; events {} http { access_log off; server {
     listen 10.0.0.254:443 ssl; ssl_certificate /root/s3.crt; ssl_certificate_key /root/s3.key; client_max_body_size 0;
