@@ -37,17 +37,17 @@ pub(crate) fn measure<T>(name: &str, run: impl FnOnce() -> T) -> (T, Timing) {
 
 /// The CPU time of this process, and of those that it has waited for.
 fn cpu_seconds() -> f64 {
-    read_process("self").map_or(0.0, |process| process.cpu_seconds)
+    read_process(std::process::id()).map_or(0.0, |process| process.cpu_seconds)
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 struct Process {
     id: u32,
     parent: u32,
     cpu_seconds: f64,
 }
 
-fn read_process(id: &str) -> Option<Process> {
+fn read_process(id: u32) -> Option<Process> {
     parse_stat(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }
 
@@ -60,11 +60,20 @@ fn parse_stat(stat: &str) -> Option<Process> {
     Some(Process { id, parent, cpu_seconds: ticks / TICKS_PER_SECOND })
 }
 
-/// The CPU time of a process and all its descendants.
-fn add_up_tree(processes: &[Process], id: u32) -> f64 {
-    let own = processes.iter().filter(|process| process.id == id).map(|process| process.cpu_seconds);
+fn list_processes() -> Vec<Process> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    ids.filter_map(read_process).collect()
+}
+
+/// Returns the CPU time of a process and all its descendants in `processes`.
+///
+/// The time of a child moves to its parent when it ends. So `read` gets the time of each parent before those of its children.
+/// In the order of `/proc`, a child can come first, and would then be counted twice.
+fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Option<Process>) -> f64 {
+    let own = read(id).map_or(0.0, |process| process.cpu_seconds);
     let children = processes.iter().filter(|process| process.parent == id);
-    own.chain(children.map(|child| add_up_tree(processes, child.id))).sum()
+    own + children.map(|child| add_up_tree(processes, child.id, read)).sum::<f64>()
 }
 
 /// Runs a program, and samples the CPU time of its descendants: nobody waits for those that end with a test host or a shell.
@@ -75,13 +84,7 @@ fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     let sampler = std::thread::spawn(move || {
         let mut most = 0.0;
         while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-            let processes: Vec<Process> = entries
-                .filter_map(|entry| {
-                    read_process(entry.file_name().to_str().filter(|name| name.parse::<u32>().is_ok())?)
-                })
-                .collect();
-            most = add_up_tree(&processes, id).max(most);
+            most = add_up_tree(&list_processes(), id, &mut read_process).max(most);
         }
         most
     });
@@ -147,7 +150,28 @@ mod tests {
         assert_eq!(parse_stat(stat), Some(Process { id: 7, parent: 1, cpu_seconds: 31.5 }));
         let tree = [(1, 0), (2, 1), (3, 2), (4, 3), (5, 2), (6, 1)];
         let tree = tree.map(|(id, parent)| Process { id, parent, cpu_seconds: f64::from(id) });
-        assert!((add_up_tree(&tree, 2) - 14.0).abs() < f64::EPSILON);
+        let mut read = |id| tree.into_iter().find(|process| process.id == id);
+        assert!((add_up_tree(&tree, 2, &mut read) - 14.0).abs() < f64::EPSILON);
+    }
+
+    /// Process IDs have wrapped around, so the child is listed first. It ends after some reads.
+    #[test]
+    fn a_child_that_ends_is_never_counted_twice() {
+        let child = Process { id: 5, parent: 900, cpu_seconds: 60.0 };
+        let parent = Process { id: 900, parent: 1, cpu_seconds: 1.0 };
+        let after_wait = Process { cpu_seconds: 61.0, ..parent };
+
+        for reads_before_end in 0..=2 {
+            let mut reads = 0;
+            let mut read = |id| {
+                reads += 1;
+                let running: &[Process] = if reads > reads_before_end { &[after_wait] } else { &[child, parent] };
+                running.iter().copied().find(|process| process.id == id)
+            };
+
+            let sum = add_up_tree(&[child, after_wait], parent.id, &mut read);
+            assert!(sum <= 61.0, "{sum} after {reads_before_end} reads");
+        }
     }
 
     #[test]
