@@ -238,9 +238,15 @@ pub(crate) fn kinds_of_resource(
     group: &str,
     plural: &str,
 ) -> Result<Vec<Arc<Kind>>, Problem> {
-    let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &format!("{plural}.{group}")) else { return Ok(Vec::new()) };
-    let Some(revision) = view.revision_of(&key)? else { return Ok(Vec::new()) };
+    let Some((key, revision)) = find_definition(view, cluster, group, plural)? else { return Ok(Vec::new()) };
     Ok(store.definitions.parsed_here(view, &key, revision)?.kinds.clone())
+}
+
+/// Returns the key and the revision of the definition of a custom resource.
+fn find_definition(view: &View, cluster: &str, group: &str, plural: &str) -> Result<Option<(Key, Revision)>, Problem> {
+    // A name that is not valid in a key belongs to no definition.
+    let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &format!("{plural}.{group}")) else { return Ok(None) };
+    Ok(view.revision_of(&key)?.map(|revision| (key, revision)))
 }
 
 fn is_at(kind: &Kind, group: &str, version: &str, plural: &str) -> bool {
@@ -259,10 +265,7 @@ pub(crate) async fn find_custom(
     path: &ResourcePath,
     view: &View,
 ) -> Result<Option<CustomKind>, Problem> {
-    let name = format!("{}.{}", path.resource, path.group);
-    // A name that is not valid in a key belongs to no definition.
-    let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &name) else { return Ok(None) };
-    let Some(revision) = view.revision_of(&key)? else { return Ok(None) };
+    let Some((key, revision)) = find_definition(view, cluster, &path.group, &path.resource)? else { return Ok(None) };
     let parsed = store.definitions.parsed(store, view, &key, revision).await?;
     let kind = parsed.kinds.iter().find(|kind| is_at(kind, &path.group, &path.version, &path.resource));
     let definition = DefinitionVersion { key, revision: parsed.revision, schema_since: parsed.spec.since };
