@@ -130,7 +130,7 @@ impl Client {
     /// A JSON merge patch.
     pub async fn patch(&self, path: &str, body: &Value) -> Result<Reply> {
         let request =
-            self.request(Method::PATCH, path).json(body).header("content-type", "application/merge-patch+json");
+            self.request(Method::PATCH, path).header("content-type", "application/merge-patch+json").json(body);
         self.send(request).await
     }
 
