@@ -31,6 +31,8 @@ pub(crate) struct History {
     changes: Vec<(u64, i64)>,
     /// When the metrics were last looked at, and for which spec.
     pub(crate) evaluated: Option<(u64, String)>,
+    /// Since when an evaluation has been waiting for an adapter, and for which spec.
+    pub(crate) waiting: Option<(u64, String)>,
     /// The selector of its target's Pods.
     pub(crate) selector: Option<LabelSelector>,
 }

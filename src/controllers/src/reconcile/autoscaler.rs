@@ -29,8 +29,11 @@ use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
 const INTERVAL_MS: u64 = 15_000;
-/// How soon it looks again for the answer of an adapter.
+/// How soon it looks again for the answer of an adapter: at first, and after it has waited for a while.
 const ANSWER_MS: u64 = 250;
+const LATE_ANSWER_MS: u64 = 2_000;
+/// After this long, a metric without an answer has failed, and the others decide.
+const WAIT_MS_MAX: u64 = 15_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -46,14 +49,21 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if let Some((at, known)) = &history.evaluated
         && *known == spec_text
         && context.cluster_ms < at + INTERVAL_MS
+        && history.waiting.is_none()
         && view.urgency == Urgency::Normal
     {
         plan.requeue(context.after_ms(at + INTERVAL_MS - context.cluster_ms));
         return Ok(plan);
     }
-    history.evaluated = Some((context.cluster_ms, spec_text));
 
-    let mut scaler = Scaler { view, key, value: stored.value.clone(), context, plan, history, is_waiting: false };
+    // A wait is left over if the plan that has ended it was not carried out.
+    let is_same_wait =
+        |(since, known): &(u64, String)| *known == spec_text && context.cluster_ms < since + 2 * WAIT_MS_MAX;
+    let begun_ms = history.waiting.take().filter(is_same_wait).map_or(context.cluster_ms, |(since, _)| since);
+    let waited_ms = context.cluster_ms.saturating_sub(begun_ms);
+
+    let value = stored.value.clone();
+    let mut scaler = Scaler { view, key, value, context, plan, history, waited_ms, is_waiting: false };
     scaler.evaluate(&spec)?;
     let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
 
@@ -65,11 +75,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if is_waiting {
-        history.evaluated = None;
-        plan.requeue(context.after_ms(ANSWER_MS));
-    } else if value != stored.value {
-        stored.value = value;
-        plan.update(stored);
+        history.waiting = Some((begun_ms, spec_text));
+        plan.requeue(context.after_ms((waited_ms / 4).clamp(ANSWER_MS, LATE_ANSWER_MS)));
+    } else {
+        history.evaluated = Some((context.cluster_ms, spec_text));
+        if value != stored.value {
+            stored.value = value;
+            plan.update(stored);
+        }
     }
     plan.requeue(context.after_ms(INTERVAL_MS));
     plan.scaling = Some(HistoryChange::Replace(key.clone(), Box::new(history)));
@@ -84,6 +97,8 @@ struct Scaler<'a> {
     context: &'a ReconcileContext,
     plan: Plan,
     history: History,
+    /// How long this evaluation has waited for adapters.
+    waited_ms: u64,
     /// Whether an adapter has yet to answer. Then nothing is written.
     is_waiting: bool,
 }
@@ -141,7 +156,9 @@ impl Scaler<'_> {
                 return Ok(());
             }
 
-            self.history.note_change(desired - current, self.context.cluster_ms);
+            if typed::AutoscalerSpec(spec).behavior().is_some() {
+                self.history.note_change(desired - current, self.context.cluster_ms);
+            }
             let message = format!("the HPA controller was able to update the target scale to {desired}");
             self.set("AbleToScale", true, "SucceededRescale", &message);
             field::set(&mut self.value, &["status", "lastScaleTime"], self.context.now);
@@ -165,6 +182,8 @@ impl Scaler<'_> {
             selector: &selector,
             replicas: range.current,
             observed: typed::Scale(scale).status_replicas().unwrap_or_default(),
+            previous_ms: self.history.evaluated.as_ref().map(|(at, _)| *at),
+            may_wait: self.waited_ms < WAIT_MS_MAX,
         };
         let Some(recommendation) = recommend(&subject, spec, self.context)? else {
             self.is_waiting = true;

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::metrics::Subject;
 use super::proposal::{Measurement, PodState, Target, Tolerance, propose, propose_for_total};
+use crate::adapters::Times;
 use crate::typed;
 use crate::view::LoadError;
 
@@ -86,7 +87,13 @@ impl Adapted<'_, '_> {
         // An autoscaler sees no namespace but its own, whatever it names.
         let path = if resource == "namespaces" { vec!["metrics", name] } else { vec![resource.as_str(), object, name] };
         let values = self.read(CUSTOM, &path, &[("metricLabelSelector", self.selector()?)], failed)?;
-        let (replicas, current) = self.for_total(values.first().map_or(0, |(_, value)| *value))?;
+        let [(_, value)] = values[..] else {
+            return Err(
+                failed(format!("the custom metrics API returned {} values instead of one", values.len())).into()
+            );
+        };
+
+        let (replicas, current) = self.for_total(value)?;
         Ok((replicas, format!("{kind} metric {name}"), current))
     }
 
@@ -95,7 +102,8 @@ impl Adapted<'_, '_> {
         let shown = if selector.is_empty() { "nil" } else { selector.as_str() };
         let failed =
             |why: String| format!("unable to get external metric {}/{name}/{shown}: {why}", self.subject.namespace);
-        let values = self.read(EXTERNAL, &[name], &[("labelSelector", selector.clone())], failed)?;
+        // The name stands for a resource in the path, and adapters expect those in lower case.
+        let values = self.read(EXTERNAL, &[&name.to_lowercase()], &[("labelSelector", selector.clone())], failed)?;
         let (replicas, current) = self.for_total(values.iter().map(|(_, value)| value).sum())?;
         Ok((replicas, format!("external metric {name}({shown})"), current))
     }
@@ -117,17 +125,17 @@ impl Adapted<'_, '_> {
 
     /// For a metric that is one value for all Pods.
     fn for_total(&self, total: i128) -> Result<(i64, Value), String> {
-        let Subject { view, namespace, selector, replicas, observed } = self.subject;
+        let Subject { view, namespace, selector, replicas, observed, .. } = self.subject;
         let is_average = typed::ObjectMetricSource(self.source).target_type() == Some("AverageValue");
         if let Some(target) = self.target("averageValue").filter(|_| is_average || self.target("value").is_none()) {
             let count = (*observed).max(1);
             let proposed = propose_for_total(total, target * i128::from(count), count, *observed, self.tolerance);
-            let average = (total + i128::from(count) - 1) / i128::from(count);
+            let average = (total + i128::from(count) - 1).div_euclid(count.into());
             return Ok((proposed, json!({"averageValue": quantity(average)})));
         }
         let target = self.target("value").ok_or("neither a value target nor an average value target was set")?;
         let pods = view.cluster.pods_matching(namespace, selector);
-        if pods.is_empty() && *replicas != 0 {
+        if pods.is_empty() && *replicas != 0 && !self.tolerance.permits(total, target) {
             return Err(
                 "unable to calculate ready pods: no pods returned by selector while calculating replica count".into()
             );
@@ -153,10 +161,14 @@ impl Adapted<'_, '_> {
         let query = query.iter().filter(|(_, value)| !value.is_empty());
         let query: Vec<String> = query.map(|(name, value)| format!("{name}={}", escape(value))).collect();
         let target = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
-        let target = target.trim_end_matches('?').to_owned();
-        let answer =
-            view.scaling.adapters.read(view.cluster.id(), group, target, self.now_ms).ok_or(Unknown::Waiting)?;
         let api = group.split('.').next().unwrap_or_default();
+        let times = Times { now_ms: self.now_ms, previous_ms: self.subject.previous_ms };
+        let answer = match view.scaling.adapters.read(view.cluster.id(), group, target.trim_end_matches('?'), times) {
+            Some(answer) => answer,
+            None if self.subject.may_wait => return Err(Unknown::Waiting),
+            None => return Err(failed(format!("too many requests are waiting for the {api} metrics API")).into()),
+        };
+
         let values = (*answer)
             .as_ref()
             .map_err(|why| failed(format!("unable to fetch metrics from {api} metrics API: {why}")))?;

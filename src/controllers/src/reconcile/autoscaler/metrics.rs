@@ -3,7 +3,7 @@
 use quilt_proto::usage::{Measured, PodUsage};
 use quilt_values::amounts::{Amounts, List};
 use quilt_values::label_selector::LabelSelector;
-use quilt_values::quantity::Quantity;
+use quilt_values::quantity::{Format, Quantity};
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -30,6 +30,10 @@ pub(super) struct Subject<'a, 'v> {
     pub(super) replicas: i64,
     /// How many there are, by the status of the target.
     pub(super) observed: i64,
+    /// When the previous evaluation has ended, in cluster time.
+    pub(super) previous_ms: Option<u64>,
+    /// Whether the evaluation can still wait for adapters.
+    pub(super) may_wait: bool,
 }
 
 /// A metric that says nothing.
@@ -141,8 +145,7 @@ fn evaluate(
         Ok(proposal) => proposal,
         Err(error) => return Ok(Err(failed(error))),
     };
-    let average = Quantity::milli(i64::try_from(average).unwrap_or(i64::MAX)).to_string();
-    let mut current = json!({"name": resource, "current": {"averageValue": average}});
+    let mut current = json!({"name": resource, "current": {"averageValue": format_usage(resource, average)}});
     let mut name = format!("{resource} {kind}");
     if let Some(percent) = utilization {
         field::set(&mut current, &["current", "averageUtilization"], percent);
@@ -153,6 +156,15 @@ fn evaluate(
     }
     let status = json!({"type": typed::MetricSpec(metric).type_json(), (field): current});
     Ok(Ok((replicas, name, status)))
+}
+
+/// Formats an amount in thousandths. Whole bytes of memory get a binary suffix, such as `Mi`.
+fn format_usage(resource: &str, milli: i128) -> String {
+    let milli = i64::try_from(milli).unwrap_or(i64::MAX);
+    if resource == "memory" && milli % 1_000 == 0 {
+        return Quantity::whole(milli / 1_000, Format::BinarySi).to_string();
+    }
+    Quantity::milli(milli).to_string()
 }
 
 /// `None` until the adapter has answered.
@@ -278,6 +290,14 @@ fn is_starting(pod: &Value, usage: &Measured<PodUsage>, now: Timestamp) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_is_shown_with_binary_suffixes() {
+        assert_eq!(format_usage("memory", (96 << 20) * 1_000), "96Mi");
+        assert_eq!(format_usage("memory", 1_536_000), "1536");
+        assert_eq!(format_usage("memory", 1_365_333), "1365333m");
+        assert_eq!(format_usage("cpu", 1_024_000), "1024");
+    }
 
     /// Requests of the Pod level replace those of the containers, unless the metric is that of one container.
     #[test]

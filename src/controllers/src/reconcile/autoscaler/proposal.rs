@@ -35,6 +35,12 @@ pub(super) struct Tolerance {
     pub(super) down: i128,
 }
 
+impl Tolerance {
+    pub(super) fn permits(self, usage: i128, target: i128) -> bool {
+        Ratio { usage, target: target.max(1) }.is_within(self)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
     pub(super) replicas: i64,

@@ -194,7 +194,8 @@ fn adapters_provide_metrics() {
     ] {
         let (mut world, web_key) = start(2);
         let item = |(key, _): (Key, Value)| json!({"describedObject": {"name": key.parts().name}, "value": "30"});
-        let list = json!({"items": world.all("", "pods").into_iter().map(item).collect::<Vec<_>>()});
+        let count = if kind == "Object" { 1 } else { 2 };
+        let list = json!({"items": world.all("", "pods").into_iter().take(count).map(item).collect::<Vec<_>>()});
         let (answer, answered) = futures::channel::oneshot::channel::<Value>();
         let answered = answered.shared();
         world.scaling = ScalingHistory::new(Some(Arc::new(move |_: &str, group: &'static str, asked: String| {
@@ -282,4 +283,25 @@ fn a_failed_metric_keeps_its_place_in_the_status() {
 
     pass(&mut world, SECOND);
     assert_eq!(status(&world, &key)["currentMetrics"][1]["type"], "Resource");
+}
+
+/// The condition names a metric that gets no answer, and CPU can still add replicas.
+#[test]
+fn an_adapter_is_awaited_for_a_limited_time() {
+    let (mut world, web_key) = start(2);
+    world.scaling = ScalingHistory::new(Some(Arc::new(|_: &str, _, _| futures::future::pending().boxed())));
+    let target = json!({"type": "Value", "value": "1"});
+    let external = json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
+    let target = json!({"type": "Utilization", "averageUtilization": 50});
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
+    let key = scaler(&mut world, &web(), &json!({"metrics": [external, cpu]}));
+
+    pass(&mut world, SECOND / 10);
+    assert_eq!(status(&world, &key)["conditions"], Value::Null, "it still waits");
+    pass(&mut world, SECOND / 10);
+    assert_eq!(condition(&world, &key, "ScalingActive"), ("False".into(), "FailedGetExternalMetric".into()));
+
+    pass(&mut world, SECOND);
+    pass(&mut world, SECOND);
+    assert_eq!(replicas(&world, &web_key), 4);
 }
