@@ -262,6 +262,10 @@ controllers:
     reason: a new leader continues the toleration, where upstream starts it again
     cases: ['nodes/toleration-*']
     findings: ['Node a spec.taints.0.timeAdded: - => TIME']
+  - difference: A lost node whose Pods are not evicted yet, because other nodes are lost too, gets the Event `EvictionHeldBack`
+    reason: upstream only logs the state of the zone
+    cases: ['nodes/most-of-a-zone-is-lost/*']
+    findings: ['Event Node * Warning EvictionHeldBack: - => present']
   - difference: A Pod whose `tolerationSeconds` are changed is evicted at the new time
     reason: upstream keeps the first time until its controller manager restarts
     cases: ['nodes/toleration-changes/*']
@@ -318,6 +322,34 @@ controllers:
     reason: it never mounts the volume again, and earlier releases did not wait for it
     cases: ['volumes/claim-of-an-ended-pod/*']
     findings: ['PersistentVolume * status.phase: Bound => Released', 'PersistentVolumeClaim data: present => -', 'Writer UPDATE persistentvolumeclaims pvc-protection-controller: - => present']
+  - difference: A claim gets the Event `ProvisioningFailed` while admission refuses to give it the default class
+    reason: upstream only logs it, and the claim stays pending without a visible cause
+    cases: ['volumes/default-class/refuse*', 'volumes/default-class/down*']
+    findings: ['Event PersistentVolumeClaim data Warning ProvisioningFailed: - => present']
+  - difference: Autoscalers take CPU and memory from the nodes, also if another server has `metrics.k8s.io`
+    reason: they need no metrics-server, and go on while it is down
+  - difference: An autoscaler whose target has no replicas yet shows the whole value of a metric as its `averageValue`
+    reason: upstream divides by zero, and shows the lowest number
+    cases: ['metrics/target-without-pods/*']
+    findings: ['HorizontalPodAutoscaler web status.currentMetrics.0.external.current.averageValue: -9223372036854775808m => 50']
+  - difference: A huge metric scales to `maxReplicas`, and a negative one to `minReplicas`
+    reason: upstream's numbers overflow, and can lead to the other end
+    cases: ['metrics/huge-value/*']
+    findings: ['Deployment web spec.replicas: 1 => 20', 'HorizontalPodAutoscaler web status.*']
+  - difference: An autoscaler that has lost its target no longer makes the selector of another one ambiguous
+    reason: it scales nothing; upstream stops the other one until it is deleted
+    cases: ['metrics/rival-loses-its-target/*']
+    findings: ['HorizontalPodAutoscaler web status.*']
+  - difference: An `Object` metric whose target has only the field of the other `type` follows that field
+    reason: released behaviour; upstream accepts the autoscaler, and then fails the metric
+  - difference: An autoscaler evaluates only its first 32 metrics
+    reason: each may read all its Pods, and tenants share the control plane
+  - difference: Admission sees the automatic approval of a kubelet's signing request as a part of its creation, not as a write of `approval`
+    reason: one write stores the request with its certificate, so a webhook that guards new nodes has to refuse the creation
+    cases: ['certificates/kubelets/refuse*', 'certificates/kubelets/down*']
+    findings: ['CertificateSigningRequest $NS-client status.*: - => *']
+  - difference: A certificate has the attributes of its subject in the order of the request
+    reason: upstream sorts them, and user and groups are the same either way
   - difference: A Job's Pod whose deletion is refused still counts in `status.ready`
     reason: it is ready; upstream subtracts it as if it were deleted
     cases: ['jobs/*/refuse*', 'jobs/*/down*']

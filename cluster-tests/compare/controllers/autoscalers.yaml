@@ -1,4 +1,4 @@
-# Autoscalers. The scripted nodes have no metrics, so an autoscaler rests once it has failed to read them.
+# Autoscalers without metrics, which rest once they have failed to read them. `metrics.yaml` has those with metrics.
 .web: &web {apiVersion: apps/v1, kind: Deployment, name: web}
 .scaler: &scaler {apiVersion: autoscaling/v2, kind: HorizontalPodAutoscaler}
 

@@ -149,3 +149,55 @@ readiness-gate:
   steps:
   - create: [{kind: ReplicaSet, name: web, spec: {replicas: 1, template: {spec: {readinessGates: [{conditionType: example.com/open}]}}}}, *service]
   - {patch: Pod/status web-*, strategic: true, with: {status: {conditions: [{type: example.com/open, status: "True"}]}}}
+
+families:
+  steps:
+  - create:
+    - <<: *pod
+      name: both
+      spec: {nodeName: $NS-a}
+      status: {phase: Running, podIP: "2001:db8::1", podIPs: [{ip: "2001:db8::1"}, {ip: 192.0.2.1}], conditions: [{type: Ready, status: "True"}]}
+    - <<: *pod
+      name: only-six
+      spec: {nodeName: $NS-a}
+      status: {phase: Running, podIP: "2001:db8::2", podIPs: [{ip: "2001:db8::2"}], conditions: [{type: Ready, status: "True"}]}
+  - create:
+    - {<<: *service, spec: {<<: *spec, ipFamilyPolicy: PreferDualStack}}
+    - {kind: Service, name: headless, spec: {<<: *spec, clusterIP: None, ipFamilies: [IPv4]}}
+
+# Upstream has a controller for load balancers only with a cloud provider. Neither side acts for a class of another one.
+ports-of-nodes:
+  steps:
+  - create:
+    - {<<: *pod, name: one}
+    - {<<: *service, spec: {<<: *spec, type: LoadBalancer, loadBalancerClass: example.com/balancer, externalTrafficPolicy: Local}}
+    - {kind: Service, name: node-port, spec: {<<: *spec, type: NodePort}}
+  - {patch: Service/status web, with: {status: {loadBalancer: {ingress: [{ip: 192.0.2.9}]}}}}
+  - {unready: Pod one}
+
+service-range:
+  long: true
+  alone: true
+  steps:
+  - {create: {kind: ServiceCIDR, name: $NS, spec: {cidrs: [10.200.0.0/24]}}, hit: true}
+  - create: {<<: *service, spec: {<<: *spec, clusterIP: 10.200.0.5}}
+  - {delete: ServiceCIDR $NS, wait: 12}
+  - {delete: Service web, until: ServiceCIDR, count: 0}
+
+older-hints-and-control-plane:
+  long: true
+  alone: true
+  nodes:
+    a: {labels: {topology.kubernetes.io/zone: east}}
+    b: {labels: {topology.kubernetes.io/zone: west}}
+    c: {labels: {topology.kubernetes.io/zone: north, node-role.kubernetes.io/control-plane: ""}}
+    d: {labels: {topology.kubernetes.io/zone: south, node-role.kubernetes.io/master: ""}}
+  steps:
+  - create: [{kind: Pod, labels: {app: web}, name: one, spec: {nodeName: $NS-a}}, {kind: Pod, labels: {app: web}, name: two, spec: {nodeName: $NS-b}}]
+  - create: {kind: Service, name: web, spec: {selector: {app: web}, ports: [{port: 80}]}, annotations: {service.kubernetes.io/topology-aware-hints: auto}}
+
+leader-endpoints:
+  steps:
+  - create:
+    - {kind: Service, name: lock, spec: {ports: [{port: 80}]}}
+    - {kind: Endpoints, name: lock, annotations: {control-plane.alpha.kubernetes.io/leader: "{}"}, subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]}

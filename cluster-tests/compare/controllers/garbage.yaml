@@ -112,3 +112,11 @@ leases:
   - create: [*parent, {kind: Lease, name: lock, owner: ConfigMap parent}, {<<: *child, owner: Lease lock}]
   - {delete: ConfigMap parent, with: {propagationPolicy: Orphan}}
   - {delete: Lease lock, with: {propagationPolicy: Foreground}}
+
+names-of-definitions:
+  steps:
+  - create: {kind: CustomResourceDefinition, spec: {names: {kind: Widget, shortNames: [w]}}}
+  - create:
+    - {kind: CustomResourceDefinition, spec: {names: {kind: Wheel, shortNames: [w]}}}
+    - {kind: CustomResourceDefinition, spec: {names: {kind: Widget, plural: gadgets, singular: gadget}}}
+  - delete: CustomResourceDefinition widgets.*

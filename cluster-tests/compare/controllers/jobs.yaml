@@ -119,3 +119,15 @@ enough-successes:
   - succeed: Pod sum-1-*
   - {succeed: Pod sum-3-*, hit: true}
   - release: Pod terminating
+
+failed-init-container:
+  steps:
+  - create:
+      kind: Job
+      name: sum
+      spec:
+        template: {spec: {initContainers: [{name: init, image: v1}], containers: [{image: pending}]}}
+        podFailurePolicy: {rules: [{action: FailJob, onExitCodes: {containerName: init, operator: NotIn, values: [1]}}]}
+  - patch: Pod/status sum-*
+    with: {status: {phase: Failed, initContainerStatuses: [{name: init, image: v1, imageID: "", ready: false, restartCount: 0, state: {terminated: {exitCode: 7}}}]}}
+    wait: 2

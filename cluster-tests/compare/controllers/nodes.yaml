@@ -173,3 +173,34 @@ toleration-changes:
     hit: true
   - {patch: Node a, with: *evicting}
   - {patch: Pod long, with: [{op: replace, path: /spec/tolerations/0/tolerationSeconds, value: 0}]}
+
+pid-pressure:
+  steps:
+  - {patch: Node/status a, strategic: true, with: {status: {conditions: [{type: PIDPressure, status: "True"}, {type: MemoryPressure, status: "True"}]}}}
+  - create: [{kind: Pod, name: plain}, {kind: DaemonSet, name: agent}]
+
+# The zone is disrupted before `d` is lost. Otherwise upstream's taint would race with its change of pace.
+most-of-a-zone-is-lost:
+  long: true
+  nodes:
+    a: &east {labels: {failure-domain.beta.kubernetes.io/zone: east, failure-domain.beta.kubernetes.io/region: $NS-beta}}
+    b: *east
+    c: *east
+    d: *east
+    e: *east
+    spare-1: *east
+    spare-2: *east
+    west-1: {}
+    west-2: {}
+    west-3: {}
+  steps:
+  - {create: {kind: Pod, name: web, spec: {nodeName: $NS-d}}, hit: true}
+  - {lose: [a, b, c], until: Node spec.taints.0.effect=NoExecute, count: 3}
+  - {delete: Node spare-*}
+  - {lose: d, wait: 12}
+  - patch: Node a
+    with: {metadata: {labels: {node.kubernetes.io/exclude-disruption: ""}}}
+    rest: false
+  - patch: Node b
+    with: {metadata: {labels: {node.kubernetes.io/exclude-disruption: ""}}}
+    until: Node d spec.taints.0.effect=NoExecute

@@ -238,3 +238,24 @@ room-of-a-driver:
   - create: {kind: Pod, name: db, spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}}
   - create: {<<: *room, name: three, nodeTopology: {matchLabels: {rack: three}}}
     until: PersistentVolumeClaim data metadata.annotations.volume.kubernetes.io/storage-provisioner=$NS.example
+
+preferred-peers:
+  placement: true
+  nodes: {a: {capacity: {cpu: 64}}, b: {}, c: {}}
+  steps:
+  - create: [{kind: Pod, name: db, spec: {nodeName: $NS-b}}, {kind: Pod, name: cache, spec: {nodeName: $NS-a}}]
+  - create: {kind: Pod, name: near, spec: {affinity: {podAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [{weight: 10, podAffinityTerm: &near-db {labelSelector: {matchLabels: {app: db}}, topologyKey: kubernetes.io/hostname}}]}}}}
+  - create:
+      kind: Pod
+      name: apart
+      spec:
+        affinity:
+          podAntiAffinity:
+            preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 10, podAffinityTerm: *near-db}
+            - {weight: 10, podAffinityTerm: {<<: *near-db, labelSelector: {matchLabels: {app: cache}}}}
+
+tolerated-cordon:
+  steps:
+  - {patch: Node a, with: {spec: {unschedulable: true}}}
+  - create: [{kind: Pod, name: plain}, {kind: Pod, name: tolerant, spec: {tolerations: [{key: node.kubernetes.io/unschedulable, operator: Exists}]}}]

@@ -152,3 +152,72 @@ attributes-class:
   - delete: VolumeAttributesClass $NS-fast
   - {delete: PersistentVolumeClaim data, rest: false}
   - delete: PersistentVolume $NS-fast
+
+# A default class is that of the whole cluster.
+default-class:
+  long: true
+  alone: true
+  steps:
+  - create: [{<<: *claim, spec: {<<: *wish, storageClassName: null}}, {<<: *claim, name: classless, spec: {<<: *wish, storageClassName: ""}}]
+  - create: {<<: *class, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
+    until: PersistentVolumeClaim data spec.storageClassName=$NS
+    hit: true
+  - create: {<<: *class, name: $NS-newer, annotations: {storageclass.beta.kubernetes.io/is-default-class: "true"}}
+  - create: {<<: *claim, name: later, spec: {<<: *wish, storageClassName: null}}
+
+local-volumes:
+  placement: true
+  racy: ['Event PersistentVolumeClaim * Normal WaitForPodScheduled:*']
+  nodes: {a: {capacity: {cpu: 64}}, b: {labels: {rack: two}}}
+  steps:
+  - create: {kind: StorageClass, name: $NS, provisioner: kubernetes.io/no-provisioner, volumeBindingMode: WaitForFirstConsumer}
+  - create: *claim
+  - create:
+      <<: *volume
+      spec: {<<: *offer, csi: null, local: {path: /disk}, nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: rack, operator: In, values: [two]}]}]}}}
+  - {create: {kind: Pod, name: db, spec: {volumes: *mounts}}, until: Pod db ready}
+
+volume-region:
+  placement: true
+  nodes: {a: {capacity: {cpu: 64}, labels: {topology.kubernetes.io/region: north}}, b: {labels: {topology.kubernetes.io/region: south}}}
+  steps:
+  - create: {<<: *volume, labels: {failure-domain.beta.kubernetes.io/region: south__west}}
+  - {create: *claim, until: PersistentVolumeClaim data status.phase=Bound}
+  - create: {kind: Pod, name: db, spec: {volumes: *mounts}}
+
+class-by-annotation:
+  steps:
+  - create: {<<: *volume, annotations: &beta {volume.beta.kubernetes.io/storage-class: $NS}, spec: {<<: *offer, storageClassName: null}}
+  - {create: {<<: *claim, annotations: *beta, spec: {<<: *wish, storageClassName: null}}, wait: 3}
+
+selector-of-a-claim:
+  steps:
+  - create: [*volume, {<<: *volume, name: $NS-gold, labels: {tier: gold}, spec: {<<: *offer, capacity: {storage: 3Gi}}}]
+  - {create: {<<: *claim, spec: {<<: *wish, selector: {matchExpressions: [{key: tier, operator: Exists}]}}}, wait: 3}
+
+data-source:
+  long: true
+  steps:
+  - create: [{kind: StorageClass, name: $NS, provisioner: $NS.example}, *volume]
+  - {create: {<<: *claim, spec: {<<: *wish, dataSource: {kind: PersistentVolumeClaim, name: original}}}, wait: 3}
+  - {create: {<<: *claim, name: filled, spec: {<<: *wish, dataSourceRef: {apiGroup: example.com, kind: Filler, name: f}}}, wait: 3}
+
+volume-in-use:
+  long: true
+  steps:
+  - {patch: Node a, with: {metadata: {annotations: {volumes.kubernetes.io/controller-managed-attach-detach: "true"}}}, rest: false}
+  - create: *volume
+  - create: *claim
+  - create: {kind: Pod, name: one, spec: {nodeName: $NS-a, volumes: *mounts}}
+  - {patch: VolumeAttachment/status, with: {status: {attached: true}}, until: Node a status.volumesAttached.0.name=kubernetes*}
+  - {patch: Node/status a, with: {status: {volumesInUse: ["kubernetes.io/csi/$NS.example^h"]}}}
+  - {delete: Pod one, wait: 3}
+  - {patch: Node/status a, with: {status: {volumesInUse: null}}, until: VolumeAttachment, count: 0}
+
+attach-error:
+  steps:
+  - {patch: Node a, with: {metadata: {annotations: {volumes.kubernetes.io/controller-managed-attach-detach: "true"}}}, rest: false}
+  - create: *volume
+  - create: *claim
+  - create: {kind: Pod, name: one, spec: {nodeName: $NS-a, volumes: *mounts}}
+  - {patch: VolumeAttachment/status, with: {status: {attachError: {message: no disk}}}, wait: 3}

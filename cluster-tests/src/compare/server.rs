@@ -243,6 +243,7 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
     let (mut authority, ca_key) = (describe("compare", Vec::new())?, KeyPair::generate()?);
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = authority.self_signed(&ca_key)?.pem();
+    std::fs::write(directory.join("ca.key"), ca_key.serialize_pem())?;
     let issuer = Issuer::new(authority, ca_key);
     let (server_key, admin_key) = (KeyPair::generate()?, KeyPair::generate()?);
     let server = describe("server", vec!["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;

@@ -11,6 +11,7 @@ use super::scenario::{Action, ScriptedNode, Step};
 use super::scene::{JSON_PATCH, MERGE_PATCH, STRATEGIC_PATCH, Scene};
 use super::selector::Selector;
 use super::stage::Stage;
+use super::{certificate, metrics};
 use crate::client::Reply;
 use crate::cluster::text;
 use crate::compare::types::Types;
@@ -110,6 +111,7 @@ impl<'a> Actor<'a> {
                 }
             }
             Action::Webhook(rules) => self.scene.rules.borrow_mut().of_scenario.clone_from(rules),
+            Action::Measure(readings) => metrics::measure(self.stage, self.scene, readings).await?,
         }
 
         Ok(replies)
@@ -140,6 +142,9 @@ impl<'a> Actor<'a> {
         let status = take(&mut object, "status");
         let kind = text(&object["kind"]);
         let name = text(&object["metadata"]["name"]);
+        if kind == certificate::KIND {
+            certificate::encode_request(&mut object, &rcgen::KeyPair::generate()?)?;
+        }
 
         let mut collection = self.find_collection(&kind)?;
         self.stage.watch(&kind, &self.scene.expand(&collection.format_path(None)));
@@ -293,7 +298,11 @@ impl<'a> Actor<'a> {
     pub(super) async fn join_nodes(&mut self, nodes: &BTreeMap<String, ScriptedNode>) -> Result<()> {
         for (short_name, node) in nodes {
             let name = format!("$NS-{short_name}");
-            self.scene.post("/api/v1/nodes", &build_node(&name, node)).await?.expect(201)?;
+            let mut object = build_node(&name, node);
+            let endpoint = self.stage.serve_kubelet(&self.scene.expand(&name)).await?;
+            json_patch::merge(&mut object["status"], &endpoint);
+
+            self.scene.post("/api/v1/nodes", &object).await?.expect(201)?;
             self.nodes.insert(short_name.clone(), node.clone());
             self.start_kubelet(&name)?;
         }

@@ -5,9 +5,11 @@
 //! line that says where it has not. `scenario.rs` describes the files, and `docs/extend/tests.md` the commands.
 
 mod actor;
+mod certificate;
 mod facts;
 mod kubelet;
 mod manifest;
+mod metrics;
 mod mirror;
 mod normal;
 mod plane;
@@ -18,6 +20,7 @@ mod scenario;
 mod scene;
 mod seeded;
 mod selector;
+mod server;
 mod stage;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use regex::{Regex, RegexSet};
 use serde_json::Value;
 
+use super::certificate;
 use super::facts::Fields;
 use crate::cluster::text;
 
@@ -30,6 +31,7 @@ const OMITTED: &[&str] = &[
     r"^Node (metadata\.(labels|annotations)|spec\.podCIDR|status\.(capacity|allocatable|nodeInfo|daemonEndpoints|phase))",
     r"^Node status\.conditions\.\w+(\.last|\.reason=Scripted|Pressure\.status=False)",
     r"^CustomResourceDefinition spec\.",
+    r"^CertificateSigningRequest (spec\.(request|username|uid|groups|extra)|status\.certificate=)",
     // These defaults would fill the recordings. Any other value is compared.
     r"\.(terminationMessagePath=/dev/termination-log|terminationMessagePolicy=File|imagePullPolicy=Always)$",
     r"\.(dnsPolicy=ClusterFirst|restartPolicy=Always|schedulerName=default-scheduler|terminationGracePeriodSeconds=30)$",
@@ -122,6 +124,9 @@ impl Normaliser {
     pub(super) fn normalise(&self, kind: &str, object: &Value) -> NormalObject {
         let mut all = Vec::new();
         self.flatten("", "", object, &mut all);
+        if kind == certificate::KIND {
+            self.flatten("status.certificate", "", &certificate::describe_issued(object), &mut all);
+        }
 
         let has_tie = !self.compares_placement && object["metadata"]["ownerReferences"][0]["kind"] != "DaemonSet";
         let generation = object["metadata"]["generation"].to_string();

@@ -1,6 +1,7 @@
 //! [`ControlPlane`]: one replica of quiltd, or upstream's four programs, on free ports of loopback.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -25,7 +26,10 @@ const MANAGER_FLAGS: &str = "--use-service-account-credentials --root-ca-file=FI
     --service-account-private-key-file=FILES/accounts.key --tls-cert-file=FILES/apiserver.crt
     --tls-private-key-file=FILES/apiserver.key --authorization-always-allow-paths=/metrics
     --flex-volume-plugin-dir=FILES/plugins --node-monitor-period=1s --horizontal-pod-autoscaler-sync-period=2s
+    --cluster-signing-cert-file=FILES/ca.crt --cluster-signing-key-file=FILES/ca.key
     --pvclaimbinder-sync-period=2s --disabled-metrics=workqueue_queue_duration_seconds";
+
+const LOCAL_CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local-path";
 
 /// Dropping it ends its processes and deletes their data.
 pub(super) struct ControlPlane {
@@ -44,7 +48,7 @@ struct QueueCounts {
 }
 
 impl ControlPlane {
-    pub(super) async fn start_quiltd(program: &Path, webhook: &str, node_timeout_secs: u64) -> Result<Self> {
+    pub(super) async fn start_quiltd(program: &Path, webhook: SocketAddr, node_timeout_secs: u64) -> Result<Self> {
         let plan =
             Plan { program: Some(program.to_owned()), shape: Shape { replicas: 1, agents: 0 }, ..Plan::default() };
         let mut cluster = Cluster::launch(plan).await?;
@@ -62,6 +66,11 @@ impl ControlPlane {
             let timeout = json!({"node_timeout_secs": node_timeout_secs});
             client.patch(&format!("/api/admin/clusters/{id}"), &timeout).await?.expect(200)?;
         }
+
+        // Upstream has no default class.
+        let undefault = json!({"metadata": {"annotations": {"storageclass.kubernetes.io/is-default-class": "false"}}});
+        client.wait_for(LOCAL_CLASS, 200).await?;
+        client.patch(LOCAL_CLASS, &undefault).await?.expect(200)?;
 
         Ok(Self { client, metrics: None, cluster: Some(cluster), _server: None })
     }

@@ -97,8 +97,12 @@ pub(super) async fn play_all(
 ) -> Result<BTreeMap<String, Result<Played>>> {
     let mut groups: BTreeMap<StageNeeds, Vec<&Run>> = BTreeMap::new();
     for run in runs {
-        let has_webhook = run.variant != Variant::Plain;
-        let needs = StageNeeds { is_alone: run.scenario.alone, loses_nodes: run.scenario.loses_nodes(), has_webhook };
+        let needs = StageNeeds {
+            is_alone: run.scenario.alone,
+            loses_nodes: run.scenario.loses_nodes(),
+            has_webhook: run.variant != Variant::Plain,
+            has_metrics: run.scenario.has_metrics(),
+        };
         groups.entry(needs).or_default().push(run);
     }
 

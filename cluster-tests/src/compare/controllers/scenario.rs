@@ -24,6 +24,7 @@
 //! - Pods and templates get what they lack: the label `app: NAME`, their owner's selector, and a container `main` with the image
 //!   `v1`. They always select the run's nodes.
 //! - A CustomResourceDefinition needs only `spec.names.kind`. Its group is then `$NS.example`.
+//! - The `spec.request` of a CertificateSigningRequest is a map of `user`, `group` and `names`.
 //!
 //! A scripted kubelet makes a Pod ready at once, and removes a terminating one. Words in the first image change that: `unready`,
 //! `pending`, `succeed`, `fail`, and `linger`, which keeps it terminating until `release`. The kubelet leaves a Pod that was
@@ -40,6 +41,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::metrics::Reading;
 use super::selector::Selector;
 use super::webhook::Rule;
 use crate::compare::hash;
@@ -131,11 +133,13 @@ pub(super) enum Action {
     Restore(Vec<String>),
     /// Replaces the scenario's rules for the writes of controllers.
     Webhook(Vec<Rule>),
+    /// Replaces all metrics of the run, and waits until autoscalers can read the new ones.
+    Measure(Vec<Reading>),
 }
 
-const ACTIONS: &str = "create patch delete evict fail succeed unready ready release join lose restore webhook";
+const ACTIONS: &str = "create patch delete evict fail succeed unready ready release join lose restore webhook measure";
 /// These actions take a list, or its only item.
-const LIST_ACTIONS: [&str; 3] = ["create", "lose", "restore"];
+const LIST_ACTIONS: [&str; 4] = ["create", "lose", "restore", "measure"];
 
 /// Bounds on a number of objects, which hold at every change during a step.
 #[derive(Clone, Debug, Deserialize)]
@@ -157,7 +161,12 @@ impl Action {
             | Self::Unready(selector)
             | Self::Ready(selector)
             | Self::Release(selector) => Some(selector),
-            Self::Create(_) | Self::Join(_) | Self::Lose(_) | Self::Restore(_) | Self::Webhook(_) => None,
+            Self::Create(_)
+            | Self::Join(_)
+            | Self::Lose(_)
+            | Self::Restore(_)
+            | Self::Webhook(_)
+            | Self::Measure(_) => None,
         }
     }
 }
@@ -204,7 +213,10 @@ impl Scenario {
 
     /// Returns the scenarios of a file by their names.
     pub(super) fn parse_file(text: &str) -> Result<BTreeMap<String, Self>> {
-        let sources: BTreeMap<String, Value> = serde_saphyr::from_str(text).map_err(|error| anyhow!("{error}"))?;
+        // Many scenarios share a few anchors.
+        let options = serde_saphyr::options! { budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false } };
+        let sources: BTreeMap<String, Value> =
+            serde_saphyr::from_str_with_options(text, options).map_err(|error| anyhow!("{error}"))?;
 
         let mut scenarios = BTreeMap::new();
         for (name, source) in sources {
@@ -219,6 +231,10 @@ impl Scenario {
 
     pub(super) fn loses_nodes(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.action, Some(Action::Lose(_))))
+    }
+
+    pub(super) fn has_metrics(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step.action, Some(Action::Measure(_))))
     }
 
     pub(super) fn has_webhook(&self) -> bool {

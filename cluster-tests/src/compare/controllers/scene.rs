@@ -16,6 +16,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::kubelet::Kubelets;
+use super::metrics::Sample;
 use super::mirror::Mirror;
 use super::selector::Selector;
 use super::webhook::Rules;
@@ -33,6 +34,7 @@ pub(super) struct Scene {
     pub mirror: RefCell<Mirror>,
     pub rules: RefCell<Rules>,
     pub kubelets: RefCell<Kubelets>,
+    pub samples: RefCell<Vec<Sample>>,
     /// Wakes all that wait for a change of the mirror.
     pub changed: Notify,
     client: Client,
@@ -50,6 +52,7 @@ impl Scenes {
             mirror: RefCell::default(),
             rules: RefCell::default(),
             kubelets: RefCell::default(),
+            samples: RefCell::default(),
             changed: Notify::new(),
             client: client.clone(),
         });
@@ -60,8 +63,16 @@ impl Scenes {
 
     /// Parses JSON, and returns it with the scene that it mentions, unless that run has ended.
     pub(super) fn route(&self, json: &str) -> Result<(Option<Rc<Scene>>, Value)> {
-        let scene = NAMESPACE.find(json).and_then(|found| self.0.borrow().get(found.as_str())?.upgrade());
-        Ok((scene, parse_json(json)?))
+        Ok((self.find(json), parse_json(json)?))
+    }
+
+    /// Returns the scene that a text mentions, unless that run has ended.
+    pub(super) fn find(&self, text: &str) -> Option<Rc<Scene>> {
+        self.0.borrow().get(NAMESPACE.find(text)?.as_str())?.upgrade()
+    }
+
+    pub(super) fn list_running(&self) -> Vec<Rc<Scene>> {
+        self.0.borrow().values().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -72,6 +83,10 @@ fn parse_json(json: &str) -> Result<Value> {
 impl Scene {
     pub(super) fn expand(&self, text: &str) -> String {
         text.replace("$NS", &self.namespace)
+    }
+
+    pub(super) async fn get(&self, path: &str) -> Result<Reply> {
+        self.client.get(&self.expand(path)).await
     }
 
     pub(super) async fn post(&self, path: &str, body: &Value) -> Result<Reply> {

@@ -1,4 +1,4 @@
-//! [`Stage`]: a control plane on which many runs play at once, with its watches, its webhook and its pulse.
+//! [`Stage`]: a control plane on which many runs play at once, with its watches, its scripted server and its pulse.
 //!
 //! A quiet second proves nothing on a busy machine. So time is also counted in pulses. A pulse is a round trip through a
 //! controller and a watch, and on upstream also through the scheduler and every queue of the controller manager.
@@ -21,7 +21,8 @@ use super::manifest::{build_node, complete};
 use super::plane::ControlPlane;
 use super::scenario::ScriptedNode;
 use super::scene::{MERGE_PATCH, Scene, Scenes};
-use super::webhook::Webhook;
+use super::server::ScriptedServer;
+use super::{certificate, metrics, webhook};
 use crate::client::Client;
 use crate::cluster::text;
 use crate::wait::LIMIT;
@@ -47,10 +48,12 @@ pub(super) enum Contestant<'a> {
 
 /// Runs can share a stage if they need the same of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(clippy::struct_excessive_bools, reason = "the needs are independent of each other")]
 pub(super) struct StageNeeds {
     pub is_alone: bool,
     pub loses_nodes: bool,
     pub has_webhook: bool,
+    pub has_metrics: bool,
 }
 
 pub(super) struct Stage {
@@ -72,21 +75,25 @@ pub(super) struct Stage {
 
 impl Stage {
     pub(super) async fn start(contestant: Contestant<'_>, needs: StageNeeds) -> Result<Self> {
-        let webhook = Webhook::bind().await?;
+        let server = ScriptedServer::bind_self_signed().await?;
         let timeout = if needs.loses_nodes { NODE_TIMEOUT_SECS } else { IDLE_NODE_TIMEOUT_SECS };
         let plane = match contestant {
             Contestant::Quiltd(program) => {
-                Box::pin(ControlPlane::start_quiltd(program, &webhook.address, timeout)).await?
+                Box::pin(ControlPlane::start_quiltd(program, server.address, timeout)).await?
             }
             Contestant::Upstream(programs) => Box::pin(ControlPlane::start_upstream(programs, timeout)).await?,
         };
         if needs.has_webhook {
-            webhook.register(&plane.client).await?;
+            webhook::register(&plane.client, &server).await?;
         }
+        let port = server.address.port();
 
         let scenes = Rc::new(Scenes::default());
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(webhook.serve(scenes.clone()));
+        tasks.spawn_local(server.serve(scenes.clone()));
+        if needs.has_metrics {
+            metrics::register(&plane, port).await?;
+        }
 
         Ok(Self {
             tasks: RefCell::new(tasks),
@@ -118,6 +125,21 @@ impl Stage {
         *started += 1;
 
         self.scenes.open(&self.plane.client)
+    }
+
+    /// Starts the endpoint of a kubelet if the stage has metrics. Returns the status by which its node announces that.
+    pub(super) async fn serve_kubelet(&self, node: &str) -> Result<Value> {
+        if !self.needs.has_metrics {
+            return Ok(json!({}));
+        }
+
+        let (certificate, key) = certificate::request_for_kubelet(&self.plane.client, node).await?;
+        let server = ScriptedServer::bind(certificate, &key).await?;
+        let status = json!({"addresses": [{"type": "InternalIP", "address": server.address.ip()}],
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": server.address.port()}}});
+
+        self.tasks.borrow_mut().spawn_local(server.serve(self.scenes.clone()));
+        Ok(status)
     }
 
     /// Mirrors a collection of all namespaces from now on.

@@ -1,22 +1,17 @@
-//! [`Webhook`]: reviews the writes of controllers by the rules of their run, and notes the accounts that make them.
+//! The webhook, which reviews the writes of controllers by the [`Rules`] of their run, and notes the accounts that make them.
 
-use std::convert::Infallible;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use rustls_pki_types::PrivatePkcs8KeyDer;
+use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
 
 use super::scene::{Scene, Scenes};
-use crate::client::{Client, crypto_provider};
+use super::server::ScriptedServer;
+use crate::client::Client;
 use crate::cluster::text;
 use crate::compare::matches;
 
@@ -59,89 +54,42 @@ pub(super) struct Rules {
     pub first_refusal: Option<Instant>,
 }
 
-pub(super) struct Webhook {
-    pub address: String,
-    listener: TcpListener,
-    acceptor: TlsAcceptor,
-    certificate: String,
+pub(super) async fn register(client: &Client, server: &ScriptedServer) -> Result<()> {
+    let in_scene = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn",
+        "values": ["default", "kube-system", "kube-public", "kube-node-lease", "scene0000"]});
+    let mutated = json!({"key": UNMUTATED_LABEL, "operator": "DoesNotExist"});
+
+    for (phase, operations, namespaces) in [
+        ("mutating", json!(["CREATE", "UPDATE"]), json!([in_scene, mutated])),
+        ("validating", json!(["*"]), json!([in_scene])),
+    ] {
+        let webhook = json!({
+            "name": "compare.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 30,
+            "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": operations, "resources": ["*/*"]}],
+            "namespaceSelector": {"matchExpressions": namespaces},
+            "matchConditions": [{"name": "controllers", "expression": MATCH_CONDITION}],
+            "clientConfig": {"url": format!("https://{}/{phase}", server.address), "caBundle": STANDARD.encode(&server.certificate)},
+        });
+        let path = format!("/apis/admissionregistration.k8s.io/v1/{phase}webhookconfigurations");
+        client.post(&path, &json!({"metadata": {"name": "compare"}, "webhooks": [webhook]})).await?.expect(201)?;
+    }
+
+    Ok(())
 }
 
-impl Webhook {
-    pub(super) async fn bind() -> Result<Self> {
-        let key = rcgen::KeyPair::generate()?;
-        let certificate = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.self_signed(&key)?;
-        let config = rustls::ServerConfig::builder_with_provider(crypto_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
+pub(super) fn answer_review(scenes: &Scenes, path: &str, body: &str) -> Result<(StatusCode, Value)> {
+    let (scene, review) = scenes.route(body)?;
+    let request = &review["request"];
+    let response = match scene {
+        None => Some(json!({"allowed": true})),
+        Some(scene) if path == "/mutating" => Some(mutate(&scene, request)),
+        Some(scene) => validate(&scene, request),
+    };
 
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?.to_string();
-        Ok(Self { address, listener, acceptor: Arc::new(config).into(), certificate: certificate.pem() })
-    }
-
-    pub(super) async fn register(&self, client: &Client) -> Result<()> {
-        let in_scene = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn",
-            "values": ["default", "kube-system", "kube-public", "kube-node-lease", "scene0000"]});
-        let mutated = json!({"key": UNMUTATED_LABEL, "operator": "DoesNotExist"});
-
-        for (phase, operations, namespaces) in [
-            ("mutating", json!(["CREATE", "UPDATE"]), json!([in_scene, mutated])),
-            ("validating", json!(["*"]), json!([in_scene])),
-        ] {
-            let webhook = json!({
-                "name": "compare.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 30,
-                "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": operations, "resources": ["*/*"]}],
-                "namespaceSelector": {"matchExpressions": namespaces},
-                "matchConditions": [{"name": "controllers", "expression": MATCH_CONDITION}],
-                "clientConfig": {"url": format!("https://{}/{phase}", self.address), "caBundle": STANDARD.encode(&self.certificate)},
-            });
-            let path = format!("/apis/admissionregistration.k8s.io/v1/{phase}webhookconfigurations");
-            client.post(&path, &json!({"metadata": {"name": "compare"}, "webhooks": [webhook]})).await?.expect(201)?;
-        }
-
-        Ok(())
-    }
-
-    pub(super) async fn serve(self, scenes: Rc<Scenes>) -> Result<Infallible> {
-        loop {
-            let (stream, _) = self.listener.accept().await?;
-            // The task ends with its connection.
-            tokio::task::spawn_local(serve_connection(self.acceptor.clone(), stream, scenes.clone()));
-        }
-    }
-}
-
-async fn serve_connection(acceptor: TlsAcceptor, stream: TcpStream, scenes: Rc<Scenes>) -> Result<Infallible> {
-    stream.set_nodelay(true)?;
-    let mut stream = BufReader::new(acceptor.accept(stream).await?);
-
-    loop {
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            ensure!(stream.read_line(&mut head).await? > 0, "the connection is closed");
-        }
-        head.make_ascii_lowercase();
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length:")).unwrap_or_default();
-        let mut body = vec![0; length.trim().parse()?];
-        stream.read_exact(&mut body).await?;
-
-        let (scene, review) = scenes.route(std::str::from_utf8(&body)?)?;
-        let request = &review["request"];
-        let response = match scene {
-            None => Some(json!({"allowed": true})),
-            Some(scene) if head.starts_with("post /mutating") => Some(mutate(&scene, request)),
-            Some(scene) => validate(&scene, request),
-        };
-
-        let status = if response.is_some() { "200 OK" } else { "503 Service Unavailable" };
-        let mut answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-        answer["response"]["uid"] = request["uid"].clone();
-        let body = answer.to_string();
-        let head = format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
-        stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await?;
-        stream.flush().await?;
-    }
+    let status = if response.is_some() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let mut answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+    answer["response"]["uid"] = request["uid"].clone();
+    Ok((status, answer))
 }
 
 fn mutate(scene: &Scene, request: &Value) -> Value {
