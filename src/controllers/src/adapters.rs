@@ -17,6 +17,10 @@ const KEPT_MS: u64 = 30_000;
 const ASKED_MAX: usize = 32;
 /// No further request joins the queue of an API once its paths are this long together. That is about 3,000 requests.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
+/// The memory for the answers of one API to one cluster. Metrics fail while it is used up.
+const KEPT_BYTES_MAX: usize = 16 << 20;
+/// How often old answers are removed at most.
+const SWEEP_MS: u64 = 1_000;
 
 /// A list of values, or a text for the user.
 pub type Answer = Result<Value, String>;
@@ -44,6 +48,7 @@ struct Requests {
     /// Each with the time at which it was sent.
     asked: Vec<(String, u64, BoxFuture<'static, Answer>)>,
     answers: HashMap<String, Reading>,
+    kept_bytes: usize,
     /// When old answers were last removed.
     swept_ms: u64,
 }
@@ -52,14 +57,31 @@ struct Reading {
     values: Arc<Values>,
     sent_ms: u64,
     arrived_ms: u64,
+    /// Its part of `kept_bytes`.
+    bytes: usize,
 }
 
 /// The times of an evaluation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) now_ms: u64,
-    /// When the previous evaluation of the autoscaler has ended. It wants answers that have arrived since then.
-    pub(crate) previous_ms: Option<u64>,
+    /// When the evaluation has begun. An earlier request may describe another number of replicas.
+    pub(crate) begun_ms: u64,
+    /// When the previous evaluation has stopped waiting, if it did so without scaling. The answers that came too late for
+    /// it count too, or else an autoscaler at the end of a long queue would never get one.
+    pub(crate) timed_out_ms: Option<u64>,
+}
+
+impl Reading {
+    fn is_usable(&self, times: Times) -> bool {
+        let is_fresh = self.sent_ms >= times.begun_ms;
+        let is_late = times.timed_out_ms.is_some_and(|timed_out_ms| timed_out_ms < self.arrived_ms);
+        (is_fresh || is_late) && !self.is_old(times.now_ms)
+    }
+
+    const fn is_old(&self, now_ms: u64) -> bool {
+        self.sent_ms + KEPT_MS <= now_ms
+    }
 }
 
 impl Adapters {
@@ -74,29 +96,44 @@ impl Adapters {
             return Some(Arc::new(Err(format!("no {kind} metrics API ({group}) registered"))));
         };
 
-        let Times { now_ms, previous_ms } = times;
         let mut groups = self.groups.lock();
         let requests = groups.entry(group).or_default();
-        requests.collect_answers(now_ms);
-        requests.remove_old_answers(now_ms);
+        requests.update_answers(times.now_ms);
 
-        let is_usable = |reading: &&Reading| {
-            previous_ms.is_none_or(|previous| previous < reading.arrived_ms) && now_ms < reading.sent_ms + KEPT_MS
-        };
-        let values = requests.answers.get(path).filter(is_usable).map(|reading| Arc::clone(&reading.values));
+        let usable = requests.answers.get(path).filter(|reading| reading.is_usable(times));
+        let values = usable.map(|reading| Arc::clone(&reading.values));
+        if requests.kept_bytes >= KEPT_BYTES_MAX {
+            return values.or_else(|| Some(Arc::new(Err(describe_memory_limit()))));
+        }
+
         if values.is_none() {
             requests.enqueue(path);
         }
-        requests.send_queued(now_ms, |path| reader(cluster, group, path));
+        requests.send_queued(times.now_ms, |path| reader(cluster, group, path));
 
         values
+    }
+
+    /// Frees the old answers of all APIs, also of those that no autoscaler reads any more.
+    pub(crate) fn remove_old_answers(&self, now_ms: u64) {
+        for requests in self.groups.lock().values_mut() {
+            requests.update_answers(now_ms);
+        }
+    }
+
+    /// Whether any answer is kept, or is still to come.
+    pub(crate) fn has_answers(&self) -> bool {
+        self.groups.lock().values().any(|requests| !requests.answers.is_empty() || !requests.asked.is_empty())
     }
 }
 
 impl Requests {
-    fn remove_old_answers(&mut self, now_ms: u64) {
-        if self.swept_ms + KEPT_MS <= now_ms {
-            self.answers.retain(|_, reading| now_ms < reading.sent_ms + KEPT_MS);
+    fn update_answers(&mut self, now_ms: u64) {
+        self.collect_answers(now_ms);
+
+        if self.swept_ms + SWEEP_MS <= now_ms {
+            self.answers.retain(|_, reading| !reading.is_old(now_ms));
+            self.kept_bytes = self.answers.values().map(|reading| reading.bytes).sum();
             self.swept_ms = now_ms;
         }
     }
@@ -121,18 +158,43 @@ impl Requests {
         self.asked.retain_mut(|(path, sent_ms, request)| {
             let Some(answer) = request.now_or_never() else { return true };
 
-            let values = Arc::new(answer.and_then(|list| parse_values(&list)));
             self.pending.remove(path);
-            self.answers.insert(path.clone(), Reading { values, sent_ms: *sent_ms, arrived_ms: now_ms });
+            if let Some(replaced) = self.answers.remove(path) {
+                self.kept_bytes -= replaced.bytes;
+            }
+
+            let values = if self.kept_bytes < KEPT_BYTES_MAX {
+                answer.and_then(|list| parse_values(&list))
+            } else {
+                Err(describe_memory_limit())
+            };
+            let bytes = size_of::<(String, Reading, Values)>() + path.len() + count_bytes(&values);
+            self.kept_bytes += bytes;
+
+            let reading = Reading { values: Arc::new(values), sent_ms: *sent_ms, arrived_ms: now_ms, bytes };
+            self.answers.insert(path.clone(), reading);
             false
         });
     }
 }
 
+fn count_bytes(values: &Values) -> usize {
+    match values {
+        Ok(values) => values.iter().map(|item| size_of_val(item) + item.0.len()).sum(),
+        Err(message) => message.len(),
+    }
+}
+
+fn describe_memory_limit() -> String {
+    let (secs, mib) = (KEPT_MS / 1_000, KEPT_BYTES_MAX >> 20);
+    format!("its answers of the last {secs} s take more than {mib} MiB; select fewer values, or use fewer metrics")
+}
+
 /// Fails if any value is unreadable, because the sum of the others would remove replicas that are needed.
 fn parse_values(list: &Value) -> Values {
-    let mut values = Vec::new();
-    for (index, item) in field::items(list, &["items"]).iter().enumerate() {
+    let items = field::items(list, &["items"]);
+    let mut values = Vec::with_capacity(items.len());
+    for (index, item) in items.iter().enumerate() {
         let amount = item.get("value").and_then(|value| Quantity::from_value(value).ok());
         let amount = amount.ok_or_else(|| format!("items[{index}].value is not a quantity"))?;
 
@@ -152,7 +214,11 @@ mod tests {
     /// The requests that have been sent and not answered.
     type Sent = Arc<Mutex<VecDeque<(String, oneshot::Sender<Value>)>>>;
 
-    const FIRST: Times = Times { now_ms: 1, previous_ms: None };
+    const FIRST: Times = begin_at(1);
+
+    const fn begin_at(now_ms: u64) -> Times {
+        Times { now_ms, begun_ms: now_ms, timed_out_ms: None }
+    }
 
     fn start() -> (Adapters, Sent) {
         let sent = Sent::default();
@@ -204,19 +270,24 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_serves_one_evaluation_of_each_autoscaler_until_it_is_old() {
-        for (now_ms, previous_ms, is_used) in
-            [(20, None, true), (KEPT_MS, Some(19), true), (KEPT_MS + 1, None, false), (15_020, Some(20), false)]
-        {
+    fn an_answer_serves_the_evaluations_that_have_waited_for_it_until_it_is_old() {
+        for (times, is_used) in [
+            (Times { now_ms: KEPT_MS, ..FIRST }, true),
+            (Times { now_ms: KEPT_MS + 1, ..FIRST }, false),
+            (Times { now_ms: 20, ..begin_at(2) }, false),
+            (Times { timed_out_ms: Some(19), ..begin_at(KEPT_MS) }, true),
+            (Times { timed_out_ms: Some(19), ..begin_at(KEPT_MS + 1) }, false),
+            (Times { timed_out_ms: Some(20), ..begin_at(15_020) }, false),
+        ] {
             let (adapters, sent) = start();
-            let read = |now_ms, previous_ms| adapters.read("c", "external", "queue", Times { now_ms, previous_ms });
-            assert_eq!(read(1, None), None);
+            let read = |times| adapters.read("c", "external", "queue", times);
+            assert_eq!(read(FIRST), None);
             let (_, answer) = sent.lock().pop_front().expect("a request");
             answer.send(json!({"items": [{"value": "2"}]})).expect("awaited");
-            assert_eq!(read(20, None), Some(Arc::new(Ok(vec![(String::new(), 2_000)]))));
+            assert_eq!(read(Times { now_ms: 20, ..FIRST }), Some(Arc::new(Ok(vec![(String::new(), 2_000)]))));
 
-            assert_eq!(read(now_ms, previous_ms).is_some(), is_used, "at {now_ms} after {previous_ms:?}");
-            assert_eq!(sent.lock().is_empty(), is_used, "at {now_ms} after {previous_ms:?}");
+            assert_eq!(read(times).is_some(), is_used, "{times:?}");
+            assert_eq!(sent.lock().is_empty(), is_used, "{times:?}");
         }
     }
 
@@ -229,6 +300,27 @@ mod tests {
 
         assert_eq!(adapters.read("c", "external", "queue", Times { now_ms: 2 * KEPT_MS, ..FIRST }), None);
         assert!(adapters.groups.lock()["external"].answers.is_empty());
+    }
+
+    #[test]
+    fn metrics_fail_while_the_kept_answers_are_too_large() {
+        let (adapters, sent) = start();
+        for number in 0..8 {
+            adapters.read("c", "custom", &number.to_string(), FIRST);
+        }
+        let list = json!({"items": [{"value": "1", "describedObject": {"name": "x".repeat(KEPT_BYTES_MAX / 4)}}]});
+        for (_, answer) in sent.lock().drain(..) {
+            answer.send(list.clone()).expect("awaited");
+        }
+
+        let refusal = Some(Arc::new(Err(describe_memory_limit())));
+        assert!(adapters.read("c", "custom", "3", FIRST).is_some_and(|values| values.is_ok()));
+        assert_eq!(adapters.read("c", "custom", "4", FIRST), refusal);
+        assert_eq!(adapters.read("c", "custom", "further", FIRST), refusal);
+        assert!(sent.lock().is_empty());
+
+        assert_eq!(adapters.read("c", "custom", "further", begin_at(KEPT_MS + 1)), None);
+        assert_eq!(name_last_request(&sent), "further");
     }
 
     #[test]

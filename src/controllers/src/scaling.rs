@@ -33,6 +33,8 @@ pub(crate) struct History {
     pub(crate) evaluated: Option<(u64, String)>,
     /// Since when an evaluation has been waiting for an adapter, and for which spec.
     pub(crate) waiting: Option<(u64, String)>,
+    /// When the last evaluation has stopped waiting for an adapter, if it did so without scaling.
+    pub(crate) timed_out_ms: Option<u64>,
     /// The selector of its target's Pods.
     pub(crate) selector: Option<LabelSelector>,
 }
@@ -65,6 +67,11 @@ impl ScalingHistory {
         let others = all.iter().filter(|(key, _)| *key != own && key.parts().namespace == own.parts().namespace);
         let rivals = others.filter(|(_, history)| history.selector.as_ref().is_some_and(&matches));
         rivals.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Whether the cluster has an autoscaler besides `own`.
+    pub(crate) fn has_others(&self, own: &Key) -> bool {
+        self.histories.lock().keys().any(|key| key != own)
     }
 
     /// Applies the change of a plan that has been carried out.

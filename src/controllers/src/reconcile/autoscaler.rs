@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 
 use self::limits::Range;
 use self::metrics::{Subject, recommend};
+use crate::adapters::Times;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::scaling::{History, HistoryChange};
 use crate::typed;
@@ -36,8 +37,14 @@ const LATE_ANSWER_MS: u64 = 2_000;
 const WAIT_MS_MAX: u64 = 15_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    view.scaling.adapters.remove_old_answers(context.cluster_ms);
+
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else {
+        // The last autoscaler is reconciled until the answers of the adapters are freed.
+        if !view.scaling.has_others(key) && view.scaling.adapters.has_answers() {
+            plan.requeue(context.after_ms(INTERVAL_MS));
+        }
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
     };
@@ -63,9 +70,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let waited_ms = context.cluster_ms.saturating_sub(begun_ms);
 
     let value = stored.value.clone();
-    let mut scaler = Scaler { view, key, value, context, plan, history, waited_ms, is_waiting: false };
+    let mut scaler =
+        Scaler { view, key, value, context, plan, history, begun_ms, is_waiting: false, has_scaled: false };
     scaler.evaluate(&spec)?;
-    let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
+    let Scaler { mut value, mut plan, mut history, is_waiting, has_scaled, .. } = scaler;
 
     // `AbleToScale` is true for a moment in an evaluation that fails to scale. That is no transition.
     if let Some(known) = condition::get(&stored.value, "AbleToScale")
@@ -79,6 +87,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.requeue(context.after_ms((waited_ms / 4).clamp(ANSWER_MS, LATE_ANSWER_MS)));
     } else {
         history.evaluated = Some((context.cluster_ms, spec_text));
+        history.timed_out_ms = (waited_ms >= WAIT_MS_MAX && !has_scaled).then_some(context.cluster_ms);
         if value != stored.value {
             stored.value = value;
             plan.update(stored);
@@ -97,10 +106,11 @@ struct Scaler<'a> {
     context: &'a ReconcileContext,
     plan: Plan,
     history: History,
-    /// How long this evaluation has waited for adapters.
-    waited_ms: u64,
+    /// When this evaluation has begun to wait for adapters.
+    begun_ms: u64,
     /// Whether an adapter has yet to answer. Then nothing is written.
     is_waiting: bool,
+    has_scaled: bool,
 }
 
 /// What an autoscaler scales.
@@ -156,6 +166,7 @@ impl Scaler<'_> {
                 return Ok(());
             }
 
+            self.has_scaled = true;
             if typed::AutoscalerSpec(spec).behavior().is_some() {
                 self.history.note_change(desired - current, self.context.cluster_ms);
             }
@@ -176,14 +187,15 @@ impl Scaler<'_> {
         range: Range,
     ) -> Result<Option<(i64, String)>, LoadError> {
         let Some(selector) = self.read_selector(scale).filter(|own| self.is_alone(own)) else { return Ok(None) };
+        let now_ms = self.context.cluster_ms;
         let subject = Subject {
             view: self.view,
             namespace: self.key.parts().namespace,
             selector: &selector,
             replicas: range.current,
             observed: typed::Scale(scale).status_replicas().unwrap_or_default(),
-            previous_ms: self.history.evaluated.as_ref().map(|(at, _)| *at),
-            may_wait: self.waited_ms < WAIT_MS_MAX,
+            times: Times { now_ms, begun_ms: self.begun_ms, timed_out_ms: self.history.timed_out_ms },
+            may_wait: now_ms < self.begun_ms + WAIT_MS_MAX,
         };
         let Some(recommendation) = recommend(&subject, spec, self.context)? else {
             self.is_waiting = true;
@@ -208,7 +220,6 @@ impl Scaler<'_> {
         let message = format!("the HPA was able to successfully calculate a replica count from {metric}");
         self.set("ScalingActive", true, "ValidMetricFound", &message);
 
-        let now_ms = self.context.cluster_ms;
         let decision = limits::limit(recommended, range, typed::AutoscalerSpec(spec).behavior(), &self.history, now_ms);
         self.history.note_recommendation(recommended, now_ms);
         for (kind, (status, reason, message)) in

@@ -10,8 +10,7 @@ use quilt_values::quantity::Quantity;
 use serde_json::{Value, json};
 
 use super::metrics::Subject;
-use super::proposal::{Measurement, PodState, Target, Tolerance, propose, propose_for_total};
-use crate::adapters::Times;
+use super::proposal::{Measurement, PodState, Target, Tolerance, clamp_to_i64, propose, propose_for_total};
 use crate::typed;
 use crate::view::LoadError;
 
@@ -41,7 +40,6 @@ pub(super) struct Adapted<'a, 'v> {
     /// Its field `pods`, `object` or `external`.
     pub(super) source: &'a Value,
     pub(super) tolerance: Tolerance,
-    pub(super) now_ms: u64,
 }
 
 impl Adapted<'_, '_> {
@@ -153,7 +151,7 @@ impl Adapted<'_, '_> {
         query: &[(&str, String)],
         failed: impl Fn(String) -> String,
     ) -> Result<Vec<(String, i128)>, Unknown> {
-        let Subject { view, namespace, .. } = self.subject;
+        let Subject { view, namespace, times, .. } = *self.subject;
         if let Some(wrong) = path.iter().find(|part| matches!(**part, "" | "." | "..") || part.contains(['/', '%'])) {
             return Err(failed(format!("{wrong:?} cannot be a part of a path")).into());
         }
@@ -162,7 +160,6 @@ impl Adapted<'_, '_> {
         let query: Vec<String> = query.map(|(name, value)| format!("{name}={}", escape(value))).collect();
         let target = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
         let api = group.split('.').next().unwrap_or_default();
-        let times = Times { now_ms: self.now_ms, previous_ms: self.subject.previous_ms };
         let answer = match view.scaling.adapters.read(view.cluster.id(), group, target.trim_end_matches('?'), times) {
             Some(answer) => answer,
             None if self.subject.may_wait => return Err(Unknown::Waiting),
@@ -185,7 +182,7 @@ fn milli(amount: &Value) -> Option<i128> {
 }
 
 fn quantity(milli: i128) -> String {
-    Quantity::milli(i64::try_from(milli).unwrap_or(i64::MAX)).to_string()
+    Quantity::milli(clamp_to_i64(milli)).to_string()
 }
 
 /// For a part of a URL.

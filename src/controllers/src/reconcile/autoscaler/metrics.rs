@@ -9,7 +9,8 @@ use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::adapted::{Adapted, Unknown};
-use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, propose};
+use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, clamp_to_i64, propose};
+use crate::adapters::Times;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -30,8 +31,7 @@ pub(super) struct Subject<'a, 'v> {
     pub(super) replicas: i64,
     /// How many there are, by the status of the target.
     pub(super) observed: i64,
-    /// When the previous evaluation has ended, in cluster time.
-    pub(super) previous_ms: Option<u64>,
+    pub(super) times: Times,
     /// Whether the evaluation can still wait for adapters.
     pub(super) may_wait: bool,
 }
@@ -86,7 +86,7 @@ pub(super) fn recommend(
     for metric in metrics.iter().take(METRICS_MAX) {
         let evaluated = match typed::MetricSpec(metric).r#type() {
             "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
-            _ => ask_adapter(subject, metric, tolerance, context)?,
+            _ => ask_adapter(subject, metric, tolerance)?,
         };
         is_waiting |= evaluated.is_none();
         let Some(evaluated) = evaluated else { continue };
@@ -160,7 +160,7 @@ fn evaluate(
 
 /// Formats an amount in thousandths. Whole bytes of memory get a binary suffix, such as `Mi`.
 fn format_usage(resource: &str, milli: i128) -> String {
-    let milli = i64::try_from(milli).unwrap_or(i64::MAX);
+    let milli = clamp_to_i64(milli);
     if resource == "memory" && milli % 1_000 == 0 {
         return Quantity::whole(milli / 1_000, Format::BinarySi).to_string();
     }
@@ -172,12 +172,11 @@ fn ask_adapter(
     subject: &Subject<'_, '_>,
     metric: &Value,
     tolerance: Tolerance,
-    context: &ReconcileContext,
 ) -> Result<Option<Evaluated>, LoadError> {
     let kind = typed::MetricSpec(metric).r#type();
     let field = kind.to_lowercase();
     let source = &metric[&field];
-    let adapted = Adapted { subject, source, tolerance, now_ms: context.cluster_ms };
+    let adapted = Adapted { subject, source, tolerance };
     let (reason, proposed) = match kind {
         "Pods" => ("FailedGetPodsMetric", adapted.pods()),
         "Object" => ("FailedGetObjectMetric", adapted.object()),

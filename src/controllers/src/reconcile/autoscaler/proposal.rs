@@ -76,8 +76,12 @@ impl Ratio {
     fn replicas(self, count: usize) -> i64 {
         let usage = self.usage.saturating_mul(i128::try_from(count).unwrap_or(i128::MAX));
         let replicas = usage.saturating_add(self.target - 1) / self.target;
-        i64::try_from(replicas).unwrap_or(i64::MAX)
+        clamp_to_i64(replicas)
     }
+}
+
+pub(super) fn clamp_to_i64(number: i128) -> i64 {
+    i64::try_from(number).unwrap_or(if number < 0 { i64::MIN } else { i64::MAX })
 }
 
 /// The ratio of Pods with this usage and these requests, and the values for the status.
@@ -93,7 +97,7 @@ fn measure(pods: &[(i128, i128)], target: Target) -> Result<(Ratio, Option<i64>,
             }
             let percent = used.saturating_mul(100) / requested;
             let ratio = Ratio { usage: percent, target: i128::from(target.max(1)) };
-            Ok((ratio, Some(i64::try_from(percent).unwrap_or(i64::MAX)), average))
+            Ok((ratio, Some(clamp_to_i64(percent)), average))
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::channel::oneshot;
+use parking_lot::Mutex;
 use quilt_proto::Key;
 use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage, ReportedUsage};
@@ -196,7 +198,7 @@ fn adapters_provide_metrics() {
         let item = |(key, _): (Key, Value)| json!({"describedObject": {"name": key.parts().name}, "value": "30"});
         let count = if kind == "Object" { 1 } else { 2 };
         let list = json!({"items": world.all("", "pods").into_iter().take(count).map(item).collect::<Vec<_>>()});
-        let (answer, answered) = futures::channel::oneshot::channel::<Value>();
+        let (answer, answered) = oneshot::channel::<Value>();
         let answered = answered.shared();
         world.scaling = ScalingHistory::new(Some(Arc::new(move |_: &str, group: &'static str, asked: String| {
             let asked = format!("{group}{asked}").replace(".metrics.k8s.io/namespaces/default", "");
@@ -304,4 +306,91 @@ fn an_adapter_is_awaited_for_a_limited_time() {
     pass(&mut world, SECOND);
     pass(&mut world, SECOND);
     assert_eq!(replicas(&world, &web_key), 4);
+}
+
+/// An adapter that answers only when the test tells it to.
+#[derive(Clone, Default)]
+struct Adapter {
+    requests: Arc<Mutex<Vec<oneshot::Sender<Value>>>>,
+}
+
+impl Adapter {
+    fn install(world: &mut World) -> Self {
+        let adapter = Self::default();
+        let requests = Arc::clone(&adapter.requests);
+        world.scaling = ScalingHistory::new(Some(Arc::new(move |_: &str, _, _| {
+            let (answer, answered) = oneshot::channel();
+            requests.lock().push(answer);
+            answered.map(|list| list.map_err(|error| error.to_string())).boxed()
+        })));
+        adapter
+    }
+
+    /// Answers the one open request.
+    fn answer(&self, values: &[&str]) {
+        let items: Vec<Value> = values.iter().map(|value| json!({"value": value})).collect();
+        let request = self.requests.lock().pop().expect("a request");
+        request.send(json!({"items": items})).expect("awaited");
+    }
+}
+
+/// Returns the spec of an autoscaler that follows CPU and an external metric without delay.
+fn follow_cpu_and_queue() -> Value {
+    let target = json!({"type": "Value", "value": "1m"});
+    let external = json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
+    let target = json!({"type": "Utilization", "averageUtilization": 50});
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
+    json!({"metrics": [external, cpu], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}})
+}
+
+/// The answer describes the replicas that there were at its request.
+#[test]
+fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
+    for (cpu_nano, scaled, expected) in [(SECOND / 10, 2, 4), (SECOND * 3 / 4, 3, 3)] {
+        let (mut world, web_key) = start(2);
+        let adapter = Adapter::install(&mut world);
+        scaler(&mut world, &web(), &follow_cpu_and_queue());
+        pass(&mut world, cpu_nano);
+        pass(&mut world, cpu_nano);
+        assert_eq!(replicas(&world, &web_key), scaled);
+        run(&mut world);
+
+        // An edit begins the next evaluation before the answer is old.
+        adapter.answer(&["2m"]);
+        world.cluster_ms += 1_000;
+        let key = World::key("autoscaling", "horizontalpodautoscalers", "default", "web");
+        world.change(&key, |autoscaler| autoscaler["spec"]["maxReplicas"] = json!(9));
+        world.settle();
+        assert_eq!(replicas(&world, &web_key), expected);
+    }
+}
+
+#[test]
+fn a_sum_beyond_the_range_of_numbers_keeps_its_sign() {
+    for (value, shown, expected) in [("9e18", "9223372036854775807m", 6), ("-9e18", "-9223372036854775808m", 1)] {
+        let (mut world, web_key) = start(2);
+        let adapter = Adapter::install(&mut world);
+        let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+        pass(&mut world, SECOND / 10);
+
+        adapter.answer(&[value; 3]);
+        pass(&mut world, SECOND / 10);
+        assert_eq!(status(&world, &key)["currentMetrics"][0]["external"]["current"]["value"], shown);
+        assert_eq!(replicas(&world, &web_key), expected);
+    }
+}
+
+#[test]
+fn answers_are_freed_after_the_last_autoscaler_is_deleted() {
+    let (mut world, _) = start(2);
+    let adapter = Adapter::install(&mut world);
+    let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+    world.settle();
+    world.delete(&key);
+    assert!(world.plan(Controller::Autoscaler, &key).requeue_at.is_some());
+
+    adapter.answer(&["1m"]);
+    world.cluster_ms += 30_000;
+    assert!(world.plan(Controller::Autoscaler, &key).requeue_at.is_none());
+    assert!(!world.scaling.adapters.has_answers());
 }
