@@ -18,7 +18,11 @@ const ASKED_MAX: usize = 32;
 /// No further request joins the queue of an API once its paths are this long together. That is about 3,000 requests.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
 /// The memory for the answers of one API to one cluster. Metrics fail while it is used up.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+const KEPT_BYTES_MAX: usize = 24 << 20;
+/// The part of that memory that only small answers get, so that one autoscaler with large answers does not stop the others.
+const RESERVED_BYTES: usize = 8 << 20;
+/// A small answer has the values of about 200 Pods at most.
+const SMALL_BYTES_MAX: usize = 16 << 10;
 /// How often old answers are removed at most.
 const SWEEP_MS: u64 = 1_000;
 
@@ -65,18 +69,20 @@ struct Reading {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) now_ms: u64,
-    /// When the evaluation has begun. An earlier request may describe another number of replicas.
+    /// When the evaluation has begun.
     pub(crate) begun_ms: u64,
-    /// When the previous evaluation has stopped waiting, if it did so without scaling. The answers that came too late for
-    /// it count too, or else an autoscaler at the end of a long queue would never get one.
+    /// When the previous evaluation has stopped waiting, if it did. The answers that came too late for it count too, or
+    /// else an autoscaler at the end of a long queue would never get one.
     pub(crate) timed_out_ms: Option<u64>,
+    /// Since when the target is known to have its present number of replicas. An earlier request describes another number.
+    pub(crate) scaled_ms: u64,
 }
 
 impl Reading {
     fn is_usable(&self, times: Times) -> bool {
         let is_fresh = self.sent_ms >= times.begun_ms;
         let is_late = times.timed_out_ms.is_some_and(|timed_out_ms| timed_out_ms < self.arrived_ms);
-        (is_fresh || is_late) && !self.is_old(times.now_ms)
+        (is_fresh || is_late) && self.sent_ms >= times.scaled_ms && !self.is_old(times.now_ms)
     }
 
     const fn is_old(&self, now_ms: u64) -> bool {
@@ -118,6 +124,16 @@ impl Adapters {
     pub(crate) fn remove_old_answers(&self, now_ms: u64) {
         for requests in self.groups.lock().values_mut() {
             requests.update_answers(now_ms);
+        }
+    }
+
+    /// Drops the requests that have not been sent.
+    pub(crate) fn clear_queues(&self) {
+        for requests in self.groups.lock().values_mut() {
+            for path in requests.queued.drain(..) {
+                requests.pending.remove(&path);
+            }
+            requests.queued_bytes = 0;
         }
     }
 
@@ -163,12 +179,11 @@ impl Requests {
                 self.kept_bytes -= replaced.bytes;
             }
 
-            let values = if self.kept_bytes < KEPT_BYTES_MAX {
-                answer.and_then(|list| parse_values(&list))
-            } else {
-                Err(describe_memory_limit())
-            };
-            let bytes = size_of::<(String, Reading, Values)>() + path.len() + count_bytes(&values);
+            let mut values = answer.and_then(|list| parse_values(&list));
+            if !has_room(self.kept_bytes, count_bytes(path, &values)) {
+                values = Err(describe_memory_limit());
+            }
+            let bytes = count_bytes(path, &values);
             self.kept_bytes += bytes;
 
             let reading = Reading { values: Arc::new(values), sent_ms: *sent_ms, arrived_ms: now_ms, bytes };
@@ -178,15 +193,21 @@ impl Requests {
     }
 }
 
-fn count_bytes(values: &Values) -> usize {
-    match values {
+const fn has_room(kept_bytes: usize, bytes: usize) -> bool {
+    let reserved = if bytes > SMALL_BYTES_MAX { RESERVED_BYTES } else { 0 };
+    kept_bytes + bytes + reserved <= KEPT_BYTES_MAX
+}
+
+fn count_bytes(path: &str, values: &Values) -> usize {
+    let content: usize = match values {
         Ok(values) => values.iter().map(|item| size_of_val(item) + item.0.len()).sum(),
         Err(message) => message.len(),
-    }
+    };
+    size_of::<(String, Reading, Values)>() + path.len() + content
 }
 
 fn describe_memory_limit() -> String {
-    let (secs, mib) = (KEPT_MS / 1_000, KEPT_BYTES_MAX >> 20);
+    let (secs, mib) = (KEPT_MS / 1_000, (KEPT_BYTES_MAX - RESERVED_BYTES) >> 20);
     format!("its answers of the last {secs} s take more than {mib} MiB; select fewer values, or use fewer metrics")
 }
 
@@ -217,7 +238,7 @@ mod tests {
     const FIRST: Times = begin_at(1);
 
     const fn begin_at(now_ms: u64) -> Times {
-        Times { now_ms, begun_ms: now_ms, timed_out_ms: None }
+        Times { now_ms, begun_ms: now_ms, timed_out_ms: None, scaled_ms: 0 }
     }
 
     fn start() -> (Adapters, Sent) {
@@ -278,6 +299,9 @@ mod tests {
             (Times { timed_out_ms: Some(19), ..begin_at(KEPT_MS) }, true),
             (Times { timed_out_ms: Some(19), ..begin_at(KEPT_MS + 1) }, false),
             (Times { timed_out_ms: Some(20), ..begin_at(15_020) }, false),
+            (Times { now_ms: 20, scaled_ms: 1, ..FIRST }, true),
+            (Times { now_ms: 20, scaled_ms: 2, ..FIRST }, false),
+            (Times { timed_out_ms: Some(19), scaled_ms: 2, ..begin_at(KEPT_MS) }, false),
         ] {
             let (adapters, sent) = start();
             let read = |times| adapters.read("c", "external", "queue", times);
@@ -302,25 +326,55 @@ mod tests {
         assert!(adapters.groups.lock()["external"].answers.is_empty());
     }
 
+    /// Requests a path, answers with a value whose name has so many bytes, and returns whether the answer was kept.
+    fn is_kept(adapters: &Adapters, sent: &Sent, path: &str, bytes: usize) -> bool {
+        adapters.read("c", "custom", path, FIRST);
+        let list = json!({"items": [{"value": "1", "describedObject": {"name": "x".repeat(bytes)}}]});
+        if let Some((_, answer)) = sent.lock().pop_front() {
+            answer.send(list).expect("awaited");
+        }
+
+        let values = adapters.read("c", "custom", path, FIRST).expect("an answer");
+        if let Err(message) = &*values {
+            assert_eq!(*message, describe_memory_limit());
+        }
+        values.is_ok()
+    }
+
+    #[test]
+    fn large_answers_leave_room_for_small_ones() {
+        let (adapters, sent) = start();
+        let large = (0..8).filter(|number| is_kept(&adapters, &sent, &number.to_string(), 5 << 20));
+        assert_eq!(large.count(), 3);
+
+        assert!(is_kept(&adapters, &sent, "small", 100));
+    }
+
     #[test]
     fn metrics_fail_while_the_kept_answers_are_too_large() {
         let (adapters, sent) = start();
-        for number in 0..8 {
-            adapters.read("c", "custom", &number.to_string(), FIRST);
-        }
-        let list = json!({"items": [{"value": "1", "describedObject": {"name": "x".repeat(KEPT_BYTES_MAX / 4)}}]});
-        for (_, answer) in sent.lock().drain(..) {
-            answer.send(list.clone()).expect("awaited");
-        }
-
-        let refusal = Some(Arc::new(Err(describe_memory_limit())));
-        assert!(adapters.read("c", "custom", "3", FIRST).is_some_and(|values| values.is_ok()));
-        assert_eq!(adapters.read("c", "custom", "4", FIRST), refusal);
-        assert_eq!(adapters.read("c", "custom", "further", FIRST), refusal);
-        assert!(sent.lock().is_empty());
+        let kept = (0..2_000).filter(|number| is_kept(&adapters, &sent, &number.to_string(), 15 << 10)).count();
+        assert!((1_600..=KEPT_BYTES_MAX / (15 << 10)).contains(&kept), "{kept}");
+        assert!(adapters.groups.lock()["custom"].kept_bytes < KEPT_BYTES_MAX + 1_024);
 
         assert_eq!(adapters.read("c", "custom", "further", begin_at(KEPT_MS + 1)), None);
         assert_eq!(name_last_request(&sent), "further");
+    }
+
+    #[test]
+    fn a_cleared_queue_is_not_sent_and_can_be_joined_again() {
+        let (adapters, sent) = start();
+        for number in 0..ASKED_MAX {
+            adapters.read("c", "custom", &number.to_string(), FIRST);
+        }
+        adapters.read("c", "custom", "first", FIRST);
+        adapters.read("c", "custom", "second", FIRST);
+
+        adapters.clear_queues();
+        sent.lock().clear();
+        adapters.read("c", "custom", "second", FIRST);
+        assert_eq!(sent.lock().len(), 1);
+        assert_eq!(name_last_request(&sent), "second");
     }
 
     #[test]

@@ -33,8 +33,11 @@ pub(crate) struct History {
     pub(crate) evaluated: Option<(u64, String)>,
     /// Since when an evaluation has been waiting for an adapter, and for which spec.
     pub(crate) waiting: Option<(u64, String)>,
-    /// When the last evaluation has stopped waiting for an adapter, if it did so without scaling.
+    /// When the last evaluation has stopped waiting for an adapter, if it did.
     pub(crate) timed_out_ms: Option<u64>,
+    /// The replicas of the target at the last look, and when that number was first seen.
+    replicas: Option<i64>,
+    pub(crate) scaled_ms: u64,
     /// The selector of its target's Pods.
     pub(crate) selector: Option<LabelSelector>,
 }
@@ -85,8 +88,13 @@ impl ScalingHistory {
 }
 
 impl History {
-    /// Without earlier recommendations, the present number of replicas counts as one.
+    /// Notes the present number of replicas. Without earlier recommendations, it counts as one.
     pub(crate) fn note_replicas(&mut self, replicas: i64, now_ms: u64) {
+        if self.replicas != Some(replicas) {
+            self.replicas = Some(replicas);
+            self.scaled_ms = now_ms;
+        }
+
         if self.recommended.is_empty() {
             self.note_recommendation(replicas, now_ms);
         }

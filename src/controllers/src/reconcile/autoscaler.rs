@@ -41,9 +41,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else {
-        // The last autoscaler is reconciled until the answers of the adapters are freed.
-        if !view.scaling.has_others(key) && view.scaling.adapters.has_answers() {
-            plan.requeue(context.after_ms(INTERVAL_MS));
+        if !view.scaling.has_others(key) {
+            view.scaling.adapters.clear_queues();
+
+            // No other autoscaler is left to free the answers, so this one is reconciled until they are old.
+            if view.scaling.adapters.has_answers() {
+                plan.requeue(context.after_ms(INTERVAL_MS));
+            }
         }
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
@@ -70,10 +74,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let waited_ms = context.cluster_ms.saturating_sub(begun_ms);
 
     let value = stored.value.clone();
-    let mut scaler =
-        Scaler { view, key, value, context, plan, history, begun_ms, is_waiting: false, has_scaled: false };
+    let mut scaler = Scaler { view, key, value, context, plan, history, begun_ms, is_waiting: false };
     scaler.evaluate(&spec)?;
-    let Scaler { mut value, mut plan, mut history, is_waiting, has_scaled, .. } = scaler;
+    let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
 
     // `AbleToScale` is true for a moment in an evaluation that fails to scale. That is no transition.
     if let Some(known) = condition::get(&stored.value, "AbleToScale")
@@ -87,7 +90,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.requeue(context.after_ms((waited_ms / 4).clamp(ANSWER_MS, LATE_ANSWER_MS)));
     } else {
         history.evaluated = Some((context.cluster_ms, spec_text));
-        history.timed_out_ms = (waited_ms >= WAIT_MS_MAX && !has_scaled).then_some(context.cluster_ms);
+        history.timed_out_ms = (waited_ms >= WAIT_MS_MAX).then_some(context.cluster_ms);
         if value != stored.value {
             stored.value = value;
             plan.update(stored);
@@ -110,7 +113,6 @@ struct Scaler<'a> {
     begun_ms: u64,
     /// Whether an adapter has yet to answer. Then nothing is written.
     is_waiting: bool,
-    has_scaled: bool,
 }
 
 /// What an autoscaler scales.
@@ -166,7 +168,6 @@ impl Scaler<'_> {
                 return Ok(());
             }
 
-            self.has_scaled = true;
             if typed::AutoscalerSpec(spec).behavior().is_some() {
                 self.history.note_change(desired - current, self.context.cluster_ms);
             }
@@ -188,13 +189,14 @@ impl Scaler<'_> {
     ) -> Result<Option<(i64, String)>, LoadError> {
         let Some(selector) = self.read_selector(scale).filter(|own| self.is_alone(own)) else { return Ok(None) };
         let now_ms = self.context.cluster_ms;
+        let History { timed_out_ms, scaled_ms, .. } = self.history;
         let subject = Subject {
             view: self.view,
             namespace: self.key.parts().namespace,
             selector: &selector,
             replicas: range.current,
             observed: typed::Scale(scale).status_replicas().unwrap_or_default(),
-            times: Times { now_ms, begun_ms: self.begun_ms, timed_out_ms: self.history.timed_out_ms },
+            times: Times { now_ms, begun_ms: self.begun_ms, timed_out_ms, scaled_ms },
             may_wait: now_ms < self.begun_ms + WAIT_MS_MAX,
         };
         let Some(recommendation) = recommend(&subject, spec, self.context)? else {

@@ -366,6 +366,26 @@ fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
 }
 
 #[test]
+fn metrics_are_requested_again_after_a_user_has_scaled_the_target() {
+    let (mut world, web_key) = start(2);
+    let adapter = Adapter::install(&mut world);
+    scaler(&mut world, &web(), &follow_cpu_and_queue());
+    pass(&mut world, SECOND / 10);
+
+    world.change(&web_key, |deployment| deployment["spec"]["replicas"] = json!(4));
+    world.suspend(1);
+    world.settle();
+    run(&mut world);
+
+    // This value asks for twice as many as the two replicas that there were.
+    adapter.answer(&["2m"]);
+    world.suspend(1);
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 4);
+    assert_eq!(adapter.requests.lock().len(), 1);
+}
+
+#[test]
 fn a_sum_beyond_the_range_of_numbers_keeps_its_sign() {
     for (value, shown, expected) in [("9e18", "9223372036854775807m", 6), ("-9e18", "-9223372036854775808m", 1)] {
         let (mut world, web_key) = start(2);
