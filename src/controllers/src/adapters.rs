@@ -1,7 +1,7 @@
 //! [`Adapters`]: what the servers of custom and external metrics have answered the autoscalers of one cluster. A reconcile
 //! never waits for them: it asks, and looks again a moment later.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -11,7 +11,8 @@ use quilt_values::field;
 use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
-/// How long after its request an answer can be used. That is long enough for an autoscaler that has given up waiting for it.
+/// How long an answer can be used after its request, and how long a request stays queued after an autoscaler has last asked
+/// for it. That is long enough for an autoscaler that has given up waiting to begin its next evaluation.
 const KEPT_MS: u64 = 30_000;
 /// Requests of one cluster to one API at a time.
 const ASKED_MAX: usize = 32;
@@ -23,7 +24,7 @@ const KEPT_BYTES_MAX: usize = 24 << 20;
 const RESERVED_BYTES: usize = 8 << 20;
 /// A small answer has the values of about 200 Pods at most.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// How often old answers are removed at most.
+/// How often expired requests and answers are removed at most.
 const SWEEP_MS: u64 = 1_000;
 
 /// A list of values, or a text for the user.
@@ -45,15 +46,15 @@ pub struct Adapters {
 /// The requests to one API, and their answers. Times are cluster time.
 #[derive(Default)]
 struct Requests {
-    /// The paths in `queued` and in `asked`.
-    pending: HashSet<String>,
+    /// The paths in `queued` and in `asked`, each with the last time at which an autoscaler has asked for it.
+    pending: HashMap<String, u64>,
     queued: VecDeque<String>,
     queued_bytes: usize,
     /// Each with the time at which it was sent.
     asked: Vec<(String, u64, BoxFuture<'static, Answer>)>,
     answers: HashMap<String, Reading>,
     kept_bytes: usize,
-    /// When old answers were last removed.
+    /// When expired requests and answers were last removed.
     swept_ms: u64,
 }
 
@@ -104,7 +105,7 @@ impl Adapters {
 
         let mut groups = self.groups.lock();
         let requests = groups.entry(group).or_default();
-        requests.update_answers(times.now_ms);
+        requests.update(times.now_ms);
 
         let usable = requests.answers.get(path).filter(|reading| reading.is_usable(times));
         let values = usable.map(|reading| Arc::clone(&reading.values));
@@ -113,49 +114,56 @@ impl Adapters {
         }
 
         if values.is_none() {
-            requests.enqueue(path);
+            requests.enqueue(path, times.now_ms);
         }
         requests.send_queued(times.now_ms, |path| reader(cluster, group, path));
 
         values
     }
 
-    /// Frees the old answers of all APIs, also of those that no autoscaler reads any more.
-    pub(crate) fn remove_old_answers(&self, now_ms: u64) {
+    /// Frees the expired requests and answers of all APIs, also of those that no autoscaler reads any more.
+    pub(crate) fn remove_expired(&self, now_ms: u64) {
         for requests in self.groups.lock().values_mut() {
-            requests.update_answers(now_ms);
+            requests.update(now_ms);
         }
     }
 
-    /// Drops the requests that have not been sent.
-    pub(crate) fn clear_queues(&self) {
-        for requests in self.groups.lock().values_mut() {
-            for path in requests.queued.drain(..) {
-                requests.pending.remove(&path);
-            }
-            requests.queued_bytes = 0;
-        }
-    }
-
-    /// Whether any answer is kept, or is still to come.
-    pub(crate) fn has_answers(&self) -> bool {
-        self.groups.lock().values().any(|requests| !requests.answers.is_empty() || !requests.asked.is_empty())
+    /// Whether no request is pending, and no answer is kept.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.lock().values().all(|requests| requests.pending.is_empty() && requests.answers.is_empty())
     }
 }
 
 impl Requests {
-    fn update_answers(&mut self, now_ms: u64) {
+    /// Collects the answers that have arrived, and removes what has expired.
+    fn update(&mut self, now_ms: u64) {
         self.collect_answers(now_ms);
 
         if self.swept_ms + SWEEP_MS <= now_ms {
+            self.remove_abandoned_requests(now_ms);
             self.answers.retain(|_, reading| !reading.is_old(now_ms));
             self.kept_bytes = self.answers.values().map(|reading| reading.bytes).sum();
             self.swept_ms = now_ms;
         }
     }
 
-    fn enqueue(&mut self, path: &str) {
-        if self.queued_bytes < QUEUED_BYTES_MAX && self.pending.insert(path.to_owned()) {
+    /// Removes the queued requests that no autoscaler asks for any more, so that they delay no others.
+    fn remove_abandoned_requests(&mut self, now_ms: u64) {
+        self.queued.retain(|path| {
+            let is_wanted = self.pending.get(path).is_some_and(|wanted_ms| now_ms < wanted_ms + KEPT_MS);
+            if !is_wanted {
+                self.pending.remove(path);
+                self.queued_bytes -= path.len();
+            }
+            is_wanted
+        });
+    }
+
+    fn enqueue(&mut self, path: &str, now_ms: u64) {
+        if let Some(wanted_ms) = self.pending.get_mut(path) {
+            *wanted_ms = now_ms;
+        } else if self.queued_bytes < QUEUED_BYTES_MAX {
+            self.pending.insert(path.to_owned(), now_ms);
             self.queued.push_back(path.to_owned());
             self.queued_bytes += path.len();
         }
@@ -362,19 +370,20 @@ mod tests {
     }
 
     #[test]
-    fn a_cleared_queue_is_not_sent_and_can_be_joined_again() {
+    fn a_request_leaves_the_queue_when_nobody_asks_for_it_any_more() {
         let (adapters, sent) = start();
         for number in 0..ASKED_MAX {
             adapters.read("c", "custom", &number.to_string(), FIRST);
         }
-        adapters.read("c", "custom", "first", FIRST);
-        adapters.read("c", "custom", "second", FIRST);
+        adapters.read("c", "custom", "abandoned", FIRST);
+        adapters.read("c", "custom", "wanted", FIRST);
+        adapters.read("c", "custom", "wanted", begin_at(KEPT_MS / 2));
 
-        adapters.clear_queues();
         sent.lock().clear();
-        adapters.read("c", "custom", "second", FIRST);
-        assert_eq!(sent.lock().len(), 1);
-        assert_eq!(name_last_request(&sent), "second");
+        adapters.read("c", "custom", "new", begin_at(KEPT_MS + 1));
+        let paths: Vec<String> = sent.lock().iter().map(|(path, _)| path.clone()).collect();
+        assert_eq!(paths, ["wanted", "new"]);
+        assert_eq!(adapters.groups.lock()["custom"].queued_bytes, 0);
     }
 
     #[test]

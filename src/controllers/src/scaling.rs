@@ -35,8 +35,9 @@ pub(crate) struct History {
     pub(crate) waiting: Option<(u64, String)>,
     /// When the last evaluation has stopped waiting for an adapter, if it did.
     pub(crate) timed_out_ms: Option<u64>,
-    /// The replicas of the target at the last look, and when that number was first seen.
-    replicas: Option<i64>,
+    /// The replicas of the target at the last look, unless the autoscaler has changed them since.
+    pub(crate) replicas: Option<i64>,
+    /// When that number of replicas was first seen.
     pub(crate) scaled_ms: u64,
     /// The selector of its target's Pods.
     pub(crate) selector: Option<LabelSelector>,

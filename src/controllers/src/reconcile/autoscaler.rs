@@ -37,17 +37,13 @@ const LATE_ANSWER_MS: u64 = 2_000;
 const WAIT_MS_MAX: u64 = 15_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
-    view.scaling.adapters.remove_old_answers(context.cluster_ms);
+    view.scaling.adapters.remove_expired(context.cluster_ms);
 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else {
-        if !view.scaling.has_others(key) {
-            view.scaling.adapters.clear_queues();
-
-            // No other autoscaler is left to free the answers, so this one is reconciled until they are old.
-            if view.scaling.adapters.has_answers() {
-                plan.requeue(context.after_ms(INTERVAL_MS));
-            }
+        // If no other autoscaler is left to free requests and answers, this one is reconciled until they have expired.
+        if !view.scaling.has_others(key) && !view.scaling.adapters.is_empty() {
+            plan.requeue(context.after_ms(INTERVAL_MS));
         }
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
@@ -168,6 +164,7 @@ impl Scaler<'_> {
                 return Ok(());
             }
 
+            self.history.replicas = None;
             if typed::AutoscalerSpec(spec).behavior().is_some() {
                 self.history.note_change(desired - current, self.context.cluster_ms);
             }

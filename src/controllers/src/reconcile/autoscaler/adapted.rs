@@ -163,6 +163,10 @@ impl Adapted<'_, '_> {
         let answer = match view.scaling.adapters.read(view.cluster.id(), group, target.trim_end_matches('?'), times) {
             Some(answer) => answer,
             None if self.subject.may_wait => return Err(Unknown::Waiting),
+            None if times.scaled_ms > times.begun_ms => {
+                let why = format!("the replicas of the target have changed before the {api} metrics API answered");
+                return Err(failed(why).into());
+            }
             None => return Err(failed(format!("too many requests are waiting for the {api} metrics API")).into()),
         };
 

@@ -386,6 +386,42 @@ fn metrics_are_requested_again_after_a_user_has_scaled_the_target() {
 }
 
 #[test]
+fn a_late_answer_does_not_count_after_a_rescale_that_a_user_has_undone() {
+    let (mut world, web_key) = start(2);
+    let adapter = Adapter::install(&mut world);
+    let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+    pass(&mut world, SECOND * 3 / 4);
+    pass(&mut world, SECOND * 3 / 4);
+    assert_eq!(replicas(&world, &web_key), 3);
+
+    world.change(&web_key, |deployment| deployment["spec"]["replicas"] = json!(2));
+    adapter.answer(&["2m"]);
+    world.suspend(1);
+    world.change(&key, |autoscaler| autoscaler["spec"]["maxReplicas"] = json!(9));
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 2);
+    assert_eq!(adapter.requests.lock().len(), 1);
+}
+
+#[test]
+fn a_wait_ends_although_the_replicas_keep_changing() {
+    let (mut world, web_key) = start(2);
+    let adapter = Adapter::install(&mut world);
+    let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+    pass(&mut world, SECOND / 10);
+
+    for count in [3, 2, 3] {
+        world.change(&web_key, |deployment| deployment["spec"]["replicas"] = json!(count));
+        adapter.answer(&["2m"]);
+        world.suspend(5);
+        world.settle();
+    }
+
+    let conditions = status(&world, &key)["conditions"].to_string();
+    assert!(conditions.contains("the replicas of the target have changed before"), "{conditions}");
+}
+
+#[test]
 fn a_sum_beyond_the_range_of_numbers_keeps_its_sign() {
     for (value, shown, expected) in [("9e18", "9223372036854775807m", 6), ("-9e18", "-9223372036854775808m", 1)] {
         let (mut world, web_key) = start(2);
@@ -412,5 +448,5 @@ fn answers_are_freed_after_the_last_autoscaler_is_deleted() {
     adapter.answer(&["1m"]);
     world.cluster_ms += 30_000;
     assert!(world.plan(Controller::Autoscaler, &key).requeue_at.is_none());
-    assert!(!world.scaling.adapters.has_answers());
+    assert!(world.scaling.adapters.is_empty());
 }
