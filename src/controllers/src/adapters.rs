@@ -121,10 +121,30 @@ impl Adapters {
         values
     }
 
+    /// Whether this evaluation has sent the request, and the replicas of its target have changed afterwards.
+    pub(crate) fn is_outdated(&self, group: &str, path: &str, times: Times) -> bool {
+        let groups = self.groups.lock();
+        let Some(requests) = groups.get(group) else { return false };
+
+        let answered = requests.answers.get(path).map(|reading| reading.sent_ms);
+        let open = requests.asked.iter().filter(|(asked, ..)| asked == path).map(|(_, sent_ms, _)| *sent_ms);
+        open.chain(answered).any(|sent_ms| (times.begun_ms..times.scaled_ms).contains(&sent_ms))
+    }
+
     /// Frees the expired requests and answers of all APIs, also of those that no autoscaler reads any more.
     pub(crate) fn remove_expired(&self, now_ms: u64) {
         for requests in self.groups.lock().values_mut() {
             requests.update(now_ms);
+        }
+    }
+
+    /// Drops the requests that have not been sent.
+    pub(crate) fn clear_queues(&self) {
+        for requests in self.groups.lock().values_mut() {
+            for path in requests.queued.drain(..) {
+                requests.pending.remove(&path);
+            }
+            requests.queued_bytes = 0;
         }
     }
 

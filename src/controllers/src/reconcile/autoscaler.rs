@@ -41,9 +41,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else {
-        // If no other autoscaler is left to free requests and answers, this one is reconciled until they have expired.
-        if !view.scaling.has_others(key) && !view.scaling.adapters.is_empty() {
-            plan.requeue(context.after_ms(INTERVAL_MS));
+        if !view.scaling.has_others(key) {
+            view.scaling.adapters.clear_queues();
+
+            // No other autoscaler is left to free the answers, so this one is reconciled until they have expired.
+            if !view.scaling.adapters.is_empty() {
+                plan.requeue(context.after_ms(INTERVAL_MS));
+            }
         }
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);

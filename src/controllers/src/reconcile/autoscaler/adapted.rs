@@ -159,11 +159,12 @@ impl Adapted<'_, '_> {
         let query = query.iter().filter(|(_, value)| !value.is_empty());
         let query: Vec<String> = query.map(|(name, value)| format!("{name}={}", escape(value))).collect();
         let target = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
+        let target = target.trim_end_matches('?');
         let api = group.split('.').next().unwrap_or_default();
-        let answer = match view.scaling.adapters.read(view.cluster.id(), group, target.trim_end_matches('?'), times) {
+        let answer = match view.scaling.adapters.read(view.cluster.id(), group, target, times) {
             Some(answer) => answer,
             None if self.subject.may_wait => return Err(Unknown::Waiting),
-            None if times.scaled_ms > times.begun_ms => {
+            None if view.scaling.adapters.is_outdated(group, target, times) => {
                 let why = format!("the replicas of the target have changed before the {api} metrics API answered");
                 return Err(failed(why).into());
             }

@@ -12,6 +12,7 @@ use quilt_values::status::Status;
 use serde_json::{Value, json};
 
 use super::{condition, deployment, status};
+use crate::adapters::Times;
 use crate::reconcile::Controller;
 use crate::scaling::ScalingHistory;
 use crate::world::World;
@@ -419,6 +420,47 @@ fn a_wait_ends_although_the_replicas_keep_changing() {
 
     let conditions = status(&world, &key)["conditions"].to_string();
     assert!(conditions.contains("the replicas of the target have changed before"), "{conditions}");
+}
+
+/// Fills the external API with more requests than it is sent at a time.
+fn congest_adapter(world: &World) {
+    let now_ms = world.cluster_ms;
+    let times = Times { now_ms, begun_ms: now_ms, timed_out_ms: None, scaled_ms: 0 };
+    for number in 0..100 {
+        world.scaling.adapters.read("c", "external.metrics.k8s.io", &number.to_string(), times);
+    }
+}
+
+#[test]
+fn a_full_queue_is_named_although_the_replicas_have_changed() {
+    let (mut world, web_key) = start(2);
+    Adapter::install(&mut world);
+    congest_adapter(&world);
+    let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+    pass(&mut world, SECOND / 10);
+
+    world.change(&web_key, |deployment| deployment["spec"]["replicas"] = json!(3));
+    world.suspend(15);
+    world.settle();
+
+    let conditions = status(&world, &key)["conditions"].to_string();
+    assert!(conditions.contains("too many requests are waiting"), "{conditions}");
+}
+
+#[test]
+fn the_queue_is_emptied_with_the_last_autoscaler() {
+    let (mut world, _) = start(2);
+    let adapter = Adapter::install(&mut world);
+    congest_adapter(&world);
+    let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
+    world.settle();
+    world.delete(&key);
+    world.settle();
+
+    adapter.requests.lock().clear();
+    scaler(&mut world, &web(), &follow_cpu_and_queue());
+    pass(&mut world, SECOND / 10);
+    assert_eq!(adapter.requests.lock().len(), 1);
 }
 
 #[test]
