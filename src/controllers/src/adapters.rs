@@ -141,10 +141,7 @@ impl Adapters {
     /// Drops the requests that have not been sent.
     pub(crate) fn clear_queues(&self) {
         for requests in self.groups.lock().values_mut() {
-            for path in requests.queued.drain(..) {
-                requests.pending.remove(&path);
-            }
-            requests.queued_bytes = 0;
+            requests.retain_queued(|_| false);
         }
     }
 
@@ -160,17 +157,17 @@ impl Requests {
         self.collect_answers(now_ms);
 
         if self.swept_ms + SWEEP_MS <= now_ms {
-            self.remove_abandoned_requests(now_ms);
+            self.retain_queued(|wanted_ms| now_ms < wanted_ms + KEPT_MS);
             self.answers.retain(|_, reading| !reading.is_old(now_ms));
             self.kept_bytes = self.answers.values().map(|reading| reading.bytes).sum();
             self.swept_ms = now_ms;
         }
     }
 
-    /// Removes the queued requests that no autoscaler asks for any more, so that they delay no others.
-    fn remove_abandoned_requests(&mut self, now_ms: u64) {
+    /// Removes the queued requests that `keep` rejects. It gets the last time at which an autoscaler has asked for each.
+    fn retain_queued(&mut self, keep: impl Fn(u64) -> bool) {
         self.queued.retain(|path| {
-            let is_wanted = self.pending.get(path).is_some_and(|wanted_ms| now_ms < wanted_ms + KEPT_MS);
+            let is_wanted = self.pending.get(path).is_some_and(|wanted_ms| keep(*wanted_ms));
             if !is_wanted {
                 self.pending.remove(path);
                 self.queued_bytes -= path.len();
@@ -235,7 +232,8 @@ fn count_bytes(path: &str, values: &Values) -> usize {
 }
 
 fn describe_memory_limit() -> String {
-    let (secs, mib) = (KEPT_MS / 1_000, (KEPT_BYTES_MAX - RESERVED_BYTES) >> 20);
+    let secs = KEPT_MS / 1_000;
+    let mib = (KEPT_BYTES_MAX - RESERVED_BYTES) >> 20;
     format!("its answers of the last {secs} s take more than {mib} MiB; select fewer values, or use fewer metrics")
 }
 
@@ -280,6 +278,13 @@ mod tests {
         (Adapters::new(Some(Arc::new(reader))), sent)
     }
 
+    /// Requests so many different paths of the custom API.
+    fn request_numbers(adapters: &Adapters, count: usize) {
+        for number in 0..count {
+            adapters.read("c", "custom", &number.to_string(), FIRST);
+        }
+    }
+
     fn name_last_request(sent: &Sent) -> String {
         sent.lock().back().expect("a request").0.clone()
     }
@@ -287,9 +292,7 @@ mod tests {
     #[test]
     fn an_api_that_hangs_does_not_delay_the_other() {
         let (adapters, sent) = start();
-        for number in 0..2 * ASKED_MAX {
-            adapters.read("c", "custom", &number.to_string(), FIRST);
-        }
+        request_numbers(&adapters, 2 * ASKED_MAX);
         assert_eq!(sent.lock().len(), ASKED_MAX);
 
         adapters.read("c", "external", "queue", FIRST);
@@ -299,9 +302,7 @@ mod tests {
     #[test]
     fn requests_are_sent_in_their_order() {
         let (adapters, sent) = start();
-        for number in 0..ASKED_MAX {
-            adapters.read("c", "custom", &number.to_string(), FIRST);
-        }
+        request_numbers(&adapters, ASKED_MAX);
         adapters.read("c", "custom", "early", FIRST);
 
         sent.lock().pop_front();
@@ -392,9 +393,7 @@ mod tests {
     #[test]
     fn a_request_leaves_the_queue_when_nobody_asks_for_it_any_more() {
         let (adapters, sent) = start();
-        for number in 0..ASKED_MAX {
-            adapters.read("c", "custom", &number.to_string(), FIRST);
-        }
+        request_numbers(&adapters, ASKED_MAX);
         adapters.read("c", "custom", "abandoned", FIRST);
         adapters.read("c", "custom", "wanted", FIRST);
         adapters.read("c", "custom", "wanted", begin_at(KEPT_MS / 2));

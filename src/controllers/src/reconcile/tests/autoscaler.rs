@@ -350,7 +350,7 @@ fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
     for (cpu_nano, scaled, expected) in [(SECOND / 10, 2, 4), (SECOND * 3 / 4, 3, 3)] {
         let (mut world, web_key) = start(2);
         let adapter = Adapter::install(&mut world);
-        scaler(&mut world, &web(), &follow_cpu_and_queue());
+        let key = scaler(&mut world, &web(), &follow_cpu_and_queue());
         pass(&mut world, cpu_nano);
         pass(&mut world, cpu_nano);
         assert_eq!(replicas(&world, &web_key), scaled);
@@ -359,7 +359,6 @@ fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
         // An edit begins the next evaluation before the answer is old.
         adapter.answer(&["2m"]);
         world.cluster_ms += 1_000;
-        let key = World::key("autoscaling", "horizontalpodautoscalers", "default", "web");
         world.change(&key, |autoscaler| autoscaler["spec"]["maxReplicas"] = json!(9));
         world.settle();
         assert_eq!(replicas(&world, &web_key), expected);
