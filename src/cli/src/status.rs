@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::restart::{Roll, Stop};
-use quilt_api_types::status::{self, FeatureLevels, Inactive, Member, Scanned};
+use quilt_api_types::status::{self, AT_RISK, FeatureLevels, Inactive, Member, Scanned};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
 use quilt_host::restart::plan;
@@ -119,7 +119,8 @@ impl Status {
 /// What `--wait` still waits for. Voters must have stored the log up to `committed`, which the first healthy status sets:
 /// under load they never have all of it.
 fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<String> {
-    if !status.summary.starts_with("healthy") {
+    // The backups of a tenant's claims must not hold up the operator.
+    if !["healthy", AT_RISK].iter().any(|verdict| status.summary.starts_with(verdict)) {
         return Some(status.summary.clone());
     }
     let committed = *committed.get_or_insert(status.committed_index);
@@ -329,6 +330,8 @@ mod tests {
             (status("healthy: …", 20, Some(9), true), Some("replica 2 has not caught up")),
             (status("healthy: …", 30, Some(10), false), Some("replica 4 is not ready")),
             (status("healthy: …", 40, Some(10), true), None),
+            (status("at risk: …", 40, Some(9), true), Some("replica 2 has not caught up")),
+            (status("at risk: …", 40, Some(10), true), None),
         ] {
             assert_eq!(obstacle(&typed(status.clone()), &mut committed).as_deref(), expected, "{status}");
         }

@@ -9,6 +9,9 @@ use crate::console::{Origins, Traffic};
 use crate::restart::RestartReport;
 use crate::{Object, Verbatim};
 
+/// Takes the place of `healthy` in a summary if the replicas are well, but a claim lacks a good backup.
+pub const AT_RISK: &str = "at risk";
+
 /// The control plane as one replica sees it. It has further fields about Raft and the storage, which may change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -16,7 +19,7 @@ use crate::{Object, Verbatim};
 pub struct Status {
     /// The replica whose view this is.
     pub id: u64,
-    /// One sentence, which begins with `healthy` if all is well.
+    /// One sentence, which begins with `healthy` if all is well, and with `at risk` if only backups of claims are not.
     pub summary: String,
     pub alarms: Vec<String>,
     pub epoch: u64,
@@ -85,12 +88,48 @@ pub struct About {
     /// About the pools that have no room for a tenant.
     pub pool_alarms: Vec<String>,
     pub backups: Option<BackupStatus>,
+    pub claim_backups: Option<ClaimBackups>,
     pub root_key_alarm: Option<String>,
     /// About the floating address.
     pub address_alarm: Option<String>,
     pub restart: Option<RestartReport>,
     pub traffic: Option<Traffic>,
     pub origins: Origins,
+}
+
+/// How the backups of claims are doing, in all clusters of active tenants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClaimBackups {
+    /// The number of claims that have data and ask for scheduled backups.
+    pub scheduled: u64,
+    /// The number of those whose last good backup is too old.
+    pub overdue: u64,
+    /// The number of claims whose backups have failed their last verification.
+    pub unverified: u64,
+    /// The number of claims that are overdue, unverified, or both.
+    pub at_risk: u64,
+    /// The longest time for which a scheduled claim has had no good backup.
+    pub oldest_age_seconds: u64,
+    /// A few of the claims at risk.
+    pub examples: Vec<ClaimAtRisk>,
+}
+
+/// A claim that lacks a good backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClaimAtRisk {
+    /// The ID of its cluster.
+    pub cluster: String,
+    pub cluster_name: String,
+    pub namespace: String,
+    pub claim: String,
+    /// The age of its last good backup, if its volume has one.
+    pub age_seconds: Option<u64>,
+    /// If it is not, only its last verification has failed.
+    pub is_overdue: bool,
+    /// The beginning of the last error, or what is known without one.
+    pub cause: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -217,6 +217,9 @@ pub struct VolumeStatus {
     pub backup: Option<Outcome>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maintenance: Option<Outcome>,
+    /// Whether the last verification has found damage that no backup has repaired since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fill: Option<Outcome>,
     /// The last request of a user.

@@ -91,6 +91,7 @@ pub use self::deletion::sweep::sweep_clusters;
 pub use self::manifests::add_on::AddOn;
 pub use self::openapi::{OperatorRoute, operator_routes};
 pub use self::volume_backups::StoreKeys;
+pub use self::volume_backups::overdue::ClaimSurvey;
 pub use self::volume_backups::store::{
     BACKUP_SECRET, BackupStore, StoreAnswer, StoreItems, StoredFile, UnfinishedFile,
 };

@@ -3,6 +3,7 @@
 mod customer;
 mod lifetime;
 mod memory;
+mod overdue;
 mod races;
 mod restored;
 mod transfers;

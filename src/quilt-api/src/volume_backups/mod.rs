@@ -10,6 +10,8 @@
 //! listing     the backups and their password, for users
 //! removal     users undelete and erase backups
 //! sweep       the leader presumes owners, empties the trash, measures, and purges
+//! overdue     which claims lack a good backup
+//! deadline    when the backup of one claim is overdue
 //! owners      which namespace has a directory
 //! account     the budget
 //! records     whose backups the bucket has, and whose have to go
@@ -19,9 +21,11 @@
 //! ```
 
 pub(crate) mod account;
+mod deadline;
 mod layout;
 pub(crate) mod listing;
 mod notes;
+pub(crate) mod overdue;
 mod owners;
 mod policy;
 pub(crate) mod records;

@@ -62,6 +62,10 @@ impl Policy {
         Self { every_secs, keep, request, error }
     }
 
+    pub(super) const fn every_secs(&self) -> Option<u64> {
+        self.every_secs
+    }
+
     pub(super) const fn is_wanted(&self) -> bool {
         self.every_secs.is_some() || self.request.is_some()
     }

@@ -30,7 +30,7 @@ use crate::objects::Target;
 use crate::reply::Reply;
 use crate::{Quilt, query_value, refuse, wait_secs};
 
-const CLASSES: ResourceKind = ResourceKind {
+pub(crate) const CLASSES: ResourceKind = ResourceKind {
     group: "storage.k8s.io",
     resource: "storageclasses",
     api_version: "storage.k8s.io/v1",

@@ -49,6 +49,7 @@ pub(super) async fn run(
             stall_alarms: databases.alarms(),
             pool_alarms: quilt_kube_api::gate::list_alarms(api.replica.pools(), Instant::now()),
             backups: Some(workers.backups.status()),
+            claim_backups: workers.claim_alarm.report(),
             root_key_alarm: workers.root_rotation.alarm(),
             address_alarm: workers.floating.alarm(),
             restart: Some(restart.borrow_and_update().clone()),

@@ -238,6 +238,7 @@ fn start_controllers(
 fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Home, level_hold: LevelHold) -> Workers {
     let workers = Workers::new(api, home, options.listen, level_hold);
     tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
+    tasks.spawn_until_stop(Arc::clone(&workers.claim_alarm).run(api.replica.clone()));
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
     tasks.spawn_until_stop(Arc::clone(&workers.restarts).run());
     workers

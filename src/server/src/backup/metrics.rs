@@ -1,4 +1,4 @@
-//! The metrics of a replica's backups.
+//! The metrics of a replica's backups, and of the backups of claims.
 
 use std::sync::atomic::AtomicU64;
 
@@ -7,6 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use quilt_api_types::backups::BackupStatus;
+use quilt_api_types::status::ClaimBackups;
 
 /// `now_ms` is wall time.
 pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, now_ms: u64) {
@@ -25,4 +26,20 @@ pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, n
     registry.register("quiltd_backup_age_seconds", "Age of the newest backup that has passed a step", ages);
     registry.register("quiltd_backup_size_bytes", "Size of the newest backup that has passed a step", sizes);
     registry.register("quiltd_backup_failures", "Failed attempts at a step of a backup", failures);
+}
+
+/// No label names a claim or a cluster, since tenants choose how many there are.
+pub(crate) fn register_claim_metrics(registry: &mut Registry, report: &ClaimBackups) {
+    for (name, about, value) in [
+        ("quiltd_volume_backups_scheduled", "Claims with data that ask for scheduled backups", report.scheduled),
+        ("quiltd_volume_backups_overdue", "Claims whose last good backup is too old", report.overdue),
+        ("quiltd_volume_backups_unverified", "Claims whose last verification has failed", report.unverified),
+        (
+            "quiltd_volume_backup_age_seconds",
+            "Longest time without a good backup of a claim",
+            report.oldest_age_seconds,
+        ),
+    ] {
+        registry.register(name, about, ConstGauge::new(value));
+    }
 }

@@ -1,5 +1,6 @@
 //! Scheduled backups. Every replica keeps its own, and the leader also uploads one in each period.
 
+pub(crate) mod claims;
 mod job;
 mod metrics;
 mod progress;
@@ -21,7 +22,7 @@ use quilt_raft::{Consistency, Leadership, View};
 use quilt_storage::{Home, Snapshots};
 
 use self::job::{Job, Place};
-pub(crate) use self::metrics::register_metrics;
+pub(crate) use self::metrics::{register_claim_metrics, register_metrics};
 use quilt_host::backup_files::pace::Pace;
 use quilt_host::exit;
 

@@ -40,6 +40,8 @@ pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
     let own = document.members.iter().find(|member| member.id == status.id.0);
     let backups = own.and_then(|member| member.about.as_ref()?.backups.clone());
     crate::backup::register_metrics(registry, &backups.unwrap_or_default(), now_ms);
+    let claims = super::status::find_claim_backups(&document).cloned().unwrap_or_default();
+    crate::backup::register_claim_metrics(registry, &claims);
     let alarms = document.alarms.len();
     registry.register("quiltd_alarms", "Number of active alarms, see quiltd status", ConstGauge::new(alarms));
     let by_kind = Family::<_, Gauge>::default();

@@ -30,6 +30,7 @@ use quilt_raft::LevelHold;
 use quilt_storage::{Home, Snapshots};
 
 use crate::backup::Backups;
+use crate::backup::claims::ClaimAlarm;
 use crate::floating::FloatingAddress;
 use crate::root_rotation::RootRotation;
 
@@ -39,6 +40,7 @@ const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Workers {
     pub(crate) backups: Arc<Backups>,
+    pub(crate) claim_alarm: Arc<ClaimAlarm>,
     pub(crate) root_rotation: Arc<RootRotation>,
     pub(crate) floating: Arc<FloatingAddress>,
     pub(crate) restarts: Arc<restart::Restarts>,
@@ -51,6 +53,7 @@ impl Workers {
         Self {
             restarts: restart::Restarts::new(api, home, Arc::clone(&backups), level_hold),
             backups,
+            claim_alarm: Arc::default(),
             root_rotation: RootRotation::new(api, home.dir()),
             floating: FloatingAddress::new(api, listen),
         }

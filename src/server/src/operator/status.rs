@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use quilt_api_types::status::{self, About, AnsweredBy};
+use quilt_api_types::status::{self, AT_RISK, About, AnsweredBy, ClaimBackups};
 use quilt_host::output::counted;
 use quilt_host::tls::validity;
 use quilt_kube_api::control_plane::{Roster, Standing};
@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::refusal::Refusal;
 use super::{Operator, certificates, inactive};
+use crate::backup::claims;
 
 /// Internal service by which the leader sends its status to other replicas.
 pub(crate) const SERVICE: &str = "operator/status";
@@ -113,8 +114,15 @@ pub(super) fn document(status: &Status) -> status::Status {
     }
     let alarms = alarms(status, &document);
     document.alarms.extend(alarms.into_iter().flat_map(|(_, texts)| texts));
-    document.summary = summary(status);
+    document.summary = summary(status, find_claim_backups(&document));
     document
+}
+
+/// Returns the leader's report on the backups of claims, or this replica's own if the leader has sent none.
+pub(super) fn find_claim_backups(document: &status::Status) -> Option<&ClaimBackups> {
+    let find_report =
+        |id| document.members.iter().find(|member| member.id == id)?.about.as_ref()?.claim_backups.as_ref();
+    document.leader.and_then(find_report).or_else(|| find_report(document.id))
 }
 
 /// The alarms that Raft does not raise itself, by their kind. An election is none: a replica keeps its contact through it.
@@ -157,10 +165,11 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         ("memory", of_members(|about| &about.memory_alarms)),
         ("write_stall", of_members(|about| &about.stall_alarms)),
         ("pool", of_members(|about| &about.pool_alarms)),
+        ("volume_backup", find_claim_backups(document).map(claims::list_alarms).unwrap_or_default()),
     ]
 }
 
-fn summary(status: &Status) -> String {
+fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
     let voters = counted(status.members.iter().map(|member| u64::from(member.voter)).sum(), "voter", "voters");
     let (id, term) = (status.id, status.term);
     match (status.leader, status.role) {
@@ -170,11 +179,17 @@ fn summary(status: &Status) -> String {
             let all_serve =
                 status.contact == Contact::Held && status.silent_voters.is_empty() && status.unready_voters.is_empty();
             let is_healthy = all_serve && !status.has_broken_link && !status.refuses_writes && !status.has_conflict;
+            let risk = claims.and_then(claims::summarize_risk);
+            let verdict = match risk {
+                _ if !is_healthy => "degraded",
+                Some(_) => AT_RISK,
+                None => "healthy",
+            };
             format!(
-                "{}: replica {leader} leads {voters} (term {term}), {} tolerated{}",
-                if is_healthy { "healthy" } else { "degraded" },
+                "{verdict}: replica {leader} leads {voters} (term {term}), {} tolerated{}{}",
                 counted(status.failures_tolerated, "failure", "failures"),
                 if status.refuses_writes { "; writes are refused, because a disk is nearly full" } else { "" },
+                risk.map(|risk| format!("; {risk}")).unwrap_or_default(),
             )
         }
         (Some(leader), _) => format!("replica {leader} leads {voters} (term {term}), as replica {id} sees it"),
@@ -211,7 +226,7 @@ mod tests {
         status.history.floor = 6;
         status.feature_level = FeatureLevels { in_force: 7, highest_supported: 8, held_back_by: vec![ReplicaId(9)] };
         let (document, mut expected) = (document(&status), json!(status));
-        expected["summary"] = json!(summary(&status));
+        expected["summary"] = json!(summary(&status, None));
         assert_eq!(json!(document), expected);
         let nested = (document.history.as_deref(), document.feature_level.as_deref(), document.scanned.as_deref());
         let read = json!([
@@ -255,6 +270,28 @@ mod tests {
             assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");
             assert_eq!(document["alarms"], json!(Vec::from_iter(alarm)));
         }
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_claim_without_a_good_backup_is_an_alarm() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let example = json!({"cluster": "id", "cluster_name": "shop", "namespace": "db", "claim": "data",
+            "age_seconds": 10_800, "is_overdue": true, "cause": "no\nbucket\u{1b}[2J"});
+        let mut status = replica.status();
+        status.members[0].about = Some(json!({"claim_backups": {"at_risk": 7, "examples": [example]}}).to_string());
+
+        let status::Status { summary, alarms, .. } = document(&status);
+        assert!(summary.starts_with("at risk: ") && summary.ends_with("; 7 claims lack a good backup"), "{summary}");
+        assert!(alarms[0].starts_with("7 claims lack a good backup: check "), "{alarms:?}");
+        let named = r"claim db/data of cluster shop (id) has had no good backup for 3h: no bucket\u{1b}[2J";
+        assert_eq!(alarms[1..], [named]);
+
+        // Who waits for the replicas must still see their faults.
+        assert!(document(&Status { has_conflict: true, ..status.clone() }).summary.starts_with("degraded: "));
+
+        // The leader may be of a release without this report.
+        assert_eq!(document(&Status { leader: Some(ReplicaId(2)), ..status }).alarms, alarms);
         replica.shutdown().await;
     }
 

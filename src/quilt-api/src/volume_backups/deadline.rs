@@ -1,0 +1,147 @@
+//! [`WatchedClaim`]: what the alarm has to know of one claim, and when its backup is overdue. Times are Unix seconds.
+
+use quilt_api_types::volume_backups::{Outcome, VolumeStatus};
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
+use quilt_proto::Key;
+use quilt_raft::View;
+use quilt_values::volumes::{BoundVolume, Location, SOURCE};
+use quilt_values::well_known::AGENT_VERSION;
+
+use super::tasks::read_policy;
+use crate::fields::clip;
+
+/// A backup is overdue after two periods and this time.
+const SLACK_SECS: u64 = 30;
+/// After an outage of the control plane, nodes have at most this time to catch up.
+const CATCH_UP_SECS: u64 = 900;
+/// A backup that is further in the future was dated by a wrong clock, and would hide the absence of later ones.
+const CLOCK_ERROR_SECS: u64 = 300;
+/// The agents of these releases create directories without recording that.
+const RELEASES_WITHOUT_MARKS: [&str; 3] = ["quilt-agent/0.1.", "quilt-agent/0.2.", "quilt-agent/0.3."];
+
+/// A claim with data that asks for scheduled backups, or whose backups are damaged.
+pub(super) struct WatchedClaim {
+    pub(super) volume: Key,
+    volume_uid: String,
+    /// The greatest age that its last good backup may have, if it has a schedule.
+    age_limit: Option<u64>,
+    pub(super) backed_up_at: Option<u64>,
+    /// Since when it asks for backups of this volume. If that is not known, it is the creation of the volume.
+    due_since: u64,
+    /// A claim whose schedule is new is not overdue before this time.
+    excused_until: u64,
+    has_failed_backup: bool,
+    /// Whether its last verification has failed.
+    pub(super) is_unverified: bool,
+    /// What to tell the operator if it is at risk.
+    pub(super) cause: String,
+}
+
+impl WatchedClaim {
+    /// Returns `None` for a claim that needs no watching.
+    pub(super) fn read(view: &View, key: &Key, now: u64) -> Result<Option<Self>, Problem> {
+        let Some((claim, volume)) = read_bound_pair(view, key)? else { return Ok(None) };
+        let status = VolumeStatus::read(&volume.value);
+        let every_secs = read_policy(view, &claim)?.every_secs();
+        let location = BoundVolume::read(&volume.value).location;
+        if !status.is_damaged && (every_secs.is_none() || !has_data(view, &volume, &location)?) {
+            return Ok(None);
+        }
+
+        Ok(Some(Self {
+            volume_uid: volume.uid().to_owned(),
+            age_limit: every_secs.map(|every| every.saturating_mul(2).saturating_add(SLACK_SECS)),
+            backed_up_at: status.backed_up_at.filter(|at| *at <= now + CLOCK_ERROR_SECS),
+            due_since: volume.created_at().min(now),
+            excused_until: 0,
+            has_failed_backup: find_error(status.backup.as_ref()).is_some(),
+            is_unverified: status.is_damaged || find_error(status.maintenance.as_ref()).is_some(),
+            cause: explain_risk(&status, &location),
+            volume: volume.key,
+        }))
+    }
+
+    /// Dates the schedule of a claim that has just changed. `earlier` is the claim before that, if it was watched.
+    pub(super) fn continue_from(&mut self, earlier: Option<&Self>, now: u64) {
+        let Some(limit) = self.age_limit else { return };
+        let after_limit = now.saturating_add(limit);
+        let Some(earlier) = earlier.filter(|earlier| earlier.is_scheduled() && earlier.volume_uid == self.volume_uid)
+        else {
+            self.due_since = now;
+            self.excused_until = after_limit;
+            return;
+        };
+
+        self.due_since = earlier.due_since;
+        self.excused_until = if earlier.age_limit == self.age_limit {
+            earlier.excused_until
+        } else {
+            // Another period raises no alarm at once, and does not put off one that was coming.
+            earlier.find_deadline().map_or(after_limit, |deadline| deadline.min(after_limit))
+        };
+    }
+
+    pub(super) const fn is_scheduled(&self) -> bool {
+        self.age_limit.is_some()
+    }
+
+    /// Returns the time since which changes of its data are in no backup.
+    pub(super) fn unprotected_since(&self) -> u64 {
+        self.backed_up_at.unwrap_or(self.due_since)
+    }
+
+    fn find_deadline(&self) -> Option<u64> {
+        Some(self.unprotected_since().saturating_add(self.age_limit?).max(self.excused_until))
+    }
+
+    /// The control plane has been available from `served_since` on. An outage is no excuse for a backup that has failed.
+    pub(super) fn is_overdue(&self, served_since: u64, now: u64) -> bool {
+        let Some((limit, deadline)) = self.age_limit.zip(self.find_deadline()) else { return false };
+        let has_had_time = now > served_since + limit.min(CATCH_UP_SECS);
+        now > deadline && (has_had_time || self.has_failed_backup)
+    }
+}
+
+/// Returns a claim and its volume, if they are bound to each other.
+fn read_bound_pair(view: &View, key: &Key) -> Result<Option<(StoredObject, StoredObject)>, Problem> {
+    let parts = key.parts();
+    let claim = PERSISTENT_VOLUME_CLAIMS.get(view, key.cluster(), parts.namespace, parts.name)?;
+    let Some(claim) = claim else { return Ok(None) };
+
+    let volume = PERSISTENT_VOLUMES.get(view, key.cluster(), "", claim.text(&["spec", "volumeName"]))?;
+    let volume = volume.filter(|volume| volume.text(&["spec", "claimRef", "uid"]) == claim.uid());
+    Ok(volume.map(|volume| (claim, volume)))
+}
+
+/// Only a directory that no Pod has used yet is known to have no data.
+fn has_data(view: &View, volume: &StoredObject, location: &Location) -> Result<bool, Problem> {
+    let Location::Directory { node, mark: None, .. } = location else { return Ok(true) };
+    if volume.annotation(SOURCE).is_some() {
+        return Ok(false);
+    }
+
+    let node = NODES.get(view, volume.key.cluster(), "", node)?;
+    let version = node.as_ref().and_then(|node| node.annotation(AGENT_VERSION)).unwrap_or_default();
+    Ok(RELEASES_WITHOUT_MARKS.iter().any(|release| version.starts_with(release)))
+}
+
+fn find_error(outcome: Option<&Outcome>) -> Option<&str> {
+    outcome.filter(|outcome| outcome.is_failed).map(|outcome| outcome.message.as_str())
+}
+
+fn explain_risk(status: &VolumeStatus, location: &Location) -> String {
+    if let Some(error) = find_error(status.backup.as_ref()).or_else(|| find_error(status.maintenance.as_ref())) {
+        return clip(error);
+    }
+
+    match location {
+        _ if status.is_damaged => "its backups are damaged".to_owned(),
+        Location::Directory { node, .. } => match &status.backup {
+            // The backup has succeeded, but does not count.
+            Some(last) if Some(last.at) > status.backed_up_at => clip(&last.message),
+            _ => format!("its node {} has reported no result", clip(node)),
+        },
+        _ => "only the directories that agents keep can be backed up".to_owned(),
+    }
+}

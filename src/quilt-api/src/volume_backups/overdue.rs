@@ -1,0 +1,232 @@
+//! [`ClaimSurvey`]: finds the claims that lack a good backup. It reads only the replicated state, so no cause can hide one.
+//!
+//! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting. A survey reads a claim
+//! again only if the claim, its volume or a class has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use quilt_api_types::status::{ClaimAtRisk, ClaimBackups};
+use quilt_kube_api::access::authn::credential::active_tenant;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, directory};
+use quilt_proto::{Key, Revision};
+use quilt_raft::View;
+
+use super::deadline::WatchedClaim;
+use super::tasks::CLASSES;
+use crate::deletion::kept;
+
+/// A report names so many claims.
+const EXAMPLES_MAX: usize = 5;
+/// If a cluster has more changes, all its claims are read instead.
+const CHANGES_MAX: usize = 20_000;
+
+/// The claims of all clusters of active tenants. Its times are Unix seconds.
+pub struct ClaimSurvey {
+    /// For how long a round reads the claims of one cluster. The next round continues there.
+    time_per_cluster: Duration,
+    /// The revision at which the clusters were listed.
+    listed_at: Option<Revision>,
+    /// By their ids.
+    clusters: BTreeMap<String, ClusterSurvey>,
+}
+
+#[derive(Default)]
+struct ClusterSurvey {
+    name: String,
+    claims: BTreeMap<Key, WatchedClaim>,
+    /// The claims and volumes that have changed up to `queued_upto`, and are not read yet.
+    queue: Vec<Key>,
+    queued_upto: Option<Revision>,
+    queued_at: u64,
+    /// All changes up to this time are read. Ages are taken at this time, since a later backup may still be in the queue.
+    complete_at: Option<u64>,
+    /// Since this time, the cluster's nodes could report without a break.
+    served_since: u64,
+}
+
+impl ClaimSurvey {
+    #[must_use]
+    pub const fn new(time_per_cluster: Duration) -> Self {
+        Self { time_per_cluster, listed_at: None, clusters: BTreeMap::new() }
+    }
+
+    /// Gives all nodes time to catch up, after the control plane was not available until `now`.
+    pub fn note_outage(&mut self, now: u64) {
+        self.clusters.values_mut().for_each(|cluster| cluster.served_since = now);
+    }
+
+    /// Reads what has changed, and judges all claims. Blocks while it reads the state.
+    pub fn run_round(&mut self, view: &View, now: u64) -> ClaimBackups {
+        if let Err(error) = self.list_clusters(view, now) {
+            tracing::warn!(%error, "cannot list the clusters to check the backups of their claims");
+        }
+
+        for (id, cluster) in &mut self.clusters {
+            if let Err(error) = cluster.read_changes(view, id, now, self.time_per_cluster) {
+                tracing::warn!(%error, cluster = id, "cannot check the backups of claims");
+            }
+        }
+
+        self.judge_claims()
+    }
+
+    fn list_clusters(&mut self, view: &View, now: u64) -> Result<(), Problem> {
+        let prefixes = [kept::prefix("clusters")?, kept::prefix("tenants")?];
+        let is_current = self.listed_at.is_some_and(|at| prefixes.iter().all(|prefix| view.is_unchanged(prefix, at)));
+
+        if !is_current {
+            let mut names = BTreeMap::new();
+            for cluster in directory::all(view)? {
+                if active_tenant(view, &cluster.tenant_id)?.is_some() {
+                    names.insert(cluster.id, cluster.name);
+                }
+            }
+
+            self.clusters.retain(|id, _| names.contains_key(id));
+            for (id, name) in names {
+                let begin = || ClusterSurvey { served_since: now, ..ClusterSurvey::default() };
+                self.clusters.entry(id).or_insert_with(begin).name = name;
+            }
+        }
+
+        self.listed_at = Some(view.revision());
+        Ok(())
+    }
+
+    fn judge_claims(&self) -> ClaimBackups {
+        let mut report = ClaimBackups::default();
+        let mut examples = Vec::new();
+        for cluster in self.clusters.values() {
+            examples.extend(cluster.judge_claims(&mut report).into_iter().enumerate());
+        }
+
+        // Each cluster names its first claim before any names its second.
+        examples.sort_by_key(|(rank, _)| *rank);
+        report.examples = examples.into_iter().take(EXAMPLES_MAX).map(|(_, example)| example).collect();
+        report
+    }
+}
+
+impl ClusterSurvey {
+    /// Reads at least one object of the queue, and fills the queue if it is empty.
+    fn read_changes(&mut self, view: &View, cluster: &str, now: u64, time: Duration) -> Result<(), Problem> {
+        let started = Instant::now();
+        if self.queue.is_empty() {
+            self.queue = self.list_changed_keys(view, cluster)?;
+            self.queued_upto = Some(view.revision());
+            self.queued_at = now;
+        }
+
+        while let Some(key) = self.queue.pop() {
+            // One object that cannot be read must not hide the others.
+            if let Err(error) = self.read_object(view, &key, now) {
+                tracing::warn!(%error, ?key, "cannot check the backups of a claim");
+            }
+            if started.elapsed() >= time {
+                break;
+            }
+        }
+
+        if self.queue.is_empty() {
+            self.complete_at = Some(self.queued_at);
+        }
+        Ok(())
+    }
+
+    fn list_changed_keys(&self, view: &View, cluster: &str) -> Result<Vec<Key>, Problem> {
+        let [classes, claims, volumes] = [CLASSES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES]
+            .map(|kind| list_written_keys(view, &kind, cluster, self.queued_upto));
+
+        let mut keys = BTreeSet::new();
+        if let (Some(classes), Some(claims), Some(volumes)) = (classes, claims, volumes)
+            && classes.is_empty()
+        {
+            // A volume that is deleted no longer names its claim.
+            let affected = self.claims.iter().filter(|(_, claim)| volumes.contains(&claim.volume));
+            keys.extend(affected.map(|(key, _)| key.clone()));
+            keys.extend(claims);
+            keys.extend(volumes);
+        } else if let Some(prefix) = PERSISTENT_VOLUME_CLAIMS.prefix(cluster) {
+            keys.extend(self.claims.keys().cloned());
+            keys.extend(view.revisions(&prefix)?.into_iter().map(|(key, _)| key));
+        }
+        Ok(Vec::from_iter(keys))
+    }
+
+    /// `key` is that of a claim or of a volume.
+    fn read_object(&mut self, view: &View, key: &Key, now: u64) -> Result<(), Problem> {
+        let Some(key) = find_claim_key(view, key)? else { return Ok(()) };
+        let Some(mut claim) = WatchedClaim::read(view, &key, now)? else {
+            self.claims.remove(&key);
+            return Ok(());
+        };
+
+        // What the first pass finds may have been waiting for any time.
+        if self.complete_at.is_some() {
+            claim.continue_from(self.claims.get(&key), now);
+        }
+        self.claims.insert(key, claim);
+        Ok(())
+    }
+
+    /// Adds its claims to the numbers of the report. Returns those at risk that have had no good backup for the longest time.
+    fn judge_claims(&self, report: &mut ClaimBackups) -> Vec<ClaimAtRisk> {
+        let now = self.complete_at.unwrap_or(self.queued_at);
+
+        let mut at_risk = Vec::new();
+        for (key, claim) in &self.claims {
+            if claim.is_scheduled() {
+                report.scheduled += 1;
+                report.oldest_age_seconds =
+                    report.oldest_age_seconds.max(now.saturating_sub(claim.unprotected_since()));
+            }
+
+            let is_overdue = claim.is_overdue(self.served_since, now);
+            report.overdue += u64::from(is_overdue);
+            report.unverified += u64::from(claim.is_unverified);
+            if is_overdue || claim.is_unverified {
+                report.at_risk += 1;
+                at_risk.push((key, claim, is_overdue));
+            }
+        }
+
+        at_risk.sort_by_key(|(_, claim, _)| claim.unprotected_since());
+        let describe = |(key, claim, is_overdue): (&Key, &WatchedClaim, bool)| ClaimAtRisk {
+            cluster: key.cluster().to_owned(),
+            cluster_name: self.name.clone(),
+            namespace: key.parts().namespace.to_owned(),
+            claim: key.parts().name.to_owned(),
+            age_seconds: claim.backed_up_at.map(|at| now.saturating_sub(at)),
+            is_overdue,
+            cause: claim.cause.clone(),
+        };
+        at_risk.into_iter().take(EXAMPLES_MAX).map(describe).collect()
+    }
+}
+
+/// Returns the objects of a kind that were written after a revision, or `None` if the history does not tell.
+fn list_written_keys(
+    view: &View,
+    kind: &ResourceKind,
+    cluster: &str,
+    after: Option<Revision>,
+) -> Option<BTreeSet<Key>> {
+    let prefix = kind.prefix(cluster)?;
+    if view.is_unchanged(&prefix, after?) {
+        return Some(BTreeSet::new());
+    }
+    view.written_keys(&prefix, after?, CHANGES_MAX).ok()?
+}
+
+/// Returns the key of a claim as it is, and for the key of a volume that of its claim.
+fn find_claim_key(view: &View, key: &Key) -> Result<Option<Key>, Problem> {
+    if key.parts().resource == PERSISTENT_VOLUME_CLAIMS.resource {
+        return Ok(Some(key.clone()));
+    }
+
+    let Some(volume) = PERSISTENT_VOLUMES.get(view, key.cluster(), "", key.parts().name)? else { return Ok(None) };
+    let [namespace, name] = ["namespace", "name"].map(|field| volume.text(&["spec", "claimRef", field]));
+    Ok(PERSISTENT_VOLUME_CLAIMS.key(key.cluster(), namespace, name))
+}
