@@ -117,6 +117,22 @@ groups:
           summary: Two scheduled backups are missing, or one cannot be read back.
           runbook: docs/operate/recovery.md#backups-have-stopped
 
+      - alert: QuiltdVolumeBackupsOverdue
+        expr: max without (instance) (quiltd_volume_backups_overdue{job="quiltd"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Claims have had no good backup for two of their periods ({{ $value }}). quiltd status names some.
+          runbook: docs/operate/recovery.md#a-claim-lacks-a-good-backup
+
+      - alert: QuiltdVolumeBackupsUnverified
+        expr: max without (instance) (quiltd_volume_backups_unverified{job="quiltd"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The backups of claims have failed their verification ({{ $value }}). quiltd status names some.
+          runbook: docs/operate/recovery.md#a-claim-lacks-a-good-backup
+
       - alert: QuiltdTenantNearBudget
         expr: |-
           max without (instance) (
@@ -130,7 +146,7 @@ groups:
           runbook: docs/operate/recovery.md#a-tenant-is-near-its-budget
 
       - alert: QuiltdAlarm
-        expr: max without (instance) (quiltd_alarm{job="quiltd", kind!~"degraded|no_leader|disk_slow|write_stall|disk_full|clock|certificate|backup"}) == 1
+        expr: max without (instance) (quiltd_alarm{job="quiltd", kind!~"degraded|no_leader|disk_slow|write_stall|disk_full|clock|certificate|backup|volume_backup"}) == 1
         for: 1m
         labels: {severity: warning}
         annotations:

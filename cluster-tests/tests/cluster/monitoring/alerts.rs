@@ -89,6 +89,10 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     let fired = alerts.prometheus.query(r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
     ensure!(fired.is_empty() || rules != RULES, "without a fault: {fired:?}");
 
+    // It takes a minute until this claim is overdue, and changes of the leader must not put that off.
+    let claim_alerts = ["QuiltdVolumeBackupsOverdue", "QuiltdVolumeBackupsUnverified"];
+    create_claim_without_backups(&admin).await?;
+
     // These have nothing to do with each other, so they need not wait for each other.
     let faults = async {
         for _ in 0..7 {
@@ -112,6 +116,10 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     alerts.fire(&["QuiltdRequestsSlow"], slow_down(&[1, 2, 3], SLOW_SYNC)).await?;
     check_slow_request(&cluster).await?;
     slow_down(&[1, 2, 3], Duration::ZERO).await?;
+
+    alerts.wait_for(&claim_alerts, "firing").await?;
+    alerts.fired.extend(claim_alerts.map(str::to_owned));
+    check_status_at_risk(&cluster).await?;
 
     let pipes = alerts.fire(&["QuiltdWriteStall"], stall_log(&cluster, 3)).await?;
     // After 30 s of this, the replica ends by itself.
@@ -170,6 +178,39 @@ async fn keep_writing(client: Client) {
         let _may_fail = client.patch(&format!("{CONFIG_MAPS}/counter?timeout=5s"), &change).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+}
+
+/// Its volume has another driver, and says that its backups are damaged.
+async fn create_claim_without_backups(admin: &Client) -> Result<()> {
+    let modes = json!(["ReadWriteOnce"]);
+    let size = json!({"storage": "1Mi"});
+    let volume = json!({
+        "metadata": {"name": "data", "annotations": {"volumes.quilt.sh/status": r#"{"is_damaged": true}"#}},
+        "spec": {"accessModes": modes, "capacity": size, "csi": {"driver": "disks.example.com", "volumeHandle": "data"}},
+    });
+    let claim = json!({
+        "metadata": {"name": "data", "annotations": {"volumes.quilt.sh/backup-every": "10s"}},
+        "spec": {"accessModes": modes, "resources": {"requests": size}, "storageClassName": ""},
+    });
+
+    admin.post("/api/v1/persistentvolumes", &volume).await?.expect(201)?;
+    admin.post("/api/v1/namespaces/default/persistentvolumeclaims", &claim).await?.expect(201).map(drop)
+}
+
+/// Every replica names that claim, and nobody waits for it.
+async fn check_status_at_risk(cluster: &Cluster) -> Result<()> {
+    for id in cluster.ids() {
+        let cli = Cli::of(cluster, id)?;
+        until("the status names the claim", || async {
+            let status = cli.run("status --wait").await?;
+            let is_named =
+                status.contains("alarm: claim default/data of cluster default (default) has no good backup yet");
+            ensure!(status.starts_with("at risk: ") && is_named, "{status}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 /// Every panel has something to show.
