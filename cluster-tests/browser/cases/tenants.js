@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
-import { configMap, createTenant } from '../lib/objects.js';
+import { configMap, createTenant, object } from '../lib/objects.js';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
 
 setUp(['--agents=0']);
@@ -82,4 +82,25 @@ test('the command of a dialog does the same in a shell', async () => {
   await plane.run(await tab.readCommand());
   await tab.closeDialog();
   await tab.row('Clusters', name).waitFor();
+});
+
+test('a tenant and the operator see that the backups of a claim are damaged', async () => {
+  const accessModes = ['ReadWriteOnce'];
+  const size = { storage: '1Mi' };
+  const volume = object('PersistentVolume', 'notes', {
+    spec: { accessModes, capacity: size, hostPath: { path: '/srv/notes' } },
+  });
+  volume.metadata.annotations = { 'volumes.quilt.sh/status': '{"is_damaged": true}' };
+  const spec = { accessModes, resources: { requests: size }, storageClassName: '' };
+  await plane.apply(volume);
+  await plane.apply(object('PersistentVolumeClaim', 'default/notes', { spec }));
+
+  const tenant = await openConsole('objects?resource=persistentvolumeclaims&ns=default&name=notes', plane.tenantKey);
+  await tenant.see('Last good backup');
+  await tenant.page.locator('.badge', { hasText: 'Damaged' }).waitFor();
+
+  const operator = await openConsole('backups');
+  await operator.row('Claims at risk', 'default/notes').waitFor();
+  await operator.go('overview');
+  await operator.see('At risk: replica');
 });

@@ -21,6 +21,12 @@ export const PODS = builtIn('', 'Pod');
 export const EVENTS = builtIn('', 'Event');
 export const NODES = { ...builtIn('', 'Node'), namespaced: false };
 export const NAMESPACES = { ...builtIn('', 'Namespace'), namespaced: false };
+export const PERSISTENT_VOLUMES = { ...builtIn('', 'PersistentVolume'), namespaced: false };
+export const STORAGE_CLASSES = {
+  ...builtIn('storage.k8s.io', 'StorageClass'),
+  resource: 'storageclasses',
+  namespaced: false,
+};
 export const JOBS = builtIn('batch', 'Job');
 export const ENDPOINT_SLICES = builtIn('discovery.k8s.io', 'EndpointSlice');
 export const WORKLOAD_KINDS = [

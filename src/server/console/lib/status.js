@@ -10,10 +10,14 @@ import { use } from './view.js';
  * @typedef {{taken_at?: number, bytes: number, error?: string}} Outcome
  * @typedef {{alarm?: string, every_seconds: number, target?: string, local: Outcome, upload: Outcome,
  *   read_back: Outcome}} BackupStatus
+ * @typedef {{cluster: string, cluster_name: string, namespace: string, claim: string, age_seconds?: number | null,
+ *   is_overdue: boolean, cause: string}} ClaimAtRisk
+ * @typedef {{scheduled: number, at_risk: number, examples: ClaimAtRisk[]}} ClaimBackups
  * @typedef {{id: number, attempt: number, replicas: {id: number, instance?: string, is_done: boolean}[],
  *   agents?: {is_done: boolean, restarted: number}, stopped?: 'cancelled' | {failed: string}}} Roll
  * @typedef {{version: string, disk_free_percent?: number, certificates?: Certificate[], backups?: BackupStatus,
- *   traffic?: Traffic, restart?: {instance: string, url?: string, is_ready: boolean, state: {roll?: Roll}}}} About
+ *   claim_backups?: ClaimBackups, traffic?: Traffic,
+ *   restart?: {instance: string, url?: string, is_ready: boolean, state: {roll?: Roll}}}} About
  * @typedef {{id: number, address: string, voter: boolean, lag_entries?: number, last_contact_ms?: number,
  *   log_sync_us?: number, disk_is_slow?: boolean, about?: About}} Member
  * @typedef {{id: number, summary: string, alarms: string[], leader?: number, term: number, revision: number,

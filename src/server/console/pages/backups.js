@@ -1,11 +1,22 @@
 // Backups: those of the replica that answers and of the bucket, their schedule, and restores from them.
+// Also the claims that lack a good backup.
 
 import { request, withQuery } from '../lib/client.js';
 import { clusterLabel, findCluster } from '../lib/clusters.js';
 import { connection } from '../lib/connection.js';
 import { useGet, useLoad } from '../lib/data.js';
 import { openDialog, ttlField } from '../lib/dialog.js';
-import { bytes, capitalize, dateAndClock, exactDuration, flags, parseDuration, plural, shell } from '../lib/format.js';
+import {
+  bytes,
+  capitalize,
+  dateAndClock,
+  duration,
+  exactDuration,
+  flags,
+  parseDuration,
+  plural,
+  shell,
+} from '../lib/format.js';
 import { badge, button, card, emptyState, facts, loaded, notice, pageHeader, picker, time } from '../lib/parts.js';
 import { openRestore } from '../lib/restore.js';
 import { isAdmin } from '../lib/session.js';
@@ -14,6 +25,7 @@ import { table } from '../lib/table.js';
 import { html, nothing, redraw } from '../lib/view.js';
 
 /** @import { Loaded } from '../lib/data.js' */
+/** @import { ClaimAtRisk } from '../lib/status.js' */
 /** @import { Cluster } from './clusters.js' */
 /**
  * @typedef {{name: string, taken_at: number, reason: string, bytes: number}} Backup
@@ -47,7 +59,33 @@ export function render() {
     <div class="split">
       ${card('Schedule', loaded(schedule, drawSchedule))}${card('Verification', loaded(useStatus(), drawVerification))}
     </div>
-    ${loaded(list, drawList)}`;
+    ${drawClaims(useStatus().value)}${loaded(list, drawList)}`;
+}
+
+/** @param {import('../lib/status.js').Status | undefined} status */
+function drawClaims(status) {
+  const report = status?.members.find(({ id }) => id === (status.leader ?? status.id))?.about?.claim_backups;
+  if (!report || report.scheduled + report.at_risk === 0) return nothing;
+  const { scheduled, at_risk, examples } = report;
+  if (at_risk === 0) {
+    return card('Claims', html`${badge('ok', 'None overdue')} of ${plural(scheduled, 'claim')} with a schedule`);
+  }
+
+  /** @param {ClaimAtRisk} claim */
+  const key = ({ cluster, namespace, claim }) => `${cluster} ${namespace} ${claim}`;
+  /** @type {import('../lib/table.js').Column<ClaimAtRisk>[]} */
+  const columns = [
+    { title: 'Claim', cell: ({ namespace, claim }) => `${namespace}/${claim}` },
+    { title: 'Cluster', cell: ({ cluster_name }) => cluster_name, wide: true },
+    { title: 'State', cell: ({ is_overdue }) => badge('bad', is_overdue ? 'Overdue' : 'Verification failed') },
+    {
+      title: 'Last good backup',
+      cell: ({ age_seconds }) => (typeof age_seconds === 'number' ? `${duration(age_seconds)} ago` : 'None'),
+    },
+    { title: 'Cause', cell: ({ cause }) => cause, wide: true },
+  ];
+  const lack = notice('bad', `${plural(at_risk, 'claim lacks', 'claims lack')} a good backup.`);
+  return card('Claims', [lack, table({ label: 'Claims at risk', rows: examples, key, columns })]);
 }
 
 /** @param {Schedule} schedule */

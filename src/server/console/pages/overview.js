@@ -59,8 +59,8 @@ function health(tone, sentence, note) {
 /** @param {string} text */
 function alarm(text) {
   const [, advice, remedy = ''] = REMEDIES.find(([pattern]) => pattern.test(text)) ?? [];
-  // Some alarms name their command themselves.
-  const help = text.includes('quiltd ') ? nothing : html`<p class="muted">${advice}</p>${command(remedy)}`;
+  // Some alarms name their command themselves. Those about single claims follow one that does.
+  const help = /^claim |quiltd /.test(text) ? nothing : html`<p class="muted">${advice}</p>${command(remedy)}`;
   return notice(text.startsWith('no leader') ? 'bad' : 'warn', html`<p>${capitalize(text)}</p>${help}`);
 }
 

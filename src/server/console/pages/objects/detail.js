@@ -12,6 +12,7 @@ import { href } from '../../lib/router.js';
 import { html, memo, nothing } from '../../lib/view.js';
 import { toYaml } from '../../lib/yaml.js';
 import { eventCard } from '../workloads/events.js';
+import { drawClaim } from './claim.js';
 import { Draft, findDraft } from './editor.js';
 import { drawService } from './service.js';
 
@@ -75,6 +76,7 @@ export function drawObject(kind, named) {
     deletionTimestamp && notice('warn', `This ${kind.kind} is being deleted.${waits}`),
     mask.isLifted ? card('Values', facts(Object.entries(object.data ?? {}).map(drawValue))) : nothing,
     qualify(kind) === 'services' ? drawService(object) : nothing,
+    qualify(kind) === 'persistentvolumeclaims' ? drawClaim(object) : nothing,
     kind.kind === 'Event' ? nothing : eventCard(kind, object),
     loaded(manifest, (read) => memo('yaml view', [read, mask.apply], () => yamlView(toYaml(read && mask.apply(read))))),
     command(kubectl('get', kind, named, '--output', 'yaml')),
