@@ -146,6 +146,9 @@ impl Node for Driver {
         let request = request.into_inner();
         record(&request.volume_id, "expand", &request)?;
         require(is_mounted(&request.volume_path)?, "expanded before it was published")?;
+        if Path::new(DISKS).join("full").exists() {
+            return Err(Status::internal("no room"));
+        }
         Ok(Response::new(Empty {}))
     }
 }

@@ -41,11 +41,12 @@ impl Assignment {
             quilt_values::field::set(&mut object, &["spec", "runtimeClassName"], class["handler"].clone());
         }
         let pod = Pod::parse(&object)?;
+        let references = References::new(resolved, if pod.needs_tokens() { token_key } else { "" }).with_groups(find);
         Ok(Self {
             placement_id: placed.placement.clone(),
             terminating: placed.terminating || pod.deletion_requested(),
             tokens: Self::first_tokens(&pod),
-            references: Some(Arc::new(References::new(resolved, if pod.needs_tokens() { token_key } else { "" }))),
+            references: Some(Arc::new(references)),
             pod: Arc::new(pod),
             pending_resize: None,
         })

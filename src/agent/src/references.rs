@@ -5,20 +5,28 @@ use std::fmt;
 
 use bytes::Bytes;
 use quilt_api_types::agents::RegistryLogin;
-use quilt_values::references::{Contents, Login, Resolved, TooLarge};
+use quilt_values::field;
+use quilt_values::references::{Contents, Login, Referred, Resolved, Source, TooLarge};
 use quilt_values::volumes::Location;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Annotation of a PersistentVolume: a supplemental group for the Pods that use it.
+const GROUP: &str = "pv.beta.kubernetes.io/gid";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct References {
     /// By container.
     env: BTreeMap<String, BTreeMap<String, Content>>,
-    /// By volume, like the next two.
+    /// By volume, like the next four.
     files: BTreeMap<String, BTreeMap<String, Content>>,
     pub(crate) claims: BTreeMap<String, Claimed>,
     mount_options: BTreeMap<String, Vec<String>>,
+    /// The names of the PersistentVolumes.
+    persistent_names: BTreeMap<String, String>,
+    /// Their values of [`GROUP`].
+    pub(crate) groups: BTreeMap<String, i64>,
     /// The volumes whose claims are block devices.
     pub(crate) devices: BTreeSet<String>,
     /// When it changes, the tokens of the pod have to be replaced.
@@ -91,6 +99,7 @@ impl References {
             ..empty
         };
         for (name, volume) in resolved.claims {
+            references.persistent_names.insert(name.clone(), volume.name.clone());
             let claimed = match volume.location {
                 Location::Directory { handle, node, mark } => {
                     Claimed::Directory(Directory { name: handle, node, volume: volume.name, mark })
@@ -106,6 +115,21 @@ impl References {
             references.mount_options.insert(name, volume.mount_options);
         }
         references
+    }
+
+    /// Adds the groups of the PersistentVolumes. As with a kubelet, a value that is no group id has no effect.
+    pub(crate) fn with_groups(mut self, mut find: impl FnMut(Referred, &str) -> Option<Source>) -> Self {
+        for (volume, name) in &self.persistent_names {
+            let Some(Source::Object(object)) = find(Referred::Volume, name) else { continue };
+            let text = field::text_or_empty(&object, &["metadata", "annotations", GROUP]);
+            let group = text.parse::<i32>().ok().filter(|group| *group >= 0);
+            self.groups.extend(group.map(|group| (volume.clone(), group.into())));
+        }
+        self
+    }
+
+    pub(crate) fn persistent_name(&self, volume: &str) -> Option<&str> {
+        self.persistent_names.get(volume).map(String::as_str)
     }
 
     pub(crate) fn env(&self, container: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -170,6 +194,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_a_group_id_gives_a_group() {
+        for (text, expected) in [("1234", Some(1_234)), ("0", Some(0)), ("-1", None), ("4294967295", None), ("a", None)]
+        {
+            let volume = Source::new("persistentvolumes", json!({"metadata": {"annotations": {GROUP: text}}}));
+            let references =
+                References { persistent_names: [("v".into(), "pv".into())].into(), ..References::default() };
+            assert_eq!(references.with_groups(|_, _| Some(volume.clone())).groups.get("v").copied(), expected);
+        }
+    }
 
     #[test]
     fn the_materials_of_0_3_are_read_and_written_again() {

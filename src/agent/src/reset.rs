@@ -139,8 +139,10 @@ pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Resul
     }
     cri::remove_all(data_dir, socket).await?;
     let pods = data_dir.join("pods");
-    let mut directories = std::fs::read_dir(&pods).into_iter().flatten().flatten();
-    directories.try_for_each(|pod| logs::shared::remove(&pod.path())).map_err(AgentError::file(logs::shared::ROOT))?;
+    for pod in std::fs::read_dir(&pods).into_iter().flatten().flatten() {
+        logs::shared::remove(&pod.path()).map_err(AgentError::file(logs::shared::ROOT))?;
+        volumes::shown::hide_all(&pod.path()).map_err(AgentError::file(csi::ROOT))?;
+    }
     mounts::unmount_all(&pods).map_err(AgentError::file(pods))?;
     let records = data_dir.join(csi::RECORDS);
     csi::remove_mounts(records.clone()).map_err(AgentError::file(records))

@@ -55,11 +55,12 @@ const CHECKS: [(&str, &str); 5] = [
     (
         "run reader 'nfs: {server: 10.0.0.2, path: /, readOnly: true}'; run wrong 'nfs: {server: 10.0.0.2, path: /absent}'
         ready writer reader; kubectl exec writer -- sh -c 'echo shared > /v/note'
-        kubectl exec reader -- sh -c 'cat /v/note; touch /v/other 2>&1 | grep -o Read-only'; warned wrong 'No such file or directory'",
-        "shared\nRead-only",
+        kubectl exec reader -- sh -c 'cat /v/note; touch /v/other 2>&1 | grep -o Read-only'; warned wrong 'No such file or directory'
+        on 'cat /var/lib/kubelet/pods/*/volumes/kubernetes.io~nfs/{shared,v}/note'",
+        "shared\nRead-only\nshared\nshared",
     ),
     (
-        "kubectl delete pod writer reader wrong > /dev/null; on 'cat /var/lib/export/note; ! grep /volumes/v /proc/mounts'",
+        "kubectl delete pod writer reader wrong > /dev/null; on 'cat /var/lib/export/note; ! grep -e /volumes/v -e io~nfs /proc/mounts'",
         "shared",
     ),
     (

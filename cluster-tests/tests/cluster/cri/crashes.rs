@@ -23,7 +23,7 @@ const INVENTORY: &str = r#"
     ip -o link | cut -d ' ' -f 2
     find /run /var/lib/quilt-agent -regex '.*/[0-9]+\.[0-9]+\.[0-9]+\.[0-9]+'
     find /sys/fs/cgroup -name '*pod*-*' -o -name '*pod*_*'
-    ls /var/lib/quilt-agent/pods
+    ls /var/lib/quilt-agent/pods /var/lib/kubelet/pods
     # The agent's own ports change with each start, and it renews the elements that say that it serves the API and DNS.
     nft list ruleset | sed -E '/ (10.244.0.1|10.96.0.1|10.96.0.10) expires /d; s/[0-9]{5}/PORT/g'"#;
 

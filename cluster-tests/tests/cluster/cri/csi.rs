@@ -8,6 +8,7 @@ use quilt_test_support::Rng;
 use super::run_checks;
 
 /// `claim NAME MODE` creates a volume with its claim. `run POD VOLUME USE` creates a Pod with the volume `v`.
+/// `grow NAME` leaves the expansion of a claim to its node.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
     on() { ssh -n root@10.0.0.1 "set -e; $1"; }
     eventually() { until eval "$1" &> /dev/null; do sleep 0.2; done; }
@@ -28,6 +29,11 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
   volumeName: $1, storageClassName: disks, resources: {requests: {storage: 1Mi}}}}
 END
     }
+    grow() {
+        kubectl patch pvc $1 -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}'
+        kubectl patch pv $1 -p '{"spec": {"capacity": {"storage": "2Mi"}}}'
+        kubectl patch pvc $1 --subresource=status -p '{"status": {"conditions": [{"type": "FileSystemResizePending", "status": "True"}]}}'
+    } > /dev/null
     run() {
         create <<END
 {apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {nodeName: host-1, terminationGracePeriodSeconds: 1,
@@ -63,9 +69,10 @@ const ATTACHER: &str = r#"kubectl get volumeattachments --watch -o name | while 
         kubectl patch $name --subresource=status --type=merge -p '{"status": {"attached": true, "attachmentMetadata": {"device": "x"}}}' || true
     done &> /dev/null &"#;
 
-/// Waits until nothing is left of any volume, except its data.
+/// Waits until nothing is left of any volume of the driver, except its data.
 const NOTHING_LEFT: &str = r#"eventually '[ -z "$(status volumesInUse)$(kubectl get volumeattachments -o name)" ]'
-    mounts; on 'cd /var/lib; find kubelet/pods quilt-agent/csi -mindepth 1; find kubelet/plugins -name globalmount
+    mounts; on 'cd /var/lib; find quilt-agent/csi -mindepth 1; find kubelet -name globalmount -o -name vol_data.json -o -name "*~csi"
+        comm -23 <(ls kubelet/pods) <(ls quilt-agent/pods)
         cat disks/files/note; [ ! -e disks/wrong ] || cat disks/wrong'"#;
 
 const KILL_AGENT: &str = "systemctl kill --signal=KILL quiltd-agent; systemctl restart quiltd-agent";
@@ -82,7 +89,7 @@ const BEFORE_ATTACHING: [(&str, &str); 3] = [
     ),
 ];
 
-const USING: [(&str, &str); 9] = [
+const USING: [(&str, &str); 11] = [
     (
         "run two; ready one two; kubectl exec one -- sh -c 'echo kept > /v/note; stat -c %a:%g /v'; mounts",
         "2775:2000\n3",
@@ -90,6 +97,12 @@ const USING: [(&str, &str); 9] = [
     (
         r#"on 'cat /var/lib/disks/files.stage' | tr -d '"' | grep -oE 'fs_type: ext4|noatime|password: open|tier: fast' | xargs"#,
         "fs_type: ext4 noatime password: open tier: fast",
+    ),
+    (
+        r#"on "cd /var/lib/kubelet; cat plugins/*/csi/*/*/vol_data.json pods/$(kubectl get pod one -o jsonpath={.metadata.uid})/*/*/*/vol_data.json" |
+            grep -oE '"\w+":"[^"]*' | sed "s/$(kubectl get volumeattachments -o jsonpath={..metadata.name})/ID/" | tr -d '"' | sort | xargs"#,
+        "attachmentID:ID driverName:disks.example.com driverName:disks.example.com nodeName:host-1 specVolID:files \
+         volumeHandle:files volumeHandle:files volumeLifecycleMode:Persistent",
     ),
     (
         r#"run inline 'csi: {driver: disks.example.com, nodePublishSecretRef: {name: key}}'; ready inline
@@ -117,11 +130,17 @@ const USING: [(&str, &str); 9] = [
         eventually metrics; metrics | cut -d ' ' -f 2"#,
         "300.0",
     ),
+    // A new Pod waits for the expansion of its volume.
     (
-        r#"kubectl create secret generic later > /dev/null
-        kubectl patch pvc files -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}' > /dev/null
-        kubectl patch pv files -p '{"spec": {"capacity": {"storage": "2Mi"}}}' > /dev/null
-        kubectl patch pvc files --subresource=status -p '{"status": {"conditions": [{"type": "FileSystemResizePending", "status": "True"}]}}' > /dev/null
+        r#"kubectl create secret generic later > /dev/null; on 'touch /var/lib/disks/full'; grow locked
+        run late 'persistentVolumeClaim: {claimName: locked}' 'volumeMounts: [{name: v, mountPath: /v}]'
+        eventually "kubectl get pod late -o jsonpath={..waiting.message} | grep 'NodeExpandVolume failed.*no room'"
+        on 'rm /var/lib/disks/full'; ready late
+        kubectl get pvc locked -o jsonpath={.status.capacity.storage}; remove late"#,
+        "2Mi",
+    ),
+    (
+        r#"grow files
         kubectl wait pvc/files --for=jsonpath={.status.capacity.storage}=2Mi --timeout=3m -o 'jsonpath={.status.conditions}'
         on 'grep -o "required_bytes: [0-9]*" /var/lib/disks/files.expand'"#,
         "required_bytes: 2097152",
@@ -143,6 +162,19 @@ const USING: [(&str, &str); 9] = [
         "2\npod/two",
     ),
 ];
+
+/// A reset deletes no file of a driver's volume or of a `local` one, although both are mounted below the kubelet's directory.
+const RESET: &str = r#"on 'mkdir /var/lib/local; echo kept > /var/lib/local/note'; create <<END
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: local}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Mi},
+  storageClassName: local, local: {path: /var/lib/local},
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: local}, spec: {accessModes: [ReadWriteOnce],
+  volumeName: local, storageClassName: local, resources: {requests: {storage: 1Mi}}}}
+END
+    run one; run local 'persistentVolumeClaim: {claimName: local}'; ready one local
+    on 'ls /var/lib/kubelet/pods/*/volumes/*/local/note; systemctl stop quiltd-agent; quiltd agent reset --yes' > /dev/null; mounts
+    on 'ls /var/lib/kubelet/pods; cat /var/lib/disks/files/note /var/lib/local/note'"#;
 
 pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let disks = hosts.root_of(1)?.join("var/lib/disks");
@@ -168,7 +200,5 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
         run_checks(hosts, PRELUDE, "", &checks).await.with_context(|| format!("round {round}"))?;
     }
 
-    let reset = "run one; ready one; on 'systemctl stop quiltd-agent; quiltd agent reset --yes' > /dev/null; mounts
-        on 'ls /var/lib/kubelet/pods; cat /var/lib/disks/files/note'";
-    run_checks(hosts, PRELUDE, "", &[(reset, "0\nkept")]).await
+    run_checks(hosts, PRELUDE, "", &[(RESET, "0\nkept\nkept")]).await
 }

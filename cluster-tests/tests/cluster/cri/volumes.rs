@@ -7,6 +7,15 @@ use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
 const KUBECTL: &str = "kubectl -n volumes";
+const KUBELET_PODS: &str = "/var/lib/kubelet/pods";
+
+/// It has the mount of Velero's node agent.
+const TOOL: &str = r#"
+{apiVersion: v1, kind: Pod, metadata: {name: tool}, spec: {nodeName: host-1, terminationGracePeriodSeconds: 0,
+  volumes: [{name: pods, hostPath: {path: /var/lib/kubelet/pods}}],
+  containers: [{name: main, image: "nginx:1.21", command: [sleep, "999"],
+    volumeMounts: [{name: pods, mountPath: /host_pods, mountPropagation: HostToContainer}]}]}}
+"#;
 
 /// All on `host-1`. The init container of `links` makes a link to the root of the host, and its container asks for that.
 const OBJECTS: &str = r#"
@@ -76,7 +85,9 @@ async fn expect(hosts: &Hosts, script: &str, expected: &str) -> Result<()> {
 }
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
-    hosts.run(&format!("kubectl create namespace volumes; {KUBECTL} create -f - <<'END'{OBJECTS}END")).await?;
+    hosts.run(&format!("kubectl create namespace volumes; {KUBECTL} create -f - <<'END'{TOOL}END")).await?;
+    hosts.run(&format!("{KUBECTL} wait pod/tool --for=condition=Ready --timeout=2m")).await?;
+    hosts.run(&format!("{KUBECTL} create -f - <<'END'{OBJECTS}END")).await?;
     check_workload(hosts).await.context("a workload with a GPU")?;
     check_files(hosts).await?;
 
@@ -123,7 +134,7 @@ async fn check_files(hosts: &Hosts) -> Result<()> {
     expect(hosts, &in_pod(updated), "newnewold").await
 }
 
-/// Creates a Pod without root that has each source as a PersistentVolume, at the path of its name.
+/// Creates a Pod without root that has each source as a PersistentVolume, at the path of its name. All give it a group.
 async fn create_user_of(hosts: &Hosts, pod: &str, sources: &[(&str, Value)]) -> Result<()> {
     let object = |kind, name, spec| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
     let on_host =
@@ -134,7 +145,9 @@ async fn create_user_of(hosts: &Hosts, pod: &str, sources: &[(&str, Value)]) -> 
             "nodeAffinity": {"required": {"nodeSelectorTerms": [on_host]}}});
         let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}},
             "storageClassName": "", "volumeName": name});
-        objects.push(object("PersistentVolume", *name, with_fields(volume, source)));
+        let mut volume = object("PersistentVolume", *name, with_fields(volume, source));
+        volume["metadata"]["annotations"] = json!({"pv.beta.kubernetes.io/gid": "3000"});
+        objects.push(volume);
         objects.push(object("PersistentVolumeClaim", *name, claim));
         volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
         mounts.push(json!({"name": name, "mountPath": format!("/{name}")}));
@@ -181,6 +194,7 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
         touch /ro/a 2>&1 | grep -o Read-only";
     let in_pod = |script: &str| format!("{KUBECTL} exec present -- sh -c '{script}'");
     expect(hosts, &in_pod(script), "2775:2000\nregular empty file\nRead-only").await?;
+    expect(hosts, &in_pod("id -G | xargs -n 1 | grep 000"), "2000\n3000").await?;
     // runc clears the option: on a read-only mount, and since 1.2 on every one.
     let is_kept = hosts.run_on(1, "runc --version").await?.starts_with("runc version 1.1.");
     if is_kept {
@@ -194,6 +208,7 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
         .await?;
     // The end of the Pod unmounts its volumes, and leaves their files.
     let uid = hosts.run(&format!("{KUBECTL} get pod present -o jsonpath={{.metadata.uid}}")).await?;
+    hosts.run_on(1, &format!("ls {KUBELET_PODS}/{uid}/volumes/kubernetes.io~local-volume/db/a")).await?;
     hosts.run(&format!("{KUBECTL} delete pod present no-disk no-directory")).await?;
     let left = format!("test ! -e /var/lib/quilt-agent/pods/{uid}; cd {DISK}; ls db/a noexec/true; test ! -e absent");
     until("only the files are left", || hosts.run_on(1, &left)).await.map(drop)
@@ -205,6 +220,7 @@ async fn check_removal(hosts: &Hosts) -> Result<()> {
     let volume = hosts.run(&format!("{KUBECTL} get pvc notes -o jsonpath={{.spec.volumeName}}")).await?;
     let (pod, data) = (format!("/var/lib/quilt-agent/pods/{uid}"), format!("/var/lib/quilt-agent/volumes/{volume}"));
     hosts.run_on(1, &format!("grep -q {pod} /proc/mounts")).await?;
+    check_kubelet_paths(hosts, &uid, &volume).await?;
     hosts.run(&format!("{KUBECTL} delete pods --all --timeout=2m")).await?;
     hosts
         .run_on(
@@ -214,8 +230,25 @@ async fn check_removal(hosts: &Hosts) -> Result<()> {
             ),
         )
         .await?;
+    hosts.run_on(1, &format!("test ! -e {KUBELET_PODS}/{uid}")).await?;
     hosts.run(&format!("{KUBECTL} delete pvc notes; kubectl delete pv/{volume} --timeout=2m")).await?;
     hosts.run_on(1, &format!("! ls {data}")).await.map(drop)
+}
+
+/// A Pod that is older than the volumes finds their files as Velero does. Where they cannot be shown, their Pod still runs.
+async fn check_kubelet_paths(hosts: &Hosts, uid: &str, volume: &str) -> Result<()> {
+    let files = format!("*/scratch/a */memory/c */settings/mode */login/key */{volume}/mount/d");
+    let script = format!("{KUBECTL} exec tool -- sh -c 'cd /host_pods/{uid}/volumes; ls {files}' | cut -d '~' -f 2");
+    let expected = format!(
+        "configmap/settings/mode\ncsi/{volume}/mount/d\nempty-dir/memory/c\nempty-dir/scratch/a\nsecret/login/key"
+    );
+    expect(hosts, &script, &expected).await?;
+
+    hosts.run_on(1, &format!("mount -t tmpfs -o ro none {KUBELET_PODS}")).await?;
+    let overrides = json!({"spec": {"nodeName": "host-1"}});
+    hosts.run(&format!("{KUBECTL} run unshown --image=nginx:1.21 --overrides='{overrides}'")).await?;
+    hosts.run(&format!("{KUBECTL} wait pod/unshown --for=condition=Ready --timeout=2m")).await?;
+    hosts.run_on(1, &format!("umount {KUBELET_PODS}")).await.map(drop)
 }
 
 async fn check_workload(hosts: &Hosts) -> Result<()> {

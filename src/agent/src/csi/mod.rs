@@ -6,7 +6,7 @@
 //! record         what may have been done for a Pod, on disk before it is done
 //! ```
 //!
-//! Only empty directories are ever deleted here, so no mistake can reach the files of a volume.
+//! Only empty directories and the `vol_data.json` beside them are ever deleted here, so no mistake can reach the files of a volume.
 
 mod api;
 mod driver;
@@ -24,14 +24,14 @@ use quilt_api_types::storage::NodeStorage;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 use self::driver::Driver;
-pub(crate) use self::publish::{Failure, Group, Wanted};
+pub(crate) use self::publish::{Expansion, Failure, Group, Wanted};
 use self::record::Records;
 pub(crate) use self::record::remove_mounts;
 pub(crate) use self::registration::serve;
 use crate::session::{Session, SessionError};
 
 /// The charts of all drivers mount `pods` and `plugins` in it, and share what they mount there with the host.
-const ROOT: &str = "/var/lib/kubelet";
+pub(crate) const ROOT: &str = "/var/lib/kubelet";
 /// In the data directory.
 pub(crate) const RECORDS: &str = "csi";
 

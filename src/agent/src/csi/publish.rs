@@ -36,6 +36,14 @@ pub(crate) struct Group {
     pub(crate) apply: fn(&Path, u32) -> io::Result<()>,
 }
 
+/// How a driver has answered the request to expand a volume, unless it has failed.
+#[derive(Debug)]
+pub(crate) enum Expansion {
+    Done,
+    /// It cannot do that on a node, or not while the volume is published. So waiting for it would not help.
+    Refused(String),
+}
+
 #[derive(Debug)]
 pub(crate) struct Failure {
     /// As a kubelet names it.
@@ -200,6 +208,7 @@ impl Csi {
         };
         let stage = async {
             mounts::create_directory(&path).await?;
+            record.describe_staging()?;
             call(driver.client.clone().node_stage_volume(with_deadline(request))).await
         };
         let staged = self.call_recorded([&before, &record], stage).await;
@@ -231,6 +240,7 @@ impl Csi {
         };
         let publish = async {
             mounts::create_directory(target.parent().unwrap_or(&target)).await?;
+            record.describe_target(self.session.node_name())?;
             call(driver.client.clone().node_publish_volume(with_deadline(request))).await
         };
         self.call_recorded([&before, &record], publish).await?;
@@ -246,14 +256,14 @@ impl Csi {
     }
 
     /// Expands a volume that is published, and gives its claim the new size.
-    pub(crate) async fn expand(&self, wanted: &Wanted, bytes: i64) -> Result<(), Failure> {
+    pub(crate) async fn expand(&self, wanted: &Wanted, bytes: i64) -> Result<Expansion, Failure> {
         let volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         let _turn = self.take_turn((volume.driver.clone(), volume.handle.clone())).await;
         let record = self.find_record(wanted)?.filter(|record| record.is_ready);
         let (record, driver) =
             (record.ok_or_else(|| "it is not mounted".to_owned())?, self.find_driver(&volume.driver)?);
         if !driver.can(Capability::ExpandVolume) {
-            return Err(format!("the driver {} cannot expand volumes on a node", volume.driver).into());
+            return Ok(Expansion::Refused(format!("the driver {} cannot expand volumes on a node", volume.driver)));
         }
         let request = api::ExpandRequest {
             volume_id: record.handle.clone(),
@@ -263,9 +273,15 @@ impl Csi {
             volume_capability: Some(driver.describe_use(&volume, None)),
             secrets: volume.expand_secrets,
         };
-        call(driver.client.clone().node_expand_volume(with_deadline(request))).await?;
+        match call(driver.client.clone().node_expand_volume(with_deadline(request))).await {
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                return Ok(Expansion::Refused(describe_error(&status)));
+            }
+            answer => answer?,
+        };
         let size = VolumeSize { volume: wanted.volume.clone(), bytes };
-        Ok(self.session.record_expansion(&wanted.placement, &size).await?)
+        self.session.record_expansion(&wanted.placement, &size).await?;
+        Ok(Expansion::Done)
     }
 
     /// The total, available and used bytes of a volume, and then its total, free and used inodes, if its driver tells.

@@ -7,13 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use quilt_durable as durable;
+use quilt_values::volumes::attachment_name;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::{ROOT, VolumeId, lock};
 use crate::mounts;
 
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
+/// Beside a mount point, a kubelet describes the volume in this file. Some drivers read it.
+const DESCRIPTION: &str = "vol_data.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -56,10 +60,47 @@ impl Record {
         Path::new(ROOT).join("pods").join(&self.pod).join("volumes/kubernetes.io~csi").join(&self.name).join("mount")
     }
 
+    /// Describes the volume beside its target, whose parent must exist.
+    pub(super) fn describe_target(&self, node: &str) -> io::Result<()> {
+        let description = json!({
+            "specVolID": self.name, "volumeHandle": self.handle, "driverName": self.driver, "nodeName": node,
+            "attachmentID": attachment_name(&self.handle, &self.driver, node),
+            "volumeLifecycleMode": if self.is_inline { "Ephemeral" } else { "Persistent" },
+        });
+        self.write_description(&self.target_path(), &description)
+    }
+
+    /// The same for the staging path.
+    pub(super) fn describe_staging(&self) -> io::Result<()> {
+        let Some(path) = &self.staged_at else { return Ok(()) };
+        self.write_description(path, &json!({"volumeHandle": self.handle, "driverName": self.driver}))
+    }
+
+    /// Block devices share the directory above their mount points, so they have none.
+    fn locate_description(&self, mount_point: &Path) -> Option<PathBuf> {
+        (!self.is_block).then(|| mount_point.with_file_name(DESCRIPTION))
+    }
+
+    fn write_description(&self, mount_point: &Path, description: &Value) -> io::Result<()> {
+        let Some(path) = self.locate_description(mount_point) else { return Ok(()) };
+        let content = description.to_string().into_bytes();
+
+        // A driver may be reading it while the volume is published again.
+        if durable::read_optional(&path)?.as_ref() == Some(&content) {
+            return Ok(());
+        }
+        std::fs::write(path, content)
+    }
+
+    fn remove_description(&self, mount_point: &Path) -> io::Result<()> {
+        self.locate_description(mount_point).map_or(Ok(()), |path| durable::remove_optional(&path))
+    }
+
     /// Removes what is left at the target, and the directories above it that are empty then. Fails if it is still mounted.
     pub(super) fn remove_target(&self) -> io::Result<()> {
         let target = self.target_path();
         if self.is_block { durable::remove_optional(&target) } else { remove_empty(&target) }?;
+        self.remove_description(&target)?;
         let own = target.ancestors().skip(1).take(if self.is_block { 1 } else { 4 });
         own.for_each(|directory| drop(std::fs::remove_dir(directory)));
         Ok(())
@@ -69,6 +110,7 @@ impl Record {
     pub(super) fn remove_staging(&self) -> io::Result<()> {
         let Some(path) = &self.staged_at else { return Ok(()) };
         remove_empty(path)?;
+        self.remove_description(path)?;
         path.parent().filter(|_| !self.is_block).into_iter().for_each(|parent| drop(std::fs::remove_dir(parent)));
         Ok(())
     }

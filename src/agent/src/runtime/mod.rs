@@ -264,6 +264,8 @@ pub(crate) struct ContainerConfig {
     pub(crate) environment: Environment,
     /// They include the file for the termination message, if there is one.
     pub(crate) mounts: Vec<Mount>,
+    /// The supplemental groups that the PersistentVolumes of the pod give it.
+    pub(crate) volume_groups: Vec<i64>,
     pub(crate) devices: Vec<Device>,
     /// Names of the Container Device Interface, and annotations for the runtime. Both are from device plugins.
     pub(crate) cdi_devices: Vec<String>,

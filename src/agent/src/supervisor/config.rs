@@ -109,6 +109,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     }
     let created = state.volumes.create(pod, &references, &tokens, state.node_fields(pod));
     let volumes = created.map_err(|message| report_failed_mount(state, message))?;
+    volumes::shown::show_all(state, &references, &volumes);
     for message in volumes::ignored_options(&references, state.profile().has_mounts) {
         state.report_event(EventType::Warning, "FailedMount", &message);
     }
@@ -206,6 +207,7 @@ pub(super) fn resolve(
         args: expand_all(&container.args)?,
         environment,
         mounts,
+        volume_groups: volumes.keys().filter_map(|volume| references.groups.get(volume)).copied().collect(),
         ..ContainerConfig::default()
     };
     if state.profile().has_mounts {

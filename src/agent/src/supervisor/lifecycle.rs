@@ -20,7 +20,7 @@ use crate::supervisor::observation::{ContainerRecord, ContainerState, DEADLINE_E
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::sandbox::{self, SandboxState};
 use crate::supervisor::stop::{self, Stop, StopCause};
-use crate::supervisor::volumes::remote;
+use crate::supervisor::volumes::{remote, shown};
 use crate::supervisor::{changed, resize, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
@@ -416,7 +416,8 @@ async fn refresh_volumes(state: &Arc<PodState>) {
             let refresh = move |state: &PodState| {
                 if has_changed {
                     // An error is reported at the next start of a container. Running ones keep the old files.
-                    let _ignored = state.volumes.create(&now.pod, &references, &tokens, state.node_fields(&now.pod));
+                    let created = state.volumes.create(&now.pod, &references, &tokens, state.node_fields(&now.pod));
+                    shown::show_all(state, &references, &created.unwrap_or_default());
                 }
                 state
                     .profile()

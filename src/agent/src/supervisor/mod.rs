@@ -183,6 +183,7 @@ impl Pods {
         if seen.has_sandbox != self.runtime.profile().has_sandboxes && seen.progress == Progress::Active {
             // The agent has another runtime now, which has other files, and has ended the containers of the former one.
             let directory = self.directory.join(&pod.uid);
+            volumes::shown::hide_all(&directory)?;
             volumes::delete(&directory.join(volumes::DIRECTORY))?;
             (seen.has_sandbox, seen.address, seen.sandbox) = (self.runtime.profile().has_sandboxes, None, None);
             if pod.spec.restart_policy != RestartPolicy::Never {
@@ -235,7 +236,9 @@ impl Pods {
         // Another runtime may have mounted claims there.
         if self.runtime.profile().runs_programs
             && let Err(error) =
-                [logs::shared::remove(&directory), volumes::delete(&directory)].into_iter().collect::<io::Result<()>>()
+                [volumes::shown::hide_all(&directory), logs::shared::remove(&directory), volumes::delete(&directory)]
+                    .into_iter()
+                    .collect::<io::Result<()>>()
         {
             warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
         }

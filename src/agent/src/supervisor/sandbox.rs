@@ -74,7 +74,8 @@ pub(super) async fn lost(state: &PodState) {
 pub(super) async fn release_volumes(state: &Arc<PodState>) {
     let release = |state: &PodState| {
         stored::remove(state.directory())?;
-        volumes::delete(&state.directory().join(volumes::DIRECTORY))
+        let hidden = volumes::shown::hide_all(state.directory());
+        volumes::delete(&state.directory().join(volumes::DIRECTORY)).and(hidden)
     };
     if let Err(error) = state.change_files(release).await.and_then(|released| released) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");

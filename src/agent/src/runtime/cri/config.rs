@@ -80,6 +80,9 @@ pub(super) fn of_container(
     if let (Ok(context), false) = (&mut security, node.has_default_seccomp) {
         security::lift_default_seccomp(pod, container, context);
     }
+    if let Ok(context) = &mut security {
+        security::add_groups(context, &config.volume_groups);
+    }
     let mut labels = labels(node, pod);
     labels.insert("io.kubernetes.container.name".to_owned(), container.name.clone());
     let variable = |(key, value): (&String, &String)| api::KeyValue { key: key.clone(), value: value.clone() };

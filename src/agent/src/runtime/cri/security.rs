@@ -153,6 +153,14 @@ pub(super) fn lift_default_seccomp(pod: &Pod, container: &Container, context: &m
     }
 }
 
+pub(super) fn add_groups(context: &mut api::LinuxContainerSecurityContext, groups: &[i64]) {
+    for group in groups {
+        if !context.supplemental_groups.contains(group) {
+            context.supplemental_groups.push(*group);
+        }
+    }
+}
+
 fn effective(pod: &Pod, container: &Container) -> ProcessSecurity {
     container.security_context.process.or(&pod.spec.security_context.process)
 }

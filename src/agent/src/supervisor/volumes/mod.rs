@@ -11,6 +11,7 @@ mod mount;
 mod nfs;
 mod reclaim;
 pub(crate) mod remote;
+pub(crate) mod shown;
 mod tree;
 pub(crate) mod usage;
 

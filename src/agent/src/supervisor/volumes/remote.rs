@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::usage::{Figures, measure_disk};
 use super::{list_needed, nfs, tree};
-use crate::csi::{Failure, Group, Wanted};
+use crate::csi::{Expansion, Failure, Group, Wanted};
 use crate::events::EventType;
 use crate::pod::{Pod, Volume};
 use crate::references::{Claimed, References};
@@ -109,8 +109,10 @@ pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &Refe
                     nfs::mount(server, path, &options, &target).await.map(|()| target).map_err(Failure::from),
                 )
             }
-            Source::Csi { persistent, .. } => {
-                (persistent.unwrap_or(&volume.name), state.pods.csi.mount(describe(state, volume, persistent)).await)
+            Source::Csi { persistent, expands_to } => {
+                let expands_to = expands_to.filter(|_| must_wait_for_expansion(state, volume, references));
+                let mounted = mount_and_expand(state, describe(state, volume, persistent), expands_to).await;
+                (persistent.unwrap_or(&volume.name), mounted)
             }
         };
         match mounted {
@@ -122,6 +124,38 @@ pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &Refe
         }
     }
     result
+}
+
+/// Only the first container of a pod waits: later ones start without the driver and the control plane. A volume that is
+/// read-only may never be expanded.
+fn must_wait_for_expansion(state: &PodState, volume: &Volume, references: &References) -> bool {
+    let is_read_only = volume.is_read_only() || references.mount_options(&volume.name).iter().any(|it| it == "ro");
+    let has_started = state.seen().borrow().records().any(|record| record.container_id.is_some());
+    !is_read_only && !has_started && state.volumes.remote.find(&volume.name).is_err()
+}
+
+async fn mount_and_expand(state: &PodState, wanted: Wanted, expands_to: Option<i64>) -> Result<PathBuf, Failure> {
+    let path = state.pods.csi.mount(wanted.clone()).await?;
+    if let Some(bytes) = expands_to {
+        expand(state, &wanted, bytes).await?;
+    }
+    Ok(path)
+}
+
+/// Reports the outcome as an Event.
+async fn expand(state: &PodState, wanted: &Wanted, bytes: i64) -> Result<(), Failure> {
+    const STEP: &str = "NodeExpandVolume";
+    let result = state.pods.csi.expand(wanted, bytes).await;
+
+    let (kind, reason, error) = match &result {
+        Ok(Expansion::Done) => (EventType::Normal, "FileSystemResizeSuccessful", None),
+        Ok(Expansion::Refused(why)) | Err(Failure { why, .. }) => {
+            (EventType::Warning, "FileSystemResizeFailed", Some(why.clone()))
+        }
+    };
+    state.report_event(kind, reason, &describe_outcome(STEP, wanted.name(), error));
+
+    result.map(drop).map_err(|failure| Failure { step: STEP, ..failure })
 }
 
 /// Expands, republishes and measures the volumes of a running pod. Never completes.
@@ -169,11 +203,7 @@ async fn maintain_volume(state: &PodState, volume: &Volume, source: Source<'_>) 
         Source::Csi { persistent, expands_to } => {
             let wanted = describe(state, volume, persistent);
             if let Some(bytes) = expands_to {
-                let (kind, reason, outcome) = match csi.expand(&wanted, bytes).await {
-                    Ok(()) => (EventType::Normal, "FileSystemResizeSuccessful", None),
-                    Err(failure) => (EventType::Warning, "FileSystemResizeFailed", Some(failure.why)),
-                };
-                state.report_event(kind, reason, &describe_outcome("NodeExpandVolume", wanted.name(), outcome));
+                let _is_repeated_later = expand(state, &wanted, bytes).await;
             }
             if let Err(Failure { step, why }) = csi.republish(wanted.clone()).await {
                 state.report_event(
