@@ -13,7 +13,8 @@ use crate::words::words;
 /// Begins the note of a deletion that others have to complete.
 pub const STAYS: &str = "it stays until its finalizers are removed";
 
-/// What to restore. It has one of `at`, `objects` and `undo`. Without `resource` and `namespace`, it is about the whole cluster.
+/// What to restore. It has one of `at`, `objects`, `undo` and `switch`. Without `resource` and `namespace`, it is about the
+/// whole cluster.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -32,6 +33,9 @@ pub struct RestoreRequest {
     /// The revision of a change. The command that made it is taken back, and what others have written since stays.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undo: Option<u64>,
+    /// Claims that get other volumes, all in one transaction. It takes no selection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub switch: Vec<ClaimSwitch>,
     /// Undoes in spite of `conflicts`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
@@ -47,6 +51,17 @@ pub struct RestoreRequest {
     /// The `id` from a dry run of the same request. The answer is 409 if the plan is another by now. The plan is executed
     /// once, however often the request is sent, and `at` means the same revision as in the dry run.
     pub plan: Option<String>,
+}
+
+/// Gives a PersistentVolumeClaim another volume. The Pods that use the claim are deleted, and its former volume is kept.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClaimSwitch {
+    pub namespace: String,
+    /// It is created if it does not exist.
+    pub claim: String,
+    /// A PersistentVolume of the driver `volumes.quilt.sh` that no other claim has.
+    pub volume: String,
 }
 
 /// The plan or the result of a restore.

@@ -121,7 +121,7 @@ impl Attempts {
     }
 
     /// The uid of a new object.
-    pub(super) fn uid(&self, key: &Key) -> String {
+    pub(crate) fn uid(&self, key: &Key) -> String {
         Builder::from_random_bytes(self.derive(key.bytes())).into_uuid().to_string()
     }
 

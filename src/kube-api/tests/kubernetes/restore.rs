@@ -6,6 +6,7 @@ mod costs;
 mod kinds;
 mod large;
 mod property;
+mod switch;
 mod undo_property;
 
 use std::collections::BTreeMap;

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use quilt_api_types::volume_backups::{REQUEST, STATUS};
 use quilt_objects::codec::record::put_back;
 use quilt_objects::kinds::Kind;
 use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 use quilt_values::stored::StoredObject;
-use quilt_values::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
+use quilt_values::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE, USED};
 use quilt_values::well_known::{APPLICATION, LOCAL_VOLUMES, PREFIX, UPDATED_AT};
 use quilt_values::{condition, field, phase};
 use serde_json::{Map, Value};
@@ -27,8 +28,8 @@ use crate::write::metadata;
 /// Annotations of a claim or a volume that record its binding, and what its node has reported.
 const BINDING: [&str; 8] = [
     quilt_values::volumes::SOURCE,
-    quilt_values::volumes::USED,
-    quilt_api_types::volume_backups::STATUS,
+    USED,
+    STATUS,
     BIND_COMPLETED,
     BOUND_BY_CONTROLLER,
     SELECTED_NODE,
@@ -38,6 +39,8 @@ const BINDING: [&str; 8] = [
 /// Annotations with which the control plane counts and dates changes.
 const COUNTERS: [&str; 3] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation", UPDATED_AT];
+/// Annotations that are messages between users and the node of a claim. No restore takes them back.
+pub(crate) const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
 
@@ -45,6 +48,10 @@ const OWN_METADATA: [&str; 6] =
 const VERSIONS_MAX: usize = 10_000;
 
 pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data that is on it now";
+/// The name of the volume follows.
+pub(super) const GETS_VOLUME: &str = "it gets the volume";
+pub(super) const GETS_EMPTY_VOLUME: &str = "its volume is gone: it gets another one, without the data";
+pub(super) const KEEPS_OTHER_VOLUME: &str = "its volume is gone: it keeps the one that it has now, without the data";
 pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
 
 pub(super) fn has_status(kind: &Kind) -> bool {
@@ -84,6 +91,7 @@ fn copy_content_metadata(object: &Value) -> Value {
         head["metadata"] = written.map(|(name, value)| (name.clone(), value.clone())).collect();
     }
     keep_annotations(&mut head, &Value::Null, &COUNTERS);
+    keep_annotations(&mut head, &Value::Null, &MESSAGES);
     head
 }
 
@@ -133,6 +141,7 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     }
     keep_annotations(object, current, &BINDING);
     keep_annotations(object, current, &COUNTERS);
+    keep_annotations(object, current, &MESSAGES);
     // Without this record, a directory that is lost would be created again, empty.
     if field::get(current, &["metadata", "annotations", CREATED]).is_some() {
         keep_annotations(object, current, &[CREATED]);
@@ -185,7 +194,7 @@ pub(super) fn is_finished(job: &Value) -> bool {
     condition::is_true(job, "Complete") || condition::is_true(job, "Failed")
 }
 
-fn has_ended(pod: &Value) -> bool {
+pub(super) fn has_ended(pod: &Value) -> bool {
     phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some()
 }
 
@@ -286,7 +295,7 @@ fn lacks_node(view: &View, key: &Key, volume: &Value) -> Result<bool, Problem> {
     Ok(view.revision_of(&node)?.is_none())
 }
 
-fn is_directory(volume: &Value) -> bool {
+pub(super) fn is_directory(volume: &Value) -> bool {
     field::text(volume, &["spec", "csi", "driver"]) == Some(LOCAL_VOLUMES)
 }
 
@@ -295,21 +304,26 @@ pub(super) fn is_bound(claim: &Value) -> bool {
 }
 
 /// The volume at `key`, unless its data is being deleted. The transaction requires that this does not begin before it.
-fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<Value>, Problem> {
+pub(super) fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<Value>, Problem> {
     let Some((volume, _)) = record(&draft.view, key)?.filter(|(volume, _)| !metadata::is_deleting(volume)) else {
         return Ok(None);
     };
-    if goes_with_claim(&volume) {
-        // Other provisioners delete at once. Ours keeps a directory until it starts this Pod to remove it.
-        let cleaner = Key::new(key.cluster(), PODS.0, PODS.1, "kube-system", &format!("delete-{}", key.parts().name));
-        let Some(cleaner) = cleaner.ok().filter(|_| is_directory(&volume)) else { return Ok(None) };
-        if draft.view.revision_of(&cleaner)?.is_some() {
-            return Ok(None);
-        }
-        draft.rely_on(&cleaner)?;
+
+    // Other provisioners delete at once. Ours keeps a directory until it starts this Pod to remove it.
+    let cleaner = rules::sibling(key, PODS, "kube-system", &format!("delete-{}", key.parts().name));
+    match cleaner.filter(|_| is_directory(&volume)) {
+        Some(cleaner) if draft.view.revision_of(&cleaner)?.is_some() => return Ok(None),
+        Some(cleaner) => draft.rely_on(&cleaner)?,
+        None if goes_with_claim(&volume) => return Ok(None),
+        None => {}
     }
+
     draft.rely_on(key)?;
     Ok(Some(volume))
+}
+
+pub(super) fn forget_binding(claim: &mut Value) {
+    keep_annotations(claim, &Value::Null, &BINDING);
 }
 
 /// Returns whether the claim is still bound, and a note.
@@ -338,8 +352,8 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
     if was_bound {
         field::remove(claim, &["spec", "volumeName"]);
     }
-    keep_annotations(claim, &Value::Null, &BINDING);
-    Ok((false, was_bound.then_some("its volume is gone: it gets another one, without the data")))
+    forget_binding(claim);
+    Ok((false, was_bound.then_some(GETS_EMPTY_VOLUME)))
 }
 
 /// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.

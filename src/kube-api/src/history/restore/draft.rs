@@ -127,7 +127,11 @@ impl Draft {
 
     /// Deletes an object as a client does.
     pub(super) fn delete(&mut self, write: &ObjectWrite<'_>, uid: &str) -> Result<(), Problem> {
-        if let WritePlan::Commit(change) = delete::plan(write, &self.view, &DeleteOptions::background(uid))? {
+        self.delete_with(write, &DeleteOptions::background(uid))
+    }
+
+    pub(super) fn delete_with(&mut self, write: &ObjectWrite<'_>, options: &DeleteOptions) -> Result<(), Problem> {
+        if let WritePlan::Commit(change) = delete::plan(write, &self.view, options)? {
             self.add(change.compares, change.ops)?;
             if let Deleted::Removed(old) = change.answer {
                 self.refund(write, &old)?;

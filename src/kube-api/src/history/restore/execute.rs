@@ -1,9 +1,10 @@
 //! Takes a request for a restore from its body to its transaction.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use quilt_api_types::restore::{Restore, RestoreRequest, State};
-use quilt_proto::{Compare, Op, Revision, Txn};
+use quilt_api_types::restore::{ClaimSwitch, Restore, RestoreRequest, State};
+use quilt_proto::{Compare, Key, Op, Revision, Txn};
 use quilt_raft::{Decision, Feature, Meter, ProposeError, View};
 use serde_json::value::RawValue;
 
@@ -26,6 +27,8 @@ use crate::write::admission::reviews::Sent;
 /// More objects are staged, even if they would fit into a transaction: all other writes wait for it.
 const OBJECTS_MAX: usize = 2_000;
 const PLANS_MAX: usize = 32;
+/// Each takes several of the operations that one transaction may have.
+const SWITCHES_MAX: usize = 500;
 
 /// The id of a plan is `PLANNED-SOURCE-DIGEST`, with two revisions. Returns the last two parts.
 pub(super) fn parse_id(id: &str) -> Result<(u64, &str), Problem> {
@@ -63,8 +66,10 @@ pub(super) async fn execute(
     };
     let scope = read_scope(&request, &view, &body, find_former_kind)?;
 
-    // Each object of a command is authorized by itself.
-    if body.undo.is_none() || scope.resource.is_some() || scope.namespace.is_some() {
+    let switches = read_switches(cluster, &body)?;
+
+    // Each object of a command or a switch is authorized by itself.
+    if body.undo.is_none() && switches.is_empty() || scope.resource.is_some() || scope.namespace.is_some() {
         request.attributes = Arc::new(scope.permission());
         request.authorized_view(ReadAt::Latest).await?;
     }
@@ -76,7 +81,7 @@ pub(super) async fn execute(
     }
 
     let source = origin.read_source(&request, &view)?;
-    let revision = source.revision();
+    let revision = source.revision().filter(|_| switches.is_empty());
     let undo = origin.into_undo();
     let sent = Sent { in_progress: request.in_progress.clone(), ..Sent::default() };
     let task = Task {
@@ -87,6 +92,7 @@ pub(super) async fn execute(
         slot,
         prune: body.prune || undo.is_some(),
         undo,
+        switches,
         defer: body.defer,
         dry_run: if body.dry_run { DryRun::All } else { DryRun::Off },
     };
@@ -133,13 +139,14 @@ fn find_origin(
     if body.force && body.undo.is_none() {
         return Err(Problem::bad_request("force is only for undo: other restores have no conflicts"));
     }
-    match (&body.at, body.objects.take(), body.undo) {
-        (Some(at), None, None) => {
+    match (&body.at, body.objects.take(), body.undo, &body.switch[..]) {
+        (None, None, None, [_, ..]) => Ok(Origin::Past(view.revision())),
+        (Some(at), None, None, []) => {
             let at = shown.filter(|_| at.parse::<u64>().is_err()).map_or_else(|| at.clone(), |it| it.to_string());
             Ok(Origin::Past(revision_at(view, cluster, &at, api.replica.wall_ms())?))
         }
-        (None, Some(objects), None) => Ok(Origin::Sent(objects)),
-        (None, None, Some(asked)) => {
+        (None, Some(objects), None, []) => Ok(Origin::Sent(objects)),
+        (None, None, Some(asked), []) => {
             if !may_read_objects(request, view, caller)? {
                 return Err(commands::no_such_command(asked));
             }
@@ -147,9 +154,38 @@ fn find_origin(
             Ok(Origin::Command(Box::new(Undo { found, asked, force: body.force })))
         }
         _ => Err(Problem::bad_request(
-            "expected either at, a point in the history, or objects, the items of an export, or undo, the revision of a change",
+            "expected either at, a point in the history, or objects, the items of an export, or undo, the revision of a \
+             change, or switch, claims with their new volumes",
         )),
     }
+}
+
+/// Returns the key of each claim with the name of its volume.
+fn read_switches(cluster: &str, body: &RestoreRequest) -> Result<Vec<(Key, String)>, Problem> {
+    let selects = body.resource.is_some() || body.namespace.is_some() || body.name.is_some() || !body.only.is_empty();
+    if !body.switch.is_empty() && (selects || body.prune || body.defer) {
+        return Err(Problem::bad_request(
+            "switch names its claims itself: leave out resource, namespace, name, only, prune and defer",
+        ));
+    }
+    if body.switch.len() > SWITCHES_MAX {
+        return Err(Problem::bad_request(format!("switch has more than {SWITCHES_MAX} claims: send fewer at once")));
+    }
+
+    let mut claims = HashSet::new();
+    let mut switches = Vec::new();
+    for (index, ClaimSwitch { namespace, claim, volume }) in body.switch.iter().enumerate() {
+        let has_names = [namespace, claim, volume].iter().all(|name| (1..=253).contains(&name.len()));
+        let key = Key::new(cluster, rules::CLAIMS.0, rules::CLAIMS.1, namespace, claim).ok().filter(|_| has_names);
+        let key = key.ok_or_else(|| {
+            Problem::bad_request(format!("switch[{index}]: expected the names of a namespace, a claim and a volume"))
+        })?;
+        if !claims.insert(key.clone()) {
+            return Err(Problem::bad_request(format!("switch[{index}]: {} is there twice", rules::describe(&key))));
+        }
+        switches.push((key, volume.clone()));
+    }
+    Ok(switches)
 }
 
 /// `find_former_kind` looks for a kind that only the source has, as [`Source::find_custom`] does.
@@ -224,6 +260,12 @@ async fn attempt(
         ));
     }
     let is_large = plan.report.counts.written() > OBJECTS_MAX || !plan.draft.is_within(90);
+    if is_large && plan.has_switch {
+        return Err(conflict(
+            "claims would get other volumes, which takes one transaction, and this is too large for one; nothing was \
+             changed: first restore only the persistentvolumeclaims of each namespace, or fewer of them at once",
+        ));
+    }
     if is_large {
         plan.report
             .notes
@@ -239,7 +281,12 @@ async fn attempt(
     let mut author = request.author(&view, &authorized.identity)?;
     if request.api.replica.is_active(Feature::Commands) {
         let program = if task.undo.is_some() { "quiltd undo" } else { "quiltd restore" };
-        author = author::of_restore(&author, program, &plan.report.id);
+        author = if task.switches.is_empty() {
+            author::of_restore(&author, program, &plan.report.id)
+        } else {
+            // It belongs to the command that has prepared the volumes.
+            author::of_request(author, &request.headers)
+        };
     }
     commit(request, &view, author, plan, is_large).await
 }

@@ -1,5 +1,7 @@
 //! Plans a restore: each object is authorized and admitted as a write of the caller.
 
+mod switch;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use ring::hmac;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use self::switch::ClaimUsers;
 use super::draft::Draft;
 use super::rules::{
     self, ACCOUNTS, CLAIMS, DEFINITIONS, FINALIZERS, JOBS, NODES, OWNERS, PODS, UID, VOLUMES, resource_of,
@@ -59,6 +62,8 @@ pub(super) struct Task {
     pub(super) slot: Slot,
     pub(super) prune: bool,
     pub(super) undo: Option<Undo>,
+    /// The claims of the request's `switch`, each with the name of its volume.
+    pub(super) switches: Vec<(Key, String)>,
     /// Whether objects may be skipped until the server of their webhook is back.
     pub(super) defer: bool,
     pub(super) dry_run: DryRun,
@@ -73,6 +78,8 @@ pub(super) struct Plan {
     pub(super) draft: Draft,
     /// The same writes, in case they are too many for one transaction.
     pub(super) steps: Vec<Step>,
+    /// Whether a claim gets another volume. That has no steps, since it has to be one transaction.
+    pub(super) has_switch: bool,
     /// What the caller's permissions rest on.
     pub(super) grants: Compares,
     /// Of what is written and what is overwritten. It has a key, because both may be Secrets.
@@ -106,7 +113,8 @@ fn plan_without<'a>(
     let present = Source::stored(view, &store.root_key, cluster)?;
     let (selection, mut findings) = match &task.undo {
         Some(undo) => undo.select(&task.source, &task.scope, reader)?,
-        None => select(task, reader, &present)?,
+        None if task.switches.is_empty() => select(task, reader, &present)?,
+        None => (Selection::new(&task.source, &task.scope, Some(reader)), Findings::default()),
     };
     let surplus = std::mem::take(&mut findings.surplus);
     let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &store.root_key.bytes()), b"restore plan");
@@ -117,10 +125,12 @@ fn plan_without<'a>(
         refused: 0,
         draft: Draft::new(store, view),
         steps: Vec::new(),
+        has_switch: false,
         grants: Compares::default(),
         digest: hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref())),
     };
     let deleted = Vec::from_iter(surplus.iter().filter(|_| task.prune).cloned());
+    let chooses_uids = task.source.is_sent() || !task.switches.is_empty();
     let mut planner = Planner {
         dependents: map_dependents(&present, &deleted)?,
         task,
@@ -133,7 +143,8 @@ fn plan_without<'a>(
         surplus: surplus.iter().cloned().collect(),
         created: HashSet::new(),
         refused: HashSet::new(),
-        uids: if task.source.is_sent() { uids_in_use(view, cluster)? } else { HashSet::new() },
+        claim_users: HashMap::new(),
+        uids: if chooses_uids { uids_in_use(view, cluster)? } else { HashSet::new() },
         notes: Vec::new(),
         details_bytes: 0,
     };
@@ -145,6 +156,9 @@ fn plan_without<'a>(
     }
     for (key, content) in selection.into_ordered() {
         planner.visit(&key, content.into_object(&task.source, &key)?, Planner::restore)?;
+    }
+    for (key, volume) in &task.switches {
+        planner.visit(key, json!({"apiVersion": "v1", "spec": {"volumeName": volume}}), Planner::switch_as_asked)?;
     }
     task.attempts.require_complete()?;
     planner.complete_report()?;
@@ -188,6 +202,8 @@ struct Planner<'a> {
     dependents: HashMap<Key, Vec<Key>>,
     created: HashSet<Key>,
     refused: HashSet<Key>,
+    /// By namespace.
+    claim_users: HashMap<String, ClaimUsers>,
     /// No two objects may have the same, as they would after an export was edited.
     uids: HashSet<String>,
     /// About the object that is being planned.
@@ -200,7 +216,9 @@ type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Proble
 impl Planner<'_> {
     fn complete_report(&mut self) -> Result<(), Problem> {
         let (report, findings) = (&mut self.plan.report, std::mem::take(&mut self.findings));
-        let keeps_data = |change: &PlannedChange| change.notes.iter().any(|note| note == adapt::DATA_IS_KEPT);
+        let keeps_data = |change: &PlannedChange| {
+            change.notes.iter().any(|note| note == adapt::DATA_IS_KEPT || note.starts_with(adapt::GETS_VOLUME))
+        };
         let is_new_storage = |change: &PlannedChange| {
             matches!(change.action, Action::Create | Action::Replace)
                 && [CLAIMS.1, VOLUMES.1].contains(&change.resource.as_str())
@@ -517,6 +535,12 @@ impl Planner<'_> {
         current: Option<&Value>,
     ) -> Result<Option<Action>, Problem> {
         let kind = write.kind;
+        if let Some(current) = current
+            && let Some(action) = self.switch_back(write, key, &object, current)?
+        {
+            return Ok(Some(action));
+        }
+
         let Some(live) = current.filter(|current| !metadata::is_deleting(current)) else {
             return self.create(write, key, object, current).map(Some);
         };
@@ -530,13 +554,13 @@ impl Planner<'_> {
         if self.is_undone(key) && is_same {
             field::keep(&mut new, &object, &FINALIZERS);
         }
-        if self.task.undo.is_some() && !is_same && resource_of(key) == CLAIMS && adapt::is_bound(&object) {
-            return Ok(Some(
-                self.skip("another claim has its name now: to get its volume back, delete that one first"),
-            ));
-        }
         if !is_change(&new) {
-            let is_missed = self.is_undone(key) && is_same && is_change(&object);
+            if !self.notes.is_empty() {
+                return Ok(Some(Action::Skip));
+            }
+            // What a switch has written to a volume follows from what becomes of its claim.
+            let follows_claim = rules::claim_of(key, live).is_some_and(|claim| self.is_undone(&claim));
+            let is_missed = self.is_undone(key) && is_same && is_change(&object) && !follows_claim;
             return Ok(is_missed.then(|| self.skip("controllers have acted on the change, so it cannot be taken back")));
         }
         self.allow("update", write)?;
@@ -553,7 +577,8 @@ impl Planner<'_> {
             Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
                 let causes = problem.status().details.iter().flat_map(|details| &details.causes);
                 let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
-                self.notes = vec![format!("{} cannot be changed back", Vec::from_iter(fields).join(", "))];
+                self.notes.retain(|note| note == adapt::KEEPS_OTHER_VOLUME);
+                self.notes.push(format!("{} cannot be changed back", Vec::from_iter(fields).join(", ")));
                 if rules::has_contents(key) || resource_of(key) == NODES || !metadata::finalizers(live).is_empty() {
                     return Ok(Some(self.skip("to replace it, delete it first")));
                 }
@@ -570,6 +595,11 @@ impl Planner<'_> {
         let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
         self.notes.extend(decoded.warnings);
         Ok(decoded.object)
+    }
+
+    /// Returns whether a new object may have this uid.
+    fn take_uid(&mut self, uid: &str) -> bool {
+        Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())
     }
 
     fn create(
@@ -611,8 +641,7 @@ impl Planner<'_> {
             self.plan.draft.remove(write, current)?;
             self.uids.remove(field::text_or_empty(current, &UID));
         }
-        let uid = field::text_or_empty(&object, &UID);
-        if !(Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())) {
+        if !self.take_uid(field::text_or_empty(&object, &UID)) {
             field::remove(&mut object, &UID);
         }
         let draft = &mut self.plan.draft;

@@ -149,7 +149,8 @@ pub(super) fn has_contents(key: &Key) -> bool {
     matches!(resource_of(key), DEFINITIONS | NAMESPACES | CLAIMS | VOLUMES)
 }
 
-fn sibling(key: &Key, (group, plural): Resource<'_>, namespace: &str, name: &str) -> Option<Key> {
+/// The key of another object of the same cluster.
+pub(super) fn sibling(key: &Key, (group, plural): Resource<'_>, namespace: &str, name: &str) -> Option<Key> {
     Key::new(key.cluster(), group, plural, namespace, name).ok().filter(|_| !name.is_empty())
 }
 
@@ -163,6 +164,12 @@ pub(super) fn parents(key: &Key) -> impl Iterator<Item = Key> + use<> {
 pub(super) fn volume_of(key: &Key, object: &Value) -> Option<Key> {
     let name = field::text(object, &["spec", "volumeName"]).filter(|_| resource_of(key) == CLAIMS)?;
     sibling(key, VOLUMES, "", name)
+}
+
+/// The claim that a volume is bound to, is reserved for, or has had last.
+pub(super) fn claim_of(key: &Key, volume: &Value) -> Option<Key> {
+    let reference = field::get(volume, &["spec", "claimRef"]).filter(|_| resource_of(key) == VOLUMES)?;
+    sibling(key, CLAIMS, field::text_or_empty(reference, &["namespace"]), field::text_or_empty(reference, &["name"]))
 }
 
 /// The object that is looked up when this one is admitted.

@@ -6,14 +6,15 @@ use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 
-use super::not_found;
 use super::replay::{Replayed, read_changes, replay};
 use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, Resource, resource_of};
 use super::select::{Content, Needs, Reader, Scope, Selected, Selection, map_dependents};
 use super::slot::Size;
 use super::source::Source;
+use super::{adapt, not_found};
 use crate::history::commands::{Found, no_such_command};
 use crate::http::problem::Problem;
+use crate::store::record;
 
 /// Further conflicts are not listed.
 const CONFLICTS_MAX: usize = 1_000;
@@ -85,6 +86,10 @@ impl Undo {
             }
             let name = rules::describe(&key);
             match object {
+                None if exists && self.follows_claim(reader.view, &key)? => findings.notes.push(format!(
+                    "Volume {} is not deleted: once its claim has left it, it is kept like that of any deleted claim.",
+                    key.parts().name
+                )),
                 None if exists => findings.surplus.push(key),
                 None => findings.unchanged += usize::from(is_own),
                 Some(content) => {
@@ -92,14 +97,14 @@ impl Undo {
                     if rules::is_restorable(&key, &object) {
                         let needs = Needs::of(source, &key, &object);
                         selection.objects.insert(key, Selected { content, needs });
-                    } else if is_unchanged {
-                        findings.unchanged += 1;
                     } else if resource_of(&key) == PODS
                         && deleted_after.is_some()
                         && rules::controller(&object).is_some()
                     {
                         replaced_pods += 1;
                         continue;
+                    } else if is_unchanged {
+                        findings.unchanged += 1;
                     } else {
                         findings.miss(format!(
                             "{name}: it is a credential, or is made by the cluster, and is never restored"
@@ -126,6 +131,16 @@ impl Undo {
         findings.surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         self.add_remarks(&mut selection, scope, &mut findings);
         Ok((selection, findings))
+    }
+
+    /// Whether `key` is a provisioned directory that the command has given to a claim. Its data may be the only copy by now.
+    fn follows_claim(&self, view: &View, key: &Key) -> Result<bool, Problem> {
+        if resource_of(key) != rules::VOLUMES {
+            return Ok(false);
+        }
+        let Some((volume, _)) = record(view, key)? else { return Ok(false) };
+        let is_given = rules::claim_of(key, &volume).is_some_and(|claim| self.found.writes.contains_key(&claim));
+        Ok(is_given && adapt::is_directory(&volume) && rules::is_provisioned(&volume))
     }
 
     fn add_remarks(&self, selection: &mut Selection<'_>, scope: &Scope, findings: &mut Findings) {

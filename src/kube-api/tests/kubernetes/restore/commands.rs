@@ -43,7 +43,7 @@ impl Run<'_> {
     }
 
     /// Returns the revision of the write.
-    async fn write(self, method: Method, path: &str, body: &Value) -> u64 {
+    pub(super) async fn write(self, method: Method, path: &str, body: &Value) -> u64 {
         let response = self.send(method, path, body).await;
         assert!(response.status < 300, "{}", response.body);
         let newest = self.plane.get("/quilt/history?limit=1&status=true").await.expect(200);
@@ -58,12 +58,12 @@ impl Plane {
         plane
     }
 
-    const fn run<'a>(&'a self, session: &'a str) -> Run<'a> {
+    pub(super) const fn run<'a>(&'a self, session: &'a str) -> Run<'a> {
         Run { plane: self, user: "ann", session: Some(session) }
     }
 
     /// Changes a stored object as `user`, or deletes it if `change` makes it null.
-    async fn store_as(
+    pub(super) async fn store_as(
         &self,
         user: &str,
         [group, resource, namespace, name]: [&str; 4],
@@ -81,7 +81,7 @@ impl Plane {
     }
 
     /// Each command as its program and the names of its objects.
-    async fn list_commands(&self, query: &str) -> Vec<String> {
+    pub(super) async fn list_commands(&self, query: &str) -> Vec<String> {
         let list = self.get(&format!("/quilt/commands?{query}")).await.expect(200);
         let line = |command: &Value| {
             let names = field::items(command, &["changes"]).iter().map(|it| field::text_or_empty(it, &["name"]));
