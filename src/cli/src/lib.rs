@@ -167,6 +167,7 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     let matches = arguments::parse()?;
     let (cli, inner) =
         (Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), arguments::innermost(&matches));
+    client::run::name_program(&matches);
     let data_dir = inner.try_get_one::<PathBuf>("data_dir").ok().flatten();
     if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
         && std::env::var_os(quilt_host::config::CHECK_ONLY).is_some()

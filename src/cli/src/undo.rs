@@ -15,6 +15,8 @@ use crate::scope::{Scope, TenantCluster, is_missing};
 
 /// Of one command, without `-o wide`.
 const CHANGES_MAX: usize = 3;
+/// The users of the two keys that a new control plane gives to whoever has set it up. quiltd chooses between them by itself.
+const FIRST_KEYS: [&str; 2] = ["quilt:admin", "quilt:tenant:default"];
 
 /// List the last commands that changed a cluster, or take one back.
 ///
@@ -87,14 +89,33 @@ impl Undo {
         let revision = match self.command {
             None => return self.output.show(&self.list(&cluster, self.limit).await?, |list| self.print(list)),
             Some(Choice::Revision(revision)) => revision,
-            Some(Choice::Last) => {
-                let last = self.list(&cluster, 1).await?.commands.pop();
-                let last = last.ok_or_else(|| Failure::NotFound("the history has no command to undo".into()));
-                last.hint("check --namespace and --automatic; for older changes, use quiltd restore --from BACKUP")?.id
-            }
+            Some(Choice::Last) => self.find_last(&cluster).await?,
         };
         let request = RestoreRequest { undo: Some(revision), force: self.force, ..RestoreRequest::default() };
         applier.apply(&cluster, &target.name, request).await
+    }
+
+    /// Nobody can know that another user has just run a command, so that is never taken back unseen.
+    async fn find_last(&self, cluster: &TenantCluster) -> anyhow::Result<u64> {
+        let Commands { mut commands, caller, .. } = self.list(cluster, 1).await?;
+        let last = commands.pop().ok_or_else(|| Failure::NotFound("the history has no command to undo".into()));
+        let last =
+            last.hint("check --namespace and --automatic; for older changes, use quiltd restore --from BACKUP")?;
+        let Some((user, caller)) =
+            last.user.as_ref().zip(caller).filter(|(user, caller)| !is_same_person(user, caller))
+        else {
+            return Ok(last.id);
+        };
+
+        let changes = summarize_changes(&last, CHANGES_MAX);
+        let message =
+            output::printable(&format!("the last command is of {user}, and you are {caller}: {changes}")).to_string();
+        if self.confirm.is_given() && !self.dry_run {
+            return Err(Failure::Refused(format!("{message}; nothing was changed")))
+                .hint(format!("to take that one back: quiltd undo {}; to find your own: quiltd undo", last.id));
+        }
+        output::note(&format!("warning: {message}"));
+        Ok(last.id)
     }
 
     async fn list(&self, cluster: &TenantCluster, limit: u16) -> anyhow::Result<Commands> {
@@ -121,16 +142,24 @@ impl Undo {
     }
 }
 
-fn row(command: &Command, most: usize) -> Vec<String> {
+fn is_same_person(user: &str, caller: &str) -> bool {
+    user == caller || FIRST_KEYS.contains(&user) && FIRST_KEYS.contains(&caller)
+}
+
+fn summarize_changes(command: &Command, most: usize) -> String {
     let mut changes = Vec::from_iter(command.changes.iter().take(most).map(describe_change));
     if command.has_more || command.changes.len() > most {
         changes.push("…".to_owned());
     }
+    changes.join(", ")
+}
+
+fn row(command: &Command, most: usize) -> Vec<String> {
     vec![
         command.id.to_string(),
         command.time.as_deref().map(whole_seconds).unwrap_or_default(),
         command.user.clone().unwrap_or_default(),
         command.program.clone(),
-        changes.join(", "),
+        summarize_changes(command, most),
     ]
 }

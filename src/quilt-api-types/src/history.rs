@@ -3,9 +3,14 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::volume_backups::REQUEST;
 use crate::words::words;
 
 pub use crate::manifests::FieldChange;
+
+/// Request headers with which a client names its program, and the run of it whose writes are one command.
+pub const PROGRAM_HEADER: &str = "kubectl-command";
+pub const SESSION_HEADER: &str = "kubectl-session";
 
 /// The query parameters. Without any: what users changed in the cluster, as far back as the history goes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
@@ -74,6 +79,15 @@ pub struct ObjectChange {
     pub fields: Vec<FieldChange>,
 }
 
+impl ObjectChange {
+    /// Whether it only asks the node of a claim for a backup. That is no command, and is never undone.
+    #[must_use]
+    pub fn is_backup_request(&self) -> bool {
+        let is_request = |field: &FieldChange| field.path.strip_suffix(']').is_some_and(|path| path.ends_with(REQUEST));
+        self.action == Action::Update && !self.fields.is_empty() && self.fields.iter().all(is_request)
+    }
+}
+
 /// The query parameters of a list of commands.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct CommandsQuery {
@@ -91,6 +105,9 @@ pub struct Commands {
     pub commands: Vec<Command>,
     /// Whether the history may have older ones.
     pub has_more: bool,
+    /// The `user` that a command of the caller has. Release 0.4.0 does not say.
+    #[serde(default)]
+    pub caller: Option<String>,
 }
 
 /// One run of writes of one user.

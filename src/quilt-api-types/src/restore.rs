@@ -87,6 +87,9 @@ pub struct Restore {
     pub conflicts: Vec<String>,
     /// How many of the conflicts `force` leaves as they are.
     pub missed: usize,
+    /// What does not come back, apart from the conflicts: the data of a claim, a skipped object, or one that an operator may have
+    /// deleted because of the command. Each names its object. There are at most 100.
+    pub incomplete: Vec<String>,
     /// The objects whose webhook cannot be called, and their dependents.
     pub waiting: Vec<String>,
 }

@@ -191,7 +191,11 @@ impl Call<'_> {
         if self.audit_event.is_on() {
             self.audit_event.sent_by(&tenant.identity());
         }
-        self.attempts.set_author(|| tenant.identity().author());
+        self.attempts.set_author(|| {
+            let user = tenant.identity().author();
+            let names_runs = self.replica().is_active(Feature::Commands);
+            if names_runs { access::author::of_request(user, self.headers) } else { user }
+        });
         if matches!(tenant.principal, Principal::Admin(_)) {
             let (_, key, revision) = tenants::find(view, &tenant.id)?;
             tenant.compares.push(Compare::at(&key, revision));

@@ -1,4 +1,4 @@
-//! `quiltd undo` takes back commands of kubectl and Helm.
+//! `quiltd undo` takes back commands of kubectl, Helm and quiltd itself.
 
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::programs::Programs;
@@ -29,6 +29,38 @@ webhooks:
   admissionReviewVersions: [v1]
   sideEffects: None
 ";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
+    let cluster = start(1).await?;
+    let (cli, admin, key) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory().join("ann.key"));
+    for name in ["one", "two"] {
+        cli.run(&format!("workload create {name} --image none")).await?;
+    }
+    let programs = cli.run("undo --limit 2 -o jsonpath={.commands[*].program}").await?;
+    ensure!(programs == "quiltd workload create quiltd workload create", "{programs}");
+
+    fs::write(&key, cli.run("operator keys create ann").await?)?;
+    let id = cli.run("undo -o jsonpath={.commands[0].id}").await?;
+    expect(&cli.with_key(&key), "undo last --yes", 5, &format!("quiltd undo {id};")).await?;
+    expect(&cli.with_key(&key), "undo last --dry-run", 0, "warning: the last command is of quilt:tenant:default")
+        .await?;
+    expect(&cli, "undo last --yes", 0, "deleted 1 object;").await?;
+    expect(&cli, &format!("undo {id} --yes"), 3, "is undone already").await?;
+
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": "gone"});
+    admin.post(claims, &json!({"metadata": {"name": "data"}, "spec": spec})).await?.expect(201)?;
+    admin.patch(&format!("{claims}/data/status"), &json!({"status": {"phase": "Bound"}})).await?.expect(200)?;
+    admin.delete(&format!("{claims}/data")).await?.expect(200)?;
+    admin.wait_for(&format!("{claims}/data"), 404).await?;
+    let [output, errors] = <[String; 2]>::from(cli.exits("undo last --yes -o json", 1).await?);
+    ensure!(errors.contains("not everything came back:\n  persistentvolumeclaims default/data"), "{errors}");
+    ensure!(serde_json::from_str::<Value>(&output)?["incomplete"][0].is_string(), "{output}");
+    cluster.passed();
+    Ok(())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]

@@ -1,6 +1,7 @@
 //! [`Connection`]: the flags that all client commands share, and single requests to a replica.
 
 pub(crate) mod kubectl;
+pub(crate) mod run;
 pub(crate) mod session;
 
 use std::net::{AddrParseError, SocketAddr};

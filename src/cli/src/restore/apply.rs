@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use quilt_api_types::restore::{Action, PlannedChange, Restore, RestoreRequest, STAYS};
-use quilt_host::exit::{self, Hinted};
+use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -48,11 +48,15 @@ impl Applier<'_> {
             output::note(&format!("warning: {warning}"));
         }
         let check = check_plan(&planned, &request);
+        if self.dry_run || planned.counts.written() > 0 {
+            planned.incomplete.iter().for_each(|loss| output::note(&format!("warning: {loss}")));
+        }
         if self.dry_run || planned.counts.written() == 0 || check.is_err() {
             let shown = self.output.show(&planned, |_| {});
             check?;
-            let is_left = request.undo.is_some() && !self.dry_run && planned.counts.skip + planned.missed > 0;
-            ensure!(!is_left, "nothing was changed: what the command did cannot be undone");
+            if !self.dry_run {
+                check_empty_plan(&planned)?;
+            }
             self.say("nothing was changed");
             return shown;
         }
@@ -66,22 +70,26 @@ impl Applier<'_> {
             output::note(&format!("warning: {note}"));
         }
         let mut missed = done.counts.skip.saturating_sub(planned.counts.skip) + planned.missed;
+        let mut incomplete = done.incomplete.clone();
         self.say(&format!("{}; the state before is revision {}", phrase_result(&done), done.undo_revision));
         self.output.show(&done, |_| {})?;
         if !planned.waiting.is_empty() {
-            missed += self.write_waiting(cluster, request, planned).await?;
+            let rest = self.write_waiting(cluster, request, planned).await?;
+            missed += rest.missed;
+            incomplete.extend(rest.incomplete.into_iter().filter(|loss| !done.incomplete.contains(loss)));
         }
+        check_completeness("not everything came back", &incomplete)?;
         ensure!(missed == 0, "{} could not be restored: see the warnings", count_objects(missed));
         await_deletions(cluster, &done).await
     }
 
-    /// Writes the objects that `first` has skipped, once their webhooks answer. Returns how many it could not write.
+    /// Writes the objects that `first` has skipped, once their webhooks answer. Its result counts as `missed` what it has skipped.
     async fn write_waiting(
         self,
         cluster: &TenantCluster,
         request: RestoreRequest,
         first: Restore,
-    ) -> anyhow::Result<usize> {
+    ) -> anyhow::Result<Restore> {
         self.say(&format!("waiting for the webhooks of {}", count_objects(first.waiting.len())));
         let at = request.at.as_ref().and(first.source_revision).map(|at| at.to_string());
         let mut request =
@@ -112,7 +120,7 @@ impl Applier<'_> {
             output::note(&format!("warning: {}/{}: {}", skipped.resource, skipped.name, skipped.notes.join("; ")));
         }
         self.say(&phrase_result(&done));
-        await_deletions(cluster, &planned).await.map(|()| done.counts.skip)
+        await_deletions(cluster, &planned).await.map(|()| Restore { missed: done.counts.skip, ..done })
     }
 
     /// Prints a line for people: to standard error if a program reads the output.
@@ -145,6 +153,28 @@ async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Res
         }
     }
     Ok(())
+}
+
+/// A restore to the present state has reached its goal. An undo that changes nothing has not done what its user expects.
+fn check_empty_plan(planned: &Restore) -> anyhow::Result<()> {
+    check_completeness("nothing was changed, and this cannot come back", &planned.incomplete)?;
+    let Some(command) = &planned.command else { return Ok(()) };
+    ensure!(planned.counts.skip + planned.missed == 0, "nothing was changed: what the command did cannot be undone");
+
+    let message = format!("nothing was changed: command {} is undone already, or has left nothing to undo", command.id);
+    Err(Failure::NotFound(message)).hint("to choose another command, list them: quiltd undo")
+}
+
+fn check_completeness(outcome: &str, incomplete: &[String]) -> anyhow::Result<()> {
+    if incomplete.is_empty() {
+        return Ok(());
+    }
+    let lines = Vec::from_iter(incomplete.iter().map(|loss| output::printable(loss)));
+    let error = anyhow!("{outcome}:\n  {}", lines.join("\n  "));
+    if incomplete.iter().any(|loss| loss.starts_with("persistentvolumeclaims ")) {
+        return Err(error).hint("if a claim has backups, get its data from them: quiltd backup volume restore CLAIM");
+    }
+    Err(error)
 }
 
 fn check_plan(planned: &Restore, request: &RestoreRequest) -> anyhow::Result<()> {

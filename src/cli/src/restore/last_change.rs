@@ -59,7 +59,7 @@ fn is_undone(change: &ObjectChange) -> bool {
     match change.action {
         Action::Delete => true,
         Action::Finalize => false,
-        Action::Create | Action::Update => is_by_user && !change.was_deleting,
+        Action::Create | Action::Update => is_by_user && !change.was_deleting && !change.is_backup_request(),
     }
 }
 

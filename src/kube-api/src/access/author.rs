@@ -2,6 +2,7 @@
 
 use http::HeaderMap;
 use http::header::USER_AGENT;
+use quilt_api_types::history::{PROGRAM_HEADER, SESSION_HEADER};
 use ring::digest::{SHA256, digest};
 
 /// Stands between the parts of a stored author. No part contains it.
@@ -48,22 +49,25 @@ impl<'a> Author<'a> {
 }
 
 /// The stored author of a request.
-pub(crate) fn of_request(user: String, headers: &HeaderMap) -> String {
+#[must_use]
+pub fn of_request(user: String, headers: &HeaderMap) -> String {
     // Only visible ASCII is read as text.
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let product = header(USER_AGENT.as_str()).and_then(|agent| agent.split(['/', ' ']).next());
     let product = product.map(|product| if product == "Mozilla" { "browser" } else { product });
-    let program = header("kubectl-command").or(product).unwrap_or_default();
-    let session = header("kubectl-session").map(shorten).unwrap_or_default();
+    let program = header(PROGRAM_HEADER).or(product).unwrap_or_default();
+    let session = header(SESSION_HEADER).map(shorten).unwrap_or_default();
     if program.is_empty() && session.is_empty() || Author::parse(&user).is_system() {
         return user;
     }
     format!("{user}{SEPARATOR}{program:.40}{SEPARATOR}{session}")
 }
 
-/// The stored author of all transactions of one restore.
-pub(crate) fn of_restore(user: &str, program: &str, plan: &str) -> String {
-    format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(plan))
+/// The stored author of all transactions of one restore, and of the further restores of the same run.
+pub(crate) fn of_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
+    let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
+    let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);
+    format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(session))
 }
 
 /// Each change stores it.

@@ -5,7 +5,7 @@
 
 pub mod audit;
 pub mod authn;
-pub(crate) mod author;
+pub mod author;
 pub mod authz;
 pub(crate) mod earlier_namespace;
 pub mod identity;

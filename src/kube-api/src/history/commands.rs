@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 
-use quilt_api_types::history::{Action, Command, Commands, CommandsQuery, HistoryQuery};
+use quilt_api_types::history::{Action, Command, Commands, CommandsQuery, HistoryQuery, ObjectChange};
 use quilt_proto::state::Change;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
@@ -46,8 +46,9 @@ pub(super) fn list(
 ) -> Result<Commands, Problem> {
     let everything = HistoryQuery::default();
     let mut reader = Reader::new(request, view, authorized, &everything)?;
+    let mut list = Commands { caller: Some(request.author(view, &authorized.identity)?), ..Commands::default() };
     if !reader.may_read_objects {
-        return Ok(Commands::default());
+        return Ok(list);
     }
 
     let (cluster, caller) = (request.cluster.id.as_str(), authorized.identity.author());
@@ -70,22 +71,21 @@ pub(super) fn list(
     for write in newest {
         by_command.entry(write.command).or_default().push(write);
     }
-    let mut commands = Vec::new();
     for (id, writes) in by_command.into_iter().rev() {
-        if commands.len() >= query.limit.unwrap_or(COMMANDS_DEFAULT) || reader.work > LIST_WORK_MAX {
-            return Ok(Commands { commands, has_more: true });
+        if list.commands.len() >= query.limit.unwrap_or(COMMANDS_DEFAULT) || reader.work > LIST_WORK_MAX {
+            return Ok(Commands { has_more: true, ..list });
         }
         if query.namespace.as_ref().is_some_and(|wanted| writes.iter().all(|it| namespace_of(&it.key) != wanted)) {
             continue;
         }
         match summarize(&mut reader, id, writes) {
-            Ok(command) => commands.extend(command),
+            Ok(command) => list.commands.extend(command),
             // The rest has just left the history.
             Err(_) if id <= view.floor(cluster) && allowance::charge().is_ok() => break,
             Err(problem) => return Err(problem),
         }
     }
-    Ok(Commands { commands, has_more: false })
+    Ok(list)
 }
 
 /// `None` if the command has changed nothing that the caller may see.
@@ -100,9 +100,13 @@ fn summarize(reader: &mut Reader<'_>, id: Revision, writes: Vec<Write>) -> Resul
         }
         // Of an object that is listed already, only a deletion matters.
         reader.compares_large_objects = reader.work <= WORK_MAX && !positions.contains_key(&key);
-        let Some(change) = reader.describe(revision, &change)? else { continue };
+        let Some(change) = reader.describe(revision, &change)?.filter(|it| !it.is_backup_request()) else { continue };
         match positions.get(&key) {
             Some(at) if change.action == Action::Delete => command.changes[*at] = change,
+            // It was replaced, as a claim is by a switch.
+            Some(at) if change.action == Action::Create && command.changes[*at].action == Action::Delete => {
+                command.changes[*at] = ObjectChange { action: Action::Update, ..change };
+            }
             Some(_) => {}
             None => {
                 positions.insert(key, command.changes.len());

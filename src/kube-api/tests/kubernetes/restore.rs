@@ -2,6 +2,7 @@
 
 mod access;
 mod commands;
+mod consequences;
 mod costs;
 mod kinds;
 mod large;

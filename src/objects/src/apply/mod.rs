@@ -17,6 +17,7 @@ mod managers;
 mod merge;
 mod owners;
 pub mod patch;
+mod replay;
 mod step;
 mod supersede;
 mod topology;
@@ -42,6 +43,7 @@ pub use fields::{FieldSet, Malformed};
 use managers::Managers;
 pub use managers::{Manager, Operation};
 use owners::Change;
+pub use replay::replay_owners;
 use topology::Type;
 pub use warnings::warnings;
 

@@ -16,8 +16,8 @@ import { html, nothing } from './view.js';
  * @typedef {{action: Action, kind: string, namespace: string, name: string, notes: string[],
  *   fields: import('./changes.js').FieldChange[]}} Change
  * @typedef {{id: string, state: string, counts: Record<string, number>, changes: Change[], notes: string[],
- *   errors: string[], conflicts?: string[], missed?: number, waiting?: string[], source_revision?: number,
- *   command?: {user?: string, program: string}}} Restore
+ *   errors: string[], conflicts?: string[], missed?: number, incomplete?: string[], waiting?: string[],
+ *   source_revision?: number, command?: {user?: string, program: string}}} Restore
  * @typedef {{cluster: Record<string, unknown> & {tenant_id: string}, notes: string[], items: {kind: string}[]}} Export
  * @typedef {{body: {force?: boolean, at?: string}, restore: Restore} | {source: Export}} Plan In an existing cluster, or for a new one.
  */
@@ -86,7 +86,8 @@ export function openRestore(options) {
       const done = await execute(cluster, { ...plan.body, plan: plan.restore.id });
       if (done.waiting?.length) {
         progress(notice('info', `Waiting for the webhooks of ${plural(done.waiting.length, 'object')}…`));
-        await writeWaiting(cluster, plan, signal);
+        const rest = await writeWaiting(cluster, plan, signal);
+        done.incomplete = [...new Set([...(done.incomplete ?? []), ...(rest.incomplete ?? [])])];
       }
       return describeResult(done);
     },
@@ -100,7 +101,15 @@ function describeResult(done) {
   const restored = countWrites(done) - deleted + (done.waiting?.length ?? 0);
   const parts = Object.entries({ deleted, restored }).filter(([, number]) => number > 0);
   const result = capitalize(parts.map(([verb, number]) => `${verb} ${plural(number, 'object')}`).join(' and '));
+  if (done.incomplete?.length) {
+    return html`${notice('warn', `${result}, but not everything came back.`)}${drawIncomplete(done)}`;
+  }
   return done.missed ? notice('warn', `${result}. The rest of the command cannot be undone.`) : result;
+}
+
+/** @param {Restore} restore */
+function drawIncomplete({ incomplete = [] }) {
+  return incomplete.map((loss) => notice('warn', loss));
 }
 
 /** @param {Options} options @returns {Field[]} */
@@ -162,7 +171,7 @@ async function writeWaiting(cluster, first, signal) {
   } while (restore.waiting?.length && Date.now() < deadline);
   const refusals = listRefusals({ body, restore });
   if (refusals.length > 0) throw new Error(`All is restored but ${only.join(', ')}. ${refusals[0]}`);
-  await execute(cluster, { ...body, plan: restore.id });
+  return execute(cluster, { ...body, plan: restore.id });
 }
 
 /** Sends a restore and waits for its end. @param {string} cluster @param {object} body @param {AbortSignal} [signal] */
@@ -170,10 +179,12 @@ async function execute(cluster, body, signal = new AbortController().signal) {
   const path = clusterPath('/quilt/restore', cluster);
   /** @type {Restore} */
   const first = await request(path, { method: 'POST', body, signal, timeoutMs: TIMEOUT_MS });
-  for (let latest = first; latest.state === 'running'; latest = await request(withQuery(path, { plan: first.id }))) {
+  let latest = first;
+  while (latest.state === 'running') {
     await sleep(POLL_MS, signal);
+    latest = await request(withQuery(path, { plan: first.id }));
   }
-  return first;
+  return { ...first, counts: latest.counts, incomplete: latest.incomplete };
 }
 
 /** @param {Export} source @param {Values} values */
@@ -214,6 +225,7 @@ function drawPlan(restore) {
   const parts = Object.keys(TONES).flatMap((action) => (counts[action] ? `${count(counts[action])} to ${action}` : []));
   return html`${command ? html`<p>${command.program || 'A command'} by <strong>${command.user}</strong></p>` : nothing}
     ${[...conflicts, ...errors].slice(0, SHOWN_CHANGES_MAX).map((error) => notice('bad', error))}
+    ${drawIncomplete(restore)}
     <p><strong>${countWrites(restore) > 0 ? `Plan: ${parts.join(', ')}.` : 'Nothing to restore.'}</strong>
       <span class="muted">${counts.unchanged > 0 ? `${count(counts.unchanged)} unchanged.` : nothing}</span></p>
     ${changes.length > 0 ? drawChanges(changes) : nothing}

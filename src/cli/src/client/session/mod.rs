@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::client::{ADMIN_KEY_PREFIX, Connection, is_quilt_route, whole_seconds};
+use crate::client::{ADMIN_KEY_PREFIX, Connection, is_quilt_route, run, whole_seconds};
 pub(crate) use quilt_host::http::Limit;
 use quilt_host::{http, output};
 
@@ -248,7 +248,7 @@ impl Session {
             };
             let address = &replica.url;
             let mut sent = self.replicas.http().request(method.clone(), format!("{address}{path}"));
-            sent = sent.header(header::ACCEPT, accept);
+            sent = run::add_headers(sent.header(header::ACCEPT, accept));
             if let Some(key) = &key {
                 sent = sent.bearer_auth(key);
                 if is_about_join_tokens && key.starts_with(ADMIN_KEY_PREFIX) {

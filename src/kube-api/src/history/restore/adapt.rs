@@ -16,6 +16,7 @@ use quilt_values::{condition, field, phase};
 use serde_json::{Map, Value};
 
 use super::draft::Draft;
+use super::owners;
 use super::rules::{self, CLAIMS, FINALIZERS, JOBS, NAMESPACES, NODES, PODS, SERVICES, UID, VOLUMES, resource_of};
 use crate::access::authn::token::internal;
 use crate::access::authz::GROUP as RBAC;
@@ -40,7 +41,7 @@ const BINDING: [&str; 8] = [
 const COUNTERS: [&str; 3] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation", UPDATED_AT];
 /// Annotations that are messages between users and the node of a claim. No restore takes them back.
-pub(crate) const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
+const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
 
@@ -51,7 +52,7 @@ pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data th
 /// The name of the volume follows.
 pub(super) const GETS_VOLUME: &str = "it gets the volume";
 pub(super) const GETS_EMPTY_VOLUME: &str = "its volume is gone: it gets another one, without the data";
-pub(super) const KEEPS_OTHER_VOLUME: &str = "its volume is gone: it keeps the one that it has now, without the data";
+pub(super) const STAYS_WITHOUT_DATA: &str = "its volume is gone: it stays as it is, without the data";
 pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
 
 pub(super) fn has_status(kind: &Kind) -> bool {
@@ -139,6 +140,9 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     for field in ["finalizers", "resourceVersion", "uid"] {
         field::keep(object, current, &["metadata", field]);
     }
+    // The status stays, and so do the owners of its fields.
+    let records = owners::combine_records(object, current);
+    field::set_or_remove(object, &owners::RECORDS, records);
     keep_annotations(object, current, &BINDING);
     keep_annotations(object, current, &COUNTERS);
     keep_annotations(object, current, &MESSAGES);

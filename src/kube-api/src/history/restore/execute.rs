@@ -282,7 +282,7 @@ async fn attempt(
     if request.api.replica.is_active(Feature::Commands) {
         let program = if task.undo.is_some() { "quiltd undo" } else { "quiltd restore" };
         author = if task.switches.is_empty() {
-            author::of_restore(&author, program, &plan.report.id)
+            author::of_restore(&author, program, &request.headers, &plan.report.id)
         } else {
             // It belongs to the command that has prepared the volumes.
             author::of_request(author, &request.headers)

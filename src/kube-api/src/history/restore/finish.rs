@@ -20,7 +20,7 @@ use super::rules::{self, CLAIMS, DEFINITIONS, FINALIZERS, SERVICES, UID, resourc
 use super::select::is_gone;
 use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
 use super::turns::BatchTurns;
-use super::{adapt, conflict, count_of};
+use super::{adapt, add_incomplete, conflict, count_of};
 use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::directory::{self, Cluster};
@@ -31,6 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Pieces of a restore that has not begun after this time are deleted.
 const STAGING_MS: u64 = 300_000;
 const NOTES_MAX: usize = 50;
+const SKIPPED: &str = "skipped";
 /// The planning of a batch lets other work have its thread after this time.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
@@ -195,7 +196,10 @@ async fn plan_batch(
             };
             *counted = counted.saturating_sub(1);
             report.counts.skip += 1;
-            notes = vec![format!("skipped: {:.300}", problem.to_string())];
+            notes = vec![format!("{SKIPPED}: {:.300}", problem.to_string())];
+        }
+        for loss in notes.iter().filter(|note| note.starts_with(SKIPPED) || *note == adapt::GETS_EMPTY_VOLUME) {
+            add_incomplete(&mut report.incomplete, &rules::describe(&key), loss);
         }
         report.notes.extend(notes.iter().map(|note| format!("{}: {note}", rules::describe(&key))));
         report.notes.truncate(NOTES_MAX);

@@ -2,15 +2,18 @@
 //! selects objects there, and writes them at new revisions as its caller would (decision 59).
 
 mod adapt;
+mod consequences;
 mod draft;
 mod execute;
 mod export;
 mod finish;
 mod merge;
+mod owners;
 mod plan;
 mod replay;
 mod rules;
 mod select;
+mod sets;
 mod slot;
 mod source;
 mod staged;
@@ -45,6 +48,7 @@ use crate::write::admission::reviews::InProgress;
 
 /// Of a request without objects.
 const SMALL_BYTES_MAX: usize = 64 << 10;
+const INCOMPLETE_MAX: usize = 100;
 
 pub(crate) async fn serve(
     request: ClusterRequest,
@@ -142,6 +146,15 @@ const fn count_of(counts: &mut Counts, action: Action) -> &mut usize {
         Action::Delete => &mut counts.delete,
         Action::Keep => &mut counts.keep,
         Action::Skip => &mut counts.skip,
+    }
+}
+
+/// Adds an entry to the `incomplete` of a report. The last one that fits says that there are more.
+fn add_incomplete(incomplete: &mut Vec<String>, object: &str, why: &str) {
+    if incomplete.len() < INCOMPLETE_MAX - 1 {
+        incomplete.push(format!("{object}: {why:.600}"));
+    } else if incomplete.len() < INCOMPLETE_MAX {
+        incomplete.push("further objects are not listed".to_owned());
     }
 }
 

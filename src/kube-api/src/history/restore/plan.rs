@@ -1,5 +1,6 @@
 //! Plans a restore: each object is authorized and admitted as a write of the caller.
 
+mod rollout;
 mod switch;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -241,6 +242,7 @@ impl Planner<'_> {
         report.notes.extend(findings.notes);
         report.counts.unchanged += findings.unchanged;
         (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
+        report.incomplete = findings.incomplete;
         report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
         report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
         Ok(())
@@ -452,17 +454,23 @@ impl Planner<'_> {
                 return Ok(());
             }
         }
-        let action = match self.follow_owners(key, &mut object)? {
-            Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(&missing)))),
+        let missing_owner = self.follow_owners(key, &mut object)?;
+        let action = match &missing_owner {
+            Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(missing)))),
             None => self.write(write, key, object, current.as_ref())?,
         };
         let Some(action) = action else { return self.leave(kind, key, &current.unwrap_or_default(), is_endangered) };
+        let lacks_data =
+            self.notes.iter().any(|note| [adapt::GETS_EMPTY_VOLUME, adapt::STAYS_WITHOUT_DATA].contains(&&**note));
+        if lacks_data {
+            self.findings.add_incomplete(&rules::describe(key), &self.notes.join("; "));
+        }
         if action == Action::Skip {
-            if self.is_undone(key) && self.notes != [adapt::HAS_ENDED] {
-                self.findings.miss(format!("{}: {}", rules::describe(key), self.notes.join("; ")));
-            }
             // The note of its claim says that a volume is gone.
             if resource_of(key) != VOLUMES || current.is_some() || is_asked_for {
+                if !lacks_data {
+                    self.judge_skip(key, missing_owner.as_ref())?;
+                }
                 self.report(action, kind, key, None);
             }
             return Ok(());
@@ -483,6 +491,31 @@ impl Planner<'_> {
         let mut step = Step::new(key, Some(action), version, &new, is_endangered || has_owners);
         step.sets_finalizers = sets_finalizers;
         self.plan.steps.push(step);
+        match live {
+            Some(live) if resource_of(key) == rules::SETS => self.replace_stuck_pods(write, key, live, &new),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that an object does not come back, unless it had done its work or was going with its owner anyway.
+    fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
+        if self.notes == [adapt::HAS_ENDED] {
+            return Ok(());
+        }
+        let why = self.notes.join("; ");
+        if self.is_undone(key) {
+            self.findings.miss(format!("{}: {why}", rules::describe(key)));
+            return Ok(());
+        }
+
+        let is_harmless = match missing_owner {
+            Some(owner) if matches!(resource_of(owner), JOBS | NODES | PODS) => true,
+            Some(owner) => self.task.source.restorable(owner)?.is_none(),
+            None => false,
+        };
+        if !is_harmless {
+            self.findings.add_incomplete(&rules::describe(key), &why);
+        }
         Ok(())
     }
 
@@ -577,7 +610,7 @@ impl Planner<'_> {
             Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
                 let causes = problem.status().details.iter().flat_map(|details| &details.causes);
                 let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
-                self.notes.retain(|note| note == adapt::KEEPS_OTHER_VOLUME);
+                self.notes.retain(|note| note == adapt::STAYS_WITHOUT_DATA);
                 self.notes.push(format!("{} cannot be changed back", Vec::from_iter(fields).join(", ")));
                 if rules::has_contents(key) || resource_of(key) == NODES || !metadata::finalizers(live).is_empty() {
                     return Ok(Some(self.skip("to replace it, delete it first")));

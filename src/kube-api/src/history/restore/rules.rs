@@ -28,6 +28,7 @@ pub(super) const VOLUMES: Resource<'_> = ("", "persistentvolumes");
 pub(super) const NODES: Resource<'_> = ("", "nodes");
 pub(super) const PODS: Resource<'_> = ("", "pods");
 pub(super) const SERVICES: Resource<'_> = ("", "services");
+pub(super) const SETS: Resource<'_> = ("apps", "statefulsets");
 pub(super) const JOBS: Resource<'_> = ("batch", "jobs");
 
 pub(super) const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
@@ -91,6 +92,10 @@ pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {
 
 pub(super) fn controller(object: &Value) -> Option<&Value> {
     field::items(object, &OWNERS).iter().find(|owner| field::flag(owner, &["controller"]))
+}
+
+pub(super) fn belongs_to_pod(object: &Value) -> bool {
+    field::items(object, &OWNERS).iter().any(|owner| owner["kind"] == "Pod")
 }
 
 /// Whether it is a credential, or the cluster makes it by itself.

@@ -10,6 +10,7 @@ use quilt_values::field;
 use serde_json::Value;
 
 use super::rules::{self, NAMESPACES, NODES, OWNERS, PODS, Resource, namespace_of, resource_of};
+use super::sets;
 use super::slot::{Size, Slot};
 use super::source::Source;
 use crate::access::Authorized;
@@ -17,7 +18,7 @@ use crate::access::author::Author;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::earlier_namespace::choose_scope;
 use crate::http::problem::Problem;
-use crate::store::Head;
+use crate::store::{Head, record};
 use crate::write::metadata;
 
 #[derive(Default)]
@@ -207,6 +208,7 @@ impl<'a> Selection<'a> {
         }
         if let Some(target) = target.filter(|_| scope.resource.is_some()) {
             selection.add_dependents(target)?;
+            selection.add_scaled_claims(target)?;
         }
         selection.add_needed(target, |_| true)?;
         selection.objects.retain(|key, _| scope.is_among_only(key));
@@ -300,6 +302,22 @@ impl<'a> Selection<'a> {
         while let Some(owner) = open.pop() {
             for key in dependents.remove(&owner).unwrap_or_default() {
                 open.extend(self.add(&key)?.then_some(key));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the claims that the selected StatefulSets have given up by being scaled down. They would get empty ones.
+    fn add_scaled_claims(&mut self, target: &View) -> Result<(), Problem> {
+        let is_wanted = |key: &&Key| resource_of(key) == rules::SETS && !self.source.is_sent();
+        for key in Vec::from_iter(self.objects.keys().filter(is_wanted).cloned()) {
+            let set = self.source.get(&key)?.filter(|(set, _)| sets::deletes_scaled_claims(set));
+            let Some((set, _)) = set else { continue };
+            for (claim, _) in sets::find_claims(self.source, &key, &set)? {
+                let present = record(target, &claim)?;
+                if present.is_none_or(|(it, _)| metadata::is_deleting(&it) || rules::belongs_to_pod(&it)) {
+                    self.add(&claim)?;
+                }
             }
         }
         Ok(())

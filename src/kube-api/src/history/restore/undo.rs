@@ -6,12 +6,13 @@ use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 
+use super::consequences::{Consequences, Search};
 use super::replay::{Replayed, read_changes, replay};
 use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, Resource, resource_of};
 use super::select::{Content, Needs, Reader, Scope, Selected, Selection, map_dependents};
 use super::slot::Size;
 use super::source::Source;
-use super::{adapt, not_found};
+use super::{adapt, add_incomplete, not_found};
 use crate::history::commands::{Found, no_such_command};
 use crate::http::problem::Problem;
 use crate::store::record;
@@ -37,17 +38,19 @@ pub(super) struct Findings {
     pub(super) conflicts: Vec<String>,
     /// How many of the conflicts stay as they are even with force.
     pub(super) missed: usize,
+    /// What does not come back, although it is no conflict.
+    pub(super) incomplete: Vec<String>,
     pub(super) unchanged: usize,
     pub(super) notes: Vec<String>,
 }
 
-/// The deletion of an owner, a Namespace or a definition, which others have carried on.
+/// The writes with which others have carried a command on to an object, as after the deletion of its owner or its Namespace.
 #[derive(Clone, Copy)]
-struct Cascade {
-    after: Revision,
-    until: Option<Revision>,
+pub(super) struct Cascade {
+    pub(super) after: Revision,
+    pub(super) until: Option<Revision>,
     /// Whether the object would have gone whoever deleted it.
-    is_total: bool,
+    pub(super) is_total: bool,
 }
 
 impl Undo {
@@ -75,9 +78,12 @@ impl Undo {
         if objects.is_empty() || !selection.unreadable.is_empty() && objects.values().all(|it| !it.had_effect) {
             return Err(no_such_command(self.asked));
         }
-        for (key, cascade) in find_cascades(source, &objects)? {
-            objects.extend(self.replay(&mut selection, reader.view, &key, Some(cascade))?.map(|it| (key, it)));
-        }
+        let dependents = self.replay_cascades(&mut selection, reader.view, find_cascades(source, &objects)?)?;
+        objects.extend(dependents);
+        let consequences =
+            Search { source, view: reader.view, found: &self.found, objects: &objects }.find_consequences()?;
+        self.follow_consequences(consequences, &mut selection, reader.view, &mut objects, &mut findings)?;
+
         let mut replaced_pods = 0;
         for (key, Replayed { object, exists, is_unchanged, had_effect, deleted_after, conflicts, .. }) in objects {
             let is_own = self.found.writes.contains_key(&key);
@@ -131,6 +137,46 @@ impl Undo {
         findings.surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         self.add_remarks(&mut selection, scope, &mut findings);
         Ok((selection, findings))
+    }
+
+    fn replay_cascades(
+        &self,
+        selection: &mut Selection<'_>,
+        view: &View,
+        cascades: BTreeMap<Key, Cascade>,
+    ) -> Result<BTreeMap<Key, Replayed>, Problem> {
+        let mut objects = BTreeMap::new();
+        for (key, cascade) in cascades {
+            objects.extend(self.replay(selection, view, &key, Some(cascade))?.map(|it| (key, it)));
+        }
+        Ok(objects)
+    }
+
+    /// Adds the proven consequences and their dependents to `objects`, and names the suspected ones.
+    fn follow_consequences(
+        &self,
+        consequences: Consequences,
+        selection: &mut Selection<'_>,
+        view: &View,
+        objects: &mut BTreeMap<Key, Replayed>,
+        findings: &mut Findings,
+    ) -> Result<(), Problem> {
+        let proven = self.replay_cascades(selection, view, consequences.proven)?;
+        let mut cascades = find_cascades(selection.source, &proven)?;
+        objects.extend(proven);
+        cascades.retain(|key, _| !objects.contains_key(key));
+        objects.extend(self.replay_cascades(selection, view, cascades)?);
+
+        for (key, (revision, user)) in consequences.suspected.iter().filter(|(key, _)| !objects.contains_key(key)) {
+            let why = "maybe because of the command";
+            if selection.may_read(selection.source, key)? {
+                let why = format!("{user} has deleted it, {why}; to get it back, undo revision {revision} too");
+                findings.add_incomplete(&rules::describe(key), &why);
+            } else {
+                findings.add_incomplete("an object that you may not list", &format!("it was deleted, {why}"));
+            }
+        }
+        Ok(())
     }
 
     /// Whether `key` is a provisioned directory that the command has given to a claim. Its data may be the only copy by now.
@@ -212,6 +258,10 @@ impl Findings {
     pub(super) fn add_conflicts(&mut self, conflicts: impl IntoIterator<Item = String>) {
         let room = CONFLICTS_MAX - self.conflicts.len();
         self.conflicts.extend(conflicts.into_iter().take(room));
+    }
+
+    pub(super) fn add_incomplete(&mut self, object: &str, why: &str) {
+        add_incomplete(&mut self.incomplete, object, why);
     }
 
     pub(super) fn miss(&mut self, conflict: String) {

@@ -15,8 +15,8 @@ use super::*;
 use crate::https_server::HttpsServer;
 use crate::roles::{bind, by, cluster_role, get, rule};
 
-const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-const OPERATOR: &str = "system:serviceaccount:default:operator";
+pub(super) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+pub(super) const OPERATOR: &str = "system:serviceaccount:default:operator";
 
 /// One run of a program.
 #[derive(Clone, Copy)]

@@ -114,6 +114,8 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
     assert_eq!([&metadata["annotations"][SELECTED_NODE], &metadata["annotations"][USED]], [&json!("n"), &Value::Null]);
     assert_eq!(plane.get(&format!("{PODS}/db-0")).await.expect(200)["metadata"]["deletionGracePeriodSeconds"], 30);
     assert_eq!(plane.restore(ask("c", "new")).await.counts.written(), 0);
+    let listed = plane.get("/quilt/commands").await.expect(200)["commands"][0]["changes"].take();
+    assert_eq!([&listed[2]["name"], &listed[2]["action"]], ["c", "update"], "{listed}");
 
     plane.store_as("quilt:node:n", ["", "pods", "default", "db-0"], |pod| *pod = Value::Null).await;
     plane.add_user(owned_by(pod("db-0"), &owner), "c").await;

@@ -14,7 +14,7 @@ use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::Planner;
-use crate::history::restore::rules::{self, FINALIZERS, NODES, OWNERS, PODS, UID};
+use crate::history::restore::rules::{self, FINALIZERS, NODES, PODS, UID};
 use crate::history::restore::staged::fingerprint;
 use crate::history::restore::{adapt, conflict, not_found};
 use crate::http::problem::Problem;
@@ -65,7 +65,7 @@ impl Planner<'_> {
         if field::text(&claim, &["spec", "volumeMode"]) == Some("Block") {
             return Err(conflict(&format!("it asks for a block device, and volume {name} is a directory")));
         }
-        if field::items(&claim, &OWNERS).iter().any(|owner| owner["kind"] == "Pod") {
+        if rules::belongs_to_pod(&claim) {
             return Err(conflict(
                 "it belongs to a Pod, as the claim of an ephemeral volume does, and would be deleted when that Pod is \
                  replaced: give the volume to a claim of another name",
@@ -92,13 +92,16 @@ impl Planner<'_> {
         let is_known = adapt::is_bound(earlier) && !self.task.source.is_sent();
         let Some(volume_key) = rules::volume_of(key, earlier).filter(|_| is_known) else { return Ok(None) };
         let is_named = field::get(current, &VOLUME_NAME) == field::get(earlier, &VOLUME_NAME);
-        if is_named && (adapt::is_bound(current) || field::get(current, &UID) == field::get(earlier, &UID)) {
+        let is_same = adapt::is_bound(current) || field::get(current, &UID) == field::get(earlier, &UID);
+        let is_lost = field::text(current, &["status", "phase"]) == Some("Lost")
+            && self.plan.draft.view.revision_of(&volume_key)?.is_none();
+        if is_named && is_same && !is_lost {
             return Ok(None);
         }
 
         let is_own = |volume: &Value| rules::claim_of(&volume_key, volume).is_none_or(|holder| holder == *key);
         let Some(volume) = adapt::find_intact_volume(&mut self.plan.draft, &volume_key)?.filter(is_own) else {
-            self.notes.extend((!metadata::is_deleting(current)).then(|| adapt::KEEPS_OTHER_VOLUME.to_owned()));
+            self.notes.extend((!metadata::is_deleting(current)).then(|| adapt::STAYS_WITHOUT_DATA.to_owned()));
             return Ok(None);
         };
         if field::get(&volume, &HOLDER_UID) != field::get(earlier, &UID) {

@@ -1,0 +1,22 @@
+//! Names this run of quiltd in its requests, so that the history takes its writes as one command.
+
+use std::sync::{LazyLock, OnceLock};
+
+use clap::ArgMatches;
+use quilt_api_types::history::{PROGRAM_HEADER, SESSION_HEADER};
+use reqwest::RequestBuilder;
+
+static PROGRAM: OnceLock<String> = OnceLock::new();
+static SESSION: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
+
+/// The name has the subcommands, as in `quiltd workload create`, and no arguments.
+pub(crate) fn name_program(matches: &ArgMatches) {
+    let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let words = Vec::from_iter(std::iter::once("quiltd").chain(subcommands.map(|(name, _)| name)));
+    PROGRAM.get_or_init(|| words.join(" "));
+}
+
+pub(super) fn add_headers(request: RequestBuilder) -> RequestBuilder {
+    let program = PROGRAM.get().map_or("quiltd", String::as_str);
+    request.header(PROGRAM_HEADER, program).header(SESSION_HEADER, SESSION.as_str())
+}
