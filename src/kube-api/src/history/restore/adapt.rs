@@ -53,7 +53,16 @@ pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data th
 pub(super) const GETS_VOLUME: &str = "it gets the volume";
 pub(super) const GETS_EMPTY_VOLUME: &str = "its volume is gone: it gets another one, without the data";
 pub(super) const STAYS_WITHOUT_DATA: &str = "its volume is gone: it stays as it is, without the data";
+pub(super) const DATA_IS_AWAY: &str = "it has its volume again, but the node of that volume is missing or not ready";
+/// The name of the node follows.
+pub(super) const STAYS_AWAY_FROM_NODE: &str =
+    "it stays as it is, because its former volume is on the missing or not ready node";
 pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
+
+/// Whether a note says that a claim cannot use the data which it had in the source.
+pub(super) fn tells_of_missing_data(note: &str) -> bool {
+    [GETS_EMPTY_VOLUME, STAYS_WITHOUT_DATA, DATA_IS_AWAY].contains(&note) || note.starts_with(STAYS_AWAY_FROM_NODE)
+}
 
 pub(super) fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
@@ -299,6 +308,19 @@ fn lacks_node(view: &View, key: &Key, volume: &Value) -> Result<bool, Problem> {
     Ok(view.revision_of(&node)?.is_none())
 }
 
+/// `None` if the cluster of `key` has no such Node.
+pub(super) fn read_readiness(view: &View, key: &Key, node: &str) -> Result<Option<bool>, Problem> {
+    let node = rules::sibling(key, NODES, "", node).map(|node| record(view, &node)).transpose()?.flatten();
+    Ok(node.map(|(node, _)| condition::is_true(&node, "Ready")))
+}
+
+/// Returns the node of a directory, if that is missing or not ready. No Pod can use the volume then.
+pub(super) fn find_lost_node<'a>(view: &View, key: &Key, volume: &'a Value) -> Result<Option<&'a str>, Problem> {
+    let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"]).filter(|_| is_directory(volume));
+    let Some(node) = node else { return Ok(None) };
+    Ok((read_readiness(view, key, node)? != Some(true)).then_some(node))
+}
+
 pub(super) fn is_directory(volume: &Value) -> bool {
     field::text(volume, &["spec", "csi", "driver"]) == Some(LOCAL_VOLUMES)
 }
@@ -336,7 +358,8 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
         && let Some(mut volume) = find_intact_volume(draft, &named)?
     {
         // Nothing is known about the storage of a volume that is created too.
-        let note = (!draft.view.is_pending(&named)).then_some(DATA_IS_KEPT);
+        let is_away = find_lost_node(&draft.view, &named, &volume)?.is_some();
+        let note = (!draft.view.is_pending(&named)).then_some(if is_away { DATA_IS_AWAY } else { DATA_IS_KEPT });
         match field::text(&volume, &["spec", "claimRef", "uid"]) {
             None => return Ok((false, note)),
             holder if holder == field::text(claim, &UID) => {

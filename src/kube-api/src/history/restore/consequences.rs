@@ -4,7 +4,7 @@
 //! claims of the ordinals that the command has scaled away, or an operator has deleted an object that is related to one which it
 //! was finalizing. Other deletions by an operator at that time are only *suspected*, and the undo names them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
 
 use quilt_proto::state::{Change, ChangeKind};
@@ -14,8 +14,9 @@ use quilt_shares::allowance;
 use quilt_values::field;
 use serde_json::Value;
 
+use super::owners::RECORDS;
 use super::replay::{Replayed, read_changes};
-use super::rules::{self, CLAIMS, SETS, UID, resource_of};
+use super::rules::{self, CLAIMS, OWNERS, SETS, UID, resource_of};
 use super::select::is_gone;
 use super::sets;
 use super::source::Source;
@@ -29,30 +30,63 @@ const REACTION_MS: u64 = 120_000;
 const ROWS_PER_READ: usize = 4_096;
 const NAME_BYTES_MAX: usize = 253;
 
-type Period = RangeInclusive<Revision>;
+/// So many owners above a claim are asked who has deleted them.
+const OWNERS_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Consequences {
     pub(super) proven: BTreeMap<Key, Cascade>,
-    /// With the revision of the deletion, and its user.
-    pub(super) suspected: BTreeMap<Key, (Revision, String)>,
+    pub(super) suspected: BTreeMap<Key, Suspicion>,
+}
+
+/// The write of an operator with which an object has gone. Its undo brings the object back.
+pub(super) struct Suspicion {
+    pub(super) revision: Revision,
+    pub(super) user: String,
+    /// Whether the object is a claim, or the user is known as the operator of an object of the command.
+    pub(super) is_serious: bool,
+}
+
+/// Who may react to the custom resources that the command has changed in one namespace.
+#[derive(Default)]
+struct Reaction {
+    until_ms: u64,
+    /// Those who have written such a resource since, and the managers of its fields.
+    users: HashSet<String>,
+    programs: HashSet<String>,
+}
+
+/// When an object was being finalized.
+#[derive(Clone)]
+struct Period<'a> {
+    revisions: RangeInclusive<Revision>,
+    /// Where it counts. Empty for everywhere.
+    namespace: &'a str,
+}
+
+impl Period<'_> {
+    fn covers(&self, namespace: &str, at: Revision) -> bool {
+        self.revisions.contains(&at) && (self.namespace.is_empty() || self.namespace == namespace)
+    }
 }
 
 /// When one user was finalizing objects that the command has deleted.
 #[derive(Default)]
-struct Finalizations {
-    periods: Vec<Period>,
+struct Finalizations<'a> {
+    periods: Vec<Period<'a>>,
     /// By the name and by the uid of such an object.
-    by_identity: HashMap<String, Vec<Period>>,
+    by_identity: HashMap<String, Vec<Period<'a>>>,
     /// By each name that its spec mentions.
-    by_mention: HashMap<String, Vec<Period>>,
+    by_mention: HashMap<String, Vec<Period<'a>>>,
 }
 
-impl Finalizations {
-    fn add(&mut self, object: &Value, period: &Period) {
+impl<'a> Finalizations<'a> {
+    fn add(&mut self, object: &Value, period: &Period<'a>) {
         self.periods.push(period.clone());
-        for path in [&["metadata", "name"], &UID] {
-            self.by_identity.entry(field::text_or_empty(object, path).to_owned()).or_default().push(period.clone());
+        // Only a uid means the same object outside of its namespace.
+        for (path, namespace) in [(&["metadata", "name"], period.namespace), (&UID, "")] {
+            let periods = self.by_identity.entry(field::text_or_empty(object, path).to_owned()).or_default();
+            periods.push(Period { namespace, ..period.clone() });
         }
 
         let mut open = vec![field::at(object, &["spec"])];
@@ -69,8 +103,11 @@ impl Finalizations {
     }
 
     /// Whether an object that was being finalized `at` a revision mentions `deleted`, or has given it its name or a label.
-    fn is_related(&self, deleted: &Value, at: Revision) -> bool {
-        let is_then = |periods: Option<&Vec<Period>>| periods.is_some_and(|all| all.iter().any(|it| it.contains(&at)));
+    fn is_related(&self, key: &Key, deleted: &Value, at: Revision) -> bool {
+        let namespace = key.parts().namespace;
+        let is_then = |periods: Option<&Vec<Period<'_>>>| {
+            periods.is_some_and(|all| all.iter().any(|it| it.covers(namespace, at)))
+        };
         let name = field::text_or_empty(deleted, &["metadata", "name"]);
         let name_parts = name.match_indices(['-', '.']).flat_map(|(index, _)| [&name[..index], &name[index + 1..]]);
         let maps = ["labels", "annotations"].into_iter().filter_map(|part| field::map(deleted, &["metadata", part]));
@@ -78,6 +115,12 @@ impl Finalizations {
 
         let mut marks = name_parts.chain([name]).chain(values);
         is_then(self.by_mention.get(name)) || marks.any(|mark| is_then(self.by_identity.get(mark)))
+    }
+
+    /// Whether an object was being finalized `at` a revision in the namespace of `key`, or one of the two has no namespace.
+    fn is_near(&self, key: &Key, at: Revision) -> bool {
+        let namespace = key.parts().namespace;
+        self.periods.iter().any(|it| it.covers(namespace, at) || namespace.is_empty() && it.revisions.contains(&at))
     }
 }
 
@@ -110,16 +153,19 @@ impl Search<'_> {
             let after = find_previous(first);
             let before = self.source.at(after)?;
             let Some(((old, _), (new, _))) = before.get(key)?.zip(self.source.at(last)?.get(key)?) else { continue };
-            let left = sets::read_ordinals(&new);
-            if !sets::deletes_scaled_claims(&new) || sets::read_ordinals(&old) == left {
+            if sets::read_ordinals(&old) == sets::read_ordinals(&new) {
                 continue;
             }
 
-            for (claim, ordinal) in sets::find_claims(&before, key, &old)? {
-                if !left.contains(&ordinal) {
-                    consequences.proven.insert(claim, Cascade { after, until: None, is_total: false });
+            let mut claims = sets::find_scaled_claims(&before, key, &old, &new)?;
+            // If the set was scaled down further, a forced undo brings those ordinals back too.
+            if let Some((present, _)) = self.source.at(self.view.revision())?.get(key)? {
+                for claim in sets::find_scaled_claims(&before, key, &old, &present)? {
+                    claims.extend(sets::is_given_up(self.view, &claim)?.then_some(claim));
                 }
             }
+            let cascade = Cascade { after, until: None, is_total: false };
+            consequences.proven.extend(claims.into_iter().map(|claim| (claim, cascade)));
         }
         Ok(())
     }
@@ -128,8 +174,8 @@ impl Search<'_> {
         let finalizations = self.map_finalizations()?;
         let reactions = self.map_reactions()?;
         let periods = finalizations.values().flat_map(|user| &user.periods);
-        let last_finalized = periods.map(|period| *period.end()).max().unwrap_or(Revision::ZERO);
-        let last_ms = reactions.values().copied().max().unwrap_or(0);
+        let last_finalized = periods.map(|period| *period.revisions.end()).max().unwrap_or(Revision::ZERO);
+        let last_ms = reactions.values().map(|reaction| reaction.until_ms).max().unwrap_or(0);
         let Some((any_key, _)) = self.objects.first_key_value().filter(|_| last_ms > 0 || !finalizations.is_empty())
         else {
             return Ok(());
@@ -150,42 +196,124 @@ impl Search<'_> {
 
                 let Ok(key) = Key::from_bytes(change.key.clone()) else { continue };
                 let author = Author::parse(&change.user);
-                let is_then = |user: &&Finalizations| user.periods.iter().any(|period| period.contains(&revision));
+                let is_then =
+                    |user: &&Finalizations<'_>| user.periods.iter().any(|it| it.revisions.contains(&revision));
                 let finalizer = finalizations.get(author.user).filter(is_then);
-                // An operator also deletes claims by scaling a StatefulSet down.
-                let is_reaction = author.is_automatic()
-                    && (!author.is_system() || resource_of(&key) == CLAIMS)
-                    && [key.parts().namespace, ""].iter().any(|it| reactions.get(it) >= Some(&change.wall_ms));
+                let near =
+                    [key.parts().namespace, ""].map(|it| reactions.get(it).filter(|it| it.until_ms >= change.wall_ms));
+                let is_reaction = author.is_automatic() && near.iter().any(Option::is_some);
                 if finalizer.is_none() && !is_reaction || consequences.proven.contains_key(&key) {
                     continue;
                 }
+                if author.is_system() {
+                    self.suspect_collected_claim(consequences, key, revision, &change)?;
+                    continue;
+                }
+                if is_reaction && resource_of(&key) == SETS {
+                    self.suspect_scaled_claims(consequences, &key, revision, author.user)?;
+                }
 
                 let Some(object) = self.read_deleted(&key, revision, &change)? else { continue };
-                if finalizer.is_some_and(|user| user.is_related(&object, revision)) {
+                let is_finalizing = finalizer.is_some_and(|user| user.is_near(&key, revision));
+                if finalizer.is_some_and(|user| user.is_related(&key, &object, revision)) {
                     let cascade = Cascade { after: find_previous(revision), until: None, is_total: true };
                     consequences.proven.insert(key, cascade);
-                } else if self.is_still_missing(&key, &object)? {
-                    consequences.suspected.entry(key).or_insert_with(|| (revision, author.user.to_owned()));
+                } else if (is_finalizing || is_reaction) && self.is_still_missing(&key, &object)? {
+                    let is_known =
+                        |it: &&Reaction| it.users.contains(author.user) || it.programs.contains(author.program);
+                    let is_serious =
+                        is_finalizing || resource_of(&key) == CLAIMS || near.iter().flatten().any(is_known);
+                    let suspicion = Suspicion { revision, user: author.user.to_owned(), is_serious };
+                    consequences.suspected.entry(key).or_insert(suspicion);
                 }
             }
         }
     }
 
-    /// Finds the users who have written an object between the command's request to delete it and its end.
-    fn map_finalizations(&self) -> Result<HashMap<String, Finalizations>, Problem> {
-        let mut finalizations = HashMap::<String, Finalizations>::new();
+    /// Adds the claims that a set has given up because `user` has scaled it down at `revision`.
+    fn suspect_scaled_claims(
+        &self,
+        consequences: &mut Consequences,
+        key: &Key,
+        revision: Revision,
+        user: &str,
+    ) -> Result<(), Problem> {
+        let old = self.source.at(find_previous(revision))?.get(key)?;
+        let Some(((old, _), (new, _))) = old.zip(self.source.at(revision)?.get(key)?) else { return Ok(()) };
+
+        for claim in sets::find_scaled_claims(self.source, key, &old, &new)? {
+            let Some((earlier, _)) = self.source.restorable(&claim)? else { continue };
+            if sets::has_lost_volume(self.view, &claim, &earlier)? {
+                let suspicion = Suspicion { revision, user: user.to_owned(), is_serious: true };
+                consequences.suspected.entry(claim).or_insert(suspicion);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a claim that the system has deleted because an operator had deleted an owner of it. Only the undo of that write
+    /// helps: alone, the claim would lack its owner.
+    fn suspect_collected_claim(
+        &self,
+        consequences: &mut Consequences,
+        key: Key,
+        revision: Revision,
+        change: &Change,
+    ) -> Result<(), Problem> {
+        if resource_of(&key) != CLAIMS {
+            return Ok(());
+        }
+        let Some(mut object) = self.read_deleted(&key, revision, change)? else { return Ok(()) };
+        if !self.is_still_missing(&key, &object)? {
+            return Ok(());
+        }
+
+        for _ in 0..OWNERS_MAX {
+            let reference = rules::controller(&object).or_else(|| field::items(&object, &OWNERS).first());
+            let Some(owner) = reference.and_then(|it| self.source.owner_key(&key, it)) else { break };
+            let Some((revision, change)) = self.find_deletion(&owner)? else { break };
+            let author = Author::parse(&change.user);
+            if !author.is_system() {
+                if author.is_automatic() {
+                    let suspicion = Suspicion { revision, user: author.user.to_owned(), is_serious: true };
+                    consequences.suspected.entry(key).or_insert(suspicion);
+                }
+                break;
+            }
+            object = self.source.get(&owner)?.unwrap_or_default().0;
+        }
+        Ok(())
+    }
+
+    /// Returns the first write since the command that has deleted an object, or has begun to.
+    fn find_deletion(&self, key: &Key) -> Result<Option<(Revision, Change)>, Problem> {
+        for (revision, change) in read_changes(self.view, key, self.found.before)? {
+            allowance::charge_step()?;
+            if is_gone(&self.view.at(revision)?, key)? {
+                return Ok(Some((revision, change)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Finds the operators that have written an object between the command's request to delete it and its end.
+    fn map_finalizations(&self) -> Result<HashMap<String, Finalizations<'_>>, Problem> {
+        let mut finalizations = HashMap::<String, Finalizations<'_>>::new();
         for (key, replayed) in self.objects.iter().filter(|(_, replayed)| replayed.object.is_some()) {
             let Some(before) = replayed.deleted_after else { continue };
             let mut changes = read_changes(self.view, key, before)?;
             let end = changes.iter().position(|(_, change)| change.kind() == ChangeKind::Delete);
             changes.truncate(end.map_or(usize::MAX, |end| end + 1));
-            let period = before..=end.map_or_else(|| self.view.revision(), |end| changes[end].0);
+            let revisions = before..=end.map_or_else(|| self.view.revision(), |end| changes[end].0);
+            let period = Period { revisions, namespace: key.parts().namespace };
 
             let own = self.found.writes.get(key);
             let later = changes.iter().skip(1).filter(|(revision, _)| own.is_none_or(|own| !own.contains(revision)));
             let authors = later.map(|(_, change)| Author::parse(&change.user));
-            let users: BTreeSet<&str> =
-                authors.filter(|it| !it.is_system() && !it.is_restore()).map(|it| it.user).collect();
+            let users: BTreeSet<&str> = authors
+                .filter(|it| it.is_automatic() && !it.is_system() && !it.is_restore())
+                .map(|it| it.user)
+                .collect();
             if !users.is_empty()
                 && let Some((object, _)) = self.source.at(before)?.get(key)?
             {
@@ -198,13 +326,19 @@ impl Search<'_> {
         Ok(finalizations)
     }
 
-    /// For each namespace in which the command has changed a custom resource, the wall time until which operators may react.
-    fn map_reactions(&self) -> Result<HashMap<&str, u64>, Problem> {
-        let mut reactions = HashMap::<&str, u64>::new();
+    /// Has an entry for each namespace in which the command has changed a custom resource.
+    fn map_reactions(&self) -> Result<HashMap<&str, Reaction>, Problem> {
+        let mut reactions = HashMap::<&str, Reaction>::new();
         for (key, _, last) in self.list_changed().filter(|(key, ..)| rules::is_custom(resource_of(key))) {
             let Some((_, change)) = self.view.at(last)?.last_change(key)? else { continue };
-            let end_ms = reactions.entry(key.parts().namespace).or_default();
-            *end_ms = (change.wall_ms + REACTION_MS).max(*end_ms);
+            let reaction = reactions.entry(key.parts().namespace).or_default();
+            reaction.until_ms = reaction.until_ms.max(change.wall_ms + REACTION_MS);
+
+            let later = read_changes(self.view, key, last)?;
+            reaction.users.extend(later.iter().map(|(_, change)| Author::parse(&change.user).user.to_owned()));
+            let (object, _) = self.source.get(key)?.unwrap_or_default();
+            let managers = field::items(&object, &RECORDS).iter().filter_map(|it| field::text(it, &["manager"]));
+            reaction.programs.extend(managers.filter(|name| !name.is_empty()).map(str::to_owned));
         }
         Ok(reactions)
     }

@@ -266,7 +266,9 @@ fn plan_step(
             } else if resource_of(&key) == CLAIMS && (action != Some(Action::Create) || adapt::is_bound(&object)) {
                 // Its volume may have gone since the plan.
                 let note = adapt::to_new(draft, cluster, (&key, &kind), &mut object, None)?;
-                notes.extend(note.filter(|note| *note != adapt::DATA_IS_KEPT).map(str::to_owned));
+                notes.extend(
+                    note.filter(|note| ![adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(note)).map(str::to_owned),
+                );
                 field::fill(&mut object["metadata"], "uid", fresh_id());
                 field::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
             }

@@ -32,7 +32,7 @@ use super::source::Source;
 use super::staged::{Step, fingerprint};
 use super::undo::{Findings, Undo};
 use super::waiting::Waiting;
-use super::{adapt, not_found};
+use super::{adapt, not_found, sets};
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
@@ -218,7 +218,9 @@ impl Planner<'_> {
     fn complete_report(&mut self) -> Result<(), Problem> {
         let (report, findings) = (&mut self.plan.report, std::mem::take(&mut self.findings));
         let keeps_data = |change: &PlannedChange| {
-            change.notes.iter().any(|note| note == adapt::DATA_IS_KEPT || note.starts_with(adapt::GETS_VOLUME))
+            change.notes.iter().any(|note| {
+                [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
+            })
         };
         let is_new_storage = |change: &PlannedChange| {
             matches!(change.action, Action::Create | Action::Replace)
@@ -404,32 +406,42 @@ impl Planner<'_> {
         if matches!(resource_of(key), CLAIMS | VOLUMES) {
             self.notes.push("its data may be deleted with it".to_owned());
         }
-        let mut names = Vec::new();
         let contents = list_contents((&self.present, self.reader.view), (&self.dependents, &self.surplus), key)?;
         // What the command has only given an owner loses that again.
         let stays = |it: &Key| self.is_undone(it) && !rules::parents(it).any(|parent| parent == *key);
-        for content in contents.iter().filter(|it| !stays(it)) {
-            names.push(match self.reader.may_read(content, false, None)? {
-                true => rules::describe(content),
-                false => "an object that you may not list".to_owned(),
-            });
-        }
-        if names.is_empty() {
-            return Ok(());
-        }
-        names.dedup();
-        self.digest(key, "contents", &names.concat());
+        let names = self.name_readable(contents.iter().filter(|it| !stays(it)))?;
         if self.task.undo.is_some() {
             let conflict =
                 |name| format!("{name}: it was created since, and would be deleted with {}", rules::describe(key));
             self.findings.add_conflicts(names.iter().map(conflict));
         }
+        self.note_deletions(key, names);
+        Ok(())
+    }
+
+    /// Describes objects of the present, without the names of those that the caller may not list.
+    fn name_readable<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Result<Vec<String>, Problem> {
+        let mut names = Vec::new();
+        for key in keys {
+            names.push(match self.reader.may_read(key, false, None)? {
+                true => rules::describe(key),
+                false => "an object that you may not list".to_owned(),
+            });
+        }
+        names.dedup();
+        Ok(names)
+    }
+
+    fn note_deletions(&mut self, key: &Key, mut names: Vec<String>) {
+        if names.is_empty() {
+            return;
+        }
+        self.digest(key, "contents", &names.concat());
         if names.len() > CONTENTS_MAX {
             let rest = names.drain(CONTENTS_MAX..).count();
             names.push(format!("{rest} more"));
         }
         self.notes.push(format!("this also deletes {}", names.join(", ")));
-        Ok(())
     }
 
     fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
@@ -459,11 +471,16 @@ impl Planner<'_> {
             Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(missing)))),
             None => self.write(write, key, object, current.as_ref())?,
         };
-        let Some(action) = action else { return self.leave(kind, key, &current.unwrap_or_default(), is_endangered) };
-        let lacks_data =
-            self.notes.iter().any(|note| [adapt::GETS_EMPTY_VOLUME, adapt::STAYS_WITHOUT_DATA].contains(&&**note));
+        let live_set = live.filter(|_| resource_of(key) == rules::SETS);
+        let Some(action) = action else {
+            self.leave(kind, key, current.as_ref().unwrap_or(&Value::Null), is_endangered)?;
+            return live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, set));
+        };
+        let lacks_data = self.notes.iter().any(|note| adapt::tells_of_missing_data(note));
         if lacks_data {
             self.findings.add_incomplete(&rules::describe(key), &self.notes.join("; "));
+            // Clients of release 0.4.0 do not read `incomplete`.
+            self.findings.missed += usize::from(self.task.undo.is_some());
         }
         if action == Action::Skip {
             // The note of its claim says that a volume is gone.
@@ -485,16 +502,24 @@ impl Planner<'_> {
             let what = if action == Action::Update { "update" } else { "create" };
             self.digest(key, what, version.as_deref().unwrap_or_default());
         }
+        if let Some(set) = live_set {
+            self.note_scaled_claims(key, set, &new)?;
+        }
         self.report(action, kind, key, live.map(|live| (live, &new)));
         let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
         let sets_finalizers = live.is_some_and(|live| metadata::finalizers(live) != metadata::finalizers(&new));
         let mut step = Step::new(key, Some(action), version, &new, is_endangered || has_owners);
         step.sets_finalizers = sets_finalizers;
         self.plan.steps.push(step);
-        match live {
-            Some(live) if resource_of(key) == rules::SETS => self.replace_stuck_pods(write, key, live, &new),
-            _ => Ok(()),
-        }
+        live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, &new))
+    }
+
+    /// Names the claims that a StatefulSet deletes once the restore has scaled it down from `old` to `new`.
+    fn note_scaled_claims(&mut self, key: &Key, old: &Value, new: &Value) -> Result<(), Problem> {
+        let claims = sets::find_scaled_claims(&self.present, key, old, new)?;
+        let names = self.name_readable(claims.iter())?;
+        self.note_deletions(key, names);
+        Ok(())
     }
 
     /// Records that an object does not come back, unless it had done its work or was going with its owner anyway.

@@ -18,7 +18,7 @@ use crate::access::author::Author;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::earlier_namespace::choose_scope;
 use crate::http::problem::Problem;
-use crate::store::{Head, record};
+use crate::store::Head;
 use crate::write::metadata;
 
 #[derive(Default)]
@@ -307,15 +307,16 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// Adds the claims that the selected StatefulSets have given up by being scaled down. They would get empty ones.
+    /// Adds the claims that the selected StatefulSets have given up by being scaled down or deleted. They would get
+    /// empty ones, or have got them already.
     fn add_scaled_claims(&mut self, target: &View) -> Result<(), Problem> {
         let is_wanted = |key: &&Key| resource_of(key) == rules::SETS && !self.source.is_sent();
         for key in Vec::from_iter(self.objects.keys().filter(is_wanted).cloned()) {
-            let set = self.source.get(&key)?.filter(|(set, _)| sets::deletes_scaled_claims(set));
+            let set = self.source.get(&key)?.filter(|(set, _)| sets::deletes_claims(set));
             let Some((set, _)) = set else { continue };
             for (claim, _) in sets::find_claims(self.source, &key, &set)? {
-                let present = record(target, &claim)?;
-                if present.is_none_or(|(it, _)| metadata::is_deleting(&it) || rules::belongs_to_pod(&it)) {
+                let Some((earlier, _)) = self.source.get(&claim)? else { continue };
+                if sets::has_lost_volume(target, &claim, &earlier)? {
                     self.add(&claim)?;
                 }
             }

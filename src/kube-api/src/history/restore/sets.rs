@@ -4,13 +4,16 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use quilt_proto::Key;
+use quilt_raft::View;
 use quilt_shares::allowance;
 use quilt_values::field;
 use serde_json::Value;
 
-use super::rules::CLAIMS;
+use super::rules::{self, CLAIMS};
 use super::source::Source;
 use crate::http::problem::Problem;
+use crate::store::record;
+use crate::write::metadata;
 
 pub(super) fn read_ordinals(set: &Value) -> Range<i64> {
     let start = field::int(set, &["spec", "ordinals", "start"]).unwrap_or(0);
@@ -20,6 +23,34 @@ pub(super) fn read_ordinals(set: &Value) -> Range<i64> {
 /// Whether the claims of a Pod are deleted when the set is scaled below its ordinal.
 pub(super) fn deletes_scaled_claims(set: &Value) -> bool {
     field::text(set, &["spec", "persistentVolumeClaimRetentionPolicy", "whenScaled"]) == Some("Delete")
+}
+
+/// Whether the set deletes claims at all: when it is scaled down, or when it is deleted.
+pub(super) fn deletes_claims(set: &Value) -> bool {
+    deletes_scaled_claims(set)
+        || field::text(set, &["spec", "persistentVolumeClaimRetentionPolicy", "whenDeleted"]) == Some("Delete")
+}
+
+/// Whether a claim is gone, is being deleted, or goes as soon as its Pod has gone.
+pub(super) fn is_given_up(view: &View, claim: &Key) -> Result<bool, Problem> {
+    Ok(record(view, claim)?.is_none_or(|(claim, _)| metadata::is_deleting(&claim) || rules::belongs_to_pod(&claim)))
+}
+
+/// Whether a claim lacks the volume that it has in `earlier`, or is about to lose it.
+pub(super) fn has_lost_volume(view: &View, claim: &Key, earlier: &Value) -> Result<bool, Problem> {
+    let present = record(view, claim)?.and_then(|(present, _)| rules::volume_of(claim, &present));
+    let has_another = rules::volume_of(claim, earlier).is_some_and(|former| Some(former) != present);
+    Ok(has_another || is_given_up(view, claim)?)
+}
+
+/// Returns the claims in `source` that a set deletes when it is changed from `old` to `new`.
+pub(super) fn find_scaled_claims(source: &Source, key: &Key, old: &Value, new: &Value) -> Result<Vec<Key>, Problem> {
+    let left = read_ordinals(new);
+    if !deletes_scaled_claims(new) || read_ordinals(old) == left {
+        return Ok(Vec::new());
+    }
+    let claims = find_claims(source, key, old)?.into_iter();
+    Ok(claims.filter(|(_, ordinal)| !left.contains(ordinal)).map(|(claim, _)| claim).collect())
 }
 
 /// Returns the claims in `source` that the Pods of a set have, each with its ordinal.

@@ -6,7 +6,7 @@ use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 
-use super::consequences::{Consequences, Search};
+use super::consequences::{Consequences, Search, Suspicion};
 use super::replay::{Replayed, read_changes, replay};
 use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, Resource, resource_of};
 use super::select::{Content, Needs, Reader, Scope, Selected, Selection, map_dependents};
@@ -19,6 +19,8 @@ use crate::store::record;
 
 /// Further conflicts are not listed.
 const CONFLICTS_MAX: usize = 1_000;
+/// Further deletions that probably have nothing to do with the command are not noted.
+const SUSPICIONS_MAX: usize = 20;
 /// The write of another object changes the status of these, whatever rights its user has to them.
 const CHARGED: [Resource<'_>; 2] = [("", "resourcequotas"), ("policy", "poddisruptionbudgets")];
 
@@ -36,7 +38,7 @@ pub(super) struct Findings {
     /// The objects that the command created.
     pub(super) surplus: Vec<Key>,
     pub(super) conflicts: Vec<String>,
-    /// How many of the conflicts stay as they are even with force.
+    /// How many of the conflicts stay as they are even with force, and how many claims lack their data.
     pub(super) missed: usize,
     /// What does not come back, although it is no conflict.
     pub(super) incomplete: Vec<String>,
@@ -167,15 +169,25 @@ impl Undo {
         cascades.retain(|key, _| !objects.contains_key(key));
         objects.extend(self.replay_cascades(selection, view, cascades)?);
 
-        for (key, (revision, user)) in consequences.suspected.iter().filter(|(key, _)| !objects.contains_key(key)) {
-            let why = "maybe because of the command";
-            if selection.may_read(selection.source, key)? {
-                let why = format!("{user} has deleted it, {why}; to get it back, undo revision {revision} too");
-                findings.add_incomplete(&rules::describe(key), &why);
-            } else {
-                findings.add_incomplete("an object that you may not list", &format!("it was deleted, {why}"));
+        let mut notes = BTreeSet::new();
+        for (key, suspicion) in consequences.suspected.iter().filter(|(key, _)| !objects.contains_key(key)) {
+            let Suspicion { revision, user, is_serious } = suspicion;
+            let why = format!(
+                "{user} has deleted it, maybe because of the command; to get it back, undo revision {revision} too"
+            );
+            match (selection.may_read(selection.source, key)?, *is_serious) {
+                (true, true) => findings.add_incomplete(&rules::describe(key), &why),
+                (true, false) if notes.len() < SUSPICIONS_MAX => {
+                    notes.extend([format!("{}: {why}.", rules::describe(key))])
+                }
+                (false, true) => {
+                    notes
+                        .insert("Objects that you may not list were deleted, maybe because of the command.".to_owned());
+                }
+                (_, false) => {}
             }
         }
+        findings.notes.extend(notes);
         Ok(())
     }
 

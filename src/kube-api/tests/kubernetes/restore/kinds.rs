@@ -108,7 +108,7 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
         ("Delete", LOCAL_VOLUMES, "terminating", false),
         ("Delete", LOCAL_VOLUMES, "being cleaned", false),
     ] {
-        let (plane, path) = (Plane::restoring().await, format!("{claims}/c"));
+        let (plane, path) = (Plane::switching().await, format!("{claims}/c"));
         let mut claim = smallest("", "persistentvolumeclaims", "c");
         claim["spec"]["volumeName"] = json!("v");
         let uid = plane.post(claims, &claim).await.expect(201)["metadata"]["uid"].take();

@@ -59,6 +59,17 @@ impl Plane {
         uid
     }
 
+    /// The node `n` is no longer ready, and the node `m` has the volume `new` for the claim `c`.
+    async fn lose_node_and_add_volume(&self) {
+        self.set_readiness("/api/v1/nodes/n", "Unknown").await;
+        self.post("/api/v1/nodes", &json!({"metadata": {"name": "m"}})).await.expect(201);
+        self.set_readiness("/api/v1/nodes/m", "True").await;
+
+        let mut volume = build_volume("new", "c", &json!(NEW_UID));
+        volume["spec"]["csi"]["volumeAttributes"]["node"] = json!("m");
+        self.post(VOLUMES, &volume).await.expect(201);
+    }
+
     /// Adds a Pod on the node `n`.
     pub(super) async fn add_user(&self, mut pod: Value, claim: &str) {
         pod["spec"]["nodeName"] = json!("n");
@@ -150,8 +161,7 @@ async fn on_a_lost_node_pods_go_at_once_and_the_former_volume_is_retained() {
     plane.add_bound_claim("c", "old").await;
     plane.add_user(pod("bare"), "c").await;
     plane.remove(&format!("{CLAIMS}/c")).await;
-    plane.set_readiness("/api/v1/nodes/n", "Unknown").await;
-    plane.post(VOLUMES, &build_volume("new", "c", &json!(NEW_UID))).await.expect(201);
+    plane.lose_node_and_add_volume().await;
 
     let done = lines(&plane.restore(ask("c", "new")).await);
     assert!(done[0].contains("removed at once") && done[0].contains("nothing creates it again"), "{done:?}");
@@ -162,6 +172,26 @@ async fn on_a_lost_node_pods_go_at_once_and_the_former_volume_is_retained() {
         plane.get(&format!("{VOLUMES}/old")).await.expect(200)["spec"]["persistentVolumeReclaimPolicy"],
         "Retain"
     );
+}
+
+#[tokio::test]
+async fn no_claim_is_moved_back_to_a_lost_node() {
+    let plane = Plane::switching().await;
+    plane.add_bound_claim("c", "old").await;
+    plane.add_bound_claim("deleted", "kept").await;
+    let at = plane.revision();
+    plane.lose_node_and_add_volume().await;
+    plane.restore(ask("c", "new")).await;
+    plane.store_as("ann", ["", "persistentvolumeclaims", "default", "deleted"], |it| *it = Value::Null).await;
+
+    assert_refused(plane.post(RESTORE, &ask("c", "old")).await, 409, "is on node n, which is missing or not ready");
+    let incomplete = plane.restore(json!({"at": at, "namespace": "default"})).await.incomplete;
+    assert!(
+        incomplete[0].contains("default/c: it stays as it is") && incomplete[0].ends_with("node n"),
+        "{incomplete:?}"
+    );
+    assert!(incomplete[1].contains("default/deleted: it has its volume again, but the node"), "{incomplete:?}");
+    plane.assert_bound("c", "new").await;
 }
 
 #[tokio::test]

@@ -5,9 +5,8 @@
 //! its creation and the restore cannot both succeed.
 
 use quilt_api_types::restore::Action;
-use quilt_proto::Key;
+use quilt_proto::{Key, Revision};
 use quilt_shares::allowance;
-use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
@@ -21,6 +20,7 @@ use crate::store::record;
 use crate::write::{ObjectWrite, metadata};
 
 const TEMPLATE: [&str; 2] = ["spec", "template"];
+const REVISION_LABEL: [&str; 3] = ["metadata", "labels", "controller-revision-hash"];
 /// Higher ordinals of one set are not looked at.
 const ORDINALS_MAX: usize = 10_000;
 
@@ -34,15 +34,21 @@ impl Planner<'_> {
         old: &Value,
         new: &Value,
     ) -> Result<(), Problem> {
-        let is_parallel = field::text(new, &["spec", "podManagementPolicy"]) == Some("Parallel");
-        let is_manual = field::text(new, &["spec", "updateStrategy", "type"]) == Some("OnDelete");
-        if field::get(old, &TEMPLATE) == field::get(new, &TEMPLATE) || is_parallel && !is_manual {
+        let mut versions = vec![old, new];
+        let undone = self.read_undone_rollout(key)?;
+        if undone.is_none() && !starts_rollout(old, new) {
             return Ok(());
         }
+        versions.extend(&undone);
 
+        let is_parallel = field::text(new, &["spec", "podManagementPolicy"]) == Some("Parallel");
+        let is_manual = field::text(new, &["spec", "updateStrategy", "type"]) == Some("OnDelete");
         let mut ordinals = sets::read_ordinals(new);
-        let partition = field::int(new, &["spec", "updateStrategy", "rollingUpdate", "partition"]).unwrap_or(0);
-        ordinals.start = ordinals.start.saturating_add(partition);
+        let first_rolled = ordinals.start.saturating_add(read_partition(new));
+        ordinals.start = ordinals.start.saturating_add(versions.into_iter().map(read_partition).min().unwrap_or(0));
+        if is_parallel && !is_manual {
+            ordinals.end = ordinals.end.min(first_rolled);
+        }
 
         let parts = key.parts();
         for ordinal in ordinals.take(ORDINALS_MAX) {
@@ -50,8 +56,15 @@ impl Planner<'_> {
             let Some(pod_key) = rules::sibling(key, PODS, parts.namespace, &format!("{}-{ordinal}", parts.name)) else {
                 continue;
             };
-            let Some((pod, _)) = record(&self.plan.draft.view, &pod_key)? else { continue };
-            if !is_down(&pod, new, write.attempts.now()) || !self.is_outdated(&pod_key, &pod, new)? {
+            let pod = record(&self.plan.draft.view, &pod_key)?.filter(|(pod, _)| is_down(pod, new));
+            let Some((pod, _)) = pod else { continue };
+            // Below the partition, the controller makes a Pod again from the current revision.
+            let is_outdated = match field::text(old, &["status", "currentRevision"]).filter(|_| ordinal < first_rolled)
+            {
+                Some(current) => field::text(&pod, &REVISION_LABEL) != Some(current),
+                None => self.is_outdated(&pod_key, &pod, new)?,
+            };
+            if !is_outdated {
                 continue;
             }
 
@@ -69,9 +82,20 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Returns the set as the undone command has left it, if that has started a rollout. Its Pod stays stuck even if somebody
+    /// has put the template back since.
+    fn read_undone_rollout(&self, key: &Key) -> Result<Option<Value>, Problem> {
+        let own = self.task.undo.as_ref().and_then(|undo| undo.found.writes.get(key));
+        let Some((first, last)) = own.and_then(|own| own.first().zip(own.last())) else { return Ok(None) };
+
+        let before = self.task.source.at(Revision::new(first.get() - 1))?.get(key)?;
+        let versions = before.zip(self.task.source.at(*last)?.get(key)?);
+        Ok(versions.and_then(|((before, _), (after, _))| starts_rollout(&before, &after).then_some(after)))
+    }
+
     /// Whether a Pod was made from another template than `set` has.
     fn is_outdated(&self, key: &Key, pod: &Value, set: &Value) -> Result<bool, Problem> {
-        let name = field::text_or_empty(pod, &["metadata", "labels", "controller-revision-hash"]);
+        let name = field::text_or_empty(pod, &REVISION_LABEL);
         let revision = rules::sibling(key, ("apps", "controllerrevisions"), key.parts().namespace, name);
         let revision = revision.map(|revision| record(&self.plan.draft.view, &revision)).transpose()?.flatten();
         let Some((revision, _)) = revision else { return Ok(true) };
@@ -93,12 +117,16 @@ impl Planner<'_> {
     }
 }
 
-/// Whether `pod` belongs to `set`, stays, and does not count as available.
-fn is_down(pod: &Value, set: &Value, now: Timestamp) -> bool {
+fn read_partition(set: &Value) -> i64 {
+    field::int(set, &["spec", "updateStrategy", "rollingUpdate", "partition"]).unwrap_or(0)
+}
+
+fn starts_rollout(old: &Value, new: &Value) -> bool {
+    field::get(old, &TEMPLATE) != field::get(new, &TEMPLATE) || read_partition(old) != read_partition(new)
+}
+
+/// Whether `pod` belongs to `set`, stays, and is not ready. One that only waits for `minReadySeconds` is serving.
+fn is_down(pod: &Value, set: &Value) -> bool {
     let is_member = rules::controller(pod).is_some_and(|owner| field::get(owner, &["uid"]) == field::get(set, &UID));
-    let wait_secs = field::int(set, &["spec", "minReadySeconds"]).and_then(|secs| u64::try_from(secs).ok());
-    let since = condition::get(pod, "Ready").and_then(|ready| field::text(ready, &["lastTransitionTime"]));
-    let is_too_young =
-        since.and_then(Timestamp::parse).zip(wait_secs).is_some_and(|(since, secs)| now < since.plus_secs(secs));
-    is_member && !metadata::is_deleting(pod) && (!condition::is_true(pod, "Ready") || is_too_young)
+    is_member && !metadata::is_deleting(pod) && !condition::is_true(pod, "Ready")
 }

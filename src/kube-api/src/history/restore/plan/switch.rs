@@ -8,13 +8,13 @@ use quilt_api_types::restore::Action;
 use quilt_api_types::volume_backups::REQUEST;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
+use quilt_values::field;
 use quilt_values::volumes::{self, BIND_COMPLETED, CREATED, ClaimReference, SELECTED_NODE, SOURCE, Volume};
 use quilt_values::well_known::LOCAL_VOLUMES;
-use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::Planner;
-use crate::history::restore::rules::{self, FINALIZERS, NODES, PODS, UID};
+use crate::history::restore::rules::{self, FINALIZERS, PODS, UID};
 use crate::history::restore::staged::fingerprint;
 use crate::history::restore::{adapt, conflict, not_found};
 use crate::http::problem::Problem;
@@ -61,6 +61,9 @@ impl Planner<'_> {
         if let Some(holder) = self.find_other_holder(key, &target)? {
             return Err(conflict(&format!("volume {name} belongs to {}", rules::describe(&holder))));
         }
+        if let Some(node) = adapt::find_lost_node(&self.plan.draft.view, key, &target.volume)? {
+            return Err(conflict(&format!("volume {name} is on node {node}, which is missing or not ready")));
+        }
         let claim = current.clone().unwrap_or_else(|| build_claim(key, &target.volume));
         if field::text(&claim, &["spec", "volumeMode"]) == Some("Block") {
             return Err(conflict(&format!("it asks for a block device, and volume {name} is a directory")));
@@ -80,7 +83,7 @@ impl Planner<'_> {
     }
 
     /// Switches `current` to the volume that the claim has in the source, if that is another one. `None` if it does not, with a
-    /// note if the volume is lost.
+    /// note if the volume is lost. The claim is skipped if no Pod could use that volume now.
     pub(super) fn switch_back(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -104,6 +107,9 @@ impl Planner<'_> {
             self.notes.extend((!metadata::is_deleting(current)).then(|| adapt::STAYS_WITHOUT_DATA.to_owned()));
             return Ok(None);
         };
+        if let Some(node) = adapt::find_lost_node(&self.plan.draft.view, key, &volume)? {
+            return Ok(Some(self.skip(format!("{} {node}", adapt::STAYS_AWAY_FROM_NODE))));
+        }
         if field::get(&volume, &HOLDER_UID) != field::get(earlier, &UID) {
             self.allow("update", &retarget_write(write, &volume_key)?)?;
         }
@@ -291,7 +297,7 @@ impl Planner<'_> {
             self.plan.draft.rely_on(&key)?;
             let Some((pod, _)) = record(&self.plan.draft.view, &key)? else { continue };
             let Some(node) = field::text(&pod, &["spec", "nodeName"]).filter(|node| !node.is_empty()) else { continue };
-            let is_reachable = read_readiness(&self.plan.draft.view, &key, node)? == Some(true);
+            let is_reachable = adapt::read_readiness(&self.plan.draft.view, &key, node)? == Some(true);
             if metadata::is_deleting(&pod) && (is_reachable || self.plan.draft.view.is_pending(&key)) {
                 continue;
             }
@@ -372,7 +378,7 @@ fn find_danger(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static
     if !adapt::is_directory(volume) {
         return Ok(Some("its driver would delete the data at once"));
     }
-    if read_readiness(view, key, field::text_or_empty(volume, &NODE))? == Some(false) {
+    if adapt::read_readiness(view, key, field::text_or_empty(volume, &NODE))? == Some(false) {
         return Ok(Some("its node is not ready, so nobody can look at the data before it would be deleted"));
     }
 
@@ -381,12 +387,6 @@ fn find_danger(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static
     let class = class.map(|class| record(view, &class)).transpose()?.flatten();
     let wish = field::text(volume, &KEEP_DELETED).or_else(|| field::text(&class.as_ref()?.0, &KEEP_DELETED));
     Ok((wish == Some("false")).then_some("it or its class says that the data of deleted claims is not kept"))
-}
-
-/// `None` if the cluster of `key` has no such Node.
-fn read_readiness(view: &View, key: &Key, node: &str) -> Result<Option<bool>, Problem> {
-    let node = rules::sibling(key, NODES, "", node).map(|node| record(view, &node)).transpose()?.flatten();
-    Ok(node.map(|(node, _)| condition::is_true(&node, "Ready")))
 }
 
 fn map_claim_users(view: &View, claim: &Key) -> Result<ClaimUsers, Problem> {
