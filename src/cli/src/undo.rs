@@ -10,7 +10,7 @@ use crate::client::block_on;
 use crate::confirm::Confirm;
 use crate::format::{Detail, Output};
 use crate::history::whole_seconds;
-use crate::restore::{Applier, describe_change};
+use crate::restore::{Applier, Subject, describe_change};
 use crate::scope::{Scope, TenantCluster, is_missing};
 
 /// Of one command, without `-o wide`.
@@ -85,12 +85,12 @@ impl Undo {
             _ => {}
         }
         let (target, cluster) = self.scope.find_any().await?;
-        let applier = Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output };
-        let revision = match self.command {
+        let (revision, subject) = match self.command {
             None => return self.output.show(&self.list(&cluster, self.limit).await?, |list| self.print(list)),
-            Some(Choice::Revision(revision)) => revision,
-            Some(Choice::Last) => self.find_last(&cluster).await?,
+            Some(Choice::Revision(revision)) => (revision, Subject::NamedCommand),
+            Some(Choice::Last) => (self.find_last(&cluster).await?, Subject::LastCommand),
         };
+        let applier = Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output, subject };
         let request = RestoreRequest { undo: Some(revision), force: self.force, ..RestoreRequest::default() };
         applier.apply(&cluster, &target.name, request).await
     }
@@ -101,6 +101,10 @@ impl Undo {
         let last = commands.pop().ok_or_else(|| Failure::NotFound("the history has no command to undo".into()));
         let last =
             last.hint("check --namespace and --automatic; for older changes, use quiltd restore --from BACKUP")?;
+        if let (Some(user), None) = (&last.user, &caller) {
+            let message = format!("the last command is of {user}; this replica is too old to tell whether that is you");
+            output::note(&format!("warning: {}", output::printable(&message)));
+        }
         let Some((user, caller)) =
             last.user.as_ref().zip(caller).filter(|(user, caller)| !is_same_person(user, caller))
         else {

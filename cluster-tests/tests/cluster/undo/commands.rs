@@ -43,10 +43,14 @@ async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
     fs::write(&key, cli.run("operator keys create ann").await?)?;
     let id = cli.run("undo -o jsonpath={.commands[0].id}").await?;
     expect(&cli.with_key(&key), "undo last --yes", 5, &format!("quiltd undo {id};")).await?;
-    expect(&cli.with_key(&key), "undo last --dry-run", 0, "warning: the last command is of quilt:tenant:default")
+    expect(&cli.with_key(&key), "undo last --dry-run", 0, "warning: the last command is of quilt:admin, and you")
         .await?;
     expect(&cli, "undo last --yes", 0, "deleted 1 object;").await?;
-    expect(&cli, &format!("undo {id} --yes"), 3, "is undone already").await?;
+    expect(&cli, &format!("undo {id} --yes"), 0, "is undone already").await?;
+
+    cli.with_key(&key).run("workload create three --image none").await?;
+    expect(&cli, "undo last --yes", 5, "the last command is of quilt:admin (ann)").await?;
+    expect(&cli.with_key(&key), "undo last --yes", 0, "deleted 1 object;").await?;
 
     let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
     let spec =

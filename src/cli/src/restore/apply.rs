@@ -26,6 +26,16 @@ pub(crate) struct Applier<'a> {
     pub(crate) dry_run: bool,
     pub(crate) confirm: Confirm,
     pub(crate) output: &'a Output,
+    pub(crate) subject: Subject,
+}
+
+/// How the user has chosen what to undo.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// By its ID. If it is undone already, the goal is reached, as when a script repeats the undo.
+    NamedCommand,
+    /// If that has nothing to undo, the user has meant another one.
+    LastCommand,
 }
 
 impl Applier<'_> {
@@ -55,7 +65,7 @@ impl Applier<'_> {
             let shown = self.output.show(&planned, |_| {});
             check?;
             if !self.dry_run {
-                check_empty_plan(&planned)?;
+                check_empty_plan(&planned, self.subject)?;
             }
             self.say("nothing was changed");
             return shown;
@@ -155,13 +165,18 @@ async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Res
     Ok(())
 }
 
-/// A restore to the present state has reached its goal. An undo that changes nothing has not done what its user expects.
-fn check_empty_plan(planned: &Restore) -> anyhow::Result<()> {
+/// A restore to the present state has reached its goal. So has the undo of a named command that is undone already.
+fn check_empty_plan(planned: &Restore, subject: Subject) -> anyhow::Result<()> {
     check_completeness("nothing was changed, and this cannot come back", &planned.incomplete)?;
     let Some(command) = &planned.command else { return Ok(()) };
     ensure!(planned.counts.skip + planned.missed == 0, "nothing was changed: what the command did cannot be undone");
 
-    let message = format!("nothing was changed: command {} is undone already, or has left nothing to undo", command.id);
+    let reason = format!("command {} is undone already, or has left nothing to undo", command.id);
+    if subject == Subject::NamedCommand {
+        output::note(&reason);
+        return Ok(());
+    }
+    let message = format!("nothing was changed: {reason}");
     Err(Failure::NotFound(message)).hint("to choose another command, list them: quiltd undo")
 }
 

@@ -15,7 +15,7 @@ use clap::builder::NonEmptyStringValueParser;
 use quilt_api_types::history::Action;
 use quilt_api_types::restore::RestoreRequest;
 
-pub(crate) use self::apply::Applier;
+pub(crate) use self::apply::{Applier, Subject};
 pub(crate) use self::export::Export;
 pub(crate) use self::last_change::describe_change;
 use quilt_host::exit::{self, Failure, Hinted};
@@ -142,7 +142,7 @@ impl Restore {
     }
 
     const fn build_applier(&self) -> Applier<'_> {
-        Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output }
+        Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output, subject: Subject::LastCommand }
     }
 
     fn say(&self, line: &str) {

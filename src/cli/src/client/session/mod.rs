@@ -65,6 +65,13 @@ pub(crate) struct Session {
     tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
+/// Whether no token of the tenant may stand in for an admin key. A join token is revoked with the key that creates it, and the
+/// history has to name who has changed a workload.
+fn needs_own_key(method: &Method, path: &str) -> bool {
+    let collection = path.split(['/', '?']).nth(4).filter(|_| is_quilt_route(path));
+    collection == Some("join-tokens") || collection == Some("workloads") && method != Method::GET
+}
+
 /// What a response says about the limit of its user.
 struct Budget {
     limit: u64,
@@ -229,9 +236,8 @@ impl Session {
 
     async fn send_once(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let Request { method, path, body, accept } = *request;
-        // A join token is revoked with the key that creates it, so no tenant token may stand in for an admin key.
-        let is_about_join_tokens = is_quilt_route(path) && path.split('/').nth(4) == Some("join-tokens");
-        let key = if is_about_join_tokens { self.connection.key(path)? } else { self.choose_key(method, path).await? };
+        let needs_own_key = needs_own_key(method, path);
+        let key = if needs_own_key { self.connection.key(path)? } else { self.choose_key(method, path).await? };
         // By this key a replica recognizes a request that another one has executed, so it can be sent again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
         let is_repeatable =
@@ -251,7 +257,7 @@ impl Session {
             sent = run::add_headers(sent.header(header::ACCEPT, accept));
             if let Some(key) = &key {
                 sent = sent.bearer_auth(key);
-                if is_about_join_tokens && key.starts_with(ADMIN_KEY_PREFIX) {
+                if needs_own_key && key.starts_with(ADMIN_KEY_PREFIX) {
                     sent = sent.header(TENANT_HEADER, &self.tenant);
                 }
             }
