@@ -452,6 +452,8 @@ pub struct Settings {
     pub pod_security_floor: Option<Level>,
     /// For how long the data of a deleted claim is kept.
     pub history_window_secs: u64,
+    /// The epoch of the control plane, which is 0 unless it was restored.
+    pub epoch: u64,
     /// How many finished Pods are kept; `None` until every replica deletes the others.
     pub finished_pods_max: Option<usize>,
 }
@@ -471,6 +473,7 @@ impl Default for Settings {
             written_conditions: true,
             pod_security_floor: Some(Level::Privileged),
             history_window_secs: 3_600,
+            epoch: 0,
             finished_pods_max: Some(finished_pods::KEPT_MAX),
         }
     }

@@ -12,7 +12,7 @@ use crate::labels::Labels;
 use crate::node_rules::Term;
 use crate::quantity::Quantity;
 use crate::stored::StoredObject;
-use crate::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
+use crate::well_known::{DEFAULT_CLASS, HOSTNAME, LOCAL_VOLUMES};
 
 /// Claim, annotation: the node on which its volume has to be usable. Provisioners remove it if that is impossible.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -325,6 +325,34 @@ pub fn name_in_use(driver: &str, handle: &str) -> String {
 /// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a mark
 /// that the agent has chosen.
 pub const CREATED: &str = "volumes.quilt.sh/created";
+
+/// Annotation of a volume: the provisioner that has made it, and deletes it.
+pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
+/// Annotation of a volume of [`LOCAL_VOLUMES`] or its class: with `false` its data is deleted with its claim, at once.
+pub const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
+
+/// Annotation of a volume that is older than the epoch: the last epoch that has reviewed whether it may be deleted.
+pub const REVIEWED_IN_EPOCH: &str = "volumes.quilt.sh/reviewed-in-epoch";
+
+/// Whether a volume comes from a restored state, and must not be deleted yet: that state may lack the undo of a deletion. An
+/// epoch is also the revision at which it begins.
+#[must_use]
+pub fn awaits_review(volume: &Value, create_revision: u64, epoch: u64) -> bool {
+    create_revision < epoch && annotation(volume, REVIEWED_IN_EPOCH).and_then(|text| text.parse().ok()) != Some(epoch)
+}
+
+/// Makes a volume the directory `handle` of a node, whose hostname label is `host`.
+pub fn place_directory(volume: &mut Value, handle: &str, node: &str, host: &str) {
+    let source = json!({"driver": LOCAL_VOLUMES, "volumeHandle": handle, "volumeAttributes": {"node": node}});
+    let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
+    let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}});
+
+    field::set(volume, &["metadata", "annotations", PROVISIONED_BY], LOCAL_VOLUMES);
+    field::set(volume, &["spec", "csi"], source);
+    field::set(volume, &["spec", "nodeAffinity"], affinity);
+    field::set(volume, &["spec", "volumeMode"], "Filesystem");
+}
 
 /// Annotation of a claim of [`LOCAL_VOLUMES`]: about how much its files take on the disk.
 pub const USED: &str = "volumes.quilt.sh/used";

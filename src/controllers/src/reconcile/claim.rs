@@ -17,7 +17,7 @@ use quilt_values::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
 use self::source::Source;
-use super::volume::{PROVISIONED_BY, set_phase};
+use super::volume::set_phase;
 use crate::deletion::remove_finalizer;
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
@@ -378,10 +378,8 @@ impl<'a> Binder<'a> {
         let name = format!("pvc-{}", self.claim.uid());
         let Some(key) = self.view.cluster.key("", "persistentvolumes", "", &name) else { return };
         let host = node.labels.get(HOSTNAME).map_or_else(|| node.name(), String::as_str);
-        let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
         let mut metadata = self.context.new_metadata("", &name);
         field::remove(&mut metadata, &["namespace"]);
-        field::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
         if let Some(source) = source {
             field::set(&mut metadata, &["annotations", SOURCE], source.consume(self.plan).to_string());
         }
@@ -391,11 +389,10 @@ impl<'a> Binder<'a> {
             "metadata": metadata,
             "spec": {
                 "accessModes": modes, "capacity": {"storage": typed::Claim(&self.claim.value).resources_requests_storage()},
-                "volumeMode": "Filesystem", "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
-                "csi": {"driver": LOCAL_VOLUMES, "volumeHandle": name, "volumeAttributes": {"node": node.name()}},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+                "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
             },
         });
+        volumes::place_directory(&mut volume, &name, node.name(), host);
         field::set_or_remove(
             &mut volume,
             &["spec", "mountOptions"],

@@ -1,11 +1,15 @@
 //! PersistentVolumes: their phase, and what happens once their claim is gone. A directory with the policy `Delete` stays
 //! for as long as the history can bring its claim back. Then a Pod on its node removes it.
 
+mod review;
+
 use quilt_proto::{Key, Revision};
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
-use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION, class_name};
+use quilt_values::volumes::{
+    ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, KEEP_DELETED, PROVISIONED_BY, VOLUME_PROTECTION, class_name,
+};
 use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use serde_json::{Value, json};
 
@@ -17,10 +21,6 @@ use crate::pods::{controller_reference, from_template};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Annotation: the provisioner that has made the volume, and deletes it.
-pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Annotation of a volume or its class: with `false` its data is deleted with its claim, at once.
-const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
 const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
 /// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
@@ -28,6 +28,10 @@ const NAMESPACE: &str = "kube-system";
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
+    if review::is_due(view, &volume)? {
+        return review::review_volume(view, volume);
+    }
+
     let relation = relation(view, &volume);
     // The cache may be older than the volume, and a driver deletes a released volume without asking again.
     if matches!(relation, Relation::Left) && !rely_on_absent_claim(&mut plan, view, &volume)? {

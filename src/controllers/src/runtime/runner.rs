@@ -619,6 +619,7 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
+        epoch: replica.status().epoch,
         finished_pods_max: defaults.finished_pods_max.filter(|_| replica.is_active(Feature::FinishedPods)),
     }
 }

@@ -11,7 +11,7 @@ use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_values::field;
-use quilt_values::volumes::{BoundVolume, CREATED, Location};
+use quilt_values::volumes::{BoundVolume, CREATED, Location, awaits_review};
 use serde_json::{Map, Value};
 
 use crate::call::{Agent, Call};
@@ -108,14 +108,15 @@ fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> R
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
     // No compare notices a new volume with the same handle, so this replica must have seen all of them.
     call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let epoch = call.replica().status().epoch;
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;
-        let released = check_released(view, &volume)?;
+        let released = check_released(view, &volume, epoch)?;
         let mut sharer = None;
         PERSISTENT_VOLUMES.each(view, cluster, |other| {
             let is_shared = directory_of(&other, &agent).is_some_and(|other| other.handle == directory.handle);
-            if is_shared && other.key != volume.key && check_released(view, &other).is_err() {
+            if is_shared && other.key != volume.key && check_released(view, &other, epoch).is_err() {
                 sharer = Some(other.name().to_owned());
             }
         })?;
@@ -133,7 +134,11 @@ pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, n
 }
 
 /// Fails unless the data of a volume is to be deleted. Returns the condition under which its claim has left it.
-fn check_released(view: &View, volume: &StoredObject) -> Result<Compare, Problem> {
+fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Compare, Problem> {
+    if awaits_review(&volume.value, created_at(view, volume)?.unwrap_or_default(), epoch) {
+        return Err(refuse_volume(volume.name(), "keeps its data: its deletion is older than the last restore"));
+    }
+
     let of_claim = |field| volume.text(&["spec", "claimRef", field]);
     let is_deleted = volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete" && !of_claim("uid").is_empty();
     let kept = || refuse_volume(volume.name(), "keeps its data: it is no longer released with the policy Delete");

@@ -28,6 +28,7 @@ mod node;
 mod outage;
 mod quota;
 mod refused;
+mod restored_volumes;
 mod rollout;
 mod runaway;
 mod service;

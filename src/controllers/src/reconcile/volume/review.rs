@@ -1,0 +1,107 @@
+//! The review of the volumes that a restored control plane has inherited. Its backup may have caught a deletion that was
+//! undone later. So a volume that such a deletion would reach gets the policy `Retain`, which every provisioner obeys.
+
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review};
+
+use super::build_claim_key;
+use crate::object::Object;
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
+use crate::view::{LoadError, View};
+
+/// A claim with more owners than this, counting those of its owners, is taken to be doomed.
+const OWNERS_MAX: usize = 32;
+const RETAINED: &str = "The restored state of the control plane would delete this volume, but the deletion may have been \
+    undone since. So the volume now has the policy Retain. To confirm the deletion, set the policy Delete again";
+
+pub(super) fn is_due(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+    if view.settings.epoch == 0 {
+        return Ok(false);
+    }
+
+    let record = view.source.record(&volume.key)?;
+    Ok(record.is_some_and(|record| awaits_review(&volume.value, record.create_revision, view.settings.epoch)))
+}
+
+pub(super) fn review_volume(view: &View<'_>, mut volume: StoredObject) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+
+    let is_deleted = typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete";
+    if is_deleted && is_doomed(view, &volume)? {
+        field::set(&mut volume.value, &["spec", "persistentVolumeReclaimPolicy"], "Retain");
+        let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+        plan.record_event(regarding, EventType::Warning, "DeletionUnconfirmed", RETAINED.to_owned());
+    }
+
+    field::set(&mut volume.value, &["metadata", "annotations", REVIEWED_IN_EPOCH], view.settings.epoch.to_string());
+    plan.update(volume);
+    Ok(plan)
+}
+
+/// Whether the volume has lost its claim, or will lose it without any further request.
+fn is_doomed(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+    if volume.is_terminating() {
+        return Ok(true);
+    }
+
+    let holder = typed::PersistentVolume(&volume.value).claim_ref_uid();
+    if holder.is_empty() {
+        return Ok(false);
+    }
+
+    let claim = build_claim_key(view, volume).and_then(|key| view.cluster.get(&key));
+    let Some(claim) = claim.filter(|claim| claim.uid == holder) else { return Ok(true) };
+    let Some(stored) = view.load(&claim.key)? else { return Ok(true) };
+    let has_another = !["", volume.name()].contains(&typed::Claim(&stored.value).volume_name());
+
+    Ok(has_another
+        || view.cluster.is_terminating(claim.namespace())
+        || is_going_with_owner(view, claim)
+        || is_scaled_away(view, claim)?)
+}
+
+/// Whether the claim is being deleted, or anything that owns it is being deleted or gone. A Job counts too, because it
+/// may delete itself when it ends, as the Job does that fills a volume for a restore.
+fn is_going_with_owner(view: &View<'_>, claim: &Object) -> bool {
+    let mut unvisited = vec![claim];
+    for _ in 0..OWNERS_MAX {
+        let Some(object) = unvisited.pop() else { return false };
+        let parts = object.key.parts();
+        let definition = view.cluster.definition(parts.group, parts.resource);
+        let is_job = (parts.group, parts.resource) == ("batch", "jobs");
+        if is_job || object.deletion.is_some() || definition.is_some_and(|definition| definition.deletion.is_some()) {
+            return true;
+        }
+
+        for reference in object.owners.iter() {
+            let owner = view.cluster.owner_key(object, reference).ok().and_then(|key| view.cluster.get(&key));
+            let Some(owner) = owner.filter(|owner| owner.uid == reference.uid) else { return true };
+            unvisited.push(owner);
+        }
+    }
+    true
+}
+
+/// Whether a StatefulSet no longer wants the Pod of the claim, and deletes the claims of such Pods.
+fn is_scaled_away(view: &View<'_>, claim: &Object) -> Result<bool, LoadError> {
+    let Some((prefix, ordinal)) = claim.name().rsplit_once('-') else { return Ok(false) };
+    let Ok(ordinal) = ordinal.parse::<i64>() else { return Ok(false) };
+
+    // The name is TEMPLATE-SET-ORDINAL, and both names may have hyphens.
+    for (hyphen, _) in prefix.match_indices('-') {
+        let Some(key) = view.cluster.key("apps", "statefulsets", claim.namespace(), &prefix[hyphen + 1..]) else {
+            continue;
+        };
+        let Some(set) = view.load(&key)? else { continue };
+
+        let first = field::int(&set.value, &["spec", "ordinals", "start"]).unwrap_or(0);
+        let replicas = field::int(&set.value, &["spec", "replicas"]).unwrap_or(1);
+        let is_wanted = (first..first.saturating_add(replicas)).contains(&ordinal);
+        if !is_wanted && typed::StatefulSet(&set.value).when_scaled() == "Delete" {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
