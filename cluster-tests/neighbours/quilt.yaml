@@ -142,6 +142,11 @@
   huge:
     - '{"state":"ready","labels":{<2000|20000*"l#":"",>"z":""}}'
     - '{"state":"ready","devices":{<2000|20000*"example.com/d#":2,>"example.com/z":2}}'
+- send: POST {agent}/directories
+  as: node
+  body: '{"handles":[],"unknown":[]}'
+  huge:
+    - '{"handles":[<2000|20000*"pvc-#",>"z"],"unknown":[<2000|20000*{"handle":"pvc-#","bytes":1,"changed_at":1},>{"handle":"z","bytes":1,"changed_at":1}]}'
 - send: |
     GET {agent}/allocation
     GET {agent}/backup-tasks?volumes={volume}

@@ -10,9 +10,13 @@ pub const THREE_HOSTS: &str = "docs/start/three-hosts.md#..more-nodes-and-logins
 pub const MORE_HOSTS: &str = "docs/start/three-hosts.md#more-nodes-and-logins..removal";
 pub const REMOVAL: &str = "docs/start/three-hosts.md#removal..";
 pub const LOCAL_BACKUPS: &str = "docs/operate/backup.md#..backups-in-s3";
-pub const S3_BACKUPS: &str = "docs/operate/backup.md#backups-in-s3..";
-pub const VOLUME_BACKUPS: &str = "docs/operate/backup-volumes.md#..get-a-database-back";
-pub const DATABASE: &str = "docs/operate/backup-volumes.md#get-a-database-back..";
+pub const S3_BACKUPS: &str = "docs/operate/backup.md#backups-in-s3..rehearse-a-restore";
+pub const REHEARSAL: &str =
+    "docs/operate/backup.md#rehearse-a-restore..restore-with-nothing-but-the-bucket-and-the-root-key";
+pub const TOTAL_LOSS: &str = "docs/operate/backup.md#restore-with-nothing-but-the-bucket-and-the-root-key..";
+pub const VOLUME_BACKUPS: &str = "docs/operate/backup-volumes.md";
+pub const VOLUME_RESTORES: &str = "docs/operate/restore-volumes.md";
+pub const DATABASE: &str = "docs/operate/database.md";
 pub const FLOATING_ADDRESS: &str = "docs/operate/one-address.md#a-floating-address..";
 pub const BUG_REPORT: &str = "docs/operate/troubleshooting.md#collect-details-for-a-bug-report..";
 pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..history";
@@ -100,9 +104,28 @@ pub fn all(root: &Path) -> Result<(Vec<Page>, Vec<String>)> {
 /// begins with the page, and without `TO` it ends with the page.
 pub fn load(part: &str) -> Result<Page> {
     let (name, range) = part.split_once('#').unwrap_or((part, ".."));
+    read_part(name, &read_text(name)?, range)
+}
+
+/// Reads the section to which the link `PATH#ANCHOR` leads, with its subsections.
+pub fn load_section(link: &str) -> Result<Page> {
+    let (name, anchor) = link.split_once('#').with_context(|| format!("{link} names no section"))?;
+    read_section(name, &read_text(name)?, anchor)
+}
+
+/// Reads the text of a page of this repository.
+pub fn read_text(name: &str) -> Result<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
-    let text = std::fs::read_to_string(path).with_context(|| format!("{name} cannot be read"))?;
-    read_part(name, &text, range)
+    std::fs::read_to_string(path).with_context(|| format!("{name} cannot be read"))
+}
+
+fn read_section(name: &str, text: &str, anchor: &str) -> Result<Page> {
+    let headings = text.lines().filter_map(|line| Some((make_anchor(line)?, line.find(' ')?)));
+    let mut headings = headings.skip_while(|(found, _)| found != anchor);
+    let (_, depth) = headings.next().with_context(|| format!("{name} has no heading for #{anchor}"))?;
+
+    let (end, _) = headings.find(|(_, other)| *other <= depth).unwrap_or_default();
+    read_part(name, text, &format!("{anchor}..{end}"))
 }
 
 fn read_part(name: &str, text: &str, range: &str) -> Result<Page> {
@@ -232,6 +255,18 @@ mod tests {
         }
         for wrong in ["c", "missing..", "..missing", "c..the-b", "end.."] {
             assert!(read_part("a.md", text, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_section_ends_with_its_subsections() {
+        let text = "## A\n### B\n```sh\nb\n```\n### Prose\n## C\n```sh\nc\n```\n";
+        for (anchor, commands) in [("a", "b"), ("b", "b"), ("c", "c")] {
+            let page = read_section("a.md", text, anchor).expect("a section");
+            assert_eq!(page.blocks.iter().map(|block| block.text.trim()).collect::<String>(), commands);
+        }
+        for wrong in ["prose", "missing"] {
+            assert!(read_section("a.md", text, wrong).is_err(), "{wrong}");
         }
     }
 

@@ -63,10 +63,13 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/extend/releasing.md",
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",
-    "docs/start/install.md",
+    "docs/start/install.md#..hosts-without-internet",
     pages::LOCAL_BACKUPS,
     pages::S3_BACKUPS,
+    pages::REHEARSAL,
+    pages::TOTAL_LOSS,
     pages::VOLUME_BACKUPS,
+    pages::VOLUME_RESTORES,
     pages::DATABASE,
     pages::FLOATING_ADDRESS,
     pages::BUG_REPORT,
@@ -169,8 +172,8 @@ async fn upgrading_works_after_a_replacement() -> Result<()> {
     reader::follow(&replacing).await.map(drop)
 }
 
-#[test]
-fn every_page_with_commands_has_a_test() -> Result<()> {
+/// Fails if one of these pages, or parts of pages, has a block that no test runs.
+fn check_tested(pages: &[Page]) -> Result<()> {
     let parts: Vec<Page> = TESTED
         .iter()
         .chain(TESTED_ELSEWHERE)
@@ -178,13 +181,36 @@ fn every_page_with_commands_has_a_test() -> Result<()> {
         .copied()
         .map(pages::load)
         .collect::<Result<_>>()?;
-    for page in pages()? {
+    for page in pages {
         for block in &page.blocks {
             let is_tested = parts.iter().any(|part| part.name == page.name && part.blocks.contains(block));
             ensure!(is_tested, "{}:{}: no test runs this block: add its page to page_tests!", page.name, block.line);
         }
     }
     Ok(())
+}
+
+#[test]
+fn every_page_with_commands_has_a_test() -> Result<()> {
+    check_tested(&pages()?)
+}
+
+/// Each link in the table of "What did you lose?" leads to a section that has commands, all of which a test runs.
+#[test]
+fn every_page_for_a_loss_has_a_test() -> Result<()> {
+    let text = pages::read_text("docs/operate/lost.md")?;
+    let rows = Vec::from_iter(text.lines().filter(|line| line.starts_with('|')).skip(2));
+    ensure!(!rows.is_empty(), "the page has no table");
+
+    let mut sections = Vec::new();
+    for row in rows {
+        let links = Vec::from_iter(row.split("](").skip(1).filter_map(|rest| rest.split(')').next()));
+        ensure!(!links.is_empty(), "this row has no link: {row}");
+        for link in links {
+            sections.push(pages::load_section(&format!("docs/operate/{link}"))?);
+        }
+    }
+    check_tested(&sections)
 }
 
 #[tokio::test]

@@ -32,8 +32,7 @@ fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
 
 /// The page from where the packages exist.
 fn read_install_page() -> Result<Page> {
-    let name = "docs/start/install.md";
-    let (mut page, _) = pages::read(name, &std::fs::read_to_string(Path::new(SOURCES).join(name))?);
+    let mut page = pages::load("docs/start/install.md#..hosts-without-internet")?;
     ensure!(page.blocks.remove(0).text == "cargo xtask dist\n");
     Ok(page)
 }

@@ -105,6 +105,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-objects",
             "quilt-api-types",
             "quilt-kube-api",
+            "quilt-scheduler",
             "quilt-agent",
             "quilt-host",
         ],

@@ -42,14 +42,14 @@ const ALWAYS: &str = "";
 const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
-        budget: 150,
+        budget: 145,
         phase: Phase::Late,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_tests_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
-        budget: 325,
+        budget: 310,
         phase: Phase::Early,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
@@ -65,14 +65,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "conformance",
-        budget: 185,
+        budget: 175,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::conformance::*")],
         paths: "cluster-tests/conformance/*",
     },
     Suite {
         name: "storage",
-        budget: 105,
+        budget: 165,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
@@ -80,37 +80,37 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "containers",
-        budget: 275,
+        budget: 265,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
-        budget: 60,
+        budget: 55,
         phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
-            docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
+            docs/start/application.md docs/start/from-k3s.md docs/start/install.md docs/operate/add-ons.md \
             docs/operate/nodes.md docs/reference/dns.md",
     },
     Suite {
         name: "browser",
-        budget: 220,
+        budget: 210,
         phase: Phase::Early,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
-        budget: 50,
+        budget: 45,
         phase: Phase::Early,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
     },
     Suite {
         name: "neighbours",
-        budget: 80,
+        budget: 70,
         phase: Phase::Early,
         tests: &[(CLUSTER, "neighbours::*")],
         paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
@@ -126,7 +126,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "operation",
-        budget: 180,
+        budget: 190,
         phase: Phase::Late,
         tests: &[(
             CLUSTER,
@@ -174,6 +174,8 @@ const PAGES: &[(&str, &str)] = &[
     ("README.md", "documentation::*the_readme_*"),
     ("docs/extend/releasing.md", "packages::*"),
     ("docs/operate/backup*", "backups::pages::*"),
+    ("docs/operate/database.md", "backups::pages::database::*"),
+    ("docs/operate/restore-volumes.md", "backups::pages::volumes::*"),
     ("docs/operate/one-address.md", "floating_address::the_page_works"),
     ("docs/operate/keys.md", "keys::the_page_works"),
     ("docs/operate/monitoring.md", "monitoring::*"),

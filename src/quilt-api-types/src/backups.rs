@@ -45,11 +45,14 @@ pub struct Schedule {
     pub keep_daily: u16,
     pub keep_weekly: u16,
     pub target: Option<Target>,
+    /// Instead of `target`, a bucket from which claims are restored, and in which nothing is changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only_target: Option<Target>,
 }
 
 impl Default for Schedule {
     fn default() -> Self {
-        Self { every_seconds: 3_600, keep: 24, keep_daily: 7, keep_weekly: 4, target: None }
+        Self { every_seconds: 3_600, keep: 24, keep_daily: 7, keep_weekly: 4, target: None, read_only_target: None }
     }
 }
 
@@ -91,6 +94,9 @@ pub struct ScheduleChange {
     pub credentials: Option<Credentials>,
     /// Removes the target.
     pub local_only: bool,
+    /// Makes the target a `read_only_target`. A new target without this is written to again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// A backup on a disk or in a bucket.

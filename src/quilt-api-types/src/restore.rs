@@ -85,7 +85,7 @@ pub struct Restore {
     pub command: Option<Command>,
     /// Why an undo is refused without `force`. Each names its object. There are at most 1,000.
     pub conflicts: Vec<String>,
-    /// How many of the conflicts `force` leaves as they are.
+    /// How many of the conflicts `force` leaves as they are, and how many claims an undo brings back without their data.
     pub missed: usize,
     /// What does not come back, apart from the conflicts: the data of a claim, a skipped object, or one that an operator may have
     /// deleted because of the command. Each names its object. There are at most 100.

@@ -9,6 +9,12 @@ use crate::words::words;
 pub const REQUEST: &str = "volumes.quilt.sh/backup-request";
 /// Annotation of a PersistentVolume: its [`VolumeStatus`].
 pub const STATUS: &str = "volumes.quilt.sh/status";
+/// Annotation of a Node: its [`Orphans`].
+pub const ORPHANS: &str = "volumes.quilt.sh/orphans";
+/// The most entries of each list in [`Orphans`].
+pub const ORPHANS_MAX: usize = 100;
+/// The file of a repository that has its [`RepositoryCheck`].
+pub const CHECK_FILE: &str = "check";
 /// Begins the mark of a directory that was filled from its [`VolumeSource`].
 pub const FILLED: &str = "filled";
 /// The most volumes that one request for tasks names.
@@ -22,8 +28,20 @@ pub struct VolumeBackup {
     pub claim: String,
     /// The ID of its snapshot in restic.
     pub id: String,
-    /// When it was complete, in Unix seconds by the clock of the store.
+    /// When it was complete, in Unix seconds. A backup of release 0.4.0 has the time of its start, by the clock of its node.
     pub taken_at: u64,
+    /// The PersistentVolume that it was taken of.
+    pub volume: Option<String>,
+    /// The epoch of the control plane that took it. Release 0.4.0 did not record that.
+    pub epoch: Option<u64>,
+    /// Whether this control plane does not descend from that epoch, as when a restored copy of it took the backup.
+    pub is_of_copy: bool,
+    /// The size of its files.
+    pub bytes: Option<u64>,
+    pub consistency: Consistency,
+    pub integrity: Integrity,
+    /// When its last verification began, in Unix seconds.
+    pub verified_at: Option<u64>,
     /// Lets the cluster that `into` names restore the backups of this claim.
     pub grant: Option<String>,
     /// The path of its repository, below those of the cluster.
@@ -32,10 +50,49 @@ pub struct VolumeBackup {
     pub is_of_earlier_namespace: bool,
 }
 
+words! {
+    /// Whether a backup or a clone has the data of one moment.
+    Consistency {
+        /// Its agent is of release 0.4.0.
+        Unknown = "unknown",
+        OneMoment = "one-moment",
+        /// Files changed while they were read.
+        FilesChanged = "files-changed",
+        /// The command before the backup did not run, because its container did not.
+        CommandSkipped = "command-skipped",
+    }
+}
+
+impl Consistency {
+    /// Returns why the data is not of one moment.
+    #[must_use]
+    pub const fn describe_fault(self) -> Option<&'static str> {
+        match self {
+            Self::Unknown | Self::OneMoment => None,
+            Self::FilesChanged => Some("files changed while they were read"),
+            Self::CommandSkipped => Some("the command before-backup was skipped"),
+        }
+    }
+}
+
+words! {
+    /// What the last verification has found.
+    Integrity {
+        Unverified = "unverified",
+        Intact = "intact",
+        /// The repository has damage that may affect this backup.
+        Doubtful = "doubtful",
+        /// Some of its data is missing for good.
+        Damaged = "damaged",
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VolumeBackups {
     pub backups: Vec<VolumeBackup>,
+    /// The epoch of this control plane. Release 0.4.0 does not send it.
+    pub epoch: Option<u64>,
     /// The IDs of the tenant's deleted clusters whose backups still count for its budget.
     pub deleted_clusters: Vec<String>,
 }
@@ -98,8 +155,10 @@ pub struct VolumeSource {
     pub volume: Option<String>,
     /// The name of its PersistentVolume, and the uid of the claim that must still have that.
     pub original: Option<Vec<String>>,
-    /// A claim in the same namespace, which need not exist.
+    /// A claim, which need not exist.
     pub claim: Option<String>,
+    /// The namespace of that claim, if the volume's own claim is in another one.
+    pub namespace: Option<String>,
     /// The ID of one of its backups.
     pub backup: Option<String>,
     /// The ID of the cluster of that claim, if it is another one.
@@ -145,12 +204,95 @@ pub struct BackupTask {
     pub part: String,
     /// Why it cannot be done. The node reports that as its failure.
     pub error: Option<String>,
+    /// The time of the control plane, in Unix milliseconds.
+    pub issued_at_ms: u64,
+    /// Whether locks in the repository may be those of the claim's former volume, whose node can no longer remove them.
+    pub clears_locks: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupTasks {
     pub tasks: Vec<BackupTask>,
+    /// The names in the request that are no volumes of the node. Release 0.4.0 does not send this.
+    pub unknown: Option<Vec<String>>,
+    /// The epoch of the control plane. A restored one may lack what the node has reported.
+    pub epoch: u64,
+}
+
+/// The directories of volumes that a node has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"handles": ["pvc-1"], "unknown": [{"handle": "pvc-1", "bytes": 4096, "changed_at": 1}]}]))]
+pub struct DirectoryReport {
+    /// The names of all of them.
+    pub handles: Vec<String>,
+    /// Up to 100 of those that have the name of no volume.
+    pub unknown: Vec<Orphan>,
+}
+
+/// What the control plane makes of a `DirectoryReport`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DirectoryVerdict {
+    /// Whether a volume lacks its directory. The node then also reports each new directory.
+    pub has_missing: bool,
+}
+
+/// Where the disk of a node and the PersistentVolumes disagree.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Orphans {
+    /// The directories that no volume names.
+    pub directories: Vec<Orphan>,
+    /// How many more of them there are.
+    pub omitted: usize,
+    /// The volumes that have lost their directory.
+    pub missing: Vec<String>,
+}
+
+impl Orphans {
+    /// One that cannot be read counts as none.
+    #[must_use]
+    pub fn read(node: &serde_json::Value) -> Self {
+        let text = node["metadata"]["annotations"][ORPHANS].as_str();
+        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Orphan {
+    /// The name of the directory.
+    pub handle: String,
+    /// The claim through which a Pod has last used it, as `NAMESPACE/NAME`.
+    pub claim: Option<String>,
+    pub bytes: u64,
+    /// When one of its files has last changed, in Unix seconds.
+    pub changed_at: u64,
+}
+
+/// What the node of a claim has last found out about its repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositoryCheck {
+    /// When the last verification began, in Unix milliseconds.
+    pub verified_at_ms: Option<u64>,
+    /// Whether the index names data that is missing or corrupt. The next backup would rely on that data.
+    pub needs_repair: bool,
+    /// The IDs of the backups that lack data even after the repair.
+    pub damaged: Vec<String>,
+    /// The files as the last task has left them.
+    pub files: Option<FilesDigest>,
+    /// The IDs of the backups that copies of the control plane have taken. The replica adds them when the file is read.
+    pub of_copies: Vec<String>,
+}
+
+/// Changes if a file of a repository is deleted or overwritten, but not if one is added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilesDigest {
+    /// It covers the files up to this time of the store, in Unix seconds.
+    pub until: u64,
+    pub sha256: String,
 }
 
 /// The progress or the end of a task.
@@ -165,6 +307,11 @@ pub struct TaskReport {
     pub message: String,
     /// That of the task.
     pub request: Option<String>,
+    /// Of a backup or a clone.
+    #[schemars(with = "Option<Consistency>")]
+    pub consistency: Option<String>,
+    /// Whether the repository needs a repair, if the task has found that out.
+    pub is_damaged: Option<bool>,
 }
 
 impl Verb {
@@ -210,7 +357,7 @@ pub struct VolumeStatus {
     /// Of the task that runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
-    /// When the last backup succeeded, in Unix seconds.
+    /// When the last backup succeeded without skipping its command, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backed_up_at: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -85,6 +85,7 @@ use self::sender::{
 };
 use self::volume_backups::account::UnrecordedBytes;
 use self::volume_backups::restic;
+use self::volume_backups::snapshots::SnapshotReader;
 use self::volume_backups::transfer::{BACKUP_TRANSFERS, BACKUP_UPLOADS, TransferPools};
 
 pub use self::deletion::sweep::sweep_clusters;
@@ -118,6 +119,7 @@ pub struct Quilt {
     backup_store: Option<Arc<dyn BackupStore>>,
     transfers: TransferPools,
     unrecorded_backups: UnrecordedBytes,
+    snapshots: SnapshotReader,
     /// The epoch of the control plane, which does not change while a replica runs.
     epoch: u64,
 }
@@ -166,6 +168,7 @@ impl Quilt {
             backup_store: None,
             transfers,
             unrecorded_backups: UnrecordedBytes::default(),
+            snapshots: SnapshotReader::default(),
             epoch,
         }
     }
@@ -340,7 +343,7 @@ impl Quilt {
                 volume_backups::listing::show_password(self, call, (cluster, is_admin)).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::BackupTasks } => {
-                volume_backups::tasks::list(call, cluster, node, query).await
+                volume_backups::tasks::list(self, call, [cluster, node], query).await
             }
             Route::Tenants => admin::tenants::list(call).await,
             Route::DeletedClusters => deletion::clusters::list(call).await,
@@ -478,6 +481,9 @@ impl Quilt {
             }
             Route::Agent { cluster, node, verb: AgentVerb::Deregister } => {
                 agent::deregister::deregister(call, cluster, node).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::Directories } => {
+                Box::pin(agent::orphans::record_directories(call, cluster, node, body)).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::VolumeReport { volume } } => {
                 volume_backups::tasks::report(self, call, [cluster, node, volume], body).await

@@ -101,6 +101,7 @@ pub(crate) enum AgentVerb<'a> {
     AccessReviews,
     Deregister,
     BackupTasks,
+    Directories,
     VolumeReport { volume: &'a str },
     Restic { volume: &'a str },
     Peers,

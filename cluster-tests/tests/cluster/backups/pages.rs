@@ -1,5 +1,7 @@
 //! The pages about backups, on hosts with real containers and with SeaweedFS as the store.
 
+mod database;
+mod total_loss;
 mod volumes;
 
 use anyhow::{Context, Result, ensure};
@@ -60,6 +62,42 @@ done
 kubectl get secret kept -o 'jsonpath={.data.k}'
 "#;
 
+/// At the backup, the claim `undone` is deleted. That is undone afterwards, and the claim `newer` is created.
+const OUTDATE_BACKUP: &str = r#"
+create() {
+    kubectl create -f - <<END
+{"apiVersion": "v1", "kind": "List", "items": [
+  {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "$1"},
+   "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
+  {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "$1"}, "spec": {"restartPolicy": "Never",
+   "nodeSelector": {"kubernetes.io/hostname": "host-4"},
+   "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "$1"}}],
+   "containers": [{"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", "echo $1 > /data/rows"],
+     "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}}]}
+END
+    kubectl wait "pod/$1" --for 'jsonpath={.status.phase}=Succeeded' --timeout 2m
+    kubectl delete "pod/$1"
+}
+create undone
+kubectl delete pvc undone
+kubectl wait pv --all --for 'jsonpath={.status.phase}=Released'
+quiltd backup take > taken 2>&1 || grep s3://backups/prod/ taken
+quiltd undo last --yes
+create newer
+"#;
+
+const ADOPT_ORPHANS: &str = r#"
+list() { quiltd backup volume orphans -o json | jq -r '[.orphans[] | "\(.claim) \(.state)"] | sort | join(", ")'; }
+until [ "$(list)" = 'default/newer unknown, default/undone retained' ]; do sleep 0.2; done
+for name in $(quiltd backup volume orphans -o 'jsonpath={.orphans[*].name}'); do
+    quiltd backup volume orphans adopt $name --yes
+done
+for claim in newer undone; do
+    volume=$(kubectl get pvc $claim -o 'jsonpath={.spec.volumeName}')
+    ssh -n 10.0.0.4 grep -x $claim /var/lib/quilt-agent/volumes/$volume/rows
+done
+"#;
+
 /// A disk without room for a backup does not stop uploads.
 const TAKE_WITHOUT_ROOM: &str = r#"
 for n in 1 2 3; do
@@ -97,7 +135,7 @@ async fn the_page_about_backups_works() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs root, nodes"]
-async fn the_bucket_and_the_root_key_replace_all_hosts() -> Result<()> {
+async fn nodes_and_their_volumes_outlive_all_replicas() -> Result<()> {
     let hosts = Hosts::start(8).await?;
     add_logs(&hosts, replace_all_hosts(&hosts).await).await
 }
@@ -124,10 +162,12 @@ async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
     hosts.run(CREATE_BUCKET).await?;
     hosts.follow(&before).await?;
     hosts.run(TAKE_WITHOUT_ROOM).await?;
+    hosts.run(OUTDATE_BACKUP).await?;
     let work = hosts.run(DESCRIBE_WORK).await?;
 
     hosts.run(LOSE_HOSTS).await?;
     hosts.follow(&after).await?;
+    hosts.run(ADOPT_ORPHANS).await?;
     hosts.run(RUN_MORE).await?;
     let found = hosts.run(DESCRIBE_WORK).await?;
     ensure!(found == work && work.contains("containerd://") && work.ends_with("dg=="), "{work}\nbecame\n{found}");

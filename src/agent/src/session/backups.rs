@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{TryStreamExt, stream};
 use http_body_util::BodyExt;
 use quilt_api_types::service::Success;
-use quilt_api_types::volume_backups::{BackupTasks, TaskReport};
+use quilt_api_types::volume_backups::{BackupTasks, DirectoryReport, DirectoryVerdict, TaskReport};
 use reqwest::header::HeaderMap;
 use reqwest::{Body, Client, Method, Response};
 use tokio::time::timeout;
@@ -33,6 +33,10 @@ impl Session {
     pub(crate) async fn report_task(&self, volume: &str, body: &TaskReport) -> Result<(), SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/report")), body);
         self.send::<Success>(request.of_new_route()).await.map(drop)
+    }
+
+    pub(crate) async fn report_directories(&self, body: &DirectoryReport) -> Result<DirectoryVerdict, SessionError> {
+        Ok(self.send(ApiRequest::post(self.path("/directories"), body).of_new_route()).await?.body)
     }
 
     /// `side` is `own` for the repository of the volume's claim, and `source` for the one that it is filled from.

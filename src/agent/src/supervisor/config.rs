@@ -61,6 +61,11 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
             |error| format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
         created.map_err(|error| report_failed_mount(state, failed(error)))?;
     }
+
+    if references.directories().next().is_some() {
+        let assignment = state.assignment.borrow().clone();
+        state.pods.volumes.label(&assignment);
+    }
     Ok(())
 }
 

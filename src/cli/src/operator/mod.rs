@@ -22,7 +22,7 @@ mod token_keys;
 use clap::Subcommand;
 
 pub(super) use self::backup_cluster::BackupCluster;
-pub(super) use self::snapshot::Snapshot;
+pub(super) use self::snapshot::{DataSource, Snapshot};
 
 /// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the loss
 /// of a majority.

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
+use quilt_durable as durable;
+use quilt_host::backup_files::REHEARSAL_FILE;
 use quilt_host::exit::{Failure, Hinted, hinted};
 use quilt_host::identity::Membership;
 use quilt_host::identity::names::Wanted;
@@ -54,6 +57,9 @@ pub(super) struct Restore {
     /// Epoch that the first restore printed; a new one by default.
     #[arg(long, value_name = "EPOCH")]
     epoch: Option<EpochName>,
+    /// Make a copy that only reads the bucket: it can restore claims, and changes nothing of the original's backups.
+    #[arg(long)]
+    rehearsal: bool,
     /// Check everything, print what would change, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -216,6 +222,7 @@ impl Restore {
             return self.output.show(&plan.summary(), print_plan);
         }
         let summary = plan.apply()?;
+        self.mark_rehearsal()?;
         if existing.is_some() {
             self.update_directory(&plan, &address)?;
         } else {
@@ -226,6 +233,12 @@ impl Restore {
         self.output.show(&summary, print_result)?;
         self.print_next_steps(&plan);
         Ok(())
+    }
+
+    fn mark_rehearsal(&self) -> anyhow::Result<()> {
+        let file = self.target.data_dir.join(REHEARSAL_FILE);
+        let marked = if self.rehearsal { durable::replace(&file, b"") } else { durable::remove_optional(&file) };
+        marked.with_context(|| format!("cannot change '{}'", file.display()))
     }
 
     /// Asks for confirmation, and returns the root key and the ID of the replica in the directory.
@@ -265,6 +278,9 @@ impl Restore {
     }
 
     fn print_next_steps(&self, plan: &Plan<'_>) {
+        output::note(
+            "note: claims have the volumes that they had at the time of the backup; quiltd backup volume orphans lists newer ones",
+        );
         if plan.voters.len() == 1 {
             output::note(
                 "next: start this replica with quiltd setup server, and let the others join: quiltd setup token server",

@@ -12,6 +12,7 @@ use clap::Subcommand;
 
 use self::schedule::Schedule;
 pub(super) use self::store::Store;
+pub(crate) use self::volume::DataSource;
 use self::volume::Volume;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::output;
@@ -23,7 +24,6 @@ use super::restore::Restore;
 use crate::client::Connection;
 use crate::confirm::Confirm;
 use crate::format::Output;
-use crate::scope::TenantCluster;
 
 /// Schedule, take, list, verify and restore backups.
 ///
@@ -124,16 +124,6 @@ enum SnapshotVerb {
 }
 
 impl Snapshot {
-    /// Has each claim of a new cluster, which has no nodes yet, begin with the newest backup of the claim with the same name in
-    /// the cluster `source`. Returns a line about each claim.
-    pub(crate) async fn take_data_along(
-        connection: &Connection,
-        source: &str,
-        target: &TenantCluster,
-    ) -> anyhow::Result<Vec<String>> {
-        volume::take_data_along(connection, source, target).await
-    }
-
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self.verb {
             SnapshotVerb::Schedule(schedule) => schedule.run(),

@@ -15,7 +15,7 @@ use super::{Restore, SERVER_TIME, count_objects, export, plan, source};
 use crate::client::session::{Limit, Session};
 use crate::client::{Connection, whole_seconds};
 use crate::format::Detail;
-use crate::operator::Snapshot;
+use crate::operator::DataSource;
 use crate::scope::{CLUSTERS, TenantCluster, is_missing};
 use crate::tenant;
 
@@ -39,6 +39,10 @@ impl Restore {
             source.hint("create one with quiltd cluster create, and name it with --cluster instead of --into")?;
         let (objects, revision) = (export.items.len(), export.revision);
         let is_part = self.object.is_some() || (self.namespace.is_some() && export.namespace.is_none());
+        let data = self.with_data.then(|| match self.at {
+            Some(_) => DataSource::as_of(&source.id, &export.items),
+            None => DataSource::newest(&source.id),
+        });
         let mut request = self.build_request();
         source::add_objects(&mut request, export)?;
 
@@ -53,7 +57,7 @@ impl Restore {
             source.name
         ));
         self.say(if self.with_data {
-            "note: nodes and keys are not copied; claims begin with their newest backups"
+            "note: nodes and keys are not copied; claims begin with their backups"
         } else {
             "note: nodes, keys and the contents of volumes are not copied"
         });
@@ -63,9 +67,8 @@ impl Restore {
             return self.output.show(&Cloned { cluster, objects, restore: None }, |_| {});
         }
         self.confirm.ask(&format!("create cluster '{name}'?"))?;
-        let original = self.with_data.then(|| source.id.clone());
         let new = self.copy_settings(source, name);
-        let (cluster, mut done, data) = create((&connection, &session), &new, &request, original.as_deref()).await?;
+        let (cluster, mut done, data) = create((&connection, &session), &new, &request, data.as_ref()).await?;
         // The control plane does not know that the data follows.
         let is_outdated =
             |note: &str| note.starts_with("The contents of volumes") || note.ends_with("without the data");
@@ -114,12 +117,12 @@ impl Restore {
     }
 }
 
-/// With the ID of an `original`, the claims get its backups. The lines say which.
+/// With `data`, the claims get backups. The lines say which.
 async fn create(
     (connection, session): (&Connection, &Session),
     new: &NewCluster,
     request: &RestoreRequest,
-    original: Option<&str>,
+    data: Option<&DataSource>,
 ) -> anyhow::Result<(Cluster, restore::Restore, Vec<String>)> {
     // From its first poll on, Ctrl-C does not end the process.
     let mut interrupted = std::pin::pin!(signals::termination());
@@ -128,7 +131,7 @@ async fn create(
     let fill = async {
         let cluster = TenantCluster::open(&created.id, connection.with_extra_time(SERVER_TIME))?;
         let done = plan::execute(&cluster, request).await?;
-        let data = original.map(|original| Snapshot::take_data_along(connection, original, &cluster));
+        let data = data.map(|data| data.take_along(connection, &cluster));
         Ok((done, OptionFuture::from(data).await.transpose()?.unwrap_or_default()))
     };
     let filled = tokio::select! {

@@ -17,6 +17,7 @@ mod materials;
 pub(crate) mod network;
 mod node_cache;
 pub(crate) mod objects;
+pub(crate) mod orphans;
 pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;

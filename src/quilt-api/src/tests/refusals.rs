@@ -163,6 +163,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("POST", format!("{any}/volume-backups/undelete"), Who::Operator, &ERASE[1..], json!({})),
         case("POST", format!("{any}/volume-backups/erase"), Who::Operator, ERASE, json!({"which": "all"})),
         case("GET", format!("{agents}/{node}/backup-tasks"), Who::Agent, &[], Value::Null),
+        case("POST", format!("{agents}/{node}/directories"), Who::Agent, &[], json!({"handles": [], "unknown": []})),
         case("POST", format!("{agents}/register"), Who::Joiner, with_facts(register), registration("fresh")),
         case(
             "POST",

@@ -1,8 +1,10 @@
 //! Which repositories a node reaches, when it gets a task, and what its reports change.
 
+mod catalog;
 mod customer;
 mod lifetime;
 mod memory;
+mod orphans;
 mod overdue;
 mod races;
 mod restored;
@@ -82,6 +84,20 @@ async fn a_node_writes_only_the_repositories_of_its_claims() {
     assert_eq!(send(&plane, &neighbour, "GET", &file).await.0, 409);
     let stranger = plane.register(&plane.cluster("d", "10.43.0.0/16", 24).await, "n1", json!({})).await;
     assert_eq!(send(&plane, &Joined { cluster: node.cluster.clone(), ..stranger }, "GET", &file).await.0, 401);
+}
+
+#[tokio::test]
+async fn the_lost_end_of_a_file_is_no_outage() {
+    let (plane, node) = start().await;
+    bind(&plane, &node, "data", [json!({BACKUP_EVERY: "1h"}), json!({})]).await;
+    let file = format!("pvc-data/restic/own/data/{HASH}");
+    assert_eq!(send(&plane, &node, "POST", &file).await.0, 200);
+
+    for (range, status) in [("bytes=0-0", 206), ("bytes=1-9", 404)] {
+        let request = Request::get(node.path(&format!("volumes/{file}"))).header("range", range);
+        let request = request.header("x-quilt-node-token", &node.token).body(Body::empty()).expect("a request");
+        assert_eq!(plane.quilt.serve(request).await.status(), status, "{range}");
+    }
 }
 
 #[tokio::test]

@@ -104,7 +104,7 @@ impl WatchedClaim {
 }
 
 /// Returns a claim and its volume, if they are bound to each other.
-fn read_bound_pair(view: &View, key: &Key) -> Result<Option<(StoredObject, StoredObject)>, Problem> {
+pub(super) fn read_bound_pair(view: &View, key: &Key) -> Result<Option<(StoredObject, StoredObject)>, Problem> {
     let parts = key.parts();
     let claim = PERSISTENT_VOLUME_CLAIMS.get(view, key.cluster(), parts.namespace, parts.name)?;
     let Some(claim) = claim else { return Ok(None) };

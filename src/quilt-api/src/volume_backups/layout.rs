@@ -6,23 +6,19 @@
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
-//! CLUSTER/DIRECTORY/CLAIM/times/ID/SECS    when a backup was taken that has been moved, which gives it a new time
+//! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   the entry of a backup in the catalogue; it moves to the trash with its snapshot
+//! CLUSTER/DIRECTORY/CLAIM/check            what the node has last found out about the repository
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
 //! .tenants/TENANT/inactive                 the last day on which the tenant was disabled or deleted in any epoch
 //! ```
 
-use std::collections::{BTreeMap, HashMap};
-
-use futures::TryStreamExt;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NAMESPACES;
 use quilt_raft::View;
 
-use super::store::BackupStore;
-
 /// It is listed after all of restic's directories, so a measurement misses no file that is deleted meanwhile.
 pub(super) const TRASH: &str = "trash";
-pub(super) const TIMES: &str = "times";
+pub(super) const CATALOG: &str = "catalog";
 /// The whole days for which a deleted file is kept.
 const KEPT_DAYS: u64 = 7;
 
@@ -57,40 +53,6 @@ impl Day {
 /// The name of the namespace whose repositories a directory has.
 pub(super) fn namespace_of(directory: &str) -> &str {
     directory.split('_').next().unwrap_or_default()
-}
-
-/// Returns when the backups below `parent` were taken, by their ID, as far as they have been moved.
-async fn read_times(store: &dyn BackupStore, parent: &str) -> Result<HashMap<String, u64>, Problem> {
-    let mut times = HashMap::new();
-    let mut files = store.list(format!("{parent}/{TIMES}"));
-    while let Some(file) = files.try_next().await? {
-        quilt_shares::allowance::charge_step()?;
-        if let Some(id) = file.path.rsplit('/').nth(1)
-            && let Ok(secs) = file.name().parse::<u64>()
-        {
-            let earliest = times.entry(id.to_owned()).or_insert(secs);
-            *earliest = secs.min(*earliest);
-        }
-    }
-    Ok(times)
-}
-
-/// Returns when each backup below one of `parents` was taken, by its ID.
-pub(super) async fn list_snapshots(
-    store: &dyn BackupStore,
-    parents: Vec<String>,
-) -> Result<BTreeMap<String, u64>, Problem> {
-    let mut snapshots = BTreeMap::new();
-    for parent in parents {
-        let times = read_times(store, &parent).await?;
-        let mut files = store.list(format!("{parent}/snapshots"));
-        while let Some(file) = files.try_next().await? {
-            quilt_shares::allowance::charge_step()?;
-            let taken_at = times.get(file.name()).copied().unwrap_or(file.written_at);
-            snapshots.entry(file.name().to_owned()).or_insert(taken_at);
-        }
-    }
-    Ok(snapshots)
 }
 
 /// A namespace that exists.

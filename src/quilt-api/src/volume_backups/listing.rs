@@ -1,15 +1,18 @@
 //! `GET /api/clusters/{c}/volume-backups` and `.../password`: what the bucket has of a cluster, and how restic reads it.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quilt_api_types::volume_backups::{BackupPassword, VolumeBackup, VolumeBackups};
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Problem;
 
-use super::layout::{list_snapshots, namespace_of};
+use super::catalog::{self, Snapshots, list_snapshots};
+use super::layout::namespace_of;
+use super::lineage::Lineage;
 use super::open_store;
 use super::selection::{SelectedRepository, Selection, authorize, check_name, list_trash};
+use super::store::BackupStore;
 use crate::call::Call;
 use crate::reply::Reply;
 use crate::{Quilt, query_value, refuse};
@@ -40,8 +43,11 @@ pub(crate) async fn list(
         selection.find_repositories(call, store).await?
     };
 
+    let lineage = Lineage::read(&call.replica().own_view(), quilt.epoch)?;
+    let reader = CatalogReader { quilt, store, password: keys.derive_password(cluster), lineage };
     let lists = stream::iter(repositories).map(|repository| {
         let grant = into.map(|reader| keys.derive_grant(&repository, reader));
+        let reader = &reader;
         async move {
             let _room = quilt.transfers.wait_for_room(holder).await?;
             let mut snapshots = list_snapshots(store, vec![repository.path.clone()]).await?;
@@ -51,33 +57,73 @@ pub(crate) async fn list(
                 deleted.retain(|id, _| !snapshots.contains_key(id));
                 snapshots = deleted;
             }
-            Ok::<_, Problem>(describe_backups(&repository, snapshots, grant.as_deref()))
+            reader.describe_backups(&repository, snapshots, grant).await
         }
     });
-    let mut backups = lists.buffer_unordered(LISTS_AT_ONCE).try_concat().await?;
+    let mut dated = lists.buffer_unordered(LISTS_AT_ONCE).try_concat().await?;
 
-    backups.sort_by(|a, b| {
-        (&a.namespace, &a.claim, a.taken_at, &a.repository).cmp(&(&b.namespace, &b.claim, b.taken_at, &b.repository))
+    dated.sort_by(|(a_ms, a), (b_ms, b)| {
+        (&a.namespace, &a.claim, a_ms, &a.repository).cmp(&(&b.namespace, &b.claim, b_ms, &b.repository))
     });
-    Ok(Reply::ok(&VolumeBackups { backups, deleted_clusters: access.deleted_clusters }))
+    let backups = dated.into_iter().map(|(_, backup)| backup).collect();
+    Ok(Reply::ok(&VolumeBackups { backups, epoch: Some(quilt.epoch), deleted_clusters: access.deleted_clusters }))
 }
 
-fn describe_backups(
-    repository: &SelectedRepository,
-    snapshots: BTreeMap<String, u64>,
-    grant: Option<&str>,
-) -> Vec<VolumeBackup> {
-    let SelectedRepository { directory, claim, .. } = repository;
-    let describe = |(id, taken_at)| VolumeBackup {
-        namespace: namespace_of(directory).to_owned(),
-        claim: claim.clone(),
-        id,
-        taken_at,
-        grant: grant.map(str::to_owned),
-        repository: format!("{directory}/{claim}"),
-        is_of_earlier_namespace: repository.is_of_earlier_namespace,
-    };
-    snapshots.into_iter().map(describe).collect()
+struct CatalogReader<'a> {
+    quilt: &'a Quilt,
+    store: &'a dyn BackupStore,
+    password: String,
+    lineage: Lineage,
+}
+
+impl CatalogReader<'_> {
+    /// Returns each backup with its time in Unix milliseconds.
+    async fn describe_backups(
+        &self,
+        repository: &SelectedRepository,
+        snapshots: Snapshots,
+        grant: Option<String>,
+    ) -> Result<Vec<(u64, VolumeBackup)>, Problem> {
+        let SelectedRepository { path, directory, claim, is_of_earlier_namespace } = repository;
+        let check = catalog::read_check(self.store, path).await?;
+        let of_copies = HashSet::<_>::from_iter(self.lineage.find_backups_of_copies(&snapshots));
+
+        let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
+        let unlisted = Vec::from_iter(unlisted.map(|snapshot| snapshot.path.as_str()));
+        let mut decrypted = self.quilt.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();
+
+        let mut backups = Vec::new();
+        for (id, snapshot) in snapshots {
+            let mut backup = VolumeBackup {
+                namespace: namespace_of(directory).to_owned(),
+                claim: claim.clone(),
+                grant: grant.clone(),
+                repository: format!("{directory}/{claim}"),
+                is_of_earlier_namespace: *is_of_earlier_namespace,
+                is_of_copy: of_copies.contains(&id),
+                id,
+                ..VolumeBackup::default()
+            };
+
+            let taken_at_ms = if let Some(entry) = snapshot.entry {
+                backup.volume = Some(entry.volume);
+                backup.epoch = Some(entry.epoch);
+                backup.bytes = entry.bytes;
+                backup.consistency = entry.consistency;
+                entry.taken_at_ms
+            } else if let Some(facts) = decrypted.next().flatten() {
+                backup.volume = facts.volume;
+                facts.began_at_ms
+            } else {
+                snapshot.written_at.saturating_mul(1_000)
+            };
+
+            backup.taken_at = taken_at_ms / 1_000;
+            (backup.integrity, backup.verified_at) = catalog::judge_backup(&check, &backup.id, taken_at_ms);
+            backups.push((taken_at_ms, backup));
+        }
+        Ok(backups)
+    }
 }
 
 pub(crate) async fn show_password(

@@ -8,6 +8,9 @@
 //! transfer    files as streams, within pools
 //! selection   the repositories that a user names
 //! listing     the backups and their password, for users
+//! catalog     what is known about each backup
+//! snapshots   what restic's own files say about those of release 0.4.0
+//! lineage     which epochs are those of this control plane
 //! removal     users undelete and erase backups
 //! sweep       the leader presumes owners, empties the trash, measures, and purges
 //! overdue     which claims lack a good backup
@@ -21,8 +24,10 @@
 //! ```
 
 pub(crate) mod account;
+mod catalog;
 mod deadline;
 mod layout;
+mod lineage;
 pub(crate) mod listing;
 mod notes;
 pub(crate) mod overdue;
@@ -32,6 +37,7 @@ pub(crate) mod records;
 pub(crate) mod removal;
 pub(crate) mod restic;
 mod selection;
+pub(crate) mod snapshots;
 pub(crate) mod store;
 pub(crate) mod sweep;
 pub(crate) mod tasks;
@@ -56,9 +62,19 @@ pub struct StoreKeys {
     pub location: String,
     /// Passwords and grants are derived from it, so it never changes.
     pub secret: Vec<u8>,
+    /// Whether this control plane only restores from the bucket.
+    pub is_read_only: bool,
 }
 
 impl StoreKeys {
+    fn check_writable(&self) -> Result<(), Problem> {
+        if self.is_read_only {
+            let hint = "an operator changes that with quiltd backup schedule --to";
+            return Err(conflict("the bucket is read-only for this control plane").hint(hint));
+        }
+        Ok(())
+    }
+
     fn key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.secret)
     }
@@ -93,7 +109,7 @@ async fn open_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<(&'a Arc<dy
 }
 
 /// Whether a name of a cluster, a namespace or a claim can be one segment of a path.
-fn is_segment(name: &str) -> bool {
+pub(crate) fn is_segment(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     (1..=253).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }

@@ -90,12 +90,15 @@ impl Policy {
         let after = |at: u64, secs: u64| if at > now.saturating_add(RETRY_SECS) { 0 } else { at.saturating_add(secs) };
         let backup_at = match &status.backup {
             last if self.error.is_some() && last.as_ref().map(|last| &last.message) != self.error.as_ref() => 0,
+            // The next backup repairs the repository, and reads all of it for that.
+            Some(Outcome { at, .. }) if status.is_damaged => after(*at, every.min(MAINTENANCE_RETRY_SECS)),
             Some(Outcome { at, is_failed: false, .. }) => after(*at, every),
             Some(Outcome { at, .. }) => after(*at, every.min(RETRY_SECS)),
             None => after(created_at, every.min(RETRY_SECS)),
         };
+        let has_backup = status.backed_up_at.is_some() || status.backup.as_ref().is_some_and(|last| !last.is_failed);
         let (maintenance_at, part) = match &status.maintenance {
-            _ if status.backed_up_at.is_none() || self.error.is_some() => (u64::MAX, whole()),
+            _ if !has_backup || status.is_damaged || self.error.is_some() => (u64::MAX, whole()),
             None => (0, whole()),
             // Another part would hide the damage that was found.
             Some(Outcome { at, is_failed: true, .. }) => (after(*at, MAINTENANCE_RETRY_SECS), whole()),
@@ -145,6 +148,16 @@ mod tests {
                 read(&json!({name: text}), &json!({BACKUP_EVERY: "1h"})).plan(&status, 0, NOW).expect("a task");
             assert!(at == 0 && task.error.as_ref().is_some_and(|error| error.contains(name)), "{task:?}");
         }
+    }
+
+    #[test]
+    fn damage_is_followed_by_a_backup() {
+        let policy = read(&json!({BACKUP_EVERY: "48h"}), &json!({}));
+        let backup = Some(Outcome { at: NOW, ..Outcome::default() });
+        let status = VolumeStatus { backed_up_at: Some(NOW), backup, is_damaged: true, ..VolumeStatus::default() };
+
+        let (at, task) = policy.plan(&status, NOW, NOW).expect("a task");
+        assert_eq!((at, task.verb), (NOW + 3_600, Verb::Take));
     }
 
     #[test]

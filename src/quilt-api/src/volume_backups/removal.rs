@@ -3,15 +3,21 @@
 
 use futures::stream::BoxStream;
 use futures::{TryFutureExt, TryStreamExt, future};
-use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
+use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, STATUS, UndeleteBackups};
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::gate;
 use quilt_kube_api::http::problem::Problem;
-use quilt_raft::Feature;
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, directory};
+use quilt_objects::codec::record::put_back;
+use quilt_proto::Compare;
+use quilt_raft::{Feature, View};
 use quilt_shares::allowance;
+use quilt_values::field;
 use serde_json::{Map, Value};
 
-use super::layout::{Day, TIMES, TRASH};
+use super::deadline::read_bound_pair;
+use super::layout::{CATALOG, Day, TRASH, namespace_of};
 use super::selection::{Selection, authorize, list_trash};
 use super::store::{BackupStore, StoredFile};
 use super::{account, conflict, open_store, records};
@@ -22,7 +28,8 @@ use crate::{Quilt, fields, refuse};
 const FILES_AT_ONCE: usize = 4;
 
 async fn open_managed_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<&'a dyn BackupStore, Problem> {
-    let (store, _) = open_store(quilt, call).await?;
+    let (store, keys) = open_store(quilt, call).await?;
+    keys.check_writable()?;
     if !call.replica().is_active(Feature::BackupBudgets) {
         return Err(conflict("this needs feature level 4").hint("finish the upgrade of all replicas"));
     }
@@ -46,7 +53,7 @@ pub(crate) async fn undelete(
     for repository in selection.require_repositories(call, store, &access).await? {
         let days = list_trash(store, &repository.path).await?;
         // A file comes back after those that it refers to.
-        for kind in ["data", "index", TIMES, "snapshots"] {
+        for kind in ["data", "index", CATALOG, "snapshots"] {
             for day in &days {
                 let bring_back = |path| undelete_file(store, path, day, &repository.path, today);
                 total.add(change_files(store.list(format!("{day}/{kind}")), bring_back).await?);
@@ -103,6 +110,10 @@ pub(crate) async fn erase(
             continue;
         }
 
+        if which == BackupSet::All && !repository.is_of_earlier_namespace {
+            forget_backups(call, cluster, namespace_of(&repository.directory), &repository.claim).await?;
+        }
+
         let mut parents = list_trash(store, &path).await?;
         let mut rest = vec![format!("{path}/{TRASH}")];
         if which != BackupSet::Deleted {
@@ -131,6 +142,25 @@ pub(crate) async fn erase(
         account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
     }
     Ok(Reply::ok(&total.summary))
+}
+
+/// Makes a claim one that has never been backed up, so that its next backup is due, and its absence an alarm.
+async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &str) -> Result<(), Problem> {
+    let plan = |view: &View| {
+        if directory::find(view, cluster)?.is_none() {
+            return Ok(WritePlan::Unchanged(()));
+        }
+        let Some(key) = PERSISTENT_VOLUME_CLAIMS.key(cluster, namespace, name) else {
+            return Ok(WritePlan::Unchanged(()));
+        };
+        let Some((_, mut volume)) = read_bound_pair(view, &key)? else { return Ok(WritePlan::Unchanged(())) };
+        if field::remove(&mut volume.value, &["metadata", "annotations", STATUS]).is_none() {
+            return Ok(WritePlan::Unchanged(()));
+        }
+
+        Ok(WritePlan::commit(vec![Compare::at(&volume.key, volume.revision)], vec![put_back(&volume).into()], ()))
+    };
+    records::commit(call.api, plan).await
 }
 
 /// Returns the directories in `parents` that must be deleted first, in order. A file goes before those that it refers to, so

@@ -1,4 +1,5 @@
-//! `.../nodes/{n}/volumes/{v}/restic/{own|source}/FILE`: version 2 of restic's REST protocol, and the file `password`.
+//! `.../nodes/{n}/volumes/{v}/restic/{own|source}/FILE`: version 2 of restic's REST protocol, and the files `password`
+//! and `check`.
 //!
 //! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another one only while
 //! a new directory waits to be filled from it.
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, header};
-use quilt_api_types::volume_backups::VolumeSource;
+use quilt_api_types::volume_backups::{CHECK_FILE, Consistency, RepositoryCheck, VolumeSource};
 use quilt_kube_api::Api;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_raft::{Feature, View};
@@ -21,7 +22,9 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::account::{LOCK_BYTES_MAX, NewFile, Purpose, UnrecordedBytes, check_tenant_is_active};
-use super::layout::{self, Day, Namespace, TIMES, TRASH};
+use super::catalog::{self, Entry};
+use super::layout::{self, Day, Namespace, TRASH};
+use super::lineage::Lineage;
 use super::owners::Owners;
 use super::store::{BackupStore, StoreItems, StoredFile, move_file};
 use super::tasks::read_policy;
@@ -29,12 +32,14 @@ use super::transfer::{TransferPools, Upload, send_chunks};
 use super::{StoreKeys, conflict, find_claim, is_segment, open_store, read_source};
 use crate::agent::volumes::find;
 use crate::call::Call;
-use crate::{Quilt, refuse};
+use crate::{Quilt, query_value, refuse};
 
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory with very many files.
 const FILE_BYTES_MAX: usize = 64 << 20;
+/// It has room for the IDs of about a thousand damaged backups.
+const CHECK_BYTES_MAX: usize = 64 << 10;
 const FILES_PER_CHUNK: usize = 256;
 /// `/api/agent/clusters/{c}/nodes/{n}/volumes/{v}/restic/` has so many.
 const SLASHES_BEFORE_SIDE: usize = 10;
@@ -62,7 +67,6 @@ struct Target {
     /// The tenant of the node.
     tenant: String,
     cluster: String,
-    /// The namespace of the node's claim.
     namespace: Namespace,
     claim: String,
     grant: Option<String>,
@@ -73,9 +77,6 @@ impl Target {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, volume)?;
         let claim = find_claim(view, &volume)?.ok_or_else(|| conflict("the volume has no claim any more"))?;
-        let namespace = Namespace::find(view, cluster, claim.namespace())?;
-        let namespace =
-            namespace.filter(|found| is_segment(&found.uid)).ok_or_else(|| conflict("the claim has no namespace"))?;
 
         let source = if side == Side::Source {
             read_source(&volume)
@@ -86,6 +87,12 @@ impl Target {
         } else {
             return Err(conflict("the claim asks for no backups"));
         };
+
+        // The controller copies no namespace from a ConfigMap, so only who may write PersistentVolumes can name one.
+        let namespace =
+            Namespace::find(view, cluster, source.namespace.as_deref().unwrap_or_else(|| claim.namespace()))?;
+        let namespace =
+            namespace.filter(|found| is_segment(&found.uid)).ok_or_else(|| conflict("the claim has no namespace"))?;
 
         let cluster = source.cluster.unwrap_or_else(|| cluster.to_owned());
         let claim = source.claim.unwrap_or_default();
@@ -132,6 +139,9 @@ pub(crate) async fn serve(
     if side == Side::Source && ![Method::GET, Method::HEAD].contains(&parts.method) {
         return Err(refuse::with(Code::Forbidden, "the source of a volume can only be read"));
     }
+    if side == Side::Own {
+        keys.check_writable()?;
+    }
     match (parts.method.as_str(), file) {
         ("GET", "password") => return Ok(Response::new(keys.derive_password(&target.cluster).into())),
         // A bucket has no directories to create.
@@ -139,7 +149,16 @@ pub(crate) async fn serve(
         _ => {}
     }
 
+    let query = parts.uri.query().unwrap_or_default();
+    let entry = Entry {
+        taken_at_ms: call.replica().wall_ms(),
+        epoch: quilt.epoch,
+        bytes: query_value(query, "bytes").and_then(|text| text.parse().ok()),
+        consistency: query_value(query, "moment").and_then(Consistency::parse).unwrap_or_default(),
+        volume: ids[2].to_owned(),
+    };
     let request = FileRequest {
+        entry,
         api: Arc::clone(call.api),
         store: Arc::clone(store),
         pools: quilt.transfers.clone(),
@@ -174,11 +193,15 @@ struct FileRequest {
     /// The path of the repository, if a grant names it.
     granted: Option<String>,
     file: String,
+    /// What the catalogue gets if the request stores a snapshot.
+    entry: Entry,
 }
 
 impl FileRequest {
     async fn answer(self, method: Method, range: Option<Range<u64>>, body: Body) -> Result<Response<Body>, Problem> {
         match method {
+            Method::POST if self.file == CHECK_FILE => self.receive_check(body).await.map(|()| Response::default()),
+            Method::GET if self.file == CHECK_FILE => self.send_check().await,
             Method::POST => self.receive(body).await.map(|()| Response::default()),
             Method::DELETE => self.delete().await.map(|()| Response::default()),
             Method::HEAD => self.measure().await,
@@ -239,9 +262,48 @@ impl FileRequest {
     async fn send(&self, range: Option<Range<u64>>) -> Result<Response<Body>, Problem> {
         let room = self.pools.wait_for_room(&self.holder).await?;
         let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-        let found = self.store.read(self.locate_file().await?, range).await?;
+        let path = self.locate_file().await?;
+        let found = match self.store.read(path.clone(), range.clone()).await {
+            // The file was truncated. restic would take the store's error for an outage, and repeat the request for minutes.
+            Err(_) if self.ends_before(path, range).await => None,
+            read => read?,
+        };
+
         let (bytes, chunks) = found.ok_or_else(|| refuse::not_found("file"))?;
         Ok(respond(status, (header::CONTENT_LENGTH, bytes.into()), send_chunks(chunks, room)))
+    }
+
+    async fn ends_before(&self, path: String, range: Option<Range<u64>>) -> bool {
+        let Some(range) = range else { return false };
+        self.store.measure(path).await.ok().flatten().is_some_and(|file| file.bytes <= range.start)
+    }
+
+    async fn send_check(&self) -> Result<Response<Body>, Problem> {
+        let _room = self.pools.wait_for_room(&self.holder).await?;
+        let repository = self.locate_repository().await?;
+
+        let mut check = catalog::read_check(&*self.store, &repository).await?;
+        let snapshots = catalog::list_snapshots(&*self.store, vec![repository]).await?;
+        check.of_copies = Lineage::read(&self.api.replica.own_view(), self.epoch)?.find_backups_of_copies(&snapshots);
+        Ok(Response::new(json!(check).to_string().into()))
+    }
+
+    async fn receive_check(&self, body: Body) -> Result<(), Problem> {
+        let mut upload = Upload::new(&self.pools, &self.holder, body, CHECK_BYTES_MAX);
+        let content = upload.receive_part().await?.concat();
+        let check: RepositoryCheck = serde_json::from_slice(&content)
+            .map_err(|_| refuse::with(Code::BadRequest, "the file check must be a JSON object, as agents write it"))?;
+        let text = json!(RepositoryCheck { of_copies: Vec::new(), ..check }).to_string();
+
+        let _room = upload.wait_for_room().await?;
+        let path = format!("{}/{CHECK_FILE}", self.prepare_repository().await?);
+        if self.is_managed {
+            check_tenant_is_active(&self.api.replica.own_view(), &self.target.tenant)?;
+            if self.store.measure(path.clone()).await?.is_none() {
+                self.unrecorded.charge(&self.api, self.describe_file(text.len())).await?;
+            }
+        }
+        self.store.write(path, vec![text.into()]).await
     }
 
     async fn list(&self) -> Result<Response<Body>, Problem> {
@@ -285,9 +347,7 @@ impl FileRequest {
 
         if upload.has_ended {
             self.accept_file(upload, &repository).await?;
-            if !self.is_stored_snapshot(&path).await? {
-                self.store.write(path.clone(), part).await?;
-            }
+            self.store.write(path.clone(), part).await?;
             if self.is_counted_lock() {
                 self.unrecorded.remember_lock(&self.target.tenant, path).await;
             }
@@ -308,12 +368,20 @@ impl FileRequest {
 
         file.append(part).await?;
         self.accept_file(upload, &repository).await?;
-        if self.is_stored_snapshot(&path).await? { Ok(()) } else { file.complete().await }
+        file.complete().await
     }
 
-    /// A snapshot is not written again, because its new time would make it the newest backup.
-    async fn is_stored_snapshot(&self, path: &str) -> Result<bool, Problem> {
-        Ok(self.kind() == "snapshots" && self.store.measure(path.to_owned()).await?.is_some())
+    /// A snapshot that is stored again gets no new entry, which would make it the newest backup.
+    async fn add_to_catalog(&self, repository: &str, id: &str) -> Result<(), Problem> {
+        let is_stored = self.store.measure(format!("{repository}/{}", self.file)).await?.is_some();
+        if is_stored || self.store.list(Entry::locate_directory(repository, id)).try_next().await?.is_some() {
+            return Ok(());
+        }
+
+        if self.is_managed {
+            self.unrecorded.charge(&self.api, self.describe_file(0)).await?;
+        }
+        self.store.write(self.entry.locate(repository, id), vec![Bytes::from_static(b"\n")]).await
     }
 
     /// Makes the last checks before a file appears, and counts it.
@@ -327,11 +395,15 @@ impl FileRequest {
         if self.is_managed {
             self.unrecorded.charge(&self.api, self.describe_file(upload.received_bytes)).await?;
         }
-        Ok(())
+        match self.file.strip_prefix("snapshots/") {
+            Some(id) => self.add_to_catalog(repository, id).await,
+            None => Ok(()),
+        }
     }
 
     fn describe_file(&self, bytes: usize) -> NewFile<'_> {
-        let purpose = if matches!(self.kind(), "locks" | "index") { Purpose::Pruning } else { Purpose::Backup };
+        let purpose =
+            if matches!(self.kind(), "locks" | "index" | CHECK_FILE) { Purpose::Pruning } else { Purpose::Backup };
         NewFile { tenant: &self.target.tenant, cluster: &self.target.cluster, bytes: bytes as u64, purpose }
     }
 
@@ -350,7 +422,8 @@ impl FileRequest {
         let repository = self.locate_repository().await?;
         let path = format!("{repository}/{place}");
         if !self.is_managed {
-            return self.store.delete(path).await;
+            self.store.delete(path).await?;
+            return self.delete_files(self.list_entries(&repository).await?).await;
         }
 
         check_tenant_is_active(&self.api.replica.own_view(), &self.target.tenant)?;
@@ -362,29 +435,37 @@ impl FileRequest {
         }
 
         // restic repeats a request whose answer was lost.
-        let Some(file) = self.store.measure(path.clone()).await? else { return Ok(()) };
+        if self.store.measure(path.clone()).await?.is_none() {
+            return Ok(());
+        }
         let Day(today) = Day::of(self.api.replica.wall_ms());
         let trash = format!("{repository}/{TRASH}/{today}");
-        if self.kind() != "snapshots" {
-            return move_file(&*self.store, path, format!("{trash}/{place}")).await;
+
+        // A snapshot is never without its entry.
+        let entries = self.list_entries(&repository).await?;
+        for entry in &entries {
+            self.store.copy(entry.path.clone(), entry.path.replacen(&repository, &trash, 1)).await?;
         }
-
-        // Without its time, an undeleted backup would seem to be the newest.
-        let times = format!("{TIMES}/{}", file.name());
-        let known = self.store.list(format!("{repository}/{times}")).try_next().await?;
-        let taken_at = known.as_ref().and_then(|known| known.name().parse().ok()).unwrap_or(file.written_at);
-        self.store.write(format!("{trash}/{times}/{taken_at}"), vec![Bytes::from_static(b"\n")]).await?;
-
         move_file(&*self.store, path, format!("{trash}/{place}")).await?;
-        match known {
-            Some(known) => self.store.delete(known.path).await,
-            None => Ok(()),
+        self.delete_files(entries).await
+    }
+
+    /// Only a snapshot has an entry in the catalogue.
+    async fn list_entries(&self, repository: &str) -> Result<Vec<StoredFile>, Problem> {
+        let Some(id) = self.file.strip_prefix("snapshots/") else { return Ok(Vec::new()) };
+        self.store.list(Entry::locate_directory(repository, id)).try_collect().await
+    }
+
+    async fn delete_files(&self, files: Vec<StoredFile>) -> Result<(), Problem> {
+        for file in files {
+            self.store.delete(file.path).await?;
         }
+        Ok(())
     }
 }
 
 fn render_list(first: &StoredFile, others: StoreItems<StoredFile>) -> StoreItems<Bytes> {
-    let describe = |file: &StoredFile| json!({"name": file.name(), "size": file.bytes});
+    let describe = |file: &StoredFile| json!({"name": file.name(), "size": file.bytes, "written_at": file.written_at});
     let start = stream::iter([Ok(format!("[{}", describe(first)))]);
     let texts = start.chain(others.map_ok(move |file| format!(",{}", describe(&file))));
     let chunks = texts.chain(stream::iter([Ok("]".to_owned())])).try_chunks(FILES_PER_CHUNK);

@@ -11,7 +11,7 @@ use quilt_shares::Holder;
 use super::layout::{self, Namespace};
 use super::owners::Owners;
 use super::store::BackupStore;
-use super::{is_segment, records};
+use super::{catalog, is_segment, records};
 use crate::call::Call;
 use crate::fields::clip;
 use crate::refuse;
@@ -175,7 +175,9 @@ impl<'a> Selection<'a> {
                 let mut parents = list_trash(store, &repository).await?;
                 parents.push(repository);
 
-                let newest = layout::list_snapshots(store, parents).await?.into_values().max();
+                // A backup without an entry is older than the first directory of a later namespace.
+                let snapshots = catalog::list_snapshots(store, parents).await?.into_values();
+                let newest = snapshots.map(|snapshot| snapshot.entry.map_or(0, |entry| entry.taken_at_ms)).max();
                 last = last.max((newest, directory.clone()));
             }
         }

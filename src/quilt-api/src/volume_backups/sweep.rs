@@ -14,6 +14,7 @@ use quilt_raft::View;
 
 use super::account::{self, Account, check_tenant_is_active};
 use super::layout::{self, Day, Namespace};
+use super::lineage::Lineage;
 use super::notes::{self, Note};
 use super::owners::Owners;
 use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
@@ -111,6 +112,10 @@ impl Sweep<'_> {
             return Ok(());
         }
 
+        if job == SweepJob::WriteNotes {
+            Lineage::record(self.api, self.epoch).await?;
+        }
+
         if self.is_due(schedule.began_at_ms) {
             *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
         }
@@ -154,7 +159,7 @@ impl Sweep<'_> {
 
         match self.store.open().await {
             Err(no_bucket) if no_bucket.code() == 409 => Ok(false),
-            opened => opened.map(|_| true),
+            opened => opened.map(|keys| !keys.is_read_only),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quilt_api_types::volume_backups::{
-    BackupTask, BackupTasks, Outcome, REQUEST, STATUS, TaskReport, VOLUMES_MAX, Verb, VolumeStatus,
+    BackupTask, BackupTasks, Consistency, Outcome, REQUEST, STATUS, TaskReport, VOLUMES_MAX, Verb, VolumeStatus,
 };
 use quilt_kube_api::access::authn::secret::fresh_id;
 use quilt_kube_api::http::problem::Problem;
@@ -51,27 +51,52 @@ struct Planned {
     /// The earliest first.
     tasks: Vec<(u64, BackupTask)>,
     dependencies: Vec<Key>,
+    /// The names that are no volumes of the node.
+    unknown: Vec<String>,
 }
 
-fn plan_tasks(view: &View, agent: Agent, names: &[&str], now: u64) -> Result<Planned, Problem> {
+fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<Planned, Problem> {
+    let mut unknown = Vec::new();
     let (cluster, mut tasks, mut dependencies) = (agent.node.key.cluster(), Vec::new(), BTreeSet::new());
     for name in names {
         dependencies.extend(PERSISTENT_VOLUMES.key(cluster, "", name));
-        let Some(volume) = PERSISTENT_VOLUMES.get(view, cluster, "", name)? else { continue };
-        let Some(directory) = directory_of(&volume, &agent) else { continue };
+        let volume = PERSISTENT_VOLUMES.get(view, cluster, "", name)?;
+        let Some((directory, volume)) = volume.and_then(|volume| Some((directory_of(&volume, &agent)?, volume))) else {
+            unknown.push((*name).to_owned());
+            continue;
+        };
         let Some(claim) = find_claim(view, &volume)? else { continue };
         dependencies.extend(CLASSES.key(cluster, "", volumes::class_name(&claim.value).unwrap_or_default()));
-        let planned = read_policy(view, &claim)?.plan(&VolumeStatus::read(&volume.value), volume.created_at(), now);
-        let (volume, handle) = ((*name).to_owned(), directory.handle);
-        tasks.extend(planned.map(|(at, task)| (at, BackupTask { volume, handle, ..task })));
+
+        let status = VolumeStatus::read(&volume.value);
+        if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
+            // A claim is created again whenever it gets another volume.
+            let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
+            let volume = (*name).to_owned();
+            tasks.push((
+                at,
+                BackupTask { volume, handle: directory.handle, issued_at_ms: now_ms, clears_locks, ..task },
+            ));
+        }
         dependencies.insert(claim.key);
     }
     tasks.sort_by_key(|(at, _)| *at);
-    Ok(Planned { node: agent.node.key, revision: view.revision(), tasks, dependencies: Vec::from_iter(dependencies) })
+    Ok(Planned {
+        node: agent.node.key,
+        revision: view.revision(),
+        tasks,
+        dependencies: Vec::from_iter(dependencies),
+        unknown,
+    })
 }
 
 /// Has the tasks that are due. Without any, it waits until there may be one.
-pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str) -> Result<Reply, Problem> {
+pub(crate) async fn list(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    [cluster, node]: [&str; 2],
+    query: &str,
+) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
     let asked = query_value(query, "volumes").unwrap_or_default().replace("%2C", ",");
     let names: Vec<&str> = asked.split(',').collect();
@@ -79,11 +104,13 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str
         let expected = format!("1 to {VOLUMES_MAX} names, separated by commas");
         return Err(refuse::invalid("volumes", format!("volumes must have {expected}"), &[&expected], clip(&asked)));
     }
-    let (wait, now) = (wait_secs(query)?, call.replica().wall_ms() / 1_000);
+    let wait = wait_secs(query)?;
+    let now_ms = call.replica().wall_ms();
+    let now = now_ms / 1_000;
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
-        let mut planned = plan_tasks(view, agent, &names, now)?;
+        let mut planned = plan_tasks(view, agent, &names, now_ms)?;
         // The node then reports the cause, and pauses no application for a backup that cannot be stored.
         if let Some(refusal) = refusal
             && call.replica().is_active(Feature::BackupBudgets)
@@ -94,15 +121,19 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str, node: &str, query: &str
     };
     let planned = call.read(plan).await?;
     let wait = planned.tasks.first().map_or(wait, |(at, _)| at.saturating_sub(now).min(wait));
+    let mut unknown = planned.unknown;
     if wait > 0 {
         tokio::select! {
-            _ = wait_for_change(call.replica(), &planned.node, &planned.dependencies, planned.revision) => {}
+            _ = wait_for_change(call.replica(), &planned.node, &planned.dependencies, planned.revision) => {
+                // The next poll would wait before it says that a volume has gone.
+                unknown = plan(&call.replica().own_view()).map_or(unknown, |changed| changed.unknown);
+            }
             () = tokio::time::sleep(Duration::from_secs(wait)) => {}
             () = call.api.unavailable() => {}
         }
     }
     let tasks = planned.tasks.into_iter().filter(|(at, _)| *at <= now).map(|(_, task)| task).collect();
-    Ok(Reply::ok(&BackupTasks { tasks }))
+    Ok(Reply::ok(&BackupTasks { tasks, unknown: Some(unknown), epoch: quilt.epoch }))
 }
 
 pub(crate) async fn report(
@@ -112,7 +143,8 @@ pub(crate) async fn report(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
-    let TaskReport { verb, state, message, request } = fields::read(body)?;
+    let TaskReport { verb, state, message, request, consistency, is_damaged } = fields::read(body)?;
+    let consistency = consistency.as_deref().and_then(Consistency::parse).unwrap_or_default();
     let verb = Verb::parse(&verb).ok_or_else(|| refuse::unknown_word("verb", &Verb::ALL.map(Verb::name), &verb))?;
     let states = [TaskReport::RUNNING, TaskReport::SUCCEEDED, TaskReport::FAILED];
     let state =
@@ -134,7 +166,7 @@ pub(crate) async fn report(
         let uid = fresh_id();
         let announced = call.write_plain(|view| {
             let (agent, claim) = find_bound(view)?;
-            let event = build_event(&claim, &uid, verb, &outcome);
+            let event = build_event(&claim, &uid, verb, &outcome, consistency);
             Target::new(call, agent.authorized(), EVENTS.kind(), claim.namespace(), "").create(view, event, &uid)
         });
         // A namespace that is being deleted takes none.
@@ -149,6 +181,7 @@ pub(crate) async fn report(
             status.progress = (state == TaskReport::RUNNING).then(|| outcome.message.clone());
             if status.progress.is_none() {
                 note_outcome(&mut status, verb, request.as_ref().filter(|_| is_asked(&claim)), &outcome);
+                note_findings(&mut status, verb, &outcome, consistency, is_damaged);
             }
             field::set(volume, &["metadata", "annotations", STATUS], json!(status).to_string());
             Ok(())
@@ -187,21 +220,45 @@ fn note_outcome(status: &mut VolumeStatus, verb: Verb, request: Option<&String>,
         Verb::Fill => status.fill = Some(outcome.clone()),
         Verb::Verify | Verb::Prune => {}
     }
-    if verb == Verb::Take && !outcome.is_failed {
-        status.backed_up_at = Some(outcome.at);
-    }
     if let Some(request) = request {
         status.answer = Some((request.chars().take(MESSAGE_CHARS_MAX).collect(), outcome.clone()));
     }
 }
 
-fn build_event(claim: &StoredObject, uid: &str, verb: Verb, outcome: &Outcome) -> Value {
+fn note_findings(
+    status: &mut VolumeStatus,
+    verb: Verb,
+    outcome: &Outcome,
+    consistency: Consistency,
+    is_damaged: Option<bool>,
+) {
+    // Without its command, a backup may have a dump of any age.
+    if verb == Verb::Take && !outcome.is_failed && consistency != Consistency::CommandSkipped {
+        status.backed_up_at = Some(outcome.at);
+    }
+
+    let Some(is_damaged) = is_damaged else { return };
+    let is_cured = !is_damaged && (status.is_damaged || verb == Verb::Verify);
+    if is_cured && verb != Verb::Maintain {
+        // The maintenance that has failed is due again at once.
+        status.maintenance.take_if(|last| last.is_failed);
+    }
+    status.is_damaged = is_damaged;
+}
+
+fn build_event(claim: &StoredObject, uid: &str, verb: Verb, outcome: &Outcome, consistency: Consistency) -> Value {
     let subject = match verb {
         Verb::Take => "Backup",
         Verb::Verify | Verb::Prune | Verb::Maintain => "BackupMaintenance",
         Verb::Fill => "Fill",
     };
-    let (kind, result) = if outcome.is_failed { ("Warning", "Failed") } else { ("Normal", "Succeeded") };
+    let (kind, result) = if outcome.is_failed {
+        ("Warning", "Failed")
+    } else if consistency.describe_fault().is_some() {
+        ("Warning", "Inconsistent")
+    } else {
+        ("Normal", "Succeeded")
+    };
     let now = Timestamp(outcome.at.saturating_mul(1_000)).rfc3339();
     json!({
         "apiVersion": EVENTS.api_version, "kind": EVENTS.kind,

@@ -321,7 +321,7 @@ fn start_services(
     home: &Home,
     workers: Workers,
 ) -> Services {
-    let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api);
+    let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api, home.dir());
     tasks.spawn(|stop| quilt_api::sweep_backups(Arc::clone(api), Arc::clone(&volumes), stop));
     let mut quilt = quilt_api::mount(Arc::clone(api), Some(volumes));
     let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);

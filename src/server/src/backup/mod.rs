@@ -4,6 +4,7 @@ pub(crate) mod claims;
 mod job;
 mod metrics;
 mod progress;
+mod rehearsal;
 pub(crate) mod settings;
 pub(crate) mod unpacked;
 pub(crate) mod volumes;
@@ -37,6 +38,7 @@ const EVERYWHERE: [Place; 2] = [Place::Disk, Place::Target];
 pub(crate) struct Backups {
     api: Arc<Api>,
     snapshots: Snapshots,
+    data_dir: PathBuf,
     dir: PathBuf,
     control_plane: String,
     epoch: u64,
@@ -58,6 +60,7 @@ impl Backups {
         Arc::new(Self {
             api: Arc::clone(api),
             snapshots: home.snapshots.clone(),
+            data_dir: home.dir().to_owned(),
             dir: std::path::absolute(&dir).unwrap_or(dir),
             control_plane: home.identity().cluster.clone(),
             epoch: home.epoch(),
@@ -110,6 +113,7 @@ impl Backups {
         self.find_existing(Place::Disk).await;
         // An error means that the replica stops.
         let _ = replica.ready().wait_for(|ready| *ready).await;
+        rehearsal::enter(&self.api, &self.data_dir).await;
         let mut settings = Settings::read(&replica.own_view()).unwrap_or_default();
         self.progress.lock().start(replica.id().0, &settings.schedule, self.now());
         loop {

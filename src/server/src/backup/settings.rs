@@ -37,12 +37,18 @@ impl Settings {
     }
 
     pub(super) fn open_bucket(&self, root: &RootKey, pace: &Pace) -> anyhow::Result<Bucket> {
+        ensure!(self.schedule.target.is_some(), "no target");
         let (target, credentials) = self.unseal_target(root)?;
         Bucket::open(target, &credentials, pace.cancelled.clone())
     }
 
+    /// Returns the bucket, even if it is only read.
+    pub(super) fn find_target(&self) -> Option<&Target> {
+        self.schedule.target.as_ref().or(self.schedule.read_only_target.as_ref())
+    }
+
     pub(super) fn unseal_target(&self, root: &RootKey) -> anyhow::Result<(&Target, Credentials)> {
-        let (target, sealed) = self.schedule.target.as_ref().zip(self.credentials.as_ref()).context("no target")?;
+        let (target, sealed) = self.find_target().zip(self.credentials.as_ref()).context("no target")?;
         let plain = seal::open(root, RESOURCE.as_bytes(), &STANDARD.decode(sealed)?);
         let credentials = serde_json::from_slice(&plain.context("cannot read the credentials of the target")?)?;
         Ok((target, credentials))
@@ -55,15 +61,23 @@ impl Settings {
     ) -> anyhow::Result<CheckedChange> {
         ensure!(change.every_seconds <= Some(7 * DAY_SECONDS), "the time between backups must be at most 168h");
         ensure!(change.keep != Some(0), "keep must be at least 1");
+        ensure!(!(change.local_only && change.read_only), "local_only excludes read_only");
         let Some(credentials) = change.credentials.take() else {
             ensure!(change.target.is_none(), "a target needs credentials");
+            ensure!(!change.read_only || self.find_target().is_some(), "read_only needs a target");
             return Ok(CheckedChange { change, target: None, may_delete: true });
         };
         ensure!(!change.local_only, "local_only excludes a target and credentials");
-        let mut target = change.target.take().or(self.schedule.target).context("the credentials need a target")?;
+        change.read_only |= change.target.is_none() && self.schedule.read_only_target.is_some();
+        let target = change.target.take().or_else(|| self.find_target().cloned());
+        let mut target = target.context("the credentials need a target")?;
         target.endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
         let (plain, tried) = (serde_json::to_vec(&credentials)?, target.clone());
-        let check = move |pace: &Pace| Bucket::open(&tried, &credentials, pace.cancelled.clone())?.check_access();
+        let is_read_only = change.read_only;
+        let check = move |pace: &Pace| {
+            let bucket = Bucket::open(&tried, &credentials, pace.cancelled.clone())?;
+            if is_read_only { bucket.list().map(|_| true) } else { bucket.check_access() }
+        };
         let may_delete = Pace::run(check).await?;
         let sealed = STANDARD.encode(seal::seal(root, RESOURCE.as_bytes(), &plain)?);
         Ok(CheckedChange { change, target: Some((target, sealed)), may_delete })
@@ -71,16 +85,25 @@ impl Settings {
 }
 
 impl CheckedChange {
+    /// The change that makes the bucket read-only, if there is one.
+    pub(super) fn stop_writing() -> Self {
+        Self { change: ScheduleChange { read_only: true, ..ScheduleChange::default() }, target: None, may_delete: true }
+    }
+
     pub(crate) fn apply(&self, Settings { schedule, credentials }: Settings) -> Settings {
         let change = &self.change;
-        let kept = schedule.target.zip(credentials).filter(|_| !change.local_only);
-        let (target, credentials) = self.target.clone().or(kept).unzip();
+        let is_read_only = change.read_only || (self.target.is_none() && schedule.read_only_target.is_some());
+        let kept = schedule.target.or(schedule.read_only_target).zip(credentials).filter(|_| !change.local_only);
+        let (bucket, credentials) = self.target.clone().or(kept).unzip();
+        let (target, read_only_target) = if is_read_only { (None, bucket) } else { (bucket, None) };
+
         let schedule = Schedule {
             every_seconds: change.every_seconds.unwrap_or(schedule.every_seconds),
             keep: change.keep.unwrap_or(schedule.keep),
             keep_daily: change.keep_daily.unwrap_or(schedule.keep_daily),
             keep_weekly: change.keep_weekly.unwrap_or(schedule.keep_weekly),
             target,
+            read_only_target,
         };
         Settings { schedule, credentials }
     }

@@ -1,6 +1,7 @@
 //! [`VolumeStore`]: keeps the repositories of claims below `volumes/` in the bucket, and the secret of their passwords.
 
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::Engine;
@@ -20,8 +21,8 @@ use quilt_kube_api::{Api, seal};
 use quilt_shares::allowance;
 use serde::{Deserialize, Serialize};
 
-use super::READ_TIMEOUT;
 use super::settings::Settings;
+use super::{READ_TIMEOUT, rehearsal};
 
 /// Of the record. The secret is sealed for the same text.
 const RESOURCE: &str = BACKUP_SECRET;
@@ -35,6 +36,7 @@ struct Stored {
 
 pub(crate) struct VolumeStore {
     api: Arc<Api>,
+    data_dir: PathBuf,
     /// The client, and the settings for which it was made.
     files: Mutex<Option<(Settings, Arc<Files>)>>,
     tasks: Family<[(&'static str, &'static str); 2], Counter>,
@@ -46,8 +48,13 @@ fn conflict(message: &str) -> Problem {
 }
 
 impl VolumeStore {
-    pub(crate) fn new(api: &Arc<Api>) -> Arc<Self> {
-        let store = Arc::new(Self { api: Arc::clone(api), files: Mutex::default(), tasks: Family::default() });
+    pub(crate) fn new(api: &Arc<Api>, data_dir: &Path) -> Arc<Self> {
+        let store = Arc::new(Self {
+            api: Arc::clone(api),
+            data_dir: data_dir.to_owned(),
+            files: Mutex::default(),
+            tasks: Family::default(),
+        });
         // So that the first failure is an increase.
         for result in ["succeeded", "failed"] {
             for verb in ["take", "maintain"] {
@@ -95,6 +102,19 @@ impl VolumeStore {
         *known = Some((settings, Arc::clone(&files)));
         Ok(files)
     }
+
+    fn is_read_only(&self) -> Result<bool, Problem> {
+        // The file goes after the state has changed, so it is looked for first.
+        Ok(rehearsal::is_pending(&self.data_dir) || self.read_settings()?.schedule.read_only_target.is_some())
+    }
+
+    /// Work that began before the bucket became read-only ends here.
+    fn open_for_writing(&self) -> Result<Arc<Files>, Problem> {
+        if self.is_read_only()? {
+            return Err(conflict("the bucket is read-only for this control plane"));
+        }
+        self.open_files()
+    }
 }
 
 fn explain<T>(result: anyhow::Result<T>) -> Result<T, Problem> {
@@ -126,12 +146,13 @@ fn format_location(target: &Target) -> String {
 impl BackupStore for VolumeStore {
     fn open(&self) -> StoreAnswer<'_, StoreKeys> {
         Box::pin(async move {
-            let target = self.read_settings()?.schedule.target.ok_or_else(|| {
+            let settings = self.read_settings()?;
+            let target = settings.find_target().ok_or_else(|| {
                 conflict("the control plane has no bucket for backups")
                     .hint("an operator sets one with quiltd backup schedule --to s3://BUCKET/PREFIX")
             })?;
             let secret = self.read_secret().await.map_err(|error| Problem::unavailable(exit::first_line(&error)))?;
-            Ok(StoreKeys { location: format_location(&target), secret })
+            Ok(StoreKeys { location: format_location(target), secret, is_read_only: self.is_read_only()? })
         })
     }
 
@@ -150,23 +171,25 @@ impl BackupStore for VolumeStore {
     }
 
     fn write(&self, path: String, content: Vec<Bytes>) -> StoreAnswer<'_, ()> {
-        Box::pin(async move { explain(self.open_files()?.write(&path, content).await) })
+        Box::pin(async move { explain(self.open_for_writing()?.write(&path, content).await) })
     }
 
     fn begin_file(&self, path: String) -> StoreAnswer<'_, Box<dyn UnfinishedFile>> {
         Box::pin(async move {
-            let file = explain(self.open_files()?.begin_file(&path).await)?;
+            let file = explain(self.open_for_writing()?.begin_file(&path).await)?;
             Ok(Box::new(FileInBucket(file)) as _)
         })
     }
 
     fn copy(&self, from: String, to: String) -> StoreAnswer<'_, ()> {
-        Box::pin(async move { explain(self.open_files()?.copy(&from, &to).await) })
+        Box::pin(async move { explain(self.open_for_writing()?.copy(&from, &to).await) })
     }
 
     fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
         let forbidden = || conflict("the store forbids deletion, which restic needs for its locks");
-        Box::pin(async move { explain(self.open_files()?.delete(&path).await)?.then_some(()).ok_or_else(forbidden) })
+        Box::pin(
+            async move { explain(self.open_for_writing()?.delete(&path).await)?.then_some(()).ok_or_else(forbidden) },
+        )
     }
 
     fn list(&self, directory: String) -> StoreItems<StoredFile> {

@@ -1,4 +1,4 @@
-//! The page about backups of volumes, and what an agent that is killed leaves of a backup and of a restore.
+//! The pages about backups and restores of volumes, with agents that are killed, damaged buckets and full disks.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -19,6 +19,13 @@ slow_down() {
         ssh "10.0.0.${node#host-}" 'cat > /run/restic; install /run/restic /usr/local/bin/restic'
 }
 resume() { on_node 'rm -f /usr/local/bin/restic; systemctl start quiltd-agent'; }
+take() { await quiltd backup volume take data-db-0; }
+newest() { quiltd backup volume list data-db-0 -o json | jq -r ".backups[-1].$1"; }
+filer=http://127.0.0.1:8888
+repository=$(quiltd backup volume password -o jsonpath={.repository} | sed 's|.*/backups/|/buckets/backups/|')/default/data-db-0
+entries() { curl -fsS -H 'Accept: application/json' "$filer$1/?limit=1000" | jq -r '.Entries[]? | "\(.FileSize) \(.FullPath)"'; }
+largest_pack() { for part in $(entries $repository/data | cut -d ' ' -f 2); do entries $part; done | sort -n | tail -1 | cut -d ' ' -f 2; }
+describe_claim() { kubectl get pod/db-0 pvc/data-db-0 -o 'jsonpath={..metadata.uid} {..deletionTimestamp} {..restartCount}'; }
 fails() { ! "${@:2}" > said 2>&1 && grep "$1" said || { cat said; false; }; }
 "#;
 
@@ -41,6 +48,7 @@ await on_node "test -e $data/after && ! grep $volumes/.backup /proc/mounts"
 
 # This restic leaves its lock, and the next run of the agent takes the backup.
 on_node "head -c 20M /dev/urandom > $data/noise; chown 7:8 $data $data/noise; chmod 2750 $data; ln -s /etc $data/link"
+on_node "truncate --size 8M $data/holes"
 slow_down
 quiltd backup volume take data-db-0 & taking=$!
 await on_node 'ls -l /proc/$(pgrep -x restic)/fd | grep -q restic-temp-pack'
@@ -60,49 +68,95 @@ fails 'exceeded budget' quiltd backup volume take data-db-0
 quiltd backup volume prune data-db-0 --yes | grep 'kept 1$'
 quiltd backup volume erase data-db-0 --which deleted --yes
 quiltd tenant budget reset default
-on_node "cd $data; sha256sum noise; stat -c '%N %u %g %a' . noise link" > described
+on_node "cd $data; sha256sum noise; stat -c '%N %u %g %a' . noise link; du -k holes" > described
 "#;
 
-/// The restore begins on the same node, and its agent is killed while restic writes.
+/// The agent is killed while restic writes, and the application does not notice.
 const INTERRUPT_RESTORE: &str = r#"
-kubectl cordon --selector "kubernetes.io/hostname!=$node"
+before=$(describe_claim)
 slow_down
 quiltd backup volume restore data-db-0 --yes & restoring=$!
 await on_node "ls -d $volumes/.fill/*/target/*"
 crash
-new=$volumes/$(kubectl get pvc data-db-0 -o 'jsonpath={.spec.volumeName}')
-on_node "test -s $data/noise && [ ! -e $new ]"
+[ "$(describe_claim)" = "$before" ]
 resume
 wait $restoring
-[ "$(on_node "cd $new; sha256sum noise; stat -c '%N %u %g %a' . noise link")" = "$(< described)" ]
+new=$volumes/$(kubectl get pvc data-db-0 -o 'jsonpath={.spec.volumeName}')
+[ "$(on_node "cd $new; sha256sum noise; stat -c '%N %u %g %a' . noise link; du -k holes")" = "$(< described)" ]
 await on_node "[ -z \"\$(ls -A $volumes/.fill)\" ]"
 kubectl get pvc data-db-0 -o 'jsonpath={.metadata.annotations}' | grep backup-keep-daily
-kubectl uncordon --selector "kubernetes.io/hostname!=$node"
+
+quiltd undo last --yes
+[ "$volumes/$(kubectl get pvc data-db-0 -o 'jsonpath={.spec.volumeName}')" = "$data" ]
+kubectl delete pv "${new##*/}"
+kubectl rollout status statefulset/db
+"#;
+
+/// Neither a full disk nor a damaged backup stops the application.
+const FAIL_RESTORES: &str = r#"
+before=$(describe_claim)
+on_node "mount -t tmpfs -o size=24m tmpfs $volumes/.fill"
+fails 'the disk has no room: the data takes' quiltd backup volume restore data-db-0 --yes
+await on_node "umount $volumes/.fill"
+
+curl -fsS -X DELETE "$filer$(largest_pack)"
+fails 'each claim still has its data' quiltd backup volume restore data-db-0 --yes
+[ "$(describe_claim)" = "$before" ]
+await eval 'quiltd status | grep "at risk"'
+[ "$(newest integrity)" = doubtful ]
+await eval '[ "$(kubectl get pv -o name | wc -l) $(kubectl -n kube-system get job,pvc -o name)" = "1 " ]'
+"#;
+
+/// At first the claim no longer has the data of the damaged backup. No verification has seen the second damage.
+const REPAIR_DAMAGE: &str = r#"
+damaged=$(newest id)
+on_node "head -c 1M /dev/urandom > $data/noise"
+take | grep "is repaired; backup ${damaged::8} is damaged"
+fails "${damaged::8} is damaged" quiltd backup volume verify data-db-0
+[ "$(newest integrity)" = intact ]
+quiltd backup volume prune data-db-0 --yes
+
+head -c 1M /dev/urandom | curl -fsS -T - "$filer$(largest_pack)"
+take | grep 'is repaired$'
+quiltd backup volume verify data-db-0
+await eval 'quiltd status | grep healthy'
+"#;
+
+/// A writer makes a backup of several moments, and a pause that takes too long is ended.
+const MARK_BACKUPS: &str = r#"
+on_node "cd $data; touch busy; (while [ -e busy ]; do date > clock; sleep 0.05; done) < /dev/null &> /dev/null &"
+take | grep 'not of one moment: files changed'
+[ "$(newest consistency)" = files-changed ]
+on_node "rm $data/busy"
+
+kubectl annotate pod db-0 --overwrite volumes.quilt.sh/before-backup='touch /data/paused; sleep 600' \
+    volumes.quilt.sh/after-backup='rm /data/paused' volumes.quilt.sh/backup-pause-limit=1s
+await fails 'to end the pause of the application' quiltd backup volume take data-db-0
+on_node "[ ! -e $data/paused ]"
+kubectl annotate pod db-0 volumes.quilt.sh/before-backup- volumes.quilt.sh/after-backup- volumes.quilt.sh/backup-pause-limit-
+take
+"#;
+
+/// Release 0.4.0 wrote no catalogue, and a copy of the files changes their times.
+const FORGET_CATALOGUE: &str = r#"
+list() { quiltd backup volume list data-db-0 -o json | jq -c '[.backups[] | [.id, .volume]]'; }
+before=$(list)
+curl -fsS -X DELETE "$filer$repository/catalog?recursive=true"
+first=$filer$repository/snapshots/$(jq -r '.[0][0]' <<< "$before")
+curl -fsS "$first" > snapshot; curl -fsS -X DELETE "$first"; curl -fsS -T snapshot "$first"
+[ "$(newest consistency) $(list)" = "unknown $before" ]
 "#;
 
 /// The files of a host are in its memory.
-const DESTROY_HOST: &str =
+pub(super) const DESTROY_HOST: &str =
     r#"n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n"#;
 
-/// The backups are older than the root key.
+/// The backups are older than the root key. The lost node has left a lock, which is younger than restic's limit.
 const LOSE_NODE: &str = r#"
 quiltd operator keys rotate-root --yes
-kubectl delete node "$node"
-await eval '[ "$(kubectl get pod db-0 -o "jsonpath={.status.phase}")" = Pending ]'
-"#;
-
-/// A new host joins the clone, and its claim has the dump.
-const CLONE_WITH_DATA: &str = r#"
-quiltd restore --into copy --with-data --yes | tee cloned
-grep "claim 'shop/dumps-db-0' will begin with backup" cloned
-grep "claim 'shop/data-db-0' has no backup" cloned
-[ -z "$(grep 'without the data' cloned)" ]
-cluster=$(sed -n "s/^created cluster 'copy' with ID //p" cloned)
-quiltd kubeconfig --cluster $cluster --token-file default.key > copy.kubeconfig
-KUBECONFIG=copy.kubeconfig
-QUILTD_TOKEN_FILE=default.key start-agents 3 < /dev/null
-kubectl -n shop rollout status statefulset/db --timeout=3m
-ssh -n 10.0.0.3 'grep desk /var/lib/quilt-agent/volumes/*/dump.sql'
+restic check --read-data --limit-download 1 > /dev/null & checking=$!
+await eval '[ -n "$(entries $repository/locks)" ]'
+kill -KILL $checking
 "#;
 
 #[tokio::test]
@@ -112,25 +166,7 @@ async fn a_claim_outlives_its_node_and_crashes_of_its_agent() -> Result<()> {
     add_logs(&hosts, follow(&hosts).await).await
 }
 
-#[tokio::test]
-#[ignore = "needs root, nodes"]
-async fn a_database_survives_three_accidents() -> Result<()> {
-    let hosts = Hosts::start(5).await?;
-    let (before, after) = split_page(pages::DATABASE, "delete node")?;
-    let follow = async {
-        start_with_bucket(&hosts).await?;
-        hosts.run("serve-images postgres").await?;
-        hosts.follow(&before).await?;
-        hosts
-            .run(&format!("node=$(kubectl -n shop get pod db-0 -o 'jsonpath={{.spec.nodeName}}')\n{DESTROY_HOST}"))
-            .await?;
-        hosts.follow(&after).await?;
-        hosts.run(CLONE_WITH_DATA).await.map(drop)
-    };
-    add_logs(&hosts, follow.await).await
-}
-
-async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
+pub(super) async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
     start_store_and_replicas(hosts).await?;
     hosts.start_agents(&[4, 5], "").await?;
     hosts.run(CREATE_BUCKET).await?;
@@ -138,11 +174,15 @@ async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
 }
 
 async fn follow(hosts: &Hosts) -> Result<()> {
-    let (before, after) = split_page(pages::VOLUME_BACKUPS, "volume restore")?;
+    let (before, after) = split_page(pages::VOLUME_RESTORES, "delete node")?;
     start_with_bucket(hosts).await?;
-    hosts.follow(&before).await?;
-    for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, &format!("{DESTROY_HOST}{LOSE_NODE}")] {
+    hosts.follow_page(pages::VOLUME_BACKUPS).await?;
+    for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, FAIL_RESTORES, REPAIR_DAMAGE, MARK_BACKUPS, FORGET_CATALOGUE] {
         hosts.run(&format!("{FUNCTIONS}{script}")).await?;
     }
-    hosts.follow(&after).await
+
+    hosts.follow(&before).await?;
+    hosts.run(&format!("{FUNCTIONS}{DESTROY_HOST}{LOSE_NODE}")).await?;
+    hosts.follow(&after).await?;
+    hosts.run("quiltd backup volume take data-db-0").await.map(drop)
 }

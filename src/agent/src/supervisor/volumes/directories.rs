@@ -6,6 +6,7 @@
 //! .new/HANDLE/MARK   a directory that waits for the record. It becomes HANDLE if MARK is what was recorded
 //! .deleted/HANDLE/*  data that is being deleted, and that no Pod can find
 //! .fill/*            clones and restores that are not whole yet. Each then waits as .new/HANDLE/MARK
+//! .claims/HANDLE     the claim that has last used HANDLE, in case the control plane forgets it
 //! .backup, .cache    what [backups](super::backup) need
 //! ```
 
@@ -23,7 +24,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tracing::{debug, info, warn};
 
 use super::backup::Fills;
-use super::{check_unambiguous, persistent, tree};
+use super::{check_unambiguous, orphans, persistent, tree};
 use crate::assignment::Assignment;
 use crate::identity;
 use crate::references::Directory;
@@ -139,10 +140,18 @@ impl Directories {
         durable::sync_dir(&self.root.join(NEW)).map(|()| recorded.source)
     }
 
+    /// Notes which claims the directories of a Pod belong to.
+    pub(in crate::supervisor) fn label(&self, assignment: &Assignment) {
+        orphans::label_directories(&self.root, assignment);
+    }
+
     /// Has the directories of a Pod recorded that exist without a record, as those of 0.3.0 do. Never completes.
     pub(in crate::supervisor) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
         loop {
-            let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
+            let current = assignment.borrow_and_update().clone();
+            self.label(&current);
+
+            let references = current.references.unwrap_or_default();
             let is_found = |it: &&Directory| it.mark.is_none() && self.path_of(it).is_some_and(|path| path.is_dir());
             let mut is_done = true;
             for directory in references.directories().filter(is_found) {
@@ -179,7 +188,12 @@ impl Directories {
             durable::rename(&path, &deleted.join(identity::new_key().map_err(io::Error::other)?))?;
         }
         drop(turn);
-        delete_tree(deleted).await
+
+        delete_tree(deleted).await?;
+        match fs::remove_file(orphans::locate_label(&self.root, &handle)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// Completes when the deletions that have begun have freed their room.

@@ -9,9 +9,11 @@ mod directories;
 mod files;
 mod mount;
 mod nfs;
+mod orphans;
 mod reclaim;
 pub(crate) mod remote;
 pub(crate) mod shown;
+mod survey;
 mod tree;
 pub(crate) mod usage;
 
@@ -436,8 +438,9 @@ fn claimed(volume: &Volume, references: &References, node: NodeFields<'_>) -> Re
             check_unambiguous(&directory.volume, &path, node.volumes)?;
             existing(path).map_err(|why| {
                 format!(
-                    "{why}: put the data of the claim back there. To start without it, delete the claim and the Pod, \
-                     or create the directory with mkdir -m 777"
+                    "{why}: put the data of the claim back there, restore a backup with quiltd backup volume restore, or \
+                     adopt a directory that quiltd backup volume orphans lists. To start without the data, delete the claim \
+                     and the Pod, or create the directory with mkdir -m 777"
                 )
             })
         }

@@ -15,10 +15,15 @@ use crate::supervisor::Pods;
 /// Twice the reserve of a replica.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
+/// Below so many free bytes, a disk of this size is short.
+pub(super) fn find_free_bytes_min(total_bytes: u64) -> u64 {
+    FREE_BYTES_MIN.min(total_bytes / 4)
+}
+
 /// Makes room on the disk of the claims if it is nearly full, whatever the thresholds of eviction are.
 pub(super) async fn keep_room(pods: &Pods) {
     let root = pods.volumes.root();
-    let is_short = || measure_disk(root, None).is_some_and(|[total, free, ..]| free < FREE_BYTES_MIN.min(total / 4));
+    let is_short = || measure_disk(root, None).is_some_and(|[total, free, ..]| free < find_free_bytes_min(total));
     if is_short() {
         reclaim_released(pods, root, is_short).await;
     }

@@ -42,6 +42,9 @@ pub(super) struct Schedule {
     /// Stop uploading, and forget the bucket and its credentials. What is in it stays.
     #[arg(long, conflicts_with_all = ["to", "credentials_file"])]
     local_only: bool,
+    /// Change nothing in the bucket, but keep it for restoring claims. --to without this flag ends that.
+    #[arg(long, conflicts_with = "local_only")]
+    read_only: bool,
     #[command(flatten)]
     store: Store,
     #[command(flatten)]
@@ -69,6 +72,7 @@ impl Schedule {
             target: self.to.as_deref().map(|url| self.store.read_target(url)).transpose()?,
             credentials: self.store.read_credentials()?,
             local_only: self.local_only,
+            read_only: self.read_only,
         };
         let change = Some(change).filter(|change| *change != ScheduleChange::default());
         let method = if change.is_some() { Method::PATCH } else { Method::GET };
@@ -77,11 +81,13 @@ impl Schedule {
 }
 
 fn print_schedule(schedule: &backups::Schedule) {
-    let backups::Schedule { every_seconds, keep, keep_daily, keep_weekly, target } = schedule;
+    let backups::Schedule { every_seconds, keep, keep_daily, keep_weekly, target, read_only_target } = schedule;
     output::line(&format!("schedule   {}", describe_period(*every_seconds)));
     output::line(&format!("keep       the newest {keep}, {keep_daily} daily, {keep_weekly} weekly"));
-    output::line(&match target {
-        Some(to) => format!("target     {} at {}", to.url, to.endpoint.as_deref().unwrap_or("Amazon S3")),
+
+    let mode = if read_only_target.is_some() { ", read-only: nothing is uploaded" } else { "" };
+    output::line(&match target.as_ref().or(read_only_target.as_ref()) {
+        Some(to) => format!("target     {} at {}{mode}", to.url, to.endpoint.as_deref().unwrap_or("Amazon S3")),
         None => "target     none: backups are only on the disks of the replicas".to_owned(),
     });
 }

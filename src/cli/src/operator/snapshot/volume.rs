@@ -1,30 +1,41 @@
 //! `quiltd backup volume`: the backups of the data of claims.
 
+mod catalog;
 mod claim;
-mod next_pod;
+mod copies;
+mod exchange;
+mod order;
+mod orphans;
+mod placement;
 mod removal;
+mod requests;
 mod restore;
+mod staging;
+mod state;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
 use clap::Subcommand;
 use quilt_api_types::volume_backups::{BackupPassword, REQUEST, Verb, VolumeBackup, VolumeBackups, VolumeStatus};
-use quilt_host::exit::{Failure, Hinted};
+use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use quilt_values::volumes::{BoundVolume, Location};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use self::claim::{Claim, Notes, POLL_INTERVAL, parse_name};
+use self::catalog::{Catalog, KeptVolume};
+use self::claim::{Claim, Notes, POLL_INTERVAL, parse_name, read_volume};
+pub(crate) use self::copies::DataSource;
+use self::orphans::Orphans;
 use self::removal::{Erase, Undelete};
+use self::requests::{NODES, VOLUMES};
 use self::restore::Restore;
 use crate::client::session::{Limit, Session};
 use crate::client::{Connection, block_on};
 use crate::confirm::Confirm;
-use crate::format::Output;
-use crate::listing::{age, now};
-use crate::scope::{Scope, TenantCluster, is_missing};
+use crate::format::{Detail, Output};
+use crate::scope::{Scope, is_missing};
 
 /// A replica asks the store about each claim.
 const STORE_TIME: Duration = Duration::from_secs(300);
@@ -58,7 +69,7 @@ struct Named {
 
 #[derive(Debug, Subcommand)]
 enum VolumeVerb {
-    /// List the backups in the bucket, also those of deleted claims, the oldest first.
+    /// List what claims can go back to, the oldest first: their backups, and the volumes that they had before.
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  quiltd operator snapshot volume list\n  quiltd operator snapshot volume list data-db-0 --namespace shop"
@@ -82,7 +93,7 @@ enum VolumeVerb {
     /// Have the node of a claim read all its backups, and check them.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume verify data-db-0 --namespace shop")]
     Verify(Named),
-    /// Delete the backups of a claim that it no longer keeps, as happens once a day. Asks for confirmation.
+    /// Delete the backups of a claim that it no longer keeps, as happens once a day, and its damaged ones. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume prune data-db-0 --namespace shop --yes")]
     Prune {
         #[command(flatten)]
@@ -91,6 +102,7 @@ enum VolumeVerb {
         confirm: Confirm,
     },
     Restore(Restore),
+    Orphans(Orphans),
     Undelete(Undelete),
     Erase(Erase),
     /// Print the password with which restic reads the backups of the cluster without quiltd. It never changes.
@@ -110,28 +122,26 @@ impl Volume {
         block_on(Box::pin(async {
             match &self.verb {
                 VolumeVerb::List { claim, namespace, deleted, output } => {
-                    let query = [
-                        ("namespace", namespace.as_deref()),
-                        ("claim", claim.as_deref()),
-                        ("deleted", deleted.then_some("true")),
-                    ];
-                    let list: VolumeBackups =
-                        read(&self.scope.connection, &self.find_id().await?, &format_query(&query)).await?;
-                    // Release 0.4.0 ignores the parameter, and names no repositories.
-                    if *deleted && list.backups.iter().any(|backup| backup.repository.is_empty()) {
-                        return refuse_earlier_release();
-                    }
-                    output.show(&list, print_backups)
+                    let catalog = if *deleted {
+                        self.list_deleted(namespace.as_deref(), claim.as_deref()).await?
+                    } else {
+                        self.read_catalog(namespace.as_deref(), claim.as_deref()).await?
+                    };
+                    output.show(&catalog, |catalog| catalog.print(output.detail().unwrap_or(Detail::Wide)))
                 }
+                VolumeVerb::Orphans(orphans) => Box::pin(orphans.run(&self.scope)).await,
                 VolumeVerb::Undelete(undelete) => undelete.run(&self.scope.connection, &self.find_id().await?).await,
                 VolumeVerb::Erase(erase) => erase.run(&self.scope.connection, &self.find_id().await?).await,
                 VolumeVerb::Take(named) => self.request(Verb::Take, named).await,
                 VolumeVerb::Verify(named) => self.request(Verb::Verify, named).await,
                 VolumeVerb::Prune { named, confirm } => {
-                    confirm.ask(&format!("delete the backups that claim '{}' no longer keeps?", named.claim))?;
+                    confirm.ask(&format!(
+                        "delete the backups that claim '{}' no longer keeps, and its damaged ones?",
+                        named.claim
+                    ))?;
                     self.request(Verb::Prune, named).await
                 }
-                VolumeVerb::Restore(restore) => restore.run(&self.scope).await,
+                VolumeVerb::Restore(restore) => Box::pin(restore.run(&self.scope)).await,
                 VolumeVerb::Password { output } => {
                     let found: BackupPassword =
                         read(&self.scope.connection, &self.find_id().await?, "/password").await?;
@@ -142,6 +152,48 @@ impl Volume {
                 }
             }
         }))
+    }
+
+    async fn list_deleted(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
+        let query = [("namespace", namespace), ("claim", claim), ("deleted", Some("true"))];
+        let bucket = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
+        // Release 0.4.0 ignores the parameter, and names no repositories.
+        if bucket.backups.iter().any(|backup| backup.repository.is_empty()) {
+            return refuse_earlier_release();
+        }
+        Ok(Catalog { bucket, ..Catalog::default() })
+    }
+
+    async fn read_catalog(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
+        let mut kept_volumes = match self.list_kept_volumes().await {
+            // The backups of a cluster outlive it.
+            Err(error) if is_missing(&error) => Vec::new(),
+            Err(error) => {
+                output::note(&format!("warning: kept volumes are not listed: {}", exit::first_line(&error)));
+                Vec::new()
+            }
+            Ok(kept) => kept,
+        };
+        kept_volumes
+            .retain(|kept| namespace.is_none_or(|it| it == kept.namespace) && claim.is_none_or(|it| it == kept.claim));
+
+        let query = [("namespace", namespace), ("claim", claim)];
+        match list_backups(&self.scope.connection, &self.find_id().await?, &query).await {
+            Ok(bucket) => Ok(Catalog { bucket, kept_volumes }),
+            // A kept volume needs no bucket. One that fails may have backups, so that stays an error.
+            Err(error) if !kept_volumes.is_empty() && !exit::is_temporary(&error) => {
+                output::note(&format!("warning: backups are not listed: {}", exit::first_line(&error)));
+                Ok(Catalog { kept_volumes, ..Catalog::default() })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn list_kept_volumes(&self) -> anyhow::Result<Vec<KeptVolume>> {
+        let cluster = self.scope.open_any().await?;
+        let nodes = cluster.list_objects(NODES).await?;
+        let volumes = cluster.list_objects(VOLUMES).await?;
+        Ok(volumes.iter().filter_map(|volume| KeptVolume::read(volume, nodes.iter())).collect())
     }
 
     /// The backups of a cluster outlive it.
@@ -156,27 +208,34 @@ impl Volume {
     /// Asks the node of a claim for a task, and waits for its end.
     async fn request(&self, verb: Verb, named: &Named) -> anyhow::Result<()> {
         let cluster = self.scope.open_any().await?;
-        let claim = Claim { cluster: &cluster, namespace: &named.namespace, name: &named.claim };
+        let claim = Claim::new(&named.namespace, &named.claim);
         // This fails at once without a bucket.
-        let backups = claim.list_backups(&self.scope.connection).await?;
+        let backups = claim.list_backups(&self.scope.connection, &cluster).await?;
         ensure!(verb == Verb::Take || !backups.is_empty(), Failure::NotFound(format!("{claim} has no backups")));
-        let object = claim.read().await?.ok_or_else(|| Failure::NotFound(format!("{claim} not found")))?;
-        let node = match claim.read_volume(&object).await?.map(|volume| BoundVolume::read(&volume).location) {
+        let object =
+            cluster.read_object(&claim.path()).await?.ok_or_else(|| Failure::NotFound(format!("{claim} not found")))?;
+        let node = match read_volume(&cluster, &object).await?.map(|volume| BoundVolume::read(&volume).location) {
             Some(Location::Directory { node, mark: Some(_), .. }) => node,
             Some(Location::Directory { .. }) | None => bail!("{claim} has no data yet: no Pod has used it"),
             Some(_) => bail!("{claim} is no directory of an agent, and only those are backed up"),
         };
-        ensure!(claim.is_ready(&node).await?, Failure::Unavailable(format!("node '{node}' of {claim} is not ready")));
+        ensure!(
+            cluster.is_node_ready(&node).await?,
+            Failure::Unavailable(format!("node '{node}' of {claim} is not ready"))
+        );
         let request = format!("{} {}", verb.name(), uuid::Uuid::new_v4());
-        claim.patch(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
+        cluster.patch_object(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
         cluster.session.persist();
         let (mut notes, start) = (Notes::default(), Instant::now());
         notes.show(&format!("waiting for node '{node}'"));
         loop {
             // The request is removed after its answer is there.
-            let object = claim.read().await?.filter(|now| now["metadata"]["uid"] == object["metadata"]["uid"]);
+            let object = cluster
+                .read_object(&claim.path())
+                .await?
+                .filter(|now| now["metadata"]["uid"] == object["metadata"]["uid"]);
             let object = object.ok_or_else(|| anyhow!("{claim} was deleted"))?;
-            let status = VolumeStatus::read(&claim.read_volume(&object).await?.unwrap_or_default());
+            let status = VolumeStatus::read(&read_volume(&cluster, &object).await?.unwrap_or_default());
             if let Some((_, outcome)) = status.answer.filter(|(answered, _)| *answered == request) {
                 let message = output::printable(&outcome.message);
                 ensure!(!outcome.is_failed, "{claim}: {message}");
@@ -224,8 +283,8 @@ async fn list_backups(
     connection: &Connection,
     cluster: &str,
     query: &[(&str, Option<&str>)],
-) -> anyhow::Result<Vec<VolumeBackup>> {
-    Ok(read::<VolumeBackups>(connection, cluster, &format_query(query)).await?.backups)
+) -> anyhow::Result<VolumeBackups> {
+    read(connection, cluster, &format_query(query)).await
 }
 
 fn format_query(query: &[(&str, Option<&str>)]) -> String {
@@ -236,42 +295,4 @@ fn format_query(query: &[(&str, Option<&str>)]) -> String {
 /// As restic shortens it.
 fn shorten(backup: &VolumeBackup) -> &str {
     backup.id.get(..8).unwrap_or(&backup.id)
-}
-
-fn print_backups(VolumeBackups { backups, deleted_clusters }: &VolumeBackups) {
-    for cluster in deleted_clusters {
-        output::note(&format!("note: the backups of the deleted cluster {cluster} still count for the budget"));
-    }
-
-    let row = |it: &VolumeBackup| {
-        let remark = if it.is_of_earlier_namespace { " (earlier)" } else { "" };
-        vec![format!("{}{remark}", it.namespace), it.claim.clone(), shorten(it).into(), age(it.taken_at, now())]
-    };
-    if backups.is_empty() {
-        output::note("no backups found");
-    } else {
-        output::table(&["NAMESPACE", "CLAIM", "BACKUP", "AGE"], &Vec::from_iter(backups.iter().map(row)));
-    }
-}
-
-pub(super) async fn take_data_along(
-    connection: &Connection,
-    source: &str,
-    target: &TenantCluster,
-) -> anyhow::Result<Vec<String>> {
-    let backups = list_backups(connection, source, &[("into", Some(&target.id))]).await?;
-    let mut lines = Vec::new();
-    for metadata in target.metadata("api/v1/persistentvolumeclaims").await? {
-        let [namespace, name] = ["namespace", "name"].map(|field| metadata[field].as_str().unwrap_or_default());
-        let claim = Claim { cluster: target, namespace, name };
-        let fits = |it: &&VolumeBackup| it.namespace == namespace && it.claim == name && !it.is_of_earlier_namespace;
-        lines.push(match backups.iter().rfind(fits) {
-            Some(backup) => {
-                claim.order_backup(backup, Some(source), None).await?;
-                format!("{claim} will begin with backup {} of {} ago", shorten(backup), age(backup.taken_at, now()))
-            }
-            None => format!("warning: {claim} has no backup, and will begin empty"),
-        });
-    }
-    Ok(lines)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use quilt_api_types::volume_backups::Orphans;
 use quilt_api_types::volume_backups::{REQUEST, STATUS};
 use quilt_objects::codec::record::put_back;
 use quilt_objects::kinds::Kind;
@@ -53,10 +54,11 @@ pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data th
 pub(super) const GETS_VOLUME: &str = "it gets the volume";
 pub(super) const GETS_EMPTY_VOLUME: &str = "its volume is gone: it gets another one, without the data";
 pub(super) const STAYS_WITHOUT_DATA: &str = "its volume is gone: it stays as it is, without the data";
-pub(super) const DATA_IS_AWAY: &str = "it has its volume again, but the node of that volume is missing or not ready";
+pub(super) const DATA_IS_AWAY: &str =
+    "it has its volume again, but the node of that volume is missing, is not ready, or has lost the data";
 /// The name of the node follows.
 pub(super) const STAYS_AWAY_FROM_NODE: &str =
-    "it stays as it is, because its former volume is on the missing or not ready node";
+    "it stays as it is, because its former volume is lost or out of reach on node";
 pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
 
 /// Whether a note says that a claim cannot use the data which it had in the source.
@@ -314,11 +316,17 @@ pub(super) fn read_readiness(view: &View, key: &Key, node: &str) -> Result<Optio
     Ok(node.map(|(node, _)| condition::is_true(&node, "Ready")))
 }
 
-/// Returns the node of a directory, if that is missing or not ready. No Pod can use the volume then.
+/// Returns the node of a directory, if that is missing, is not ready, or has lost the directory. No Pod can use the volume then.
 pub(super) fn find_lost_node<'a>(view: &View, key: &Key, volume: &'a Value) -> Result<Option<&'a str>, Problem> {
     let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"]).filter(|_| is_directory(volume));
     let Some(node) = node else { return Ok(None) };
-    Ok((read_readiness(view, key, node)? != Some(true)).then_some(node))
+    let stored = rules::sibling(key, NODES, "", node).map(|node| record(view, &node)).transpose()?.flatten();
+
+    let name = field::text_or_empty(volume, &["metadata", "name"]);
+    let has_directory = stored.is_some_and(|(stored, _)| {
+        condition::is_true(&stored, "Ready") && !Orphans::read(&stored).missing.iter().any(|lost| lost == name)
+    });
+    Ok((!has_directory).then_some(node))
 }
 
 pub(super) fn is_directory(volume: &Value) -> bool {

@@ -178,7 +178,7 @@ impl Undo {
             match (selection.may_read(selection.source, key)?, *is_serious) {
                 (true, true) => findings.add_incomplete(&rules::describe(key), &why),
                 (true, false) if notes.len() < SUSPICIONS_MAX => {
-                    notes.extend([format!("{}: {why}.", rules::describe(key))])
+                    notes.extend([format!("{}: {why}.", rules::describe(key))]);
                 }
                 (false, true) => {
                     notes

@@ -184,13 +184,30 @@ async fn no_claim_is_moved_back_to_a_lost_node() {
     plane.restore(ask("c", "new")).await;
     plane.store_as("ann", ["", "persistentvolumeclaims", "default", "deleted"], |it| *it = Value::Null).await;
 
-    assert_refused(plane.post(RESTORE, &ask("c", "old")).await, 409, "is on node n, which is missing or not ready");
+    assert_refused(plane.post(RESTORE, &ask("c", "old")).await, 409, "is on node n, which is missing, is not ready");
     let incomplete = plane.restore(json!({"at": at, "namespace": "default"})).await.incomplete;
     assert!(
         incomplete[0].contains("default/c: it stays as it is") && incomplete[0].ends_with("node n"),
         "{incomplete:?}"
     );
     assert!(incomplete[1].contains("default/deleted: it has its volume again, but the node"), "{incomplete:?}");
+    plane.assert_bound("c", "new").await;
+}
+
+#[tokio::test]
+async fn no_claim_is_moved_back_to_a_directory_that_its_node_has_lost() {
+    let plane = Plane::switching().await;
+    plane.add_bound_claim("c", "old").await;
+    let at = plane.revision();
+    plane.lose_node_and_add_volume().await;
+    plane.restore(ask("c", "new")).await;
+
+    plane.set_readiness("/api/v1/nodes/n", "True").await;
+    let report = json!({"volumes.quilt.sh/orphans": r#"{"missing": ["old"]}"#});
+    plane.store_as("ann", ["", "nodes", "", "n"], |node| node["metadata"]["annotations"] = report.clone()).await;
+
+    let incomplete = plane.restore(json!({"at": at, "namespace": "default"})).await.incomplete;
+    assert!(incomplete[0].contains("default/c: it stays as it is"), "{incomplete:?}");
     plane.assert_bound("c", "new").await;
 }
 

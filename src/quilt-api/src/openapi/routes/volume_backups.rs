@@ -1,7 +1,8 @@
 //! Backups of the directories of claims, for users and for nodes.
 
 use quilt_api_types::volume_backups::{
-    BackupPassword, BackupTasks, ChangedBackups, EraseBackups, TaskReport, UndeleteBackups, VolumeBackups,
+    BackupPassword, BackupTasks, ChangedBackups, DirectoryReport, DirectoryVerdict, EraseBackups, TaskReport,
+    UndeleteBackups, VolumeBackups,
 };
 use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Code;
@@ -102,6 +103,15 @@ pub(super) static GROUP: Group = Group {
                 .refuses(&[Code::UnprocessableEntity])],
         },
         Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/directories",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Directories },
+            operations: &[post::<DirectoryReport>(
+                "reportDirectories",
+                "Report the directories of volumes on the node",
+            )
+            .answers::<DirectoryVerdict>(200)],
+        },
+        Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/report",
             route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::VolumeReport { volume } },
             operations: &[post::<TaskReport>("reportVolumeTask", "Report the progress or the end of work on a volume")
@@ -118,9 +128,15 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/restic/{side}/{file}",
             route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } },
             operations: &[
-                download("readRepository", "Get `config` or `password`, or list the files of a kind", FILE_TYPE)
+                download(
+                    "readRepository",
+                    "Get `config`, `password` or `check`, or list the files of a kind",
+                    FILE_TYPE,
+                )
+                .refuses(RESTIC_ERRORS),
+                action("writeRepositoryConfig", "Store the file `config` or `check`")
+                    .taking_file()
                     .refuses(RESTIC_ERRORS),
-                action("writeRepositoryConfig", "Store the file `config`").taking_file().refuses(RESTIC_ERRORS),
             ],
         },
         Path {
@@ -129,7 +145,10 @@ pub(super) static GROUP: Group = Group {
             operations: &[
                 download("readRepositoryFile", "Get a file, or with `Range` a part of it", FILE_TYPE)
                     .refuses(RESTIC_ERRORS),
-                action("writeRepositoryFile", "Store a file under its SHA-256").taking_file().refuses(RESTIC_ERRORS),
+                action("writeRepositoryFile", "Store a file under its SHA-256")
+                    .query(OF_SNAPSHOT)
+                    .taking_file()
+                    .refuses(RESTIC_ERRORS),
                 delete("deleteRepositoryFile", "Delete a file; an owner can undelete it for a week")
                     .without_json()
                     .refuses(RESTIC_ERRORS),
@@ -139,6 +158,11 @@ pub(super) static GROUP: Group = Group {
 };
 
 const RESTIC_ERRORS: &[Code] = &[Code::NotFound, Code::Conflict];
+
+const OF_SNAPSHOT: &[Parameter] = &[
+    Parameter::text("bytes", "For a snapshot, the size of its files."),
+    Parameter::text("moment", "For a snapshot, `one-moment`, `files-changed` or `command-skipped`."),
+];
 
 const SELECTION: &[Parameter] = &[
     Parameter::text("namespace", "Only those of this namespace."),

@@ -202,7 +202,7 @@ async fn backups_go_with_the_final_deletion_of_their_tenant() {
     for (method, rest) in [("DELETE", ""), ("POST", "/undelete")] {
         customer.administer(method, rest, Value::Null).await;
         customer.sweep(1).await;
-        assert_eq!(customer.store.count_paths_with(HASH), 3, "after {method}");
+        assert_eq!(customer.store.count_snapshots(), 3, "after {method}");
     }
 
     customer.administer("DELETE", "?now=true", Value::Null).await;
@@ -212,7 +212,7 @@ async fn backups_go_with_the_final_deletion_of_their_tenant() {
     customer.store.0.lock().undeletable = None;
     customer.sweep(1).await;
     assert_eq!(customer.store.count_paths_with(cluster), 0);
-    assert_eq!(customer.store.count_paths_with(HASH), 2);
+    assert_eq!(customer.store.count_snapshots(), 2);
     assert!(PurgeOrder::read(&customer.plane.view().await, &customer.id).expect("read").is_none());
 }
 
@@ -222,7 +222,7 @@ async fn only_the_epoch_that_deleted_a_tenant_purges_its_backups() {
     customer.administer("DELETE", "?now=true", Value::Null).await;
     for (epoch, left) in [(1, 1), (0, 0)] {
         customer.try_sweep(30, epoch).await.expect("swept");
-        assert_eq!(customer.store.count_paths_with(HASH), left);
+        assert_eq!(customer.store.count_snapshots(), left);
     }
 }
 
@@ -233,7 +233,7 @@ async fn a_purge_waits_while_another_control_plane_has_the_tenant() {
     customer.administer("DELETE", "?now=true", Value::Null).await;
     for (days, left) in [(6, 1), (8, 0)] {
         customer.sweep(days).await;
-        assert_eq!(customer.store.count_paths_with(HASH), left);
+        assert_eq!(customer.store.count_snapshots(), left);
     }
 }
 
@@ -245,7 +245,7 @@ async fn an_undelete_leaves_only_recent_copies_in_the_trash() {
         for backups in [1, 0] {
             assert_eq!(customer.ask("POST", "/undelete", json!({})).await["backups"], backups);
         }
-        assert_eq!(customer.store.count_paths_with(HASH), copies);
+        assert_eq!(customer.store.count_snapshots(), copies);
         assert_eq!(customer.list("?deleted=true").await, json!([]));
     }
 }
@@ -289,12 +289,12 @@ async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
         customer.put_in_trash(&format!("data/{number}"), 30);
     }
 
-    // The other two files are the backup and the owner.
+    // The other three files are the backup, its entry in the catalogue, and the owner.
     customer.sweep(0).await;
-    assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 2);
+    assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 3);
 
     customer.administer("DELETE", "?now=true", Value::Null).await;
-    for left in [2, 0] {
+    for left in [3, 0] {
         customer.sweep(1).await;
         assert_eq!(customer.store.count_paths_with(&customer.node.cluster), left);
     }
@@ -325,7 +325,7 @@ async fn an_undeletable_file_keeps_only_the_trash_of_its_repository() {
     assert!(customer.try_sweep(0, 0).await.is_err());
     assert_eq!(customer.store.count_paths_with("/needed"), 1);
     assert_eq!(customer.store.count_paths_with("/other"), 0);
-    assert_eq!(customer.read_usage().await, 4 * 4_096);
+    assert_eq!(customer.read_usage().await, 5 * 4_096);
 }
 
 #[tokio::test]
@@ -422,7 +422,7 @@ async fn an_unreadable_owner_causes_no_further_measurement() {
 
     // Only a measurement finds this file.
     customer.put_in_trash("data/uncounted", 0);
-    for (seconds, files) in [(60, 2), (3_600, 3)] {
+    for (seconds, files) in [(60, 3), (3_600, 4)] {
         assert!(leader.fails_after(seconds).await);
         assert_eq!(customer.read_usage().await, files * 4_096, "after {seconds} s");
     }
@@ -497,7 +497,7 @@ async fn a_lock_is_small_and_is_refunded_once() {
     customer.administer("PATCH", "/budget", json!({"backup_bytes": 0})).await;
     assert_eq!(customer.send("POST", "locks", &[0; 4_097]).await, 413);
 
-    for (method, files) in [("POST", 3), ("DELETE", 2), ("DELETE", 2)] {
+    for (method, files) in [("POST", 4), ("DELETE", 3), ("DELETE", 3)] {
         assert_eq!(customer.send(method, "locks", b"y").await, 200);
         assert_eq!(customer.read_usage().await, files * 4_096, "after {method}");
     }

@@ -24,6 +24,7 @@ pub(super) struct State {
     /// No file whose path contains this can be read.
     pub(super) unreadable: Option<&'static str>,
     pub(super) fails_to_open: bool,
+    pub(super) is_read_only: bool,
     pub(super) fails_to_list_directories: bool,
     pause: Option<(String, Arc<Barrier>)>,
     /// It advances with each write.
@@ -40,6 +41,11 @@ impl Memory {
 
     pub(super) fn count_paths_with(&self, part: &str) -> usize {
         self.0.lock().files.keys().filter(|path| path.contains(part)).count()
+    }
+
+    /// Counts the copies of the snapshot `x`, also in the trash.
+    pub(super) fn count_snapshots(&self) -> usize {
+        self.count_paths_with(&format!("snapshots/{}", super::HASH))
     }
 
     /// Runs `first` until it has copied or listed `path`, then all of `second`, and then the rest of `first`.
@@ -91,12 +97,15 @@ impl BackupStore for Memory {
         if self.0.lock().fails_to_open {
             return err(Problem::unavailable("the bucket has failed")).boxed();
         }
-        ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32] }).boxed()
+        ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32], is_read_only: self.0.lock().is_read_only }).boxed()
     }
 
-    fn read(&self, path: String, _: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>> {
+    fn read(&self, path: String, range: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>> {
         if self.0.lock().unreadable.is_some_and(|part| path.contains(part)) {
             return err(Problem::unavailable("the bucket has failed")).boxed();
+        }
+        if self.get(&path).zip(range).is_some_and(|((file, _), range)| range.start >= file.bytes) {
+            return err(Problem::unavailable("the range is not satisfiable")).boxed();
         }
         ok(self.get(&path).map(|(file, content)| (file.bytes, stream::iter([Ok(content)]).boxed()))).boxed()
     }

@@ -6,7 +6,6 @@ use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::{put_record, typed_record};
 use serde_json::{Value, json};
 
-use super::HASH;
 use super::customer::Customer;
 use super::lifetime::{replace_namespace, start_with_backup, start_with_earlier_backup};
 use crate::Quilt;
@@ -18,7 +17,7 @@ fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
 }
 
 /// Serves the requests of nodes in `epoch` from now on.
-fn serve_nodes_in(customer: &mut Customer, epoch: u64) {
+pub(super) fn serve_nodes_in(customer: &mut Customer, epoch: u64) {
     let backup_store = customer.plane.quilt.backup_store.clone();
     let api = Arc::clone(&customer.plane.quilt.api);
     customer.plane.quilt = Arc::new(Quilt { backup_store, epoch, ..Quilt::new(api) });
@@ -44,7 +43,7 @@ async fn a_copy_purges_only_the_tenants_that_it_has_created() {
         delete_tenant_in(&customer, epoch).await;
 
         customer.try_sweep(30, epoch).await.expect("swept");
-        assert_eq!(customer.store.count_paths_with(HASH), left);
+        assert_eq!(customer.store.count_snapshots(), left);
     }
 }
 
@@ -68,7 +67,7 @@ async fn a_copy_protects_a_tenant_that_was_just_measured() {
 
     delete_tenant_in(&customer, 0).await;
     customer.sweep(0).await;
-    assert_eq!(customer.store.count_paths_with(HASH), 1);
+    assert_eq!(customer.store.count_snapshots(), 1);
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! [`Fills`]: new directories that begin as a copy of another one, or of a backup. Each is built where no Pod finds it, and
-//! becomes the directory of its volume only when it is whole and on the disk.
+//! [`Fills`]: new directories that begin as a copy of another one, or of a backup. Each is built where no Pod finds it, if the
+//! disk has room, and becomes the directory of its volume only when it is verified and on the disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quilt_api_types::volume_backups::{Verb, VolumeSource};
+use quilt_api_types::volume_backups::{Consistency, Verb, VolumeSource};
 use quilt_durable as durable;
 use quilt_values::size::format_size;
 use tokio::process::Command;
@@ -16,12 +16,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, debug, warn};
 
-use super::restic::Restic;
-use super::{Progress, Reporter, describe, open_for_reading};
+use super::restic::{Cause, Failure, Restic};
+use super::room::{check_room, wait_for_shortage};
+use super::take::DISK_BYTES_TAG;
+use super::{Progress, Reporter, Summary, describe, open_for_reading};
 use crate::identity;
 use crate::references::Directory;
 use crate::session::Session;
 use crate::supervisor::volumes::directories::delete_tree;
+use crate::supervisor::volumes::survey::Survey;
 use crate::supervisor::volumes::{Directories, persistent};
 
 const SCRATCH: &str = ".fill";
@@ -30,6 +33,10 @@ const WAIT: Duration = Duration::from_secs(5);
 /// For this time after a failure, Pods get its error and cause no further download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const AT_ONCE: usize = 2;
+/// Earlier releases of restic fill the holes of a file with zeros.
+const RESTORES_HOLES: [u32; 3] = [0, 15, 0];
+/// What a file takes besides its content, on average.
+const FILE_OVERHEAD_BYTES: u64 = 2 << 10;
 
 #[derive(Debug)]
 struct Fill {
@@ -87,16 +94,17 @@ impl Fills {
         let progress = Progress::new("waiting for other volumes of the node".to_owned());
         let reporter =
             Reporter { session: &job.session, volume: &job.directory.volume, verb: Verb::Fill, request: None };
+        let mut is_damaged = false;
         let work = async {
             let _place = self.places.acquire().await;
-            job.fill(&progress).await
+            job.fill(&progress, &mut is_damaged).await
         };
         let result = reporter.follow(&progress, work).await;
         ended.send_replace(Some(result.clone().map(drop)));
         if let Err(error) = delete_tree(job.scratch.clone()).await {
             warn!(%error, "cannot delete what the filling of a volume has left");
         }
-        if let Err(error) = reporter.report_end(&result).await {
+        if let Err(error) = reporter.report_end(&result, Some(is_damaged)).await {
             debug!(%error, "cannot report the filling of a volume");
         }
         if result.is_err() {
@@ -127,15 +135,16 @@ struct Job {
 }
 
 impl Job {
-    /// Returns a summary.
-    async fn fill(&self, progress: &Progress) -> Result<String, String> {
+    /// Sets `is_damaged` if the backup lacks data.
+    async fn fill(&self, progress: &Progress, is_damaged: &mut bool) -> Result<Summary, String> {
         let (start, target) = (Instant::now(), self.scratch.join("target"));
         durable::private_directory(&target).map_err(describe(&target))?;
         let done = match &self.source {
             VolumeSource { volume: Some(handle), .. } => self.copy(handle, &target, progress).await?,
-            VolumeSource { backup: Some(id), .. } => self.restore(id, progress).await?,
+            VolumeSource { backup: Some(id), .. } => self.restore(id, progress, is_damaged).await?,
             _ => return Err("the source of the volume names neither a volume nor a backup".to_owned()),
         };
+
         let entries = Vec::from_iter(std::fs::read_dir(&target).map_err(describe(&target))?.flatten());
         let tree = match &entries[..] {
             [only] if only.file_type().is_ok_and(|kind| kind.is_dir()) => only.path(),
@@ -145,22 +154,45 @@ impl Job {
         let synced = tokio::task::spawn_blocking(move || rustix::fs::syncfs(disk)).await;
         synced.map_err(io::Error::from).and_then(|synced| Ok(synced?)).map_err(describe(&target))?;
         self.directories.adopt(&self.directory, &tree).await.map_err(|error| error.to_string())?;
-        Ok(format!("{done} in {:.1}s", start.elapsed().as_secs_f32()))
+
+        let warning = done.consistency.and_then(Consistency::describe_fault);
+        let warning = warning.map(|fault| format!("; warning: it is not of one moment: {fault}")).unwrap_or_default();
+        Ok(Summary { message: format!("{} in {:.1}s{warning}", done.message, start.elapsed().as_secs_f32()), ..done })
     }
 
-    async fn restore(&self, id: &str, progress: &Progress) -> Result<String, String> {
+    async fn restore(&self, id: &str, progress: &Progress, is_damaged: &mut bool) -> Result<Summary, String> {
         if !(8..=64).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err("the ID of a backup must have 8 to 64 hexadecimal digits".to_owned());
         }
         let client = self.session.open_repository(&self.directory.volume, "source")?;
         let restic = Restic::open(client, self.directories.root(), &self.scratch).await?;
-        restic.run_reading(&["restore", "--no-lock", "--target", "target", id], "restoring", progress).await?;
-        Ok(format!("restored backup {}", &id[..8]))
+        let keeps_holes = restic.is_at_least(RESTORES_HOLES).await;
+
+        progress.send_replace("checking the room".to_owned());
+        let mut note_damage = |failure: Failure| {
+            *is_damaged = failure.cause == Cause::Content;
+            failure.message
+        };
+        if let Err(no_room) = check_room(&self.scratch, measure_backup(&restic, id).await.map_err(&mut note_damage)?) {
+            let disk_bytes = if keeps_holes { read_disk_bytes(&restic, id).await? } else { None };
+            check_room(&self.scratch, disk_bytes.ok_or(no_room)?)?;
+        }
+
+        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", "target", id];
+        arguments.extend(keeps_holes.then_some("--sparse"));
+        tokio::select! {
+            restored = restic.run_reading(&arguments, "restoring", progress) => restored.map_err(note_damage)?,
+            error = wait_for_shortage(&self.scratch) => return Err(error),
+        }
+        Ok(Summary { message: format!("restored and verified backup {}", &id[..8]), consistency: None })
     }
 
-    async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<String, String> {
+    async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<Summary, String> {
         let root = self.directories.root();
         let source = open_for_reading(root, handle, &self.scratch, self.has_containers)?;
+        let before = Survey::take(source.clone()).await;
+        check_room(target, before.disk_bytes)?;
+
         let mut command = Command::new("cp");
         command.args(["-a", "--"]).args([&source, target]).stdin(Stdio::null()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn().map_err(|error| format!("cannot run cp: {error}"))?;
@@ -175,6 +207,7 @@ impl Job {
         };
         let output = tokio::select! {
             output = child.wait_with_output() => output.map_err(|error| format!("cannot wait for cp: {error}"))?,
+            error = wait_for_shortage(target) => return Err(error),
             never = show => never,
         };
         if !output.status.success() {
@@ -185,6 +218,27 @@ impl Job {
         if !persistent(handle, root)?.exists() {
             return Err("the source was deleted while it was copied".to_owned());
         }
-        Ok(format!("cloned volume {handle}"))
+
+        let is_unchanged = Survey::take(source).await.is_unchanged_since(&before);
+        if is_unchanged && Survey::take(target.to_owned()).await.content != before.content {
+            return Err("the copy does not have the files of its source".to_owned());
+        }
+        let consistency = if is_unchanged { Consistency::OneMoment } else { Consistency::FilesChanged };
+        Ok(Summary { message: format!("cloned volume {handle}"), consistency: Some(consistency) })
     }
+}
+
+/// Returns the room that the files of a backup take without holes.
+async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, Failure> {
+    let sizes = restic.query(&["stats", "--no-lock", "--json", "--mode=restore-size", id]).await?;
+    let bytes = sizes["total_size"].as_u64().unwrap_or(0);
+    let files = sizes["total_file_count"].as_u64().unwrap_or(0);
+    Ok(bytes.saturating_add(files.saturating_mul(FILE_OVERHEAD_BYTES)))
+}
+
+/// Returns the room that the files of a backup took on their disk. Release 0.4.0 did not record that.
+async fn read_disk_bytes(restic: &Restic, id: &str) -> Result<Option<u64>, String> {
+    let snapshots = restic.query(&["snapshots", "--no-lock", "--json", id]).await?;
+    let mut tags = snapshots[0]["tags"].as_array().into_iter().flatten();
+    Ok(tags.find_map(|tag| tag.as_str()?.strip_prefix(DISK_BYTES_TAG)?.parse().ok()))
 }

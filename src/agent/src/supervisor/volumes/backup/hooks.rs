@@ -10,6 +10,7 @@ use quilt_values::duration;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, warn};
 
+use super::stall::StallWatch;
 use super::{Progress, describe};
 use crate::events::EventType;
 use crate::pod::{Action, ExecAction};
@@ -21,47 +22,94 @@ const BEFORE: &str = "volumes.quilt.sh/before-backup";
 const AFTER: &str = "volumes.quilt.sh/after-backup";
 const CONTAINER: &str = "volumes.quilt.sh/backup-container";
 const TIMEOUT: &str = "volumes.quilt.sh/backup-command-timeout";
+const PAUSE_LIMIT: &str = "volumes.quilt.sh/backup-pause-limit";
+const DEFAULT_PAUSE_LIMIT: Duration = Duration::from_secs(900);
+/// How long a paused application waits for a bucket that fails or hangs.
+const STALL_LIMIT: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Below the directory of all volumes: the uids of the Pods whose command after a backup is still to run.
 const OWED: &str = ".after-backup";
 /// How long a restarted agent may need to find the containers of its Pods, and what those refer to.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Whether the commands that a Pod has were run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Commands {
+    Complete,
+    /// A container that does not run cannot run one.
+    Skipped,
+}
+
 /// Runs `work` between the commands. Those after it run whatever has failed, also after a restart of the agent.
-pub(super) async fn surround(
+pub(super) async fn surround<T>(
     pods: &Pods,
     handle: &str,
     progress: &Progress,
-    work: impl Future<Output = Result<(), String>>,
-) -> Result<(), String> {
+    stalls: &StallWatch,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<(T, Commands), String> {
     let mut users = list_with_commands(pods);
     if timeout(ADOPTION_TIMEOUT, wait_for_adoption(&users)).await.is_err() {
         return Err("the agent does not know yet which Pods use the claim".to_owned());
     }
     users.retain(|state| {
         let references = state.assignment.borrow().references.clone().unwrap_or_default();
-        references.directories().any(|directory| directory.name == handle)
+        state.seen().borrow().progress == PodProgress::Active
+            && references.directories().any(|directory| directory.name == handle)
     });
     if users.is_empty() {
-        return work.await;
+        return Ok((work.await?, Commands::Complete));
     }
+
+    let limit = find_pause_limit(&users)?;
     let file = pods.volumes.root().join(OWED);
     let uids = Vec::from_iter(users.iter().map(|state| state.pod().uid.clone()));
     durable::replace(&file, uids.join(" ").as_bytes()).map_err(describe(&file))?;
-    let (mut result, mut begun) = (Ok(()), 0);
-    progress.send_replace("running the command before the backup".to_owned());
-    while let Some(state) = users.get(begun).filter(|_| result.is_ok()) {
-        (result, begun) = (run(state, BEFORE).instrument(state.pod().create_span()).await, begun + 1);
-    }
-    if result.is_ok() {
-        result = work.await;
-    }
+
+    let mut begun = 0;
+    let paused = async {
+        progress.send_replace("running the command before the backup".to_owned());
+        let mut commands = Commands::Complete;
+        for state in &users {
+            begun += 1;
+            commands = commands.max(run(state, BEFORE).instrument(state.pod().create_span()).await?);
+        }
+        Ok((work.await?, commands))
+    };
+    let mut result = tokio::select! {
+        result = paused => result,
+        error = wait_for_end_of_pause(limit, stalls) => Err(error),
+    };
+
     progress.send_replace("running the command after the backup".to_owned());
     for state in users.iter().take(begun) {
-        result = result.and(run(state, AFTER).instrument(state.pod().create_span()).await);
+        let resumed = run(state, AFTER).instrument(state.pod().create_span()).await;
+        result = result.and_then(|done| resumed.map(|_| done));
     }
     let removed = durable::remove_optional(&file).map_err(describe(&file));
-    result.and(removed)
+    result.and_then(|done| removed.map(|()| done))
+}
+
+/// Returns the shortest limit of the Pods that wait for a command after the backup. Other Pods are not paused.
+fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, String> {
+    let mut limits = Vec::new();
+    for pod in users.iter().map(|state| state.pod()).filter(|pod| pod.metadata.annotations.contains_key(AFTER)) {
+        let text = pod.metadata.annotations.get(PAUSE_LIMIT);
+        let limit = text.map_or(Some(DEFAULT_PAUSE_LIMIT), |text| duration::parse_timeout(text));
+        let limit = limit.filter(|limit| (1..=86_400).contains(&limit.as_secs()));
+        limits.push(limit.ok_or_else(|| format!("{PAUSE_LIMIT} of Pod {} must be a time from 1s to 24h", pod.name))?);
+    }
+    Ok(limits.into_iter().min())
+}
+
+/// Completes with an error when the application must go on without its backup.
+async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> String {
+    let Some(limit) = limit else { return std::future::pending().await };
+    let cause = match timeout(limit, stalls.wait_for_stall(STALL_LIMIT)).await {
+        Ok(()) => format!("the bucket has failed or hung for {}s", STALL_LIMIT.as_secs()),
+        Err(_) => format!("it has taken longer than the {}s of the Pod's {PAUSE_LIMIT}", limit.as_secs()),
+    };
+    format!("the backup was given up to end the pause of the application: {cause}")
 }
 
 /// Runs the commands after a backup that the end of the agent has interrupted: a database may still be locked.
@@ -100,18 +148,20 @@ async fn wait_for_adoption(users: &[Arc<PodState>]) {
     }
 }
 
-/// A container that does not run writes nothing, so it needs no command.
-async fn run(state: &PodState, name: &str) -> Result<(), String> {
+async fn run(state: &PodState, name: &str) -> Result<Commands, String> {
     let pod = state.pod();
     let fail = |why: String| format!("{name} of Pod {} has failed: {why}", pod.name);
     let annotations = &pod.metadata.annotations;
-    let Some((command, limit)) = read_command(annotations, name).map_err(fail)? else { return Ok(()) };
+    let Some((command, limit)) = read_command(annotations, name).map_err(fail)? else { return Ok(Commands::Complete) };
     let wanted = annotations.get(CONTAINER);
     let mut containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
     let container = containers.find(|container| wanted.is_none_or(|wanted| *wanted == container.name));
     let container = container.ok_or_else(|| fail(format!("{CONTAINER} names none of its containers")))?;
-    let Some(running) = state.running(&container.name) else { return Ok(()) };
-    run_action(&Action { exec: Some(ExecAction { command }), ..Action::default() }, &running, limit).await.map_err(fail)
+    let Some(running) = state.running(&container.name) else { return Ok(Commands::Skipped) };
+    run_action(&Action { exec: Some(ExecAction { command }), ..Action::default() }, &running, limit)
+        .await
+        .map_err(fail)?;
+    Ok(Commands::Complete)
 }
 
 /// A list in JSON has the arguments of a program. Any other text is for a shell.

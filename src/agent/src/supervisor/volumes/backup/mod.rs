@@ -8,10 +8,14 @@
 //!
 //! A backup exists once its snapshot does, which the [`relay`] uploads last. So one that is interrupted is none.
 
+mod complaints;
 mod fill;
 mod hooks;
 mod relay;
+mod repository;
 mod restic;
+mod room;
+mod stall;
 mod take;
 mod upkeep;
 
@@ -24,15 +28,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_api_types::agents::WAIT_SECS_MAX;
-use quilt_api_types::volume_backups::{BackupTask, TaskReport, VOLUMES_MAX, Verb};
+use quilt_api_types::volume_backups::{BackupTask, Consistency, TaskReport, VOLUMES_MAX, Verb};
 use quilt_durable as durable;
 use rustix::mount::MountFlags;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use self::repository::Repository;
 use self::restic::Restic;
 use super::directories::delete_tree;
+use super::orphans::Inventory;
 use super::persistent;
 use crate::client::RetryBackoff;
 use crate::session::{Session, SessionError};
@@ -51,33 +57,73 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// What a task has done so far, for people.
 type Progress = watch::Sender<String>;
 
+/// What a task has achieved.
+#[derive(Clone, Debug)]
+struct Summary {
+    message: String,
+    consistency: Option<Consistency>,
+}
+
 /// Does the tasks of all directories. Without a directory it sends no request.
 pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     if !pods.runtime.profile().runs_programs {
         return;
     }
     Box::pin(clean_up(&pods)).await;
+
+    let mut inventory = Inventory::default();
+    // The first answer must not wait: it says which directories the control plane does not know.
+    let mut may_wait = false;
     loop {
         let volumes = list_volumes(&pods);
         let is_watched = volumes.len() <= VOLUMES_MAX;
-        let mut pause = if volumes.is_empty() || !is_watched { SHORT_PAUSE } else { POLL_PAUSE };
-        for some in volumes.chunks(VOLUMES_MAX) {
-            let polled = tokio::select! {
-                polled = Box::pin(session.list_backup_tasks(some, if is_watched { WAIT_SECS_MAX } else { 0 })) => polled,
-                () = pods.volumes.created.notified() => continue,
-            };
-            let done = match polled.map(|due| due.tasks.into_iter().next()) {
-                Ok(Some(task)) => Box::pin(run_task(&pods, &session, task)).await,
-                other => other.map(drop),
-            };
-            if let Err(error) = done {
+        let wait_secs = if is_watched && may_wait { WAIT_SECS_MAX } else { 0 };
+
+        let served = Box::pin(serve_volumes(&pods, &session, &volumes, wait_secs, &mut inventory)).await;
+        may_wait = served.is_ok() && !volumes.is_empty();
+        let pause = match served {
+            Ok(()) if volumes.is_empty() || !is_watched => SHORT_PAUSE,
+            Ok(()) => POLL_PAUSE,
+            Err(error) => {
                 debug!(%error, "cannot ask for backups, or report on one");
                 let is_brief = matches!(&error, SessionError::Unavailable(cause) if !cause.is_outdated);
-                pause = if is_brief { SHORT_PAUSE } else { LONG_PAUSE };
+                if is_brief { SHORT_PAUSE } else { LONG_PAUSE }
             }
-        }
+        };
         let _elapsed = timeout(pause, pods.volumes.created.notified()).await;
     }
+}
+
+/// Asks about all volumes once, and does the first task of each answer.
+async fn serve_volumes(
+    pods: &Pods,
+    session: &Session,
+    volumes: &[String],
+    wait_secs: u64,
+    inventory: &mut Inventory,
+) -> Result<(), SessionError> {
+    let mut tasks = Vec::new();
+    let mut unknown = Some(BTreeSet::new());
+    let mut epoch = None;
+    for some in volumes.chunks(VOLUMES_MAX) {
+        let answer = tokio::select! {
+            answer = Box::pin(session.list_backup_tasks(some, wait_secs)) => answer?,
+            () = pods.volumes.created.notified(), if wait_secs > 0 => return Ok(()),
+        };
+        tasks.extend(answer.tasks.into_iter().next());
+        unknown = unknown.zip(answer.unknown).map(|(all, more)| all.into_iter().chain(more).collect());
+        epoch = Some(answer.epoch);
+    }
+
+    if let Some(unknown) = unknown {
+        Box::pin(inventory.update(pods.volumes.root(), session, epoch, unknown)).await;
+    }
+
+    let mut result = Ok(());
+    for task in tasks {
+        result = result.and(Box::pin(run_task(pods, session, task)).await);
+    }
+    result
 }
 
 /// Ends what the last run of the agent has begun.
@@ -110,22 +156,28 @@ fn list_volumes(pods: &Pods) -> Vec<String> {
 async fn run_task(pods: &Pods, session: &Session, task: BackupTask) -> Result<(), SessionError> {
     let (root, progress) = (pods.volumes.root(), Progress::new("starting".to_owned()));
     let scratch = root.join(SCRATCH);
+    let mut is_damaged = None;
     let work = async {
         task.error.clone().map_or(Ok(()), Err)?;
         delete_tree(scratch.clone()).await.map_err(describe(&scratch))?;
-        let restic = Restic::open(session.open_repository(&task.volume, "own")?, root, &scratch).await?;
-        if task.verb == Verb::Take {
-            take::run(pods, &restic, &task, &progress).await
+        let mut restic = Restic::open(session.open_repository(&task.volume, "own")?, root, &scratch).await?;
+        restic.clears_locks = task.clears_locks;
+
+        let mut repository = Repository::open(&restic, &task, &progress).await?;
+        let result = if task.verb == Verb::Take {
+            Box::pin(take::run(pods, &mut repository, &task, &progress)).await
         } else {
-            upkeep::run(&restic, &task, &progress).await
-        }
+            Box::pin(upkeep::run(&mut repository, &task, &progress)).await
+        };
+        is_damaged = Some(repository.check.needs_repair);
+        result
     };
     let reporter = Reporter { session, volume: &task.volume, verb: task.verb, request: task.request.as_deref() };
     let result = reporter.follow(&progress, work).await;
     if let Err(error) = delete_tree(scratch).await {
         warn!(%error, "cannot delete what a backup has left");
     }
-    reporter.report_end(&result).await
+    reporter.report_end(&result, is_damaged).await
 }
 
 /// Tells the control plane about one task.
@@ -137,9 +189,10 @@ struct Reporter<'a> {
 }
 
 impl Reporter<'_> {
-    async fn send(&self, state: &str, message: String) -> Result<(), SessionError> {
-        let (verb, request) = (self.verb.name().to_owned(), self.request.map(str::to_owned));
-        self.session.report_task(self.volume, &TaskReport { verb, state: state.to_owned(), message, request }).await
+    fn build_report(&self, state: &str, message: String) -> TaskReport {
+        let verb = self.verb.name().to_owned();
+        let request = self.request.map(str::to_owned);
+        TaskReport { verb, state: state.to_owned(), message, request, ..TaskReport::default() }
     }
 
     /// Reports the progress of `work`. No report is on its way when this returns.
@@ -149,7 +202,8 @@ impl Reporter<'_> {
             let mut sent = String::new();
             while timeout(PROGRESS_INTERVAL, ended.changed()).await.is_err() {
                 let now = progress.borrow().clone();
-                if now != sent && self.send(TaskReport::RUNNING, now.clone()).await.is_ok() {
+                let report = self.build_report(TaskReport::RUNNING, now.clone());
+                if now != sent && self.session.report_task(self.volume, &report).await.is_ok() {
                     sent = now;
                 }
             }
@@ -162,16 +216,19 @@ impl Reporter<'_> {
         tokio::join!(working, reporting).0
     }
 
-    async fn report_end(&self, result: &Result<String, String>) -> Result<(), SessionError> {
+    async fn report_end(&self, result: &Result<Summary, String>, is_damaged: Option<bool>) -> Result<(), SessionError> {
         let (volume, verb) = (self.volume, self.verb.name());
         let (state, message) = match result {
-            Ok(summary) => (TaskReport::SUCCEEDED, summary),
+            Ok(summary) => (TaskReport::SUCCEEDED, &summary.message),
             Err(error) => (TaskReport::FAILED, error),
         };
         info!(volume, verb, state, outcome = message, "a task on a volume has ended");
+
+        let consistency = result.as_ref().ok().and_then(|summary| summary.consistency).map(|it| it.to_string());
+        let report = TaskReport { consistency, is_damaged, ..self.build_report(state, message.clone()) };
         let mut backoff = RetryBackoff::default();
         loop {
-            match self.send(state, message.clone()).await {
+            match self.session.report_task(volume, &report).await {
                 Err(SessionError::Unavailable(cause)) if !cause.is_outdated => backoff.wait().await,
                 sent => return sent,
             }

@@ -10,18 +10,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
-use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use quilt_api_types::service::ErrorBody;
+use quilt_api_types::volume_backups::Consistency;
 use reqwest::Body;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::stall::StallWatch;
 use crate::client::RetryBackoff;
 use crate::identity;
 use crate::session::RepositoryClient;
@@ -30,6 +33,16 @@ const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
 /// Any user of the host can connect. restic needs a few.
 const CONNECTIONS_MAX: usize = 64;
 const ATTEMPTS: usize = 6;
+const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
+
+/// A file in a list of the repository.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct ListedFile {
+    pub(super) name: String,
+    pub(super) size: u64,
+    /// In Unix seconds by the clock of the store. Replicas of release 0.4.0 do not send it.
+    pub(super) written_at: Option<u64>,
+}
 
 pub(super) struct Relay {
     client: RepositoryClient,
@@ -37,6 +50,9 @@ pub(super) struct Relay {
     secret: String,
     /// The snapshot that restic has written, by its file.
     held: Mutex<Option<(String, Bytes)>>,
+    /// The IDs of the snapshots that restic's lists lack.
+    hidden: Mutex<Vec<String>>,
+    pub(super) stalls: Arc<StallWatch>,
     /// Why the last request has failed, and whether a repetition would too.
     pub(super) failure: watch::Sender<Option<(String, bool)>>,
     /// Whether a file was refused because of the tenant's budget.
@@ -55,6 +71,8 @@ impl Relay {
             client,
             secret,
             held: Mutex::default(),
+            hidden: Mutex::default(),
+            stalls: Arc::default(),
             failure: watch::Sender::new(None),
             has_met_budget: AtomicBool::new(false),
             downloaded_bytes: AtomicU64::new(0),
@@ -99,9 +117,20 @@ impl Relay {
             *self.held() = Some((file.to_owned(), content.to_bytes()));
             return Ok(respond(StatusCode::OK));
         }
+
+        let request = self.stalls.open_request();
+        if parts.method == Method::GET && file == "snapshots/" {
+            return Ok(self.list_visible_snapshots().await);
+        }
+
         let headers = select_headers(&parts.headers);
         let sent_bytes = read_length(&headers);
-        let mut answer = match self.send(parts.method, file, headers, Body::wrap(body)).await {
+        let stalls = Arc::clone(&self.stalls);
+        let body = Body::wrap(body.map_frame(move |frame| {
+            stalls.note_bytes();
+            frame
+        }));
+        let mut answer = match self.send(parts.method, file, headers, body).await {
             Ok(Some(response)) => Response::<Body>::from(response),
             Ok(None) => return Ok(respond(StatusCode::NOT_FOUND)),
             Err(failure) => {
@@ -112,11 +141,54 @@ impl Relay {
         *answer.headers_mut() = select_headers(answer.headers());
         self.uploaded_bytes.fetch_add(sent_bytes, Ordering::Relaxed);
         self.downloaded_bytes.fetch_add(read_length(answer.headers()), Ordering::Relaxed);
-        Ok(answer)
+        Ok(answer.map(|body| {
+            Body::wrap(body.map_frame(move |frame| {
+                request.note_bytes();
+                frame
+            }))
+        }))
+    }
+
+    async fn list_visible_snapshots(&self) -> Response<Body> {
+        let mut files = match self.list("snapshots").await {
+            Ok(files) => files,
+            Err(error) => {
+                self.failure.send_replace(Some((error, true)));
+                return respond(StatusCode::BAD_GATEWAY);
+            }
+        };
+        let hidden = self.hidden.lock().unwrap_or_else(PoisonError::into_inner);
+        files.retain(|file| !hidden.contains(&file.name));
+
+        let mut response = Response::new(serde_json::json!(files).to_string().into());
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE));
+        response
+    }
+
+    /// Makes restic see all snapshots but these.
+    pub(super) fn hide_snapshots(&self, ids: Vec<String>) {
+        *self.hidden.lock().unwrap_or_else(PoisonError::into_inner) = ids;
+    }
+
+    pub(super) async fn list(&self, kind: &str) -> Result<Vec<ListedFile>, String> {
+        let listed = self.request(Method::GET, &format!("{kind}/"), Bytes::new()).await?.unwrap_or_default();
+        serde_json::from_slice(&listed).map_err(|error| format!("the list of {kind} is invalid: {error}"))
     }
 
     /// `None` if the file does not exist. An error says whether it is final.
     async fn send(
+        &self,
+        method: Method,
+        file: &str,
+        headers: HeaderMap,
+        body: Body,
+    ) -> Result<Option<reqwest::Response>, (String, bool)> {
+        let answer = self.ask_replica(method, file, headers, body).await;
+        self.stalls.note_answer(&answer);
+        answer
+    }
+
+    async fn ask_replica(
         &self,
         method: Method,
         file: &str,
@@ -159,9 +231,10 @@ impl Relay {
     }
 
     /// Makes the backup exist, and returns its ID.
-    pub(super) async fn upload_snapshot(&self) -> Result<String, String> {
+    pub(super) async fn upload_snapshot(&self, bytes: u64, consistency: Consistency) -> Result<String, String> {
         let (file, content) = self.held().take().ok_or("restic has written no snapshot")?;
-        self.request(Method::POST, &file, content).await?.ok_or("the server has refused the snapshot")?;
+        let described = format!("{file}?bytes={bytes}&moment={consistency}");
+        self.request(Method::POST, &described, content).await?.ok_or("the server has refused the snapshot")?;
         Ok(file.trim_start_matches("snapshots/").to_owned())
     }
 

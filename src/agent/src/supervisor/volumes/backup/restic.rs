@@ -1,6 +1,5 @@
 //! [`Restic`]: runs the restic of the host on one repository. Releases from 0.14 on work.
 
-use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,16 +18,19 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
+use super::complaints::Complaints;
 use super::relay::Relay;
+use super::room::check_room;
 use super::{CACHE, Progress, describe};
 use crate::session::RepositoryClient;
 
-/// The last lines of its output that an error has.
-const LINES_KEPT: usize = 3;
 /// A tenth of the weight of other processes.
 const NICE: i32 = 10;
 /// The exit code of a backup for which some files could not be read.
-pub(super) const INCOMPLETE: i32 = 3;
+const INCOMPLETE: i32 = 3;
+
+pub(super) const LOST_KEYS_ADVICE: &str = "if the repository has lost its file config or its keys, put them back, or begin anew \
+    with quiltd backup volume erase CLAIM --which all";
 
 pub(super) struct Restic {
     pub(super) relay: Arc<Relay>,
@@ -36,12 +38,27 @@ pub(super) struct Restic {
     password: String,
     cache: PathBuf,
     pub(super) scratch: PathBuf,
+    /// Whether it also removes the locks of other hosts that are in its way.
+    pub(super) clears_locks: bool,
     _serving: JoinSet<()>,
 }
 
 pub(super) struct Failure {
-    pub(super) code: Option<i32>,
+    pub(super) cause: Cause,
     pub(super) message: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// restic could not be started, or was killed.
+    Interrupted,
+    Locked,
+    /// A backup lacks files that could not be read.
+    Incomplete,
+    /// A request to the bucket has failed.
+    Transfer,
+    /// All requests were answered, so the fault is in the files.
+    Content,
 }
 
 impl From<Failure> for String {
@@ -61,7 +78,15 @@ impl Restic {
         durable::private_directory(scratch).map_err(describe(scratch))?;
         // restic runs in other directories.
         let [cache, scratch] = [root, scratch].map(|path| path.canonicalize().map_err(describe(path)));
-        Ok(Self { relay, repository, password, cache: cache?.join(CACHE), scratch: scratch?, _serving: serving })
+        Ok(Self {
+            relay,
+            repository,
+            password,
+            cache: cache?.join(CACHE),
+            scratch: scratch?,
+            clears_locks: false,
+            _serving: serving,
+        })
     }
 
     /// Creates the repository, unless it exists.
@@ -69,24 +94,35 @@ impl Restic {
         if self.relay.request(Method::GET, "config", Bytes::new()).await?.is_some() {
             return Ok(());
         }
-        if !self.list("data/").await?.is_empty() {
-            return Err("the repository has data, but has lost its file config".to_owned());
+        if !self.relay.list("data").await?.is_empty() {
+            return Err(format!("the repository has data, but no file config; {LOST_KEYS_ADVICE}"));
         }
         // The key of an interrupted attempt has the same password, and restic might choose it.
-        for key in self.list("keys/").await? {
-            let file = format!("keys/{}", key["name"].as_str().unwrap_or_default());
+        for key in self.relay.list("keys").await? {
+            let file = format!("keys/{}", key.name);
             self.relay.request(Method::DELETE, &file, Bytes::new()).await?;
         }
         Ok(self.run(&["init"], &self.scratch, drop).await?)
     }
 
-    async fn list(&self, kind: &str) -> Result<Vec<Value>, String> {
-        let listed = self.relay.request(Method::GET, kind, Bytes::new()).await?.unwrap_or_default();
-        serde_json::from_slice(&listed).map_err(|error| format!("the list of {kind} is invalid: {error}"))
+    /// Whether restic has at least this release. One that does not say so has not.
+    pub(super) async fn is_at_least(&self, release: [u32; 3]) -> bool {
+        let Ok(output) = self.build_command(&["version"]).output().await else { return false };
+        let text = String::from_utf8_lossy(&output.stdout);
+        let numbers =
+            text.split(' ').nth(1).unwrap_or_default().split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+        numbers.ge(release)
+    }
+
+    /// Returns the last line of JSON that restic prints.
+    pub(super) async fn query(&self, arguments: &[&str]) -> Result<Value, Failure> {
+        let mut answer = Value::Null;
+        self.run(arguments, &self.scratch, |line| answer = line).await?;
+        Ok(answer)
     }
 
     /// As [`Restic::run`], and shows how much has been downloaded.
-    pub(super) async fn run_reading(&self, arguments: &[&str], what: &str, progress: &Progress) -> Result<(), String> {
+    pub(super) async fn run_reading(&self, arguments: &[&str], what: &str, progress: &Progress) -> Result<(), Failure> {
         let show = async {
             loop {
                 let bytes = self.relay.downloaded_bytes.load(Ordering::Relaxed);
@@ -95,7 +131,7 @@ impl Restic {
             }
         };
         tokio::select! {
-            ran = self.run(arguments, &self.scratch, drop) => Ok(ran?),
+            ran = self.run(arguments, &self.scratch, drop) => ran,
             never = show => never,
         }
     }
@@ -108,12 +144,13 @@ impl Restic {
         mut read: impl FnMut(Value),
     ) -> Result<(), Failure> {
         match self.run_once(arguments, directory, &mut read).await {
-            Err(failure) if failure.message.contains("lock") && failure.code.is_some_and(|code| code != INCOMPLETE) => {
-                self.run_once(&["unlock"], directory, &mut drop).await.map_err(|_| failure)?;
+            Err(failure) if failure.cause == Cause::Locked => {
+                let unlock: &[&str] = if self.clears_locks { &["unlock", "--remove-all"] } else { &["unlock"] };
+                self.run_once(unlock, directory, &mut drop).await.map_err(|_| failure)?;
                 self.run_once(arguments, directory, &mut read).await
             }
             // A restic that was killed has left its lock.
-            Err(failure) if failure.code.is_none() && !arguments.contains(&"--no-lock") => {
+            Err(failure) if failure.cause == Cause::Interrupted && !arguments.contains(&"--no-lock") => {
                 let _removed_later = self.run_once(&["unlock"], directory, &mut drop).await;
                 Err(failure)
             }
@@ -127,7 +164,7 @@ impl Restic {
         directory: &Path,
         read: &mut impl FnMut(Value),
     ) -> Result<(), Failure> {
-        let fail = |message| Failure { code: None, message };
+        let fail = |message| Failure { cause: Cause::Interrupted, message };
         self.relay.failure.send_replace(None);
         let mut child = self.build_command(arguments).current_dir(directory).spawn().map_err(|error| {
             fail(if error.kind() == io::ErrorKind::NotFound {
@@ -139,19 +176,23 @@ impl Restic {
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _only_competes = setpriority_process(Some(pid), NICE);
         }
-        let lines = stream::select(split_lines(child.stdout.take()), split_lines(child.stderr.take()));
-        let (mut last, mut failure) = (VecDeque::new(), self.relay.failure.subscribe());
+        let results = split_lines(child.stdout.take()).map(|line| (line, Output::Results));
+        let errors = split_lines(child.stderr.take()).map(|line| (line, Output::Errors));
+        let mut complaints = Complaints::default();
+        let mut failure = self.relay.failure.subscribe();
         let ending = async {
-            let mut lines = std::pin::pin!(lines);
-            while let Some(line) = lines.next().await {
+            let mut lines = std::pin::pin!(stream::select(results, errors));
+            while let Some((line, output)) = lines.next().await {
                 // restic begins some lines with a sequence for terminals.
                 let line = line.trim_start_matches("\r\x1b[2K").trim();
                 match serde_json::from_str::<Value>(line) {
-                    Ok(value) if value["message_type"] == "exit_error" => last.push_back(value["message"].to_string()),
+                    Ok(value) if value["message_type"] == "exit_error" => {
+                        value["message"].as_str().unwrap_or_default().lines().for_each(|line| complaints.add(line));
+                    }
                     Ok(value) => read(value),
-                    Err(_) => last.extend((!line.is_empty()).then(|| line.to_owned())),
+                    Err(_) if output == Output::Errors => complaints.add(line),
+                    Err(_) => {}
                 }
-                last.drain(..last.len().saturating_sub(LINES_KEPT));
             }
             child.wait().await
         };
@@ -168,15 +209,25 @@ impl Restic {
         if status.success() {
             return Ok(());
         }
-        let cause = self.relay.failure.borrow().as_ref().map(|(error, _)| format!(" (the last error was: {error})"));
-        let (verb, output) = (arguments.first().unwrap_or(&""), Vec::from(last).join("; "));
-        let message = format!("restic {verb} has failed{}: {output}", cause.unwrap_or_default());
-        Err(Failure { code: status.code(), message: self.relay.hide_secret(&message) })
+
+        let transfer = self.relay.failure.borrow().as_ref().map(|(error, _)| format!(" (the last error was: {error})"));
+        let cause = match status.code() {
+            None => Cause::Interrupted,
+            Some(INCOMPLETE) if arguments.first() == Some(&"backup") => Cause::Incomplete,
+            Some(_) if transfer.is_some() => Cause::Transfer,
+            Some(_) if complaints.is_locked => Cause::Locked,
+            Some(_) => Cause::Content,
+        };
+        let verb = arguments.first().unwrap_or(&"");
+        let message = format!("restic {verb} has failed{}: {}", transfer.unwrap_or_default(), complaints.join());
+        Err(Failure { cause, message: self.relay.hide_secret(&message) })
     }
 
     fn build_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
-        command.args(["--cleanup-cache", "--option", "rest.connections=2"]).args(arguments);
+        // restic repeats a download for minutes if it cannot write the file to its cache.
+        let cache = if check_room(&self.scratch, 0).is_ok() { "--cleanup-cache" } else { "--no-cache" };
+        command.args([cache, "--option", "rest.connections=2"]).args(arguments);
         command.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", &self.password);
         command.env("RESTIC_CACHE_DIR", &self.cache).env("TMPDIR", &self.scratch);
         command.env("RESTIC_PROGRESS_FPS", "1").env("TZ", "UTC");
@@ -186,6 +237,12 @@ impl Restic {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Output {
+    Results,
+    Errors,
 }
 
 /// The names of files need not be UTF-8.

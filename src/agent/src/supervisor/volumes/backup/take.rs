@@ -4,44 +4,105 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use quilt_api_types::volume_backups::BackupTask;
+use quilt_api_types::volume_backups::{BackupTask, Consistency};
 use quilt_values::size::format_size;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::restic::{INCOMPLETE, Restic};
-use super::{Progress, hooks, open_for_reading};
+use super::hooks::{self, Commands};
+use super::repository::{Repository, shorten};
+use super::restic::Cause;
+use super::{Progress, Summary, open_for_reading};
 use crate::supervisor::Pods;
+use crate::supervisor::volumes::survey::Survey;
 
-/// Returns a summary. The snapshot has one directory, so that the owner and the mode of the volume itself are kept.
+/// Begins the tag that has the room that the files took on their disk, which is less than their size if they have holes.
+pub(super) const DISK_BYTES_TAG: &str = "disk-bytes=";
+/// Earlier releases of restic store the target of a link as UTF-8.
+const KEEPS_BINARY_LINKS: [u32; 3] = [0, 16, 1];
+
+/// The snapshot has one directory, so that the owner and the mode of the volume itself are kept.
 pub(super) async fn run(
     pods: &Pods,
-    restic: &Restic,
+    repository: &mut Repository<'_>,
     task: &BackupTask,
     progress: &Progress,
-) -> Result<String, String> {
-    let (start, has_containers) = (Instant::now(), pods.runtime.profile().has_mounts);
+) -> Result<Summary, String> {
+    let start = Instant::now();
+    let restic = repository.restic;
+    let has_containers = pods.runtime.profile().has_mounts;
     let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, has_containers)?;
-    let (parent, name) = path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or("it has no name")?;
+
+    // All this comes before the commands, so that no application waits for it.
     restic.initialize().await?;
+    if !repository.check.needs_repair {
+        repository.look_for_damage().await?;
+    }
+    let is_repaired = repository.check.needs_repair;
+    if is_repaired {
+        repository.repair_index().await?;
+    }
+
+    let copy = copy_files(repository, task, &path, progress);
+    let (copied, commands) = hooks::surround(pods, &task.handle, progress, &restic.relay.stalls, copy).await?;
+    let consistency = if commands == Commands::Skipped { Consistency::CommandSkipped } else { copied.consistency };
+    repository.accept_new_files().await?;
+
+    if is_repaired {
+        repository.find_damaged_backups().await?;
+        repository.check.needs_repair = false;
+        // The last verification has failed, so it vouches for no backup.
+        repository.check.verified_at_ms = None;
+    }
+    repository.save().await?;
+    let id = restic.relay.upload_snapshot(copied.bytes, consistency).await?;
+
+    let [all, new] = [copied.bytes, restic.relay.uploaded_bytes.load(Ordering::Relaxed)].map(format_size);
+    let seconds = start.elapsed().as_secs_f32();
+    let mut sentences = vec![format!("backup {} has {all}; uploaded {new} in {seconds:.1}s", shorten(&id))];
+    sentences.extend(consistency.describe_fault().map(|fault| format!("warning: it is not of one moment: {fault}")));
+    if copied.has_binary_link && !restic.is_at_least(KEEPS_BINARY_LINKS).await {
+        sentences.push("warning: restic before 0.16.1 changes the targets of links that are not UTF-8".to_owned());
+    }
+    sentences.extend(is_repaired.then(|| "the repository was damaged, and is repaired".to_owned()));
+    sentences.extend(repository.describe_damaged_backups());
+    Ok(Summary { message: sentences.join("; "), consistency: Some(consistency) })
+}
+
+struct Copied {
+    bytes: u64,
+    consistency: Consistency,
+    has_binary_link: bool,
+}
+
+async fn copy_files(
+    repository: &Repository<'_>,
+    task: &BackupTask,
+    path: &Path,
+    progress: &Progress,
+) -> Result<Copied, String> {
+    let (parent, name) = path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or("it has no name")?;
+    let before = Survey::take(path.to_owned()).await;
+
+    // Pruning tells the volumes that a claim has had by their host.
+    let tag = format!("{DISK_BYTES_TAG}{}", before.disk_bytes);
+    let mut arguments = vec!["backup", "--json", "--host", &task.volume, "--tag", &tag];
+    arguments.extend(repository.check.needs_repair.then_some("--force"));
+    arguments.extend(["--", name]);
+
     let mut seen = Seen::default();
-    let copy = async {
-        // Pruning tells the volumes that a claim has had by their host.
-        let arguments = ["backup", "--json", "--host", &task.volume, "--", name];
-        match restic.run(&arguments, parent, |line| seen.read(&line, parent, progress)).await {
-            Err(failure) if failure.code == Some(INCOMPLETE) => match &seen.unreadable {
-                Some(file) => Err(format!("restic cannot read {file}")),
-                None if seen.vanished > 0 => Ok(()),
-                None => Err(failure.message),
-            },
-            ran => Ok(ran?),
-        }
-    };
-    hooks::surround(pods, &task.handle, progress, copy).await?;
-    let id = restic.relay.upload_snapshot().await?;
-    let [all, new] = [seen.bytes, restic.relay.uploaded_bytes.load(Ordering::Relaxed)].map(format_size);
-    let (id, seconds) = (id.get(..8).unwrap_or(&id), start.elapsed().as_secs_f32());
-    Ok(format!("backup {id} has {all}; uploaded {new} in {seconds:.1}s"))
+    match repository.restic.run(&arguments, parent, |line| seen.read(&line, parent, progress)).await {
+        Err(failure) if failure.cause == Cause::Incomplete => match &seen.unreadable {
+            Some(file) => return Err(format!("restic cannot read {file}")),
+            None if seen.vanished > 0 => {}
+            None => return Err(failure.message),
+        },
+        ran => ran?,
+    }
+
+    let is_unchanged = Survey::take(path.to_owned()).await.is_unchanged_since(&before);
+    let consistency = if is_unchanged { Consistency::OneMoment } else { Consistency::FilesChanged };
+    Ok(Copied { bytes: seen.bytes, consistency, has_binary_link: before.has_binary_link })
 }
 
 /// What restic has said about a backup.

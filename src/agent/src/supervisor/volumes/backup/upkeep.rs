@@ -6,37 +6,104 @@ use std::sync::atomic::Ordering;
 use quilt_api_types::volume_backups::{BackupTask, Retention, Verb};
 use serde::Deserialize;
 
-use super::Progress;
+use super::repository::{Repository, WHOLE};
 use super::restic::Restic;
+use super::{Progress, Summary};
 
 /// Their IDs fit on a command line.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
+const CURE: &str = "the next backup tries to repair it";
 
-/// Returns a summary. Nothing is deleted after a verification has failed.
-pub(super) async fn run(restic: &Restic, task: &BackupTask, progress: &Progress) -> Result<String, String> {
+/// Nothing is deleted after a verification has failed.
+pub(super) async fn run(
+    repository: &mut Repository<'_>,
+    task: &BackupTask,
+    progress: &Progress,
+) -> Result<Summary, String> {
     let mut done = Vec::new();
-    if task.verb != Verb::Prune {
-        restic.run_reading(&["check", "--read-data-subset", &task.part], "verifying", progress).await?;
-        let part = if task.part == "1/1" { "all".to_owned() } else { format!("part {}", task.part) };
-        done.push(format!("the backups are intact: read {part} of their data"));
-    }
-    if task.verb != Verb::Verify {
-        let (expired, kept) = plan_pruning(restic, task.keep).await?.select();
-        for some in expired.chunks(FORGOTTEN_AT_ONCE) {
-            let arguments = Vec::from_iter(["forget", "--quiet"].into_iter().chain(some.iter().map(String::as_str)));
-            restic.run(&arguments, &restic.scratch, drop).await?;
+    if task.verb == Verb::Prune {
+        if repository.check.needs_repair || repository.look_for_damage().await?.is_some() {
+            repository.save().await?;
+            return Err(format!("the repository is damaged, so nothing was deleted; {CURE}"));
         }
-        // Also without an expired one: an interrupted backup has left data.
+    } else {
+        done.push(verify(repository, &task.part).await?);
+    }
+
+    if task.verb != Verb::Verify {
+        done.push(prune(repository, task, progress).await?);
+    }
+
+    done.extend(repository.describe_damaged_backups());
+    let message = done.join("; ");
+    if task.verb == Verb::Verify && !repository.check.damaged.is_empty() {
+        return Err(message);
+    }
+    Ok(Summary { message, consistency: None })
+}
+
+async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, String> {
+    // A later backup or an undelete may have brought the missing data back.
+    if !repository.check.needs_repair {
+        repository.find_damaged_backups().await?;
+    }
+
+    let part = repository.widen_part(part);
+    if let Some(damage) = repository.verify(part).await? {
+        return Err(format!("the repository is damaged, and {CURE}: {damage}"));
+    }
+
+    let which = if repository.check.damaged.is_empty() { "the backups" } else { "the undamaged backups" };
+    let part = if part == WHOLE { "all".to_owned() } else { format!("part {part}") };
+    Ok(format!("{which} are intact: read {part} of their data"))
+}
+
+async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Progress) -> Result<String, String> {
+    let restic = repository.restic;
+    let (expired, kept) = select_expired(repository, task).await?;
+    restic.relay.hide_snapshots(Vec::new());
+    for some in expired.chunks(FORGOTTEN_AT_ONCE) {
+        let arguments = Vec::from_iter(["forget", "--quiet"].into_iter().chain(some.iter().map(String::as_str)));
+        restic.run(&arguments, &restic.scratch, drop).await?;
+    }
+    repository.check.damaged.retain(|id| !expired.contains(id));
+
+    // restic refuses to prune beside a damaged backup. Otherwise it has work even without an expired one, because an
+    // interrupted backup leaves data.
+    let mut remark = "";
+    if repository.check.damaged.is_empty() {
         let pruned = restic.run_reading(&["prune", "--quiet"], "pruning", progress).await;
         if pruned.is_err() && restic.relay.has_met_budget.load(Ordering::Relaxed) {
             restic.run_reading(&["prune", "--quiet", "--max-repack-size=0"], "pruning", progress).await?;
-            done.push("the budget has no room to rewrite files that are partly unused".to_owned());
+            remark = "the budget has no room to rewrite files that are partly unused; ";
         } else {
             pruned?;
         }
-        done.push(format!("deleted {} and kept {kept}", expired.len()));
+        repository.accept_remaining_files().await?;
     }
-    Ok(done.join("; "))
+
+    repository.save().await?;
+    Ok(format!("{remark}deleted {} and kept {kept}", expired.len()))
+}
+
+/// Returns the IDs to delete, and how many intact backups stay. Neither a damaged backup nor that of a copy of the control plane
+/// takes the place of another one.
+async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), String> {
+    let restic = repository.restic;
+    let damaged = &repository.check.damaged;
+    let of_copies = &repository.check.of_copies;
+
+    restic.relay.hide_snapshots([damaged.as_slice(), of_copies].concat());
+    let (mut expired, kept) = plan_pruning(restic, task.keep).await?.select();
+
+    if task.verb == Verb::Prune {
+        expired.extend(damaged.iter().cloned());
+    } else if !damaged.is_empty() {
+        restic.relay.hide_snapshots(of_copies.clone());
+        let (aged, _) = plan_pruning(restic, task.keep).await?.select();
+        expired.extend(aged.into_iter().filter(|id| damaged.contains(id)));
+    }
+    Ok((expired, kept))
 }
 
 #[derive(Deserialize)]

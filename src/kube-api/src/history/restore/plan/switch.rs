@@ -62,7 +62,9 @@ impl Planner<'_> {
             return Err(conflict(&format!("volume {name} belongs to {}", rules::describe(&holder))));
         }
         if let Some(node) = adapt::find_lost_node(&self.plan.draft.view, key, &target.volume)? {
-            return Err(conflict(&format!("volume {name} is on node {node}, which is missing or not ready")));
+            return Err(conflict(&format!(
+                "volume {name} is on node {node}, which is missing, is not ready, or has lost it"
+            )));
         }
         let claim = current.clone().unwrap_or_else(|| build_claim(key, &target.volume));
         if field::text(&claim, &["spec", "volumeMode"]) == Some("Block") {
@@ -378,8 +380,8 @@ fn find_danger(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static
     if !adapt::is_directory(volume) {
         return Ok(Some("its driver would delete the data at once"));
     }
-    if adapt::read_readiness(view, key, field::text_or_empty(volume, &NODE))? == Some(false) {
-        return Ok(Some("its node is not ready, so nobody can look at the data before it would be deleted"));
+    if adapt::read_readiness(view, key, field::text_or_empty(volume, &NODE))? != Some(true) {
+        return Ok(Some("its node is missing or not ready, so nobody can look at the data before it would be deleted"));
     }
 
     let class_name = volumes::class_name(volume).unwrap_or_default();

@@ -1,0 +1,58 @@
+//! [`Complaints`]: the lines of restic's output that say why it has failed.
+
+/// The cause is usually in the first lines. Later ones have its consequences, and then a summary.
+const FIRST_LINES: usize = 2;
+const LINE_CHARS_MAX: usize = 250;
+
+#[derive(Debug, Default)]
+pub(super) struct Complaints {
+    first: Vec<String>,
+    last: Option<String>,
+    /// Whether restic has met the lock of another process.
+    pub(super) is_locked: bool,
+}
+
+impl Complaints {
+    pub(super) fn add(&mut self, line: &str) {
+        self.is_locked |= line.contains("already locked") || line.contains("unable to create lock");
+
+        let line = line.trim();
+        if line.is_empty() || is_stack_frame(line) {
+            return;
+        }
+
+        let line = line.chars().take(LINE_CHARS_MAX).collect();
+        if self.first.len() < FIRST_LINES {
+            self.first.push(line);
+        } else {
+            self.last = Some(line);
+        }
+    }
+
+    pub(super) fn join(self) -> String {
+        Vec::from_iter(self.first.into_iter().chain(self.last)).join("; ")
+    }
+}
+
+/// Go prints a function and then its file, and neither has a space.
+fn is_stack_frame(line: &str) -> bool {
+    !line.contains(' ') && line.contains('.')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_outlasts_its_consequences() {
+        let output = "Load(<data/4f1c>) failed: does not exist\n\nignoring error for /a: not found\n\
+            ignoring error for /a: lchown failed\nFatal: There were 2 errors\nmain.runRestore\n\t/build/cmd_restore.go:7\n\
+            runtime.goexit\n\t/usr/lib/go/src/runtime/asm_amd64.s:1594";
+        let mut complaints = Complaints::default();
+        output.lines().for_each(|line| complaints.add(line));
+
+        let expected =
+            "Load(<data/4f1c>) failed: does not exist; ignoring error for /a: not found; Fatal: There were 2 errors";
+        assert_eq!(complaints.join(), expected);
+    }
+}

@@ -1,0 +1,88 @@
+//! [`StallWatch`]: notices that restic waits for a bucket that fails or hangs. restic itself would try for many minutes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::progress::LastProgress;
+
+#[derive(Debug, Default)]
+pub(super) struct StallWatch {
+    open_requests: AtomicUsize,
+    /// Whether the last request has failed. Sending it again is no progress.
+    is_failing: AtomicBool,
+    progress: LastProgress,
+}
+
+/// A request whose answer has not ended.
+pub(super) struct OpenRequest(Arc<StallWatch>);
+
+impl StallWatch {
+    pub(super) fn open_request(self: &Arc<Self>) -> OpenRequest {
+        self.open_requests.fetch_add(1, Ordering::Relaxed);
+        OpenRequest(Arc::clone(self))
+    }
+
+    pub(super) fn note_bytes(&self) {
+        if !self.is_failing.load(Ordering::Relaxed) {
+            self.progress.record();
+        }
+    }
+
+    pub(super) fn note_answer<T, E>(&self, answer: &Result<T, E>) {
+        self.is_failing.store(answer.is_err(), Ordering::Relaxed);
+        self.note_bytes();
+    }
+
+    /// Completes when requests have made no progress for `limit`.
+    pub(super) async fn wait_for_stall(&self, limit: Duration) {
+        let is_waiting = || self.open_requests.load(Ordering::Relaxed) > 0 || self.is_failing.load(Ordering::Relaxed);
+        self.progress.record();
+        while !is_waiting() || self.progress.is_within(limit) {
+            // restic reads files that have not changed, and needs no bucket for that.
+            if !is_waiting() {
+                self.progress.record();
+            }
+            tokio::time::sleep(limit / 30).await;
+        }
+    }
+}
+
+impl OpenRequest {
+    pub(super) fn note_bytes(&self) {
+        self.0.note_bytes();
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.0.open_requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_millis(30);
+
+    async fn stalls(watch: &StallWatch) -> bool {
+        tokio::time::timeout(LIMIT * 4, watch.wait_for_stall(LIMIT)).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn only_a_request_that_hangs_or_fails_is_a_stall() {
+        let watch = Arc::new(StallWatch::default());
+        assert!(!stalls(&watch).await);
+
+        let request = watch.open_request();
+        assert!(stalls(&watch).await);
+
+        watch.note_answer(&Err::<(), ()>(()));
+        drop(request);
+        assert!(stalls(&watch).await);
+
+        watch.note_answer(&Ok::<(), ()>(()));
+        assert!(!stalls(&watch).await);
+    }
+}

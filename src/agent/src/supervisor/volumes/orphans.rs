@@ -1,0 +1,139 @@
+//! [`Inventory`]: tells the control plane which directories this node has, whenever the two may have come to disagree. A restored
+//! control plane does not know the volumes that are newer than its backup.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quilt_api_types::volume_backups::{DirectoryReport, ORPHANS_MAX, Orphan};
+use quilt_durable as durable;
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::persistent;
+use super::survey::Survey;
+use crate::assignment::Assignment;
+use crate::references::Claimed;
+use crate::session::Session;
+
+/// Below the directory of all volumes: for each directory, a file that names its claim.
+const LABELS: &str = ".claims";
+
+/// After a report has failed. Backups go on meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    reported: Option<Reported>,
+    failed_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Reported {
+    /// It is unknown while the node has no directory, and so asks nothing.
+    epoch: Option<u64>,
+    handles: BTreeSet<String>,
+    unknown: BTreeSet<String>,
+    has_missing: bool,
+}
+
+impl Inventory {
+    /// `unknown` has the names that the control plane in `epoch` knows as no volumes of this node.
+    pub(super) async fn update(
+        &mut self,
+        root: &Path,
+        session: &Session,
+        epoch: Option<u64>,
+        mut unknown: BTreeSet<String>,
+    ) {
+        if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
+            return;
+        }
+        let handles = match list_directories(root) {
+            Ok(handles) => handles,
+            // A Pod has a volume here, so the node has lost its disk.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && epoch.is_some() => BTreeSet::new(),
+            Err(_) => return,
+        };
+        unknown.retain(|name| handles.contains(name));
+
+        let mut now = Reported { epoch, handles, unknown, has_missing: false };
+        match &self.reported {
+            Some(last) if last.covers(&now) => now.has_missing = last.has_missing,
+            _ => match session.report_directories(&now.describe(root).await).await {
+                Ok(verdict) => now.has_missing = verdict.has_missing,
+                Err(error) => {
+                    debug!(%error, "cannot report the directories of volumes");
+                    self.failed_at = Some(Instant::now());
+                    return;
+                }
+            },
+        }
+        self.reported = Some(now);
+    }
+}
+
+impl Reported {
+    /// A new directory that has a volume is no news, unless it may be one that was missing.
+    fn covers(&self, now: &Self) -> bool {
+        let has_same_directories =
+            if self.has_missing { self.handles == now.handles } else { self.handles.is_subset(&now.handles) };
+        self.epoch == now.epoch && self.unknown == now.unknown && has_same_directories
+    }
+
+    async fn describe(&self, root: &Path) -> DirectoryReport {
+        let mut unknown = Vec::new();
+        for handle in self.unknown.iter().take(ORPHANS_MAX) {
+            unknown.push(describe_orphan(root, handle).await);
+        }
+        DirectoryReport { handles: Vec::from_iter(self.handles.clone()), unknown }
+    }
+}
+
+fn list_directories(root: &Path) -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for entry in std::fs::read_dir(root)? {
+        let Ok(name) = entry?.file_name().into_string() else { continue };
+        // `lost+found` is no volume, and a link may lead to a volume on another disk.
+        if name != "lost+found" && persistent(&name, root).is_ok_and(|path| path.is_dir()) {
+            names.insert(name);
+        }
+    }
+    Ok(names)
+}
+
+async fn describe_orphan(root: &Path, handle: &str) -> Orphan {
+    let path = root.join(handle);
+    let survey = Survey::take(path.canonicalize().unwrap_or(path)).await;
+    let claim = std::fs::read_to_string(locate_label(root, handle)).ok();
+    Orphan { handle: handle.to_owned(), claim, bytes: survey.disk_bytes, changed_at: survey.changed_at }
+}
+
+pub(super) fn locate_label(root: &Path, handle: &str) -> PathBuf {
+    root.join(LABELS).join(handle)
+}
+
+/// Notes the claim of each directory of a Pod, so that a user can tell whose data an orphan has.
+pub(super) fn label_directories(root: &Path, assignment: &Assignment) {
+    let Some(references) = &assignment.references else { return };
+    for volume in &assignment.pod.spec.volumes {
+        let Some(claim) = &volume.persistent_volume_claim else { continue };
+        let Some(Claimed::Directory(directory)) = references.claims.get(&volume.name) else { continue };
+        if !persistent(&directory.name, root).is_ok_and(|path| path.is_dir()) {
+            continue;
+        }
+
+        let file = locate_label(root, &directory.name);
+        let label = format!("{}/{}", assignment.pod.namespace, claim.claim_name);
+        if std::fs::read_to_string(&file).is_ok_and(|known| known == label) {
+            continue;
+        }
+
+        let written =
+            durable::private_directory(&root.join(LABELS)).and_then(|()| durable::replace(&file, label.as_bytes()));
+        if let Err(error) = written {
+            debug!(%error, "cannot note the claim of a directory");
+        }
+    }
+}

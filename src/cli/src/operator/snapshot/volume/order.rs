@@ -1,0 +1,51 @@
+//! A claim that has neither a volume nor a Pod cannot be given a node yet. A ConfigMap then names the backup with which its first
+//! volume begins. There is no data that this could harm.
+
+use quilt_api_types::volume_backups::VolumeBackup;
+use quilt_values::field;
+use quilt_values::volumes::RESTORE_SUFFIX;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::claim::Claim;
+use super::staging::round_up_size;
+use crate::scope::{TenantCluster, is_missing};
+
+/// Has the next volume of `claim` begin with a backup, which may be of the cluster `source`.
+pub(super) async fn order_backup(
+    cluster: &TenantCluster,
+    claim: &Claim,
+    backup: &VolumeBackup,
+    source: Option<&str>,
+) -> anyhow::Result<()> {
+    let mut data = json!({"claim": backup.claim, "backup": backup.id});
+    field::set_or_remove(&mut data, &["cluster"], source.map(Value::from));
+    field::set_or_remove(&mut data, &["grant"], backup.grant.as_deref().map(Value::from));
+
+    let all = claim.collection("configmaps");
+    let name = format!("{}{RESTORE_SUFFIX}", claim.name);
+    let order = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
+    match cluster.write_object(&Method::PUT, &format!("{all}/{name}"), &order).await {
+        Err(error) if is_missing(&error) => cluster.write_object(&Method::POST, &all, &order).await.map(drop),
+        replaced => replaced.map(drop),
+    }
+}
+
+/// Takes back an order that a claim has not used. The next claim with its name would begin with that backup.
+pub(super) async fn cancel_order(cluster: &TenantCluster, claim: &Claim) -> anyhow::Result<()> {
+    cluster
+        .delete_object(&format!("{}/{}{RESTORE_SUFFIX}", claim.collection("configmaps"), claim.name), &Value::Null)
+        .await
+}
+
+/// Returns a claim for a backup. It is like the claim that the backup was taken of, if that exists.
+pub(super) fn build_claim(claim: &Claim, original: Option<&Value>, backup: &VolumeBackup) -> Value {
+    let size = round_up_size(backup.bytes.unwrap_or(0));
+    let plain = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
+
+    let mut spec = original.map_or(plain, |original| original["spec"].clone());
+    for name in ["volumeName", "dataSource", "dataSourceRef", "selector"] {
+        field::remove(&mut spec, &[name]);
+    }
+    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim.name}, "spec": spec})
+}

@@ -1,0 +1,66 @@
+//! `POST .../directories`: a node says which directories of volumes it has. Where the state disagrees, as after a restore of the
+//! control plane, the Node gets an annotation. Nothing is deleted or created because of it.
+
+use std::collections::BTreeSet;
+
+use quilt_api_types::volume_backups::{DirectoryReport, DirectoryVerdict, ORPHANS, ORPHANS_MAX, Orphan, Orphans};
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{NODES, PERSISTENT_VOLUMES};
+use quilt_kube_api::write::admission::Part;
+use quilt_raft::View;
+use quilt_values::field;
+use serde_json::{Map, Value, json};
+
+use super::volumes::directory_of;
+use crate::call::{Agent, Call};
+use crate::fields;
+use crate::objects::Target;
+use crate::reply::Reply;
+use crate::volume_backups::is_segment;
+
+pub(crate) async fn record_directories(
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let report: DirectoryReport = fields::read(body)?;
+
+    let orphans = call.read(|view| find_orphans(view, &call.agent(view, cluster, node)?, &report)).await?;
+    let text = (orphans != Orphans::default()).then(|| json!(orphans).to_string());
+
+    let written = call.write_plain(|view| {
+        let agent = call.agent(view, cluster, node)?;
+        let annotate = |node: &mut Value| {
+            field::set_or_remove(node, &["metadata", "annotations", ORPHANS], text.clone().map(Value::from));
+            Ok(())
+        };
+        Target::new(call, agent.authorized(), NODES.kind(), "", agent.node.name()).update(view, Part::Whole, annotate)
+    });
+    written.await?;
+    Ok(Reply::ok(&DirectoryVerdict { has_missing: !orphans.missing.is_empty() }))
+}
+
+fn find_orphans(view: &View, agent: &Agent, report: &DirectoryReport) -> Result<Orphans, Problem> {
+    let present: BTreeSet<&str> = report.handles.iter().map(String::as_str).filter(|name| is_segment(name)).collect();
+
+    let mut unclaimed = present.clone();
+    let mut missing = Vec::new();
+    PERSISTENT_VOLUMES.each(view, agent.node.key.cluster(), |volume| {
+        let Some(directory) = directory_of(&volume, agent) else { return };
+        unclaimed.remove(directory.handle.as_str());
+
+        if !volume.is_terminating() && directory.mark.is_some() && !present.contains(directory.handle.as_str()) {
+            missing.push(volume.name().to_owned());
+        }
+    })?;
+    missing.truncate(ORPHANS_MAX);
+
+    let mut directories = Vec::new();
+    for orphan in report.unknown.iter().take(ORPHANS_MAX).filter(|orphan| unclaimed.remove(orphan.handle.as_str())) {
+        let is_claim = |claim: &String| claim.split_once('/').is_some_and(|(a, b)| is_segment(a) && is_segment(b));
+        directories.push(Orphan { claim: orphan.claim.clone().filter(is_claim), ..orphan.clone() });
+    }
+    Ok(Orphans { directories, omitted: unclaimed.len(), missing })
+}
