@@ -71,10 +71,17 @@ impl Mock {
 
         let (mut status, mut body) = self.state().answer(&head, body).context("a request")?;
         let mut fields = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nconnection: close".to_owned();
-        if let Some(range) = find_range(&head, body.len()).filter(|_| status == 200) {
-            status = 206;
-            fields = format!("{fields}\r\ncontent-range: bytes {}-{}/{}", range.start(), range.end(), body.len());
-            body = body.get(range).context("the range is outside the object")?.to_vec();
+        match find_range(&head, body.len()).filter(|_| status == 200) {
+            Some(range) if range.is_empty() => {
+                status = 416;
+                body = "<Error><Code>InvalidRange</Code></Error>".into();
+            }
+            Some(range) => {
+                status = 206;
+                fields = format!("{fields}\r\ncontent-range: bytes {}-{}/{}", range.start(), range.end(), body.len());
+                body = body[range].to_vec();
+            }
+            None => {}
         }
 
         let mut response =

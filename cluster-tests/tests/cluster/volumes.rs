@@ -1,6 +1,8 @@
 //! A StatefulSet keeps its data while its Pods come and go, and the data is deleted with its volume.
 
+mod agents;
 mod model;
+mod recovery;
 
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, Shape, items, text};

@@ -74,7 +74,7 @@ const SUITES: &[Suite] = &[
         name: "storage",
         budget: 165,
         phase: Phase::Early,
-        tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::*")],
+        tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::* volumes::recovery::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
     },

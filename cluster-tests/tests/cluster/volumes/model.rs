@@ -7,7 +7,6 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::binary;
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, Shape, items, text};
 use cluster_tests::process::Process;
@@ -15,7 +14,8 @@ use cluster_tests::wait::{LIMIT, until};
 use quilt_test_support::Rng;
 use serde_json::{Value, json};
 
-const NODES: [&str; 2] = ["node-1", "node-2"];
+use super::agents::{NODES, prepare_agent};
+
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
@@ -104,23 +104,12 @@ struct Model {
 
 impl Model {
     async fn new(cluster: &Cluster, seed: u64) -> Result<Self> {
-        let (api, directory, manifest) = (cluster.admin(1)?, cluster.directory().to_owned(), cluster.manifest());
-        let wanted = json!({"max_uses": 1000, "ttl_secs": 3600});
-        let token = cluster.tenant(1)?.post("/api/clusters/default/join-tokens", &wanted).await?.expect(201)?;
-        fs::write(directory.join("token"), text(&token["join_token"]))?;
+        let api = cluster.admin(1)?;
+        let directory = cluster.directory().to_owned();
         api.wait_for("/api/v1/namespaces/default/serviceaccounts/default", 200).await?;
         let mut model = Self { api, directory, agents: Vec::new(), data: Vec::new(), rng: Rng::new(seed), names: 0 };
         for (node, name) in NODES.into_iter().enumerate() {
-            let data_dir = model.directory.join(name);
-            let mut arguments = ["agent", "--cluster=default", "--address=127.0.0.1"].map(str::to_owned).to_vec();
-            arguments.extend([
-                format!("--server={}", cluster.replica(1)?.api),
-                format!("--ca={}", manifest.ca),
-                format!("--join-token-file={}", model.directory.join("token").display()),
-                format!("--name={name}"),
-                format!("--data-dir={}", data_dir.display()),
-            ]);
-            model.agents.push(Process::new(binary::quiltd()?, arguments, data_dir.with_extension("log")));
+            model.agents.push(prepare_agent(cluster, name).await?);
             model.join(node).await?;
         }
         Ok(model)

@@ -1,0 +1,190 @@
+//! A model of what users do to get data back, and of what goes wrong meanwhile, in any order. Data goes only when a user's
+//! deletion still stands and its time is over, a command that exits with 0 has done what it says, and a restore that fails leaves
+//! the application running on its data.
+//!
+//! The [`ledger`] says what has to be where. Each of the [`steps`] acts on the [`world`] and notes in the ledger what it expects,
+//! and the [`checks`] then compare the two.
+
+mod checks;
+mod ledger;
+mod node;
+mod rows;
+mod steps;
+mod world;
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use quilt_test_support::Rng;
+
+use self::ledger::{App, Ledger};
+use self::world::World;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    /// Creates the namespace and the StatefulSet of an application that has none.
+    Deploy,
+    Write,
+    /// Deletes the claim and its Pod, so that the StatefulSet makes an empty claim.
+    DeleteClaim,
+    DeleteNamespace,
+    /// Takes back the last command that has taken data from the application.
+    Undo,
+    TakeBackup,
+    RestoreBackup,
+    RestoreKeptVolume,
+    /// The user presses Ctrl-C while the new volume is filled.
+    InterruptRestore,
+    /// The agent is killed and started again while it fills the new volume.
+    CrashDuringRestore,
+    SaveControlPlane,
+    /// The backup of the control plane catches the namespace while it is being deleted.
+    SaveDuringDeletion,
+    RestoreControlPlane,
+    DeleteFileInBucket,
+    TruncateFileInBucket,
+    /// A file decays without a new size or time, and the user verifies the backups.
+    DecayFileInBucket,
+    /// Leaves no room for a restore, but enough for the data that is kept.
+    NarrowDisk,
+    FillDisk,
+    FreeDisks,
+    PassWindow,
+    AdoptOrphan,
+    RemoveOrphan,
+}
+
+/// Single random steps would rarely meet these situations. Together the stories have every step.
+const STORIES: [&[Step]; 6] = {
+    use Step::*;
+    [
+        &[Write, DeleteNamespace, SaveControlPlane, Undo, Write, PassWindow, RestoreControlPlane, AdoptOrphan],
+        &[Write, SaveControlPlane, DeleteClaim, Write, RestoreControlPlane, RemoveOrphan],
+        &[Write, SaveDuringDeletion, Deploy, Write, RestoreKeptVolume, Undo, PassWindow, Undo],
+        &[
+            Write,
+            TakeBackup,
+            DeleteFileInBucket,
+            RestoreBackup,
+            TruncateFileInBucket,
+            TakeBackup,
+            Write,
+            RestoreBackup,
+            Undo,
+        ],
+        &[Write, TakeBackup, Write, InterruptRestore, CrashDuringRestore, DecayFileInBucket],
+        &[Write, TakeBackup, DeleteClaim, NarrowDisk, RestoreBackup, Undo, FillDisk, RestoreBackup, FreeDisks],
+    ]
+};
+
+/// What a run has come across. The short form proves that it is not idle by meeting all of these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Situation {
+    /// The restored control plane has a deletion that was undone since, and whose time is over.
+    UndoneDeletionReturns,
+    RestoreMeetsDamage,
+    RestoreLacksRoom,
+    BackupAfterDamageIsRestored,
+    DataExpires,
+}
+
+const SITUATIONS: [Situation; 5] = [
+    Situation::UndoneDeletionReturns,
+    Situation::RestoreMeetsDamage,
+    Situation::RestoreLacksRoom,
+    Situation::BackupAfterDamageIsRestored,
+    Situation::DataExpires,
+];
+
+struct Model {
+    world: World,
+    ledger: Ledger,
+    rng: Rng,
+    steps_taken: BTreeSet<Step>,
+    situations: BTreeSet<Situation>,
+}
+
+impl Model {
+    async fn start(seed: u64) -> Result<Self> {
+        Ok(Self {
+            world: World::start().await?,
+            ledger: Ledger::default(),
+            rng: Rng::new(seed),
+            steps_taken: BTreeSet::new(),
+            situations: BTreeSet::new(),
+        })
+    }
+
+    /// Takes a step if it is possible, and checks everything.
+    #[expect(clippy::print_stdout, reason = "whoever reads a failed test needs its steps")]
+    async fn advance(&mut self, app: App, step: Step) -> Result<()> {
+        let start = Instant::now();
+        let checked = async {
+            if self.take_step(app, step).await?.is_some() {
+                self.check().await?;
+                self.steps_taken.insert(step);
+                println!("{step:?} of {app} in {:.1?}: {:?}", start.elapsed(), self.ledger.bindings);
+            }
+            anyhow::Ok(())
+        };
+        Box::pin(checked).await.with_context(|| format!("{step:?} of {app}, with {:?}", self.ledger))
+    }
+}
+
+/// Tells each story once, in a random order.
+async fn tell_stories(seed: u64) -> Result<()> {
+    let mut model = Model::start(seed).await?;
+
+    let mut stories = STORIES.to_vec();
+    while !stories.is_empty() {
+        let story = stories.swap_remove(model.rng.index(stories.len()));
+        for step in [Step::Deploy].iter().chain(story) {
+            model.advance(App::ALL[0], *step).await?;
+        }
+    }
+
+    let missed = Vec::from_iter(STORIES.concat().into_iter().filter(|step| !model.steps_taken.contains(step)));
+    ensure!(missed.is_empty(), "the seed does not reach {missed:?}");
+    ensure!(model.situations == SITUATIONS.into(), "the seed reaches only {:?}", model.situations);
+    model.world.finish();
+    Ok(())
+}
+
+/// Each application follows random stories, and every third step is any other one.
+async fn mix_stories(seed: u64, count: usize) -> Result<()> {
+    let mut model = Model::start(seed).await?;
+    let steps = Vec::from_iter(BTreeSet::from_iter(STORIES.concat()));
+
+    let mut untold = App::ALL.map(|_| Vec::new());
+    for _ in 0..count {
+        let index = model.rng.index(App::ALL.len());
+        let story = &mut untold[index];
+        if story.is_empty() {
+            story.extend(model.rng.one(&STORIES).iter().rev());
+            story.push(Step::Deploy);
+        }
+
+        let next = if model.rng.percent(33) { None } else { story.pop() };
+        let step = next.unwrap_or_else(|| *model.rng.one(&steps));
+        model.advance(App::ALL[index], step).await?;
+    }
+
+    model.world.finish();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, nodes"]
+async fn only_deleted_data_goes() -> Result<()> {
+    tell_stories(1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root, nodes"]
+async fn only_deleted_data_goes_in_the_long_form() -> Result<()> {
+    for seed in 2..6 {
+        mix_stories(seed, 150).await.with_context(|| format!("seed {seed}"))?;
+    }
+    Ok(())
+}
