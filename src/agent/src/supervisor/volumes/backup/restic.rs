@@ -226,7 +226,7 @@ impl Restic {
     fn build_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
         // restic repeats a download for minutes if it cannot write the file to its cache.
-        let cache = if check_room(&self.scratch, 0).is_ok() { "--cleanup-cache" } else { "--no-cache" };
+        let cache = if check_room(&self.scratch, 1).is_ok() { "--cleanup-cache" } else { "--no-cache" };
         command.args([cache, "--option", "rest.connections=2"]).args(arguments);
         command.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", &self.password);
         command.env("RESTIC_CACHE_DIR", &self.cache).env("TMPDIR", &self.scratch);
