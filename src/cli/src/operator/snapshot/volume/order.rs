@@ -18,9 +18,9 @@ pub(super) async fn order_backup(
     backup: &VolumeBackup,
     source: Option<&str>,
 ) -> anyhow::Result<()> {
-    let mut data = json!({"claim": backup.claim, "backup": backup.id});
-    field::set_or_remove(&mut data, &["cluster"], source.map(Value::from));
-    field::set_or_remove(&mut data, &["grant"], backup.grant.as_deref().map(Value::from));
+    let optional = [("cluster", source), ("grant", backup.grant.as_deref())];
+    let present = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
+    let data = Value::from_iter(present.chain([("claim", backup.claim.as_str()), ("backup", backup.id.as_str())]));
 
     let all = claim.collection("configmaps");
     let name = format!("{}{RESTORE_SUFFIX}", claim.name);
