@@ -109,7 +109,8 @@ impl Node for Driver {
 
     async fn node_publish_volume(&self, request: Request<api::PublishRequest>) -> Answer {
         let request = request.into_inner();
-        let (data, target) = (record(&request.volume_id, "publish", &request)?, &request.target_path);
+        let data = record(&request.volume_id, "publish", &request)?;
+        let target = &request.target_path;
         if request.volume_context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is_inline| is_inline == "true") {
             fs::create_dir_all(target)?;
             fs::create_dir_all(&data)?;
@@ -156,7 +157,9 @@ impl Node for Driver {
 #[tonic::async_trait]
 impl Registration for Driver {
     async fn get_info(&self, _: Request<plugin::Empty>) -> Answer<plugin::PluginInfo> {
-        let (name, endpoint, supported_versions) = (NAME.into(), SOCKET.into(), vec!["1.0.0".into()]);
+        let name = NAME.into();
+        let endpoint = SOCKET.into();
+        let supported_versions = vec!["1.0.0".into()];
         Ok(Response::new(plugin::PluginInfo { r#type: "CSIPlugin".into(), name, endpoint, supported_versions }))
     }
 

@@ -72,7 +72,8 @@ async fn record(arguments: &Arguments) -> Result<oracle::Verdict> {
     let mix = Mix::named(&arguments.mix, arguments.rate)?;
     let load = workload::start(Targets::direct(&cluster), mix, arguments.seed).await?;
     let started = Instant::now();
-    let (mut faulted, mut parted) = (Instant::now(), Instant::now());
+    let mut faulted = Instant::now();
+    let mut parted = Instant::now();
     let mut verdict = oracle::Verdict::default();
     while started.elapsed() < Duration::from_secs(arguments.seconds) {
         tokio::time::sleep(Duration::from_secs(1)).await;

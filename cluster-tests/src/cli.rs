@@ -88,7 +88,8 @@ impl Cli {
     /// Returns standard output and standard error of a command that must end with this exit code.
     pub async fn exits(&self, line: &str, code: i32) -> Result<(String, String)> {
         let Output { status, stdout, stderr } = self.execute(line).await?;
-        let (out, err) = (String::from_utf8_lossy(&stdout).into_owned(), String::from_utf8_lossy(&stderr).into_owned());
+        let out = String::from_utf8_lossy(&stdout).into_owned();
+        let err = String::from_utf8_lossy(&stderr).into_owned();
         ensure!(status.code() == Some(code), "quiltd {line}: {status} instead of {code}\n{out}{err}");
         Ok((out, err))
     }

@@ -69,7 +69,8 @@ impl Programs {
             bail!("{shown}: still running after {timeout:?}");
         };
         let output = output.with_context(|| shown.clone())?;
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{shown}: {}\n{out}{err}", output.status);
         Ok(())
     }

@@ -137,8 +137,9 @@ impl Network {
     pub async fn proxy(&self, at: SocketAddr, dialling: Dialling, to: Place, target: SocketAddr) -> Result<SocketAddr> {
         let listener = TcpListener::bind(at).await.with_context(|| format!("a proxy cannot listen at {at}"))?;
         let at = listener.local_addr()?;
-        let (links, owners, redirects) =
-            (Arc::clone(&self.links), Arc::clone(&self.owners), Arc::clone(&self.redirects));
+        let links = Arc::clone(&self.links);
+        let owners = Arc::clone(&self.owners);
+        let redirects = Arc::clone(&self.redirects);
         let mut rng = Rng::of(self.seed, &format!("{at}"));
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
@@ -146,7 +147,8 @@ impl Network {
                 tokio::select! {
                     accepted = listener.accept() => match accepted {
                         Ok((stream, peer)) => {
-                            let (links, owners) = (Arc::clone(&links), Arc::clone(&owners));
+                            let links = Arc::clone(&links);
+                            let owners = Arc::clone(&owners);
                             let successor = match dialling {
                                 Dialling::From(_) => redirects.lock().unwrap_or_else(PoisonError::into_inner).get(&to).copied(),
                                 Dialling::Replicas => None,

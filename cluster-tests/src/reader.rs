@@ -198,9 +198,12 @@ impl Reader {
         let xtask = quiltd.with_file_name("xtask");
         let clone = prepare_build(&root, &quiltd, &xtask, &kubectl)?;
         let [x, y] = loopback::reserve_network()?;
-        let (chaos, network) = (quiltd.with_file_name("chaos"), format!("127.{x}.{y}"));
+        let chaos = quiltd.with_file_name("chaos");
+        let network = format!("127.{x}.{y}");
         let places = Places { xtask, chaos, clone, quiltd, network, ports: Vec::new(), root };
-        let (page, directory, open) = (page.name.clone(), Some(directory), Vec::new());
+        let page = page.name.clone();
+        let directory = Some(directory);
+        let open = Vec::new();
         Ok(Self { page, directory, places, shell, stdin, replies, open, steps: 0, _hold: held })
     }
 

@@ -102,8 +102,10 @@ impl Canary {
     pub(crate) fn start(directory: &Path, pids: &[u32]) -> Result<Self> {
         let file = directory.join("canary");
         let mut written = OpenOptions::new().write(true).create(true).truncate(true).open(&file)?;
-        let (stop, late) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&late));
+        let stop = Arc::new(AtomicBool::new(false));
+        let late = Arc::new(AtomicU64::new(0));
+        let stopped = Arc::clone(&stop);
+        let counted = Arc::clone(&late);
         std::thread::Builder::new().name("canary".into()).spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 let began = Instant::now();
@@ -121,13 +123,15 @@ impl Canary {
 
     /// What was withheld from these processes since the start.
     pub(crate) fn withheld(&self, pids: &[u32]) -> Withheld {
-        let (mut ran, mut waited) = (0, 0);
+        let mut ran = 0;
+        let mut waited = 0;
         for (thread, now) in waits(pids) {
             let before = self.before.get(&thread).copied().unwrap_or_default();
             ran += now.0.saturating_sub(before.0);
             waited += now.1.saturating_sub(before.1);
         }
-        let (ran, waited) = (Duration::from_nanos(ran), Duration::from_nanos(waited));
+        let ran = Duration::from_nanos(ran);
+        let waited = Duration::from_nanos(waited);
         Withheld { ran, waited, disk: Duration::from_micros(self.late.load(Ordering::Relaxed)) }
     }
 }
@@ -156,7 +160,8 @@ where
             Ok(found) => return Ok(found),
             Err(reason) => reason,
         };
-        let (elapsed, withheld) = (started.elapsed(), canary.withheld(&cluster.pids()));
+        let elapsed = started.elapsed();
+        let withheld = canary.withheld(&cluster.pids());
         ensure!(
             withheld.at_last(elapsed) <= limit,
             "not within {limit:?}: {what}, but not after {elapsed:?}, of which the host withheld {withheld}: {reason:#}"

@@ -30,7 +30,8 @@ pub async fn replay(cluster: &Cluster, kubectl: &Kubectl, transcript: &str, inpu
             }
             None => (command, ""),
         };
-        let (kubectl, arguments) = (kubectl.through(replica), arguments.split(' ').collect::<Vec<_>>());
+        let kubectl = kubectl.through(replica);
+        let arguments = arguments.split(' ').collect::<Vec<_>>();
         let check = || async {
             let printed = kubectl.prints(&arguments, input).await?;
             let lines = printed.lines().filter(|line| !VARYING.iter().any(|varying| line.contains(varying)));

@@ -118,7 +118,8 @@ impl Watch {
             ensure!(event.kind != "ERROR", "the watch delivers an error: {}", event.object);
         }
         for pair in events.windows(2) {
-            let (first, second) = (&pair[0], &pair[1]);
+            let first = &pair[0];
+            let second = &pair[1];
             ensure!(
                 first.revision() < second.revision(),
                 "the watch delivers revision {} and then {}",

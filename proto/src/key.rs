@@ -222,8 +222,10 @@ mod tests {
         assert_eq!(a.parts().namespace, "a");
         assert_eq!(Key::from_bytes(b.bytes().clone()).expect("valid"), b);
         let prefix = KeyPrefix::namespace("c", "", "pods", "a").expect("valid");
-        assert!(prefix.contains(&a) && !prefix.contains(&b));
-        assert!(a.bytes() < &prefix.end() && b.bytes() > &prefix.end());
+        assert!(prefix.contains(&a));
+        assert!(!prefix.contains(&b));
+        assert!(a.bytes() < &prefix.end());
+        assert!(b.bytes() > &prefix.end());
     }
 
     #[test]

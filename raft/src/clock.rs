@@ -227,8 +227,10 @@ mod tests {
             }
             now += Duration::from_millis(264);
         }
-        let (truly, passed) = (now - began, replicas[0].estimate(now) - stamped);
-        assert!(passed <= truly && truly - passed < MS * 500, "{passed:?} of {truly:?}: more than 5 ms an election");
+        let truly = now - began;
+        let passed = replicas[0].estimate(now) - stamped;
+        assert!(passed <= truly, "{passed:?} of {truly:?}: more than 5 ms an election");
+        assert!(truly - passed < MS * 500, "{passed:?} of {truly:?}: more than 5 ms an election");
     }
 
     /// A replica that has just started knows only the last entry's time. It learns the current time from the first

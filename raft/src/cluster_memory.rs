@@ -326,7 +326,8 @@ mod tests {
     #[tokio::test]
     async fn the_largest_cluster_gives_way() {
         let (memory, used) = memory();
-        let (large, other) = (cache(&memory, "large", 15), cache(&memory, "other", 13));
+        let large = cache(&memory, "large", 15);
+        let other = cache(&memory, "other", 13);
         let refused = || [&large, &other].map(|cache| cache.refuse_growth().is_some());
         used.store(69, Ordering::Relaxed);
         assert_eq!((refused(), memory.alarms().len()), ([false, false], 0));
@@ -342,7 +343,9 @@ mod tests {
         large.note_loaded();
         drop(large);
         let now = TypeConfig::now();
-        assert!(other.refuse_growth().is_none() && memory.is_aside("large", now) && !memory.is_aside("other", now));
+        assert!(other.refuse_growth().is_none());
+        assert!(memory.is_aside("large", now));
+        assert!(!memory.is_aside("other", now));
 
         let retry = memory.next_retry(now).expect("it is tried again");
         used.store(40, Ordering::Relaxed);
@@ -361,9 +364,11 @@ mod tests {
         memory.set_leading(false);
         let _large = cache(&memory, "large", 15);
         used.store(71, Ordering::Relaxed);
-        assert!(memory.alarms().is_empty() && memory.is_aside("large", TypeConfig::now()));
+        assert!(memory.alarms().is_empty());
+        assert!(memory.is_aside("large", TypeConfig::now()));
         memory.set_leading(true);
-        assert!(memory.alarms()[0].contains("nearly fills") && !memory.is_aside("large", TypeConfig::now()));
+        assert!(memory.alarms()[0].contains("nearly fills"));
+        assert!(!memory.is_aside("large", TypeConfig::now()));
     }
 
     /// Small clusters stay when something else has taken the memory.

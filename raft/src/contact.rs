@@ -151,7 +151,8 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        let (mut silent, mut backlog) = (BTreeMap::new(), Backlog::default());
+        let mut silent = BTreeMap::new();
+        let mut backlog = Backlog::default();
         loop {
             if self.confirm(&mut backlog).await {
                 self.health.leader_is_slow.store(false, Ordering::Relaxed);

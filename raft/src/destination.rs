@@ -33,7 +33,8 @@ pub(crate) async fn unless_changed<T>(
             std::future::pending::<()>().await;
         }
     };
-    let (work, changed) = (std::pin::pin!(work), std::pin::pin!(changed));
+    let work = std::pin::pin!(work);
+    let changed = std::pin::pin!(changed);
     match select(work, changed).await {
         Either::Left((done, _)) => Some(done),
         Either::Right(_) => None,
@@ -81,7 +82,8 @@ pub(crate) async fn track(
                 to.leader = seen.1;
             });
         }
-        let (metrics, leadership) = (std::pin::pin!(role.changed()), std::pin::pin!(leadership.changed()));
+        let metrics = std::pin::pin!(role.changed());
+        let leadership = std::pin::pin!(leadership.changed());
         match TypeConfig::select2(metrics, leadership).await {
             Select2::First(Err(_)) | Select2::Second(Err(_)) => {
                 let state = raft.metrics().borrow_watched().running_state.clone();

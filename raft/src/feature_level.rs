@@ -67,7 +67,8 @@ impl Levels {
         if self.in_force() == 0 {
             return Ok(());
         }
-        let (levels, at) = (Arc::clone(self), address.to_owned());
+        let levels = Arc::clone(self);
+        let at = address.to_owned();
         let asked = self.control.spawn(async move { levels.peers.feature_level_at(id, &at).await }).await;
         self.check(id, asked.map_err(|_| AdminError::Stopped)?)
     }

@@ -56,7 +56,8 @@ impl HashConsensus {
     /// Returns the replicas that differ from a majority of all `members`, and the log entries where hashes differ
     /// without a majority.
     pub(crate) fn compare(&self, members: usize) -> (Vec<Diverged>, Vec<u64>) {
-        let (mut diverged, mut split) = (Vec::new(), Vec::new());
+        let mut diverged = Vec::new();
+        let mut split = Vec::new();
         for (index, reported) in self.reported.lock().iter() {
             let mut counts: BTreeMap<Hash, usize> = BTreeMap::new();
             for hash in reported.values() {
@@ -97,6 +98,7 @@ mod tests {
         for index in 100..200 {
             hashes.report(1, index, (0, 0));
         }
-        assert!(!hashes.has_reports_at(20) && hashes.has_reports_at(199), "old entries are dropped");
+        assert!(!hashes.has_reports_at(20), "old entries are dropped");
+        assert!(hashes.has_reports_at(199), "old entries are dropped");
     }
 }

@@ -70,7 +70,8 @@ impl Housekeeping {
     }
 
     async fn lead(&self, leader: LeaderId, window: &mut Window, marks: &mut AgingMarks, uptime_ms: impl Fn() -> u64) {
-        let (mut expired, mut swept) = (ExpiredKeys::default(), SweepCursors::default());
+        let mut expired = ExpiredKeys::default();
+        let mut swept = SweepCursors::default();
         while self.leads(leader) {
             let now_ms = uptime_ms();
             let mut floors = window.look(now_ms, self.applied.mark().revision, &self.written);
@@ -201,13 +202,15 @@ impl ExpiredKeys {
 
     /// The limit with which the next `Expire` reads about [`COMMAND_BYTES_MAX`] at most.
     fn next_limit(&self, store: &(impl Store + ?Sized), now_ms: u64) -> Result<u32, StoreError> {
-        let (from, to) = (row::expiry(self.none_before_ms, &[]), row::expiry(now_ms.saturating_add(1), &[]));
+        let from = row::expiry(self.none_before_ms, &[]);
+        let to = row::expiry(now_ms.saturating_add(1), &[]);
         let mut due = Vec::new();
         store.scan(Family::Expiry, &from, &to, &mut |key, _| {
             due.extend(row::split_expiry(key).map(|(_, key)| row::newest_version(key)));
             if due.len() < EXPIRE_KEYS_MAX as usize { Step::Next } else { Step::Stop }
         })?;
-        let (mut keys, mut bytes) = (0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
         store.first_version(&due, &mut |_, value| {
             (keys, bytes) = (keys + 1, bytes + value.len());
             if bytes < COMMAND_BYTES_MAX { Step::Next } else { Step::Stop }
@@ -295,7 +298,8 @@ mod tests {
         for (objects, bytes, sweep, expire) in
             [(0, 1, 0, 1), (30, 100, 30, 30), (6_000, 100, 5_000, 1_000), (30, COMMAND_BYTES_MAX / 4, 4, 4)]
         {
-            let (store, mut batch) = (MemoryStore::default(), Batch { writes: Vec::new() });
+            let store = MemoryStore::default();
+            let mut batch = Batch { writes: Vec::new() };
             for name in 0..objects {
                 let key = quilt_proto::Key::new("c", "", "events", "n", &format!("e{name}")).expect("valid");
                 batch.put(Family::Versions, row::version(key.bytes(), Revision::new(1)), vec![0_u8; bytes]);

@@ -205,7 +205,8 @@ impl Hub {
         let mut woken: Vec<Arc<Slot>> = Vec::new();
         {
             let mut ring = self.ring.lock();
-            let (before, floor) = (ring.head, ring.floor);
+            let before = ring.head;
+            let floor = ring.floor;
             let mut txn: Option<Txn> = None;
             for event in events {
                 let end = event.txn_end;

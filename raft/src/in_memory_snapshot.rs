@@ -67,7 +67,8 @@ impl InMemorySnapshot {
         }
         let content = Bytes::from(content.encode_to_vec());
         let Position { index, term, .. } = position;
-        let (bytes, sum) = (content.len() as u64, xxh3_64(&content));
+        let bytes = content.len() as u64;
+        let sum = xxh3_64(&content);
         Self { manifest: Manifest { index, term, membership, bytes, sum }, content }
     }
 

@@ -152,14 +152,17 @@ pub(crate) async fn publish(
             std::future::pending::<()>().await;
         };
         let changed = async {
-            let (role, transferred_term) = (std::pin::pin!(role.changed()), std::pin::pin!(transferred_term.changed()));
+            let role = std::pin::pin!(role.changed());
+            let transferred_term = std::pin::pin!(transferred_term.changed());
             match TypeConfig::select2(role, transferred_term).await {
                 Select2::First(changed) => changed.is_ok(),
                 Select2::Second(changed) => changed.is_ok(),
             }
         };
-        let (changed, lease_end) = (std::pin::pin!(changed), std::pin::pin!(lease_end));
-        let (other, new_term) = (std::pin::pin!(other), std::pin::pin!(new_term));
+        let changed = std::pin::pin!(changed);
+        let lease_end = std::pin::pin!(lease_end);
+        let other = std::pin::pin!(other);
+        let new_term = std::pin::pin!(new_term);
         match TypeConfig::select4(changed, lease_end, other, new_term).await {
             Select4::First(false) | Select4::Third(false) => {
                 leadership.send_replace(Leadership::Follower);

@@ -108,7 +108,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if range.is_empty() {
                     return None;
                 }
-                let (start, end) = (range.start, range.end);
+                let start = range.start;
+                let end = range.end;
                 match engine.read_limited(range, READ_BYTES_MAX) {
                     Ok(records) => {
                         let next = start + records.len() as u64;

@@ -364,7 +364,8 @@ impl Membership {
     /// Waits until a learner has stored everything that the log held at the time of the request, and has answered
     /// since.
     async fn caught_up(&self, id: u64, timeout: Duration) -> Result<(), AdminError> {
-        let (target, asked) = (self.metrics().last_log_index, TypeConfig::now());
+        let target = self.metrics().last_log_index;
+        let asked = TypeConfig::now();
         let reached = |metrics: &Metrics| {
             // A replica that no longer leads cannot tell; the caller retries with the next leader.
             metrics.replication.is_none()

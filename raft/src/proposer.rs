@@ -466,7 +466,8 @@ mod tests {
         assert_eq!(entry.entry.commands.len(), 2, "an entry stays small");
         assert!(proposer.take_background(LEADER, 0, now).is_none(), "the budget is spent");
         let due = proposer.background_due().expect("one waits");
-        assert!(due > now + Duration::from_millis(100) && due < now + Duration::from_millis(200), "{due:?}");
+        assert!(due > now + Duration::from_millis(100), "{due:?}");
+        assert!(due < now + Duration::from_millis(200), "{due:?}");
         let later = LeaderId { term: 4, ..LEADER };
         leadership.send_replace(Leadership::Leader(later));
         assert!(proposer.take_background(later, 0, due).is_none(), "it belonged to an earlier leadership");

@@ -43,9 +43,12 @@ pub(crate) struct Reach {
 
 impl Reach {
     pub(crate) fn of(metrics: &Metrics, peers: &Peers) -> Self {
-        let (id, membership) = (metrics.id, Arc::clone(&metrics.membership_config));
+        let id = metrics.id;
+        let membership = Arc::clone(&metrics.membership_config);
         let mut undialable: BTreeSet<_> = peers.undialable().into_iter().map(|to| (id, to)).collect();
-        let (mut reporting, mut running, mut best) = (BTreeSet::from([id]), BTreeSet::from([id]), None);
+        let mut reporting = BTreeSet::from([id]);
+        let mut running = BTreeSet::from([id]);
+        let mut best = None;
         for (peer, _) in membership.nodes() {
             running.extend(peers.is_running(*peer).then_some(peer));
             let Some(report) = peers.fresh_report(*peer) else { continue };
@@ -179,7 +182,8 @@ mod tests {
 
     #[test]
     fn only_a_lasting_failure_between_running_replicas_is_an_alarm() {
-        let (links, mut reach) = (BrokenLinks::default(), reach(&[(2, 1), (1, 3)], None));
+        let links = BrokenLinks::default();
+        let mut reach = reach(&[(2, 1), (1, 3)], None);
         reach.running.remove(&3);
         let mut rounds = (0..=ROUNDS_BROKEN).map(|_| {
             links.record_round(&reach);

@@ -78,7 +78,8 @@ pub(crate) async fn repair(
     snapshots: &Arc<dyn SnapshotHome>,
     store: &Arc<dyn Store>,
 ) -> Result<Vec<Repaired>, OpenError> {
-    let (missing, loss) = (snapshots.missing(), log.loss());
+    let missing = snapshots.missing();
+    let loss = log.loss();
     let repaired = [missing.as_ref().map(|_| Repaired::State), loss.map(|_| Repaired::Log)];
     let repaired: Vec<Repaired> = repaired.into_iter().flatten().collect();
     let storage = |error: &dyn std::fmt::Display| OpenError::Storage(error.to_string());

@@ -191,7 +191,8 @@ mod tests {
         replica.shutdown().await;
 
         let recent = Recent::new(Revision::new(7));
-        assert!(recent.is_unchanged(b"c\0", Revision::new(7)) && !recent.is_unchanged(b"c\0", Revision::new(6)));
+        assert!(recent.is_unchanged(b"c\0", Revision::new(7)));
+        assert!(!recent.is_unchanged(b"c\0", Revision::new(6)));
     }
 
     /// The keys of a quiet resource are found without reading the history of the others, however old the writes are.

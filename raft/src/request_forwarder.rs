@@ -97,7 +97,9 @@ impl RequestForwarder {
             };
             let woken = async { self.requests.wake.notified().await };
             let changed = self.destination.changed();
-            let (finished, woken, changed) = (std::pin::pin!(finished), std::pin::pin!(woken), std::pin::pin!(changed));
+            let finished = std::pin::pin!(finished);
+            let woken = std::pin::pin!(woken);
+            let changed = std::pin::pin!(changed);
             if let Select4::Second(Err(_)) =
                 TypeConfig::select4(finished, changed, woken, std::pin::pin!(TypeConfig::sleep(tick))).await
             {
@@ -115,8 +117,9 @@ impl RequestForwarder {
         batch: Option<Outgoing>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let local = leader == self.id;
-        let (requests, proposer, peers) =
-            (Arc::clone(&self.requests), Arc::clone(&self.proposer), Arc::clone(&self.peers));
+        let requests = Arc::clone(&self.requests);
+        let proposer = Arc::clone(&self.proposer);
+        let peers = Arc::clone(&self.peers);
         let (id, held) = (self.id, self.leadership.borrow().held());
         let health = Arc::clone(&self.health);
         let ids: Vec<_> = batch.iter().flat_map(|batch| &batch.txns).filter_map(|(txn, _)| txn.request_id).collect();

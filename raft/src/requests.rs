@@ -523,12 +523,14 @@ mod tests {
         requests.table.lock().session = Some(7);
         let begin =
             || requests.begin(7, AdmittedTxn::default(), 1_000, Duration::from_secs(60), None, None).expect("accepted");
-        let (mut refused_twice, mut lost_once) = (begin(), begin());
+        let mut refused_twice = begin();
+        let mut lost_once = begin();
         let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
         assert_eq!([send_to(1), send_to(2)], [2, 2]);
         requests.over_budget(7, 1, OverBudget::default());
         requests.over_budget(7, 2, OverBudget::default());
-        assert!(refused_twice.try_recv().is_err() && lost_once.try_recv().is_err());
+        assert!(refused_twice.try_recv().is_err());
+        assert!(lost_once.try_recv().is_err());
         assert_eq!(send_to(3), 0, "neither is sent again");
 
         let refusal = Ok(RequestResult::OverBudget(Box::default()));

@@ -163,7 +163,8 @@ impl Scan {
     /// at.
     fn page(&self, family: Family, from: &[u8]) -> Result<Option<Vec<u8>>, ApplyError> {
         let store = self.applied.state().0;
-        let (mut bytes, mut next) = (0, None);
+        let mut bytes = 0;
+        let mut next = None;
         store.scan_uncached(family, from, &[0xff; 64], &mut |key, value| {
             bytes += key.len() + value.len();
             if bytes < self.pace.page_bytes {

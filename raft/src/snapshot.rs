@@ -317,7 +317,8 @@ impl SnapshotHome for MemorySnapshots {
     }
 
     fn receive(&self, manifest: &[u8]) -> Result<Box<dyn SnapshotSink>, SnapshotFailed> {
-        let (store, newest) = (Arc::clone(&self.store), Arc::clone(&self.newest));
+        let store = Arc::clone(&self.store);
+        let newest = Arc::clone(&self.newest);
         InMemorySnapshot::receive(manifest, move |snapshot, rows| {
             store.load(rows);
             *newest.lock() = Some(Arc::new(snapshot));

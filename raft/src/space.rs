@@ -197,7 +197,8 @@ impl Space {
     pub(crate) async fn watch(self, snapshots: Arc<dyn SnapshotHome>, reserve_bytes: u64) {
         loop {
             if let Some((free, total)) = snapshots.space() {
-                let (before, now) = (self.room(), self.measure(free, total, reserve_bytes));
+                let before = self.room();
+                let now = self.measure(free, total, reserve_bytes);
                 if now > before {
                     tracing::error!(
                         free,
@@ -275,7 +276,8 @@ mod tests {
             space.admits(&Txn::new(vec![], ops.collect())).is_ok()
         };
         assert!(admits("", &["entry", "name"]));
-        assert!(!admits("", &["entry"]) && !admits("c", &["entry", "name"]));
+        assert!(!admits("", &["entry"]));
+        assert!(!admits("c", &["entry", "name"]));
     }
 
     /// The room survives a round trip between replicas; a missing or newer value is not taken for a full disk.
@@ -336,7 +338,9 @@ mod tests {
             .into_iter()
             .flat_map(|compare| [(compare.clone(), false), (compare, true)])
         {
-            let (leader, follower, large) = (Space::default(), Space::default(), write(compare, 240 << 10));
+            let leader = Space::default();
+            let follower = Space::default();
+            let large = write(compare, 240 << 10);
             let mut free = vec![TOTAL; 3];
             for second in 0..60 {
                 if is_follower {

@@ -18,7 +18,9 @@ pub(crate) struct Stopper {
 
 impl Stopper {
     pub(crate) fn new(requests: &Arc<Requests>, hub: &Arc<Hub>, reads: &Arc<ReadIndex>) -> Self {
-        let (requests, hub, reads) = (Arc::clone(requests), Arc::clone(hub), Arc::clone(reads));
+        let requests = Arc::clone(requests);
+        let hub = Arc::clone(hub);
+        let reads = Arc::clone(reads);
         Self { reason: Arc::new(watch::Sender::new(None)), requests, hub, reads }
     }
 

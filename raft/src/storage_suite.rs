@@ -196,7 +196,8 @@ impl StoreBuilder<TypeConfig, LogStore, SuiteMachine, (TempDir, Home)> for OnDis
 #[cfg(all(test, not(simulated)))]
 #[tokio::test]
 async fn an_empty_state_gets_no_snapshot() {
-    let (memory, (_kept, _, disk)) = (stores(Parts::memory()).1, OnDisk.build().await.expect("new stores"));
+    let memory = stores(Parts::memory()).1;
+    let (_kept, _, disk) = OnDisk.build().await.expect("new stores");
     for mut stores in [memory, disk] {
         let refusal = stores.get_snapshot_builder().await.build_snapshot().await.err();
         assert!(refusal.is_some_and(|error| error.to_string().contains("nothing has been applied yet")));

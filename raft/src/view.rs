@@ -71,7 +71,8 @@ fn merged(
     committed: impl Fn(Option<&Key>) -> Result<Page, ReadError>,
 ) -> Result<Page, ReadError> {
     let mut merged = Page::default();
-    let (mut bytes, mut after) = (0, after.cloned());
+    let mut bytes = 0;
+    let mut after = after.cloned();
     loop {
         let page = committed(after.as_ref())?;
         // Pending records after the last committed one belong to the next page, unless there is none.
@@ -311,7 +312,8 @@ impl View {
         after: Revision,
         limit: usize,
     ) -> Result<Option<BTreeSet<Key>>, ReadError> {
-        let (mut written, mut changes) = (BTreeSet::new(), 0);
+        let mut written = BTreeSet::new();
+        let mut changes = 0;
         for span in self.applied.recent().spans(prefix.bytes(), Span { after, upto: self.revision }) {
             let view = Self { revision: span.upto, ..self.clone() };
             let mut reached = span.after;

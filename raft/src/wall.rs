@@ -91,7 +91,8 @@ pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
     sorted.sort_unstable_by_key(|clock| clock.ahead_ms);
     let (Some(first), Some(last)) = (sorted.first(), sorted.last()) else { return Vec::new() };
     if sorted.len() == 1 {
-        let (id, seconds) = (first.id, behind.as_secs());
+        let id = first.id;
+        let seconds = behind.as_secs();
         let text = format!(
             "the clock of replica {id} is {seconds} s behind cluster time, which never goes back: check that clock"
         );
@@ -104,7 +105,9 @@ pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
     let middle = sorted[(sorted.len() - 1) / 2].ahead_ms;
     let is_right = |clock: &&WallClock| clock.ahead_ms.abs_diff(middle) <= APART_MS_MAX;
     if clocks.iter().filter(is_right).count() * 2 <= clocks.len() {
-        let (behind, ahead, seconds) = (first.id, last.id, apart_ms / 1_000);
+        let behind = first.id;
+        let ahead = last.id;
+        let seconds = apart_ms / 1_000;
         return vec![format!(
             "the clock of replica {ahead} is {seconds} s ahead of that of replica {behind}, and no majority says which \
              is right: check both clocks"

@@ -38,7 +38,8 @@ impl Replica {
                     TypeConfig::sleep(RESTART_AFTER).await;
                 }
             };
-            let (leading, changed) = (std::pin::pin!(leading), std::pin::pin!(leadership.changed()));
+            let leading = std::pin::pin!(leading);
+            let changed = std::pin::pin!(leadership.changed());
             let over = std::pin::pin!(async {
                 match select(changed, leading).await {
                     Either::Left((changed, _)) => changed.is_err(),

@@ -94,7 +94,8 @@ fn machine(home: &Home) -> Machine<quilt_storage::RocksStore> {
 fn two_restores_of_one_backup_reuse_no_revision() {
     let backups = Backups::new();
     let (file, manifest) = &backups.first;
-    let (earlier, later) = (EpochName::of(NOW, manifest), EpochName::of(NOW + 1_000, manifest));
+    let earlier = EpochName::of(NOW, manifest);
+    let later = EpochName::of(NOW + 1_000, manifest);
     assert_ne!(earlier, EpochName::of(NOW + 1, manifest));
     let first = backups.restore(file, "a", 1, earlier).expect("restores");
     assert!(first.revision > Revision::new(manifest.revision), "above the revisions in the backup");
@@ -117,7 +118,8 @@ fn an_epoch_belongs_to_one_backup() {
     let parsed: EpochName = epoch.to_string().parse().expect("as it was printed");
     assert_eq!(parsed, epoch);
     backups.restore(&backups.first.0, "b", 2, parsed).expect("restores");
-    let (a, b) = (backups.home("a", 1), backups.home("b", 2));
+    let a = backups.home("a", 1);
+    let b = backups.home("b", 2);
     assert_eq!((a.epoch(), machine(&a).hash()), (NOW, machine(&b).hash()));
     assert_eq!(machine(&a).horizon(), machine(&b).horizon());
     let horizon = machine(&b).horizon();

@@ -102,7 +102,8 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
             if let Ok(audit) = audit(&RocksStore::new(db, DamageMarker::detached()))
                 && !audit.matches()
             {
-                let (found, expected) = (audit.found, audit.expected);
+                let found = audit.found;
+                let expected = audit.expected;
                 report.problems.push(format!("state: its rows have the hash {found}, but {expected} is expected"));
             }
         }

@@ -285,7 +285,8 @@ mod tests {
 
     /// Keeps the compaction thread busy with another database until the result is dropped.
     fn occupy_compaction_thread(dir: &Path) -> (Sender<()>, DB) {
-        let ((release, released), (begin, begun)) = (channel(), channel());
+        let (release, released) = channel();
+        let (begin, begun) = channel();
         let mut options = base();
         options.create_if_missing(true);
         options.set_compaction_filter("wait", move |_: u32, _: &[u8], _: &[u8]| {
@@ -391,7 +392,8 @@ mod tests {
     #[test]
     fn direct_io_is_used_where_supported() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (log, state) = (dir.path().join("log"), dir.path().join("state"));
+        let log = dir.path().join("log");
+        let state = dir.path().join("state");
         let supported = supports_direct_io(&log);
         let memory = Memory::default();
         drop(open_log(&log, &memory).expect("opens"));

@@ -162,7 +162,8 @@ pub(crate) fn write(dir: &Path, stored: &Stored, level: &FeatureLevel) -> Result
         return Err(FormatError::Name(cluster.clone()));
     }
     let path = dir.join(FILE);
-    let (replica, epoch) = (stored.identity.replica, stored.epoch);
+    let replica = stored.identity.replica;
+    let epoch = stored.epoch;
     let format = format_at(level.level);
     let mut text = format!("format = {format}\ncluster = {cluster}\nreplica = {replica}\nepoch = {epoch}\n");
     if format > FORMAT_WITHOUT_LEVEL {
@@ -207,14 +208,16 @@ mod tests {
 
         std::fs::write(dir.path().join(FILE), "format = 9\nsomething = else\n").unwrap();
         let text = read(dir.path()).unwrap_err().to_string();
-        assert!(text.contains("format 9") && text.contains("newer quiltd"), "{text}");
+        assert!(text.contains("format 9"), "{text}");
+        assert!(text.contains("newer quiltd"), "{text}");
         std::fs::write(dir.path().join(FILE), format!("format = {FORMAT}\ncluster = a\nreplica = x\nepoch = 0\n"))
             .unwrap();
         assert!(read(dir.path()).unwrap_err().to_string().contains("\"replica\" is not a number"));
 
         std::fs::write(dir.path().join(FILE), "format = 1\n").unwrap();
         let text = read(dir.path()).unwrap_err().to_string();
-        assert!(text.contains("format 1") && text.contains("empty directory"), "{text}");
+        assert!(text.contains("format 1"), "{text}");
+        assert!(text.contains("empty directory"), "{text}");
 
         let bad = Stored::new(Identity { cluster: "a\nreplica = 5".into(), replica: 1 }, 0);
         assert!(matches!(write(dir.path(), &bad, &none), Err(FormatError::Name(_))));
@@ -243,15 +246,13 @@ mod tests {
         assert_eq!(text(), "format = 3\ncluster = plane-1\nreplica = 2\nepoch = 7\n");
         for level in [1, 0, 1] {
             raise_level(dir.path(), &of(level)).unwrap();
-            assert!(text().starts_with("format = 4\n") && text().contains("\nfeature_level = 1\n"), "{}", text());
+            assert!(text().starts_with("format = 4\n"), "{}", text());
+            assert!(text().contains("\nfeature_level = 1\n"), "{}", text());
             assert_eq!(read(dir.path()).unwrap(), Some(stored.clone()));
         }
         raise_level(dir.path(), &of(feature::SUPPORTED + 1)).unwrap();
         let refused = read(dir.path()).unwrap_err().to_string();
-        assert!(
-            refused.contains(&format!("feature level {}", feature::SUPPORTED + 1))
-                && refused.contains("start quiltd 0.9.0"),
-            "{refused}"
-        );
+        assert!(refused.contains(&format!("feature level {}", feature::SUPPORTED + 1)), "{refused}");
+        assert!(refused.contains("start quiltd 0.9.0"), "{refused}");
     }
 }

@@ -95,7 +95,8 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
     let summary = build(backup, &new, options)?;
     set_aside(dir, options.epoch)?;
     for name in home::DATA.iter().rev() {
-        let (from, to) = (new.join(name), dir.join(name));
+        let from = new.join(name);
+        let to = dir.join(name);
         // Left by an interrupted restore into the same epoch. The data from before was set aside then.
         files::remove_dir(&to).map_err(io_error(&to))?;
         std::fs::rename(&from, &to).map_err(io_error(&to))?;
@@ -127,7 +128,8 @@ fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<Epoc
     let state = home::first_state(dir)?;
     let (manifest, store) = unpacked(backup, &state)?;
     if manifest.cluster != options.identity.cluster {
-        let (found, expected) = (manifest.cluster, options.identity.cluster.clone());
+        let found = manifest.cluster;
+        let expected = options.identity.cluster.clone();
         return Err(SnapshotError::Manifest(crate::snapshot::ManifestError::Foreign { found, expected }).into());
     }
     let broken = |error: quilt_state::ApplyError| quilt_state::StoreError(error.to_string());
@@ -161,7 +163,8 @@ fn create_log(dir: &Path, options: &RestoreOptions<'_>) -> Result<(), HomeError>
 fn set_aside(dir: &Path, epoch: u64) -> Result<(), HomeError> {
     let aside = previous_data_dir(dir, epoch);
     for name in home::DATA {
-        let (from, to) = (dir.join(name), aside.join(name));
+        let from = dir.join(name);
+        let to = aside.join(name);
         if from.exists() && !to.exists() {
             files::create_dir(&aside).map_err(io_error(&aside))?;
             std::fs::rename(&from, &to).map_err(io_error(&to))?;

@@ -86,7 +86,8 @@ impl RocksStore {
         range: std::ops::Range<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> Step,
     ) -> Result<(), StoreError> {
-        let (from, to) = (range.start, range.end);
+        let from = range.start;
+        let to = range.end;
         if from >= to {
             return Ok(());
         }

@@ -92,7 +92,8 @@ struct Tally {
 /// that meets it. In the last case the error names the place, and the next start sets the state aside.
 #[test]
 fn a_flipped_byte_of_the_state_is_never_served() {
-    let (original, work) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let original = tempfile::tempdir().unwrap();
+    let work = tempfile::tempdir().unwrap();
     create(original.path());
     let written = rows(&open(original.path()).unwrap()).unwrap();
     let mut tally = Tally::default();
@@ -125,7 +126,8 @@ fn a_flipped_byte_of_the_state_is_never_served() {
                         assert!(Home::is_marked_damaged(&dir), "{place}");
                         // The next start sets the state aside, and keeps it for investigation.
                         let home = open(&dir).unwrap();
-                        assert!(home.snapshots.missing().is_some() && home.require_state().is_err(), "{place}");
+                        assert!(home.snapshots.missing().is_some(), "{place}");
+                        assert!(home.require_state().is_err(), "{place}");
                         assert!(dir.join("damaged").is_dir(), "{place}");
                         assert_eq!(home.log.bounds().last.unwrap().index, 200, "{place}: the log is complete");
                         tally.by_a_read += 1;
@@ -135,14 +137,17 @@ fn a_flipped_byte_of_the_state_is_never_served() {
             std::fs::remove_dir_all(&dir).unwrap();
         }
     }
-    assert!(tally.by_a_read > 5 && tally.at_start > 2 && tally.harmless > 2, "{tally:?}");
+    assert!(tally.by_a_read > 5, "{tally:?}");
+    assert!(tally.at_start > 2, "{tally:?}");
+    assert!(tally.harmless > 2, "{tally:?}");
 }
 
 /// Reads and checks all entries of a log. If that detects damage, restarts, which recovers the intact part, and reads
 /// again.
 fn read_log(dir: &Path, home: Home, place: &str) -> Home {
     let bounds = home.log.bounds();
-    let (first, end) = (bounds.purged.map_or(1, |p| p.index + 1), bounds.last.map_or(0, |last| last.index + 1));
+    let first = bounds.purged.map_or(1, |p| p.index + 1);
+    let end = bounds.last.map_or(0, |last| last.index + 1);
     match home.log.read(first..end.max(first)) {
         Ok(records) => {
             for record in records {
@@ -182,9 +187,13 @@ fn resolve_loss(dir: &Path, home: Home, place: &str) {
 /// like a torn write, and is then removed silently.
 #[test]
 fn a_flipped_byte_of_the_log_is_repaired() {
-    let (original, work) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let original = tempfile::tempdir().unwrap();
+    let work = tempfile::tempdir().unwrap();
     create(original.path());
-    let (mut upto, mut unknown, mut harmless, mut torn) = (0, 0, 0, 0);
+    let mut upto = 0;
+    let mut unknown = 0;
+    let mut harmless = 0;
+    let mut torn = 0;
     // First with all entries in the write-ahead log, then with most of them in a table.
     for round in 0..2 {
         if round == 1 {
@@ -232,7 +241,8 @@ fn a_flipped_byte_of_the_log_is_repaired() {
         }
     }
     let tally = format!("{upto} up to an entry, {unknown} unknown, {harmless} harmless, {torn} torn");
-    assert!(unknown > 5 && harmless > 5, "{tally}");
+    assert!(unknown > 5, "{tally}");
+    assert!(harmless > 5, "{tally}");
 }
 
 /// If a log has several tables, the entries after the damage are kept, whichever table is damaged.
@@ -308,14 +318,16 @@ fn a_damaged_log_without_its_vote_is_refused() {
     for _ in 0..2 {
         match open(original.path()) {
             Err(HomeError::Log(error @ LogError::Lost { .. })) => {
-                assert!(error.to_string().contains("vote") && error.to_string().contains(".log"), "{error}");
+                assert!(error.to_string().contains("vote"), "{error}");
+                assert!(error.to_string().contains(".log"), "{error}");
             }
             other => panic!("{other:?}"),
         }
     }
     flip(&log.join("VOTE"), 100);
     let report = check(original.path()).unwrap();
-    assert!(!report.problems.is_empty() && report.remedy == Remedy::Start, "{:?}", report.problems);
+    assert!(!report.problems.is_empty(), "{:?}", report.problems);
+    assert!(report.remedy == Remedy::Start, "{:?}", report.problems);
     std::fs::create_dir(original.path().join("log.new")).unwrap();
     let home = open(original.path()).unwrap();
     assert_eq!(home.log.loss(), Some(Loss::Unknown));
@@ -328,7 +340,8 @@ fn a_damaged_log_without_its_vote_is_refused() {
     drop(home);
     std::fs::remove_file(original.path().join("state/CURRENT")).unwrap();
     let home = open(original.path()).unwrap();
-    assert!(home.snapshots.missing().is_some() && home.log.loss().is_some());
+    assert!(home.snapshots.missing().is_some());
+    assert!(home.log.loss().is_some());
     assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]));
 }
 
@@ -381,11 +394,13 @@ fn missing_files_of_the_log_are_detected() {
     let mut removed = Vec::new();
     without_each_file(original.path(), "log", |dir, name| {
         let home = open(dir).unwrap();
-        assert!(home.log.loss().is_some() && home.log.bounds().last.is_none_or(|last| last.index == 200), "{name}");
+        assert!(home.log.loss().is_some(), "{name}");
+        assert!(home.log.bounds().last.is_none_or(|last| last.index == 200), "{name}");
         assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]), "{name}");
         removed.push(name.to_owned());
     });
-    assert!(removed.len() >= 4 && removed.iter().any(|name| name.ends_with(".log")), "{removed:?}");
+    assert!(removed.len() >= 4, "{removed:?}");
+    assert!(removed.iter().any(|name| name.ends_with(".log")), "{removed:?}");
 }
 
 /// A replica restores a damaged state from its own snapshot. If that is damaged too, it needs the state of another

@@ -268,7 +268,8 @@ fn a_missing_log_is_refused() {
 /// third replica. The old state is deleted.
 #[test]
 fn a_snapshot_replaces_the_state() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let leader = open(one.path());
     assert!(matches!(leader.snapshots.build(), Err(SnapshotError::Empty)));
     apply(&leader, 7, 0..200);
@@ -311,7 +312,8 @@ fn a_snapshot_replaces_the_state() {
 /// where it ended. The old transfer can no longer write.
 #[test]
 fn an_interrupted_transfer_continues() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let leader = open(one.path());
     apply(&leader, 7, 0..2000);
     let snapshot = leader.snapshots.build().unwrap();
@@ -346,7 +348,8 @@ fn an_interrupted_transfer_continues() {
 /// unchanged.
 #[test]
 fn invalid_snapshots_are_refused() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let leader = open(one.path());
     apply(&leader, 7, 0..200);
     let snapshot = leader.snapshots.build().unwrap();
@@ -420,18 +423,22 @@ fn interrupted_work_is_cleaned_up() {
 /// new one, and a new transfer succeeds.
 #[test]
 fn a_crash_during_a_transfer_is_harmless() {
-    let (one, two, three) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
+    let three = tempfile::tempdir().unwrap();
     let leader = open(one.path());
     apply(&leader, 7, 0..400);
     let snapshot = leader.snapshots.build().unwrap();
     let follower = Home::open(two.path(), identity(2)).unwrap();
     apply(&follower, 3, 0..10);
     follower.state.flush().unwrap();
-    let (old, new) = (rows(&follower), rows(&leader));
+    let old = rows(&follower);
+    let new = rows(&leader);
     let restart = |dir: &Path| {
         let home = Home::open(dir, identity(2)).unwrap();
         assert_eq!(home.snapshots.missing(), None);
-        let (found, index) = (rows(&home), applied(&home));
+        let found = rows(&home);
+        let index = applied(&home);
         assert!((found == old && index == 3) || (found == new && index == 7), "neither state: {index}");
         let mut again = home.snapshots.receive(snapshot.manifest().clone()).unwrap();
         let sent = send(&snapshot, &mut again);
@@ -530,7 +537,8 @@ fn the_log_keeps_the_directory_locked() {
     assert!(matches!(Home::reserve(dir.path()), Err(HomeError::InUse(_))));
     drop(log);
     let reading = Home::reserve(dir.path()).unwrap();
-    assert!(reading.is_some() && Home::reserve(dir.path()).is_ok(), "two processes may read");
+    assert!(reading.is_some(), "two processes may read");
+    assert!(Home::reserve(dir.path()).is_ok(), "two processes may read");
     assert!(matches!(again(), Err(HomeError::InUse(_))), "no replica can start meanwhile");
     drop(reading);
     assert!(again().is_ok());

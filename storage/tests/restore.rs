@@ -81,7 +81,8 @@ fn a_backup_is_restored() {
 fn damage_is_detected() {
     let dir = TempDir::new().expect("a directory");
     let whole = saved(&dir);
-    let (file, scratch) = (dir.path().join("backup"), dir.path().join("scratch"));
+    let file = dir.path().join("backup");
+    let scratch = dir.path().join("scratch");
     for at in (0..whole.len()).step_by(97).chain([whole.len() - 1]) {
         let mut damaged = whole.clone();
         damaged[at] ^= 0x10;

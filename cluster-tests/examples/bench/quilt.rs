@@ -38,7 +38,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     ensure!(nodes > 0, "--nodes must be at least 1");
     let room = PLACEMENTS_EACH_MAX * nodes;
     ensure!((1..=room).contains(&placements), "--placements must be from 1 to {room} for {nodes} nodes");
-    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let directory = arguments.common.directory()?;
+    let build = arguments.common.build()?;
     println!("{nodes} nodes, {placements} placements, three replicas, {} CPUs", build.cpus);
     println!("{build}\n");
     let plan = Plan {

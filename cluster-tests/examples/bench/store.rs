@@ -40,7 +40,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let options = &arguments.options;
     let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
-    let (keys, rate) = (plan.slices.keys, plan.slices.rate);
+    let keys = plan.slices.keys;
+    let rate = plan.slices.rate;
     let mode = rate.map_or_else(|| "closed".to_owned(), |rate| format!("open ({rate}/s)"));
     let text = format!("{keys} keys, {mode} loop");
     let about = options.about(&plan.slices, plan.estimate(), (&text, json!({"keys": keys, "rate": rate})))?;

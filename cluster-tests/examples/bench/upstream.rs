@@ -88,7 +88,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let peer = against.or_else(|| arguments.upstream.map(Programs::Upstream));
     let is_alone = arguments.alone || ours == Programs::Counted;
     ensure!(peer.is_some() || is_alone, "give one of --upstream, --against, --instructions and --alone");
-    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let directory = arguments.common.directory()?;
+    let build = arguments.common.build()?;
     let compared = peer.as_ref().map_or_else(|| Ok("nothing".to_owned()), Programs::describe)?;
     let under = std::path::absolute(directory.path())?;
     let plan = Plan { sizes, selection: arguments.selection, skipped: arguments.skipped, ours, peer, under };
@@ -111,7 +112,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
 /// Compares the counts with those of the file, or writes them into it.
 fn check_counts(file: &Path, rows: &[Row], records: bool) -> Result<()> {
     let text = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let (counts, mut recorded) = (instructions::record(rows), serde_json::from_slice::<BTreeMap<_, _>>(&text)?);
+    let counts = instructions::record(rows);
+    let mut recorded = serde_json::from_slice::<BTreeMap<_, _>>(&text)?;
     if records {
         recorded.extend(counts);
         return Ok(std::fs::write(file, serde_json::to_string_pretty(&recorded)? + "\n")?);

@@ -11,7 +11,8 @@ pub(crate) fn check(query: &[u8]) -> Option<()> {
         "a/alias": {"external_name": "web.a.svc.cluster.local"}});
     let network = serde_json::from_value(json!({"services": services})).expect("a network");
     let response = quilt_network::dns::answer_datagram(&network, query)?;
-    assert!(response[..2] == query[..2] && response.len() <= 4096);
+    assert!(response[..2] == query[..2]);
+    assert!(response.len() <= 4096);
     // The code of a response without an error is 0.
     (response[3].trailing_zeros() >= 4).then_some(())
 }

@@ -44,7 +44,8 @@ pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
 
 /// An expression as a rule, and over a variable without a type. Its negation has the opposite result.
 pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
-    let (text, [schema, value]) = (text(input)?, &*EVERY_TYPE);
+    let text = text(input)?;
+    let [schema, value] = &*EVERY_TYPE;
     let mut schema = schema.clone();
     schema["x-kubernetes-validations"] = json!([{"rule": text}, {"rule": "false", "messageExpression": text}]);
     let schema = Structural::parse(&schema);
@@ -62,7 +63,9 @@ pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
 /// A line with a regular expression, then a text. Schemas and CEL, which run it in different ways, agree.
 pub(crate) fn check_pattern(input: &[u8]) -> Option<()> {
     let (pattern, text) = text(input)?.split_once('\n')?;
-    let (pattern, text, mut errors) = (json!(pattern), json!(text), Vec::new());
+    let pattern = json!(pattern);
+    let text = json!(text);
+    let mut errors = Vec::new();
     let schema = Structural::parse(&json!({"type": "string", "pattern": pattern}));
     values::check(&schema, &text, None, &Path::new(""), &mut errors);
     let variables = [("text", Variable::Any), ("pattern", Variable::Any)];

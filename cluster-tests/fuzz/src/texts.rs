@@ -20,7 +20,8 @@ use crate::text;
 pub(crate) fn check_cron(input: &[u8]) -> Option<()> {
     let (after, rest) = text(input)?.split_once('\n')?;
     let (zone, schedule) = rest.split_once('\n')?;
-    let (after, schedule) = (Timestamp::parse(after)?, Schedule::parse(schedule, Some(zone)).ok()?);
+    let after = Timestamp::parse(after)?;
+    let schedule = Schedule::parse(schedule, Some(zone)).ok()?;
     let next = schedule.next(after)?;
     assert!(next > after, "{}", schedule.format(next));
     assert_eq!(schedule.latest(after, next), Some(next));

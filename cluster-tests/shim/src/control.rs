@@ -24,7 +24,8 @@ static BEGIN: extern "C" fn() = begin;
 extern "C" fn begin() {
     // SAFETY: called once, before any thread exists; the environment is not changed meanwhile, and its strings live as long as the process.
     unsafe {
-        let (file, root) = (libc::getenv(FILE.as_ptr()), libc::getenv(ROOT.as_ptr()));
+        let file = libc::getenv(FILE.as_ptr());
+        let root = libc::getenv(ROOT.as_ptr());
         if file.is_null() || root.is_null() {
             return;
         }

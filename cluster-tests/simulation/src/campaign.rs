@@ -91,7 +91,8 @@ impl fmt::Display for Report {
             writeln!(f, "{pace:<5} {sum}")?;
         }
         let all = self.all();
-        let (simulated, real) = (all.simulated.as_secs_f64(), self.real.as_secs_f64());
+        let simulated = all.simulated.as_secs_f64();
+        let real = self.real.as_secs_f64();
         let failed: Vec<u64> = self.failed.iter().map(|verdict| verdict.seed).collect();
         writeln!(f, "all   {all}")?;
         write!(

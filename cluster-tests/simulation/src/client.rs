@@ -114,14 +114,17 @@ impl Client {
     }
 
     async fn create(&mut self, host: &Host, replica: &Replica) {
-        let (key, value) = (self.any_key(), self.value());
+        let key = self.any_key();
+        let value = self.value();
         let expected = Some(Revision::new(0));
         self.propose(host, replica, vec![PlannedWrite { key, value: Some(value), ttl_ms: 0, expected }]).await;
     }
 
     async fn swap(&mut self, host: &Host, replica: &Replica) {
-        let (key, value) = (self.any_key(), self.value());
-        let (asked, of) = (replica.clone(), key.clone());
+        let key = self.any_key();
+        let value = self.value();
+        let asked = replica.clone();
+        let of = key.clone();
         let held = run_on(host, async move {
             let view = asked.read(Consistency::Stale, Duration::from_secs(2)).await.ok()?;
             view.get(&of).ok().map(|record| record.map_or(0, |record| record.mod_revision))
@@ -138,7 +141,8 @@ impl Client {
 
     async fn put_expiring(&mut self, host: &Host, replica: &Replica) {
         let number = self.rng.below(EXPIRING);
-        let (key, value) = (expiring(number), self.value());
+        let key = expiring(number);
+        let value = self.value();
         let ttl_ms = self.rng.between(50, 5_000);
         self.propose(host, replica, vec![PlannedWrite { key, value: Some(value), ttl_ms, expected: None }]).await;
     }
@@ -228,7 +232,8 @@ pub(crate) async fn read_keys(
     let looking = run_on(host, async move {
         let view = asked.read(consistency, Duration::from_secs(5)).await.ok()?;
         let at = view.at(view.revision()).ok()?;
-        let (mut found, mut written) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut written = Vec::new();
         for key in keys.into_iter().chain((0..EXPIRING).map(expiring)) {
             for (view, values) in [(&view, &mut found), (&at, &mut written)] {
                 let record = view.get(&key).ok()?;

@@ -302,7 +302,8 @@ impl Disk {
             let vote = image.vote.as_ref().and_then(|vote| model::vote(vote));
             let found = machine_row(&state.flushed).as_ref().map(mark);
             let held: Vec<_> = image.records.values().map(|record| (record.index, record.term)).collect();
-            let (replica, bounds) = (self.replica, log.bounds());
+            let replica = self.replica;
+            let bounds = log.bounds();
             self.checker.observe(&Observation::Booted { replica, vote, bounds, log: &held, mark: found });
             (log, store, state.boot)
         };
@@ -461,7 +462,8 @@ impl LogEngine for Log {
     }
 
     fn save_vote(&self, vote: Bytes, done: Completion) {
-        let (seen, replica) = (model::vote(&vote), self.disk.replica);
+        let seen = model::vote(&vote);
+        let replica = self.disk.replica;
         let checker = Arc::clone(&self.disk.checker);
         let done: Completion = Box::new(move |result| {
             if let (Ok(()), Some((term, candidate, _))) = (&result, seen) {
@@ -660,14 +662,16 @@ impl Rocks {
                 let record = records.get(&revision).cloned().flatten();
                 let expires_ms = record.as_ref().map_or(0, |record| record.expires_at_ms);
                 let value = record.map(|record| record.value);
-                let (kind, txn_end) = (change.kind(), change.txn_end);
+                let kind = change.kind();
+                let txn_end = change.txn_end;
                 let previous = change.previous_revision;
                 (revision, Changed { key: change.key, value, expires_ms, kind, previous, txn_end })
             })
             .collect();
         let voters = model::membership(&machine.membership).unwrap_or_default();
         let voters: Vec<Vec<u64>> = voters.into_iter().map(|set| set.into_iter().collect()).collect();
-        let (replica, mark) = (self.disk.replica, mark(&machine));
+        let replica = self.disk.replica;
+        let mark = mark(&machine);
         self.disk.checker.observe(&Observation::Applied { replica, mark, changes: &changes, voters: &voters });
     }
 }

@@ -122,7 +122,8 @@ fn drill(seed: u64, what: impl AsyncFnOnce(&mut Drill) -> Option<()>) -> Cost {
         let first = drill.leader().await;
         drill.write(&first, now_ms()).await?;
         drill.cost.writes_ms.clear();
-        let (began, cluster) = (now_ms(), drill.cluster_ms().await?);
+        let began = now_ms();
+        let cluster = drill.cluster_ms().await?;
         let elections = checker.tally().elections;
         what(&mut drill).await?;
         drill.cost.elections = checker.tally().elections - elections;

@@ -190,11 +190,13 @@ impl FaultInjector {
     fn crash_voter(&mut self, victim: &Arc<Node>) {
         self.sim.checker.note(&format!("crash {}, and the next voter", victim.id));
         let mut votes = self.sim.checker.votes();
-        let (after_us, down_ms) = (self.rng.between(0, 3_000), self.rng.between(1, 30));
+        let after_us = self.rng.between(0, 3_000);
+        let down_ms = self.rng.between(1, 30);
         let sim = Arc::clone(&self.sim);
         drop(self.sim.spawn(async move {
             let voted = {
-                let (voted, late) = (std::pin::pin!(votes.changed()), std::pin::pin!(sleep(ms(30_000))));
+                let voted = std::pin::pin!(votes.changed());
+                let late = std::pin::pin!(sleep(ms(30_000)));
                 matches!(select(voted, late).await, Either::Left((Ok(()), _)))
             };
             if !voted {
@@ -244,7 +246,8 @@ impl FaultInjector {
     }
 
     fn partition(&mut self) {
-        let (mut one, mut other) = (Vec::new(), Vec::new());
+        let mut one = Vec::new();
+        let mut other = Vec::new();
         for node in self.sim.nodes() {
             if self.rng.percent(50) { one.push(node.id) } else { other.push(node.id) }
         }
@@ -295,7 +298,8 @@ impl FaultInjector {
     async fn unfit_joiner(&mut self) {
         let leader = self.sim.leader().and_then(|node| node.replica());
         let Some((host, replica)) = leader.filter(|_| self.sim.all_nodes().len() < NODES_MAX) else { return };
-        let (node, is_full) = (self.sim.add_node(), self.rng.percent(60));
+        let node = self.sim.add_node();
+        let is_full = self.rng.percent(60);
         if is_full {
             node.disk.set_full(true);
         } else {

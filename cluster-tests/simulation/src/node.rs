@@ -39,7 +39,8 @@ impl Node {
         let rng = sim.rng.child(100 + id);
         let disk = Disk::new(id, rng.child(1), Arc::clone(&sim.checker));
         disk.set_sync_model(SyncModel { sync_us: sim.plan.sync_us, fail_next: false });
-        let (rng, up) = (Mutex::new(rng), Mutex::default());
+        let rng = Mutex::new(rng);
+        let up = Mutex::default();
         Arc::new(Self { id, address: format!("replica-{id}:1"), disk, rng, up })
     }
 
@@ -86,7 +87,8 @@ impl Node {
         let parts = self.disk.boot(&host);
         *up = Some(Up { host: host.clone(), replica: None, failed: false });
         drop(up);
-        let (node, sim) = (Arc::clone(self), Arc::clone(sim));
+        let node = Arc::clone(self);
+        let sim = Arc::clone(sim);
         let here = host.clone();
         drop(host.spawn(async move {
             let plan = &sim.plan;

@@ -25,7 +25,8 @@ pub(crate) struct Operator {
 
 /// Adds a machine that runs as a learner, and promotes it.
 pub(crate) async fn join(through: Replica, node: Arc<Node>) -> Result<(), AdminError> {
-    let (admin, id) = (through.admin(), ReplicaId(node.id));
+    let admin = through.admin();
+    let id = ReplicaId(node.id);
     admin.add_learner(id, node.address.clone()).await?;
     admin.promote(id, Duration::from_secs(20)).await
 }

@@ -47,7 +47,8 @@ impl Watcher {
             if past.len() > PAST_MAX {
                 past.pop_front();
             }
-            let (sim, rng) = (Arc::clone(&self.sim), self.rng.child(self.sim.next_number()));
+            let sim = Arc::clone(&self.sim);
+            let rng = self.rng.child(self.sim.next_number());
             let following = follow(sim, rng, replica, prefix.clone(), Arc::clone(&position));
             // When the host ends, `position` says where to resume.
             let _ = run_on(&host, following).await;
@@ -80,7 +81,8 @@ async fn follow(sim: Arc<Simulation>, mut rng: Rng, replica: Replica, prefix: Ke
         }
         let timeout = Duration::from_millis(rng.between(5, sim.plan.pace.timeout_ms_max()));
         let next = {
-            let (next, late) = (std::pin::pin!(stream.next()), std::pin::pin!(sleep(timeout)));
+            let next = std::pin::pin!(stream.next());
+            let late = std::pin::pin!(sleep(timeout));
             match select(next, late).await {
                 Either::Left((next, _)) => Some(next),
                 Either::Right(_) => None,

@@ -207,15 +207,18 @@ impl Simulation {
         self.start_cluster().await?;
         let mut clients = Vec::new();
         for number in 0..self.plan.clients {
-            let (sim, rng) = (Arc::clone(self), self.rng.child(1_000 + number));
+            let sim = Arc::clone(self);
+            let rng = self.rng.child(1_000 + number);
             clients.push(Box::pin(self.spawn(Client { sim, number, rng, made: 0, kind: ClientKind::Keys }.run())));
         }
         for number in self.plan.clients..self.plan.clients + self.plan.claimants {
-            let (sim, rng) = (Arc::clone(self), self.rng.child(1_000 + number));
+            let sim = Arc::clone(self);
+            let rng = self.rng.child(1_000 + number);
             clients.push(Box::pin(self.spawn(Client { sim, number, rng, made: 0, kind: ClientKind::Claims }.run())));
         }
         for number in 0..self.plan.watchers {
-            let (sim, rng) = (Arc::clone(self), self.rng.child(2_000 + number));
+            let sim = Arc::clone(self);
+            let rng = self.rng.child(2_000 + number);
             drop(self.spawn(Watcher { sim, rng }.run()));
         }
         drop(self.spawn(supervise(Arc::clone(self))));
@@ -251,7 +254,8 @@ impl Simulation {
             let mut left = ANSWERED_WITHIN;
             loop {
                 let step = Duration::from_millis(500);
-                let (done, late) = (&mut answered, Box::pin(sleep(step)));
+                let done = &mut answered;
+                let late = Box::pin(sleep(step));
                 match futures::future::select(done, late).await {
                     futures::future::Either::Left(_) => return true,
                     futures::future::Either::Right(_) if left.is_zero() || !self.is_fine() => return false,

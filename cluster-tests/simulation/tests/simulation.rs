@@ -29,7 +29,8 @@ fn the_same_seed_gives_the_same_trace() {
     for pace in [Pace::Busy, Pace::Usual] {
         let options = Options { seconds: 10, pace: Some(pace), ..Options::default() };
         let worlds = || (1..3).map(|seed| simulate(seed, &options)).collect::<Vec<_>>();
-        let (once, twice) = (worlds(), worlds());
+        let once = worlds();
+        let twice = worlds();
         assert_eq!(once, twice);
         assert_ne!(once[0].trace_hash, once[1].trace_hash);
     }
@@ -163,7 +164,8 @@ fn cluster_time_continues_when_leaders_die() {
     assert_eq!(cost.violation, None);
     assert_eq!(cost.elections, 50);
     let (passed, cluster) = cost.passed_ms;
-    assert!(cluster <= passed + 10 && cluster + 500 >= passed, "{cluster} ms of cluster time in {passed} ms");
+    assert!(cluster <= passed + 10, "{cluster} ms of cluster time in {passed} ms");
+    assert!(cluster + 500 >= passed, "{cluster} ms of cluster time in {passed} ms");
     assert!(cost.median_ms().is_some_and(|ms| ms <= 25), "{cost:?}");
     assert!(cost.writes_ms.iter().all(|ms| *ms < 100), "followers with equal logs have split the vote: {cost:?}");
 }
@@ -172,7 +174,8 @@ fn cluster_time_continues_when_leaders_die() {
 #[test]
 fn history_is_removed_when_leaders_die() {
     let cost = drill::leaders_die(1, 2, Duration::from_secs(50));
-    assert!(cost.violation.is_none() && cost.floor > 0, "{cost:?}");
+    assert!(cost.violation.is_none(), "{cost:?}");
+    assert!(cost.floor > 0, "{cost:?}");
 }
 
 /// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a lease

@@ -86,7 +86,9 @@ impl Dial {
         let name = ServerName::try_from("localhost").context("a plain name")?;
         let to = address.clone();
         let connector = tower::service_fn(move |_: http::Uri| {
-            let (to, tls, name) = (to.clone(), tls.clone(), name.clone());
+            let to = to.clone();
+            let tls = tls.clone();
+            let name = name.clone();
             async move {
                 let socket = TcpStream::connect(&to).await?;
                 socket.set_nodelay(true)?;
@@ -172,7 +174,8 @@ impl Client {
     pub async fn exchange(&mut self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, usize)> {
         let response = self.http(method, path, body).await?;
         let status = response.status();
-        let (mut body, mut length) = (response.into_body(), 0);
+        let mut body = response.into_body();
+        let mut length = 0;
         while let Some(frame) = body.frame().await {
             length += frame?.data_ref().map_or(0, Bytes::len);
         }

@@ -120,7 +120,8 @@ impl Writer {
     async fn write_as_due(self, rate: u64) -> Counted {
         let mut counted = Counted::default();
         let every = Duration::from_secs_f64(1.0 / rate.max(1) as f64);
-        let (mut due, mut under_way) = (Instant::now(), JoinSet::new());
+        let mut due = Instant::now();
+        let mut under_way = JoinSet::new();
         while due < self.shared.window.to {
             tokio::time::sleep_until(due.into()).await;
             let mut writer = self.clone();

@@ -84,7 +84,8 @@ async fn until_first(lost: Instant, acknowledgements: &mut Acknowledgements) -> 
 /// The longest time without an acknowledgement. A leader that hands over acknowledges writes at first.
 async fn longest(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
     let over = lost + AFTER;
-    let (mut last, mut longest) = (lost, Duration::ZERO);
+    let mut last = lost;
+    let mut longest = Duration::ZERO;
     while last < over {
         let next = tokio::time::timeout(LIMIT, acknowledgements.recv());
         let next = next.await.context("no write was acknowledged after the hand-over")?.context("the writers go on")?;
@@ -102,7 +103,9 @@ async fn write(clients: Vec<Client>, value_bytes: usize, acknowledged: mpsc::Unb
     for number in 0_u64.. {
         ticks.tick().await;
         for client in &clients {
-            let (mut client, value, acknowledged) = (client.clone(), value.clone(), Arc::clone(&acknowledged));
+            let mut client = client.clone();
+            let value = value.clone();
+            let acknowledged = Arc::clone(&acknowledged);
             under_way.spawn(async move {
                 let begun = Instant::now();
                 if client.put(key(value.len(), number % 1_000), value).await.is_ok() {

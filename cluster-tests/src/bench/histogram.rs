@@ -84,7 +84,8 @@ mod tests {
     /// The quantiles of known durations, and of two merged histograms.
     #[test]
     fn quantiles_are_found() {
-        let (mut low, mut high) = (Histogram::default(), Histogram::default());
+        let mut low = Histogram::default();
+        let mut high = Histogram::default();
         assert_eq!(low.permille(500), None);
         for millis in 1..=1_000 {
             let into = if millis % 2 == 0 { &mut low } else { &mut high };

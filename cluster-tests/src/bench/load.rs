@@ -287,13 +287,16 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     if is_timed {
         tokio::time::sleep_until(window.from.into()).await;
     }
-    let (began, before, client_before, host_before) =
-        (Instant::now(), usage::of(&spec.pids)?, usage::own_cpu_us()?, usage::host()?);
+    let began = Instant::now();
+    let before = usage::of(&spec.pids)?;
+    let client_before = usage::own_cpu_us()?;
+    let host_before = usage::host()?;
     if is_timed {
         tokio::time::sleep_until(window.to.into()).await;
     }
     let mut sum = Counted::default();
-    let (mut elapsed, mut client_cpu_us) = (began.elapsed(), usage::own_cpu_us()? - client_before);
+    let mut elapsed = began.elapsed();
+    let mut client_cpu_us = usage::own_cpu_us()? - client_before;
     while let Some(counted) = clients.join_next().await {
         sum.add(counted.context("a client broke off")?);
     }

@@ -41,7 +41,8 @@ impl Row {
         let ratios: Vec<f64> = ratios.collect();
         let ratio = median(&mut ratios.clone());
         let interval = interval(&ratios);
-        let (ratio_low, ratio_high) = (interval.map(|(low, _)| low), interval.map(|(_, high)| high));
+        let ratio_low = interval.map(|(low, _)| low);
+        let ratio_high = interval.map(|(_, high)| high);
         Some(Self { row, unit, ours, peer, ratio, ratio_low, ratio_high })
     }
 }

@@ -125,7 +125,9 @@ mod tests {
         assert_eq!(figures.iter().map(Figure::is_missed).collect::<Vec<_>>(), [false, true, false]);
         let table = table(&figures);
         let lines: Vec<&str> = table.lines().collect();
-        assert!(lines[2].ends_with("MISSED") && lines[2].contains('-'), "{table}");
-        assert!(lines[3].contains("200") && !lines[3].ends_with("MISSED"), "{table}");
+        assert!(lines[2].ends_with("MISSED"), "{table}");
+        assert!(lines[2].contains('-'), "{table}");
+        assert!(lines[3].contains("200"), "{table}");
+        assert!(!lines[3].ends_with("MISSED"), "{table}");
     }
 }

@@ -130,9 +130,11 @@ mod tests {
         let pairs: Vec<Pair> = (0..5).map(|_| Pair { ours: 20_000.0, peer: Some(10_000.0) }).collect();
         let row = Row::of("put/256c/256B".into(), "1/s", &pairs).expect("pairs");
         let text = line(&row);
-        assert!(text.contains("20000") && text.contains("2.00 .. 2.00"), "{text}");
+        assert!(text.contains("20000"), "{text}");
+        assert!(text.contains("2.00 .. 2.00"), "{text}");
         let alone = Row::of("put/256c/256B".into(), "1/s", &[Pair { ours: 0.5, peer: None }]).expect("a slice");
         let text = line(&alone);
-        assert!(text.contains("absent") && !text.contains(".."), "{text}");
+        assert!(text.contains("absent"), "{text}");
+        assert!(!text.contains(".."), "{text}");
     }
 }

@@ -106,7 +106,8 @@ pub enum Servers {
 impl Servers {
     /// Starts three replicas of quiltd with their key-value service, by default of the build under test.
     pub async fn quiltd(program: Option<&Path>, under: &Path) -> Result<Self> {
-        let (program, directory) = (program.map(Path::to_owned), Some(tempfile::tempdir_in(under)?.keep()));
+        let program = program.map(Path::to_owned);
+        let directory = Some(tempfile::tempdir_in(under)?.keep());
         let plan = Plan { arguments: vec!["--kv-api".to_owned()], program, directory, ..Plan::default() };
         let cluster = Cluster::launch(plan).await?;
         raise_budget(&cluster, "default").await?;

@@ -196,8 +196,10 @@ pub(super) async fn compare(
 ) -> Result<Measured> {
     let mut kept: Vec<(SliceResult, Option<SliceResult>)> = Vec::new();
     let mut probes = Vec::new();
-    let (mut foreign, mut stolen) = (Vec::new(), Vec::new());
-    let (mut discarded, mut failures) = (0, Failures::default());
+    let mut foreign = Vec::new();
+    let mut stolen = Vec::new();
+    let mut discarded = 0;
+    let mut failures = Failures::default();
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
     // Reads do not depend on the disk.
     let writes = loads.iter().any(|load| !matches!(load.work, Work::Get(_)));
@@ -212,7 +214,8 @@ pub(super) async fn compare(
             stolen.push(one.stolen_cpu_us * 100 / (time * cpus).max(1));
             result.push(one);
         }
-        let (least, most) = (pair_probes.iter().min().copied(), pair_probes.iter().max().copied());
+        let least = pair_probes.iter().min().copied();
+        let most = pair_probes.iter().max().copied();
         probes.extend(pair_probes);
         let even = !writes || least.zip(most).is_none_or(|(least, most)| most <= least * PROBE_FACTOR);
         let mut result = result.into_iter();

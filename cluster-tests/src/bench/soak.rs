@@ -105,7 +105,9 @@ pub struct Idle {
 /// Measures servers before any load.
 pub async fn idle(servers: &Servers) -> Result<Idle> {
     tokio::time::sleep(REST).await;
-    let (pids, began, before) = (servers.pids(), Instant::now(), usage::of(&servers.pids())?);
+    let pids = servers.pids();
+    let began = Instant::now();
+    let before = usage::of(&servers.pids())?;
     tokio::time::sleep(IDLE).await;
     let used = Duration::from_micros((usage::of(&pids)? - before).cpu_us);
     let cpu = 100.0 * used.div_duration_f64(began.elapsed()) / pids.len() as f64;

@@ -48,7 +48,8 @@ pub fn of(pids: &[u32]) -> Result<Usage> {
 
 /// How many CPUs the processes use on average for this long.
 pub async fn measure_cpus(pids: &[u32], time: Duration) -> Result<f64> {
-    let (begun, before) = (Instant::now(), of(pids)?);
+    let begun = Instant::now();
+    let before = of(pids)?;
     tokio::time::sleep(time).await;
     Ok(Duration::from_micros((of(pids)? - before).cpu_us).div_duration_f64(begun.elapsed()))
 }

@@ -38,7 +38,8 @@ impl Bystanders {
             "node_timeout_secs": NODE_TIMEOUT_SECS, "placement_grace_secs": GRACE_SECS});
         let tenant = Tenant::create(cluster.tenants(&[leader])?, &settings).await?;
         let pods = tenant.kubernetes_path(PODS);
-        let (mut heartbeats, mut last) = (JoinSet::new(), None);
+        let mut heartbeats = JoinSet::new();
+        let mut last = None;
         for name in NODES {
             let node = tenant.register(name).await?;
             let (node, path) = (node.next(), node.path("heartbeat"));
@@ -84,7 +85,8 @@ impl Bystanders {
 async fn list_placed(tenant: &Client, pods: &str) -> Result<BTreeSet<String>> {
     let list = tenant.get(pods).await?.expect(200)?;
     let describe = |pod: &Value| {
-        let (metadata, node) = (&pod["metadata"], pod["spec"]["nodeName"].as_str()?);
+        let metadata = &pod["metadata"];
+        let node = pod["spec"]["nodeName"].as_str()?;
         let description = format!("{} ({}) on {node}", text(&metadata["name"]), text(&metadata["uid"]));
         metadata["deletionTimestamp"].is_null().then_some(description)
     };

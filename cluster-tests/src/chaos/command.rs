@@ -240,7 +240,8 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
 
     let out = create_directory(args.out.clone())?;
     let total = args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
-    let (mut chosen, mut soak) = (chosen.to_vec(), None);
+    let mut chosen = chosen.to_vec();
+    let mut soak = None;
     chosen.retain(|scenario| !args.table || scenario.phases.iter().any(Phase::is_lasting));
 
     let mut not_run = Vec::new();

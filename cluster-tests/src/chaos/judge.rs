@@ -121,7 +121,8 @@ mod tests {
     /// right kind.
     #[test]
     fn promises_must_be_exercised() {
-        let (none, all) = (Counts::default(), Counts { joins: 3, bindings: 2, lent: 1, ..Counts::default() });
+        let none = Counts::default();
+        let all = Counts { joins: 3, bindings: 2, lent: 1, ..Counts::default() };
         for promise in [Promise::G6, Promise::G7] {
             assert!(not_exercised(promise, &none, &["kill"]).is_some_and(|why| why.contains(&promise.to_string())));
             assert_eq!(not_exercised(promise, &all, &["kill"]), None);
@@ -138,12 +139,11 @@ mod tests {
             assert_eq!(not_exercised(promise, &all, &["kill", kind]), None, "{promise}");
         }
         assert_eq!(not_exercised(Promise::G1, &none, &["none"]), None);
-        assert!(lacks_transactions(Work::Quilt, &none).is_some() && lacks_transactions(Work::All, &none).is_some());
+        assert!(lacks_transactions(Work::Quilt, &none).is_some());
+        assert!(lacks_transactions(Work::All, &none).is_some());
         let expires = named("clock-expiry").expect("there is such a scenario");
-        assert!(
-            lacks_expired_tokens(expires, &none).is_some()
-                && lacks_expired_tokens(expires, &Counts { outlived: 1, ..none.clone() }).is_none()
-        );
+        assert!(lacks_expired_tokens(expires, &none).is_some());
+        assert!(lacks_expired_tokens(expires, &Counts { outlived: 1, ..none.clone() }).is_none());
         assert_eq!(lacks_expired_tokens(named("clock-jumps").expect("there is one"), &none), None);
         assert_eq!(lacks_transactions(Work::Objects, &none), None);
         assert_eq!(lacks_transactions(Work::Quilt, &Counts { transactions: 1, ..none }), None);

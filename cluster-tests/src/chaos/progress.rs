@@ -67,7 +67,8 @@ impl Sampler {
         let owners = Arc::clone(cluster.network().owners());
         let (stop, mut stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
-            let (mut samples, mut memory) = (Vec::new(), Memory::default());
+            let mut samples = Vec::new();
+            let mut memory = Memory::default();
             let mut shown = Shown::default();
             let mut tick = tokio::time::interval(SAMPLE);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -165,7 +165,8 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
     text.push('\n');
     if let Some((harness, replicas)) = run.memory.quarters() {
         let list = |quarters: Vec<u64>| quarters.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-        let (harness, replicas) = (list(harness), list(replicas));
+        let harness = list(harness);
+        let replicas = list(replicas);
         let _infallible = writeln!(
             text,
             "    memory, quarter by quarter: {harness} MiB of the harness, {replicas} MiB of the largest replica"

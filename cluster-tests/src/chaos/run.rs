@@ -419,8 +419,10 @@ impl Run<'_> {
                 Ok(active) => in_force.push(InForce { fault: *fault, began_ms, active }),
                 Err(error) => {
                     self.blame(&format!("{fault} could not be begun"), &error);
-                    let (kind, missing) = (fault.kind(), vec![format!("{error:#}")]);
-                    let (fault, ended_ms) = (fault.to_string(), self.now_ms());
+                    let kind = fault.kind();
+                    let missing = vec![format!("{error:#}")];
+                    let fault = fault.to_string();
+                    let ended_ms = self.now_ms();
                     self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took: Vec::new(), missing });
                 }
             }
@@ -471,7 +473,9 @@ impl Run<'_> {
                 load.epoch(new_epoch.begun, new_epoch.revision);
                 self.new_epoch = true;
             }
-            let (ended_ms, kind, fault) = (self.now_ms(), fault.kind(), fault.to_string());
+            let ended_ms = self.now_ms();
+            let kind = fault.kind();
+            let fault = fault.to_string();
             self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took, missing });
         }
         self.observe_members(cluster)?;
@@ -576,7 +580,9 @@ impl Run<'_> {
     /// While a single fault is in force, checks that the replicas which it does not affect serve clients.
     fn probe_unaffected(&mut self, cluster: &Cluster, in_force: &[InForce]) -> Option<Service> {
         let [InForce { fault, active, .. }] = in_force else { return None };
-        let (now, running, unaffected) = (Instant::now(), cluster.running(), active.unaffected(cluster));
+        let now = Instant::now();
+        let running = cluster.running();
+        let unaffected = active.unaffected(cluster);
         let may_still_end = self.may_still_end.values().any(|until| now < *until);
         if may_still_end || unaffected.is_empty() || !unaffected.iter().all(|id| running.contains(id)) {
             return None;

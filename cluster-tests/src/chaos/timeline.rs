@@ -60,7 +60,8 @@ impl Picture<'_> {
     /// Marks in the background when a fault was in force.
     fn shadows(&mut self, bottom: f64) {
         for fault in &self.report.faults {
-            let (from, to) = (self.x(fault.began_ms), self.x(fault.ended_ms));
+            let from = self.x(fault.began_ms);
+            let to = self.x(fault.ended_ms);
             self.add(&format!(
                 "<rect x=\"{from:.1}\" y=\"32\" width=\"{:.1}\" height=\"{:.1}\" fill=\"#c00\" opacity=\"0.12\"/>",
                 (to - from).max(1.0),
@@ -95,7 +96,8 @@ impl Picture<'_> {
             let to = samples.peek().map_or(self.end_ms, |next| next.at_ms);
             let Some(leader) = first.leader else { continue };
             let shade = SHADES[usize::try_from(leader).unwrap_or(0) % SHADES.len()];
-            let (from, to) = (self.x(first.at_ms), self.x(to));
+            let from = self.x(first.at_ms);
+            let to = self.x(to);
             self.add(&format!(
                 "<rect x=\"{from:.1}\" y=\"{top:.1}\" width=\"{:.1}\" height=\"{ROW}\" fill=\"{shade}\"/>\
                  <text x=\"{:.1}\" y=\"{:.1}\" fill=\"white\">{leader}</text>",
@@ -117,7 +119,8 @@ impl Picture<'_> {
     fn faults(&mut self, top: f64) {
         for (row, fault) in (0_u64..).zip(&self.report.faults) {
             let y = top + row as f64 * ROW;
-            let (from, to) = (self.x(fault.began_ms), self.x(fault.ended_ms));
+            let from = self.x(fault.began_ms);
+            let to = self.x(fault.ended_ms);
             self.add(&format!(
                 "<rect x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"12\" fill=\"#c00\" opacity=\"0.5\"/>\
                  <text x=\"{LEFT}\" y=\"{:.1}\">{} ({} to {} ms)</text>",

@@ -71,7 +71,8 @@ mod tests {
         judging.take(history()).await?;
         assert!(directory.path().join("history.jsonl").exists());
         judging.take(history()).await?;
-        assert!(directory.path().join("history-2.jsonl").exists() && !directory.path().join("history.jsonl").exists());
+        assert!(directory.path().join("history-2.jsonl").exists());
+        assert!(!directory.path().join("history.jsonl").exists());
         assert!(judging.passed());
         assert_eq!(judging.finish().0, 2);
         Ok(())

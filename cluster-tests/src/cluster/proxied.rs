@@ -79,7 +79,8 @@ pub(super) struct Proxies {
 
 impl Cluster {
     pub(super) async fn start_behind_proxies(&mut self, plan: ProxyPlan) -> Result<()> {
-        let (addresses, network) = (crate::loopback::reserve_network()?, Network::new(plan.seed));
+        let addresses = crate::loopback::reserve_network()?;
+        let network = Network::new(plan.seed);
         self.proxies = Some(Proxies { plan, addresses, network });
         let cp = self.directory.join("cp");
         let ids: Vec<u16> = (1..=self.plan.shape.replicas).collect();
@@ -157,8 +158,11 @@ impl Cluster {
 
     /// Prepares a replica with more flags: its proxies and its shim.
     async fn add_replica(&mut self, id: u16, flags: Vec<String>) -> Result<()> {
-        let (api, peer, data_dir) = (self.address(id, API_PORT), self.address(id, PEER_PORT), self.data_dir(id));
-        let (to, proxy) = (Place::Replica(id), PROXY_HOSTS + id);
+        let api = self.address(id, API_PORT);
+        let peer = self.address(id, PEER_PORT);
+        let data_dir = self.data_dir(id);
+        let to = Place::Replica(id);
+        let proxy = PROXY_HOSTS + id;
         self.network().proxy(self.address(proxy, PEER_PORT), Dialling::Replicas, to, peer).await?;
         for client in 0..self.proxies().plan.clients {
             let from = Dialling::From(Place::Client(client));
@@ -221,7 +225,8 @@ impl Cluster {
 
     /// Runs `quiltd operator` as the admin and returns its output.
     pub async fn operator(&self, arguments: &[&str]) -> Result<String> {
-        let (through, ca) = (self.manifest.replicas.first().context("there is no replica")?, &self.manifest.ca);
+        let through = self.manifest.replicas.first().context("there is no replica")?;
+        let ca = &self.manifest.ca;
         let mut command = Command::new(&self.program);
         ignore_host_settings(command.as_std_mut());
         command.env("QUILTD_ADDRESS", &through.api).env("QUILTD_CA", ca);

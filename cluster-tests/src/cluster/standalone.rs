@@ -84,7 +84,8 @@ impl Standalone {
 
     /// Waits until it has ended by itself, and returns its log. It must end with this exit code.
     pub async fn expect_exit(&mut self, code: i32) -> Result<String> {
-        let (status, output) = (self.process.wait_for_exit(LIMIT).await?.status, self.process.output()?);
+        let status = self.process.wait_for_exit(LIMIT).await?.status;
+        let output = self.process.output()?;
         ensure!(status.code() == Some(code), "{status} instead of {code}: {output}");
         Ok(output)
     }

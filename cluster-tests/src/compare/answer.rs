@@ -208,7 +208,8 @@ fn hide_varying(text: &str) -> String {
 }
 
 fn split_success(mut body: Value) -> (Part, Part) {
-    let (mut values, mut owners) = (Part::new(), Part::new());
+    let mut values = Part::new();
+    let mut owners = Part::new();
     let columns = body["columnDefinitions"].as_array().map_or(&[][..], Vec::as_slice);
     // The age of an IPAddress is in a cell without a column.
     let age = columns.iter().position(|column| column["name"] == "Age").unwrap_or(columns.len());
@@ -230,7 +231,8 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
     causes.sort_by_key(|cause| (std::cmp::Reverse(cause[0].len() + cause[2].len()), *cause));
     let count = causes.len();
     causes.dedup();
-    let (mut fields, mut words) = (Part::new(), Part::new());
+    let mut fields = Part::new();
+    let mut words = Part::new();
     flatten(&body, &mut String::new(), &mut words, &mut Part::new());
     words.remove("details.causes");
     if count > causes.len() {

@@ -44,16 +44,20 @@ pub struct Comparison {
 
 impl Comparison {
     pub async fn run(&self) -> Result<Report> {
-        let (suite, exceptions) = (Suite::load(&self.root, &self.selection)?, Differences::load(&self.root)?.api);
-        let (quiltd, mut upstream) = (Server::start_quiltd(&self.quiltd, &suite.setup).await?, None);
-        let (mut report, mut recorded) = (Report::default(), String::new());
+        let suite = Suite::load(&self.root, &self.selection)?;
+        let exceptions = Differences::load(&self.root)?.api;
+        let quiltd = Server::start_quiltd(&self.quiltd, &suite.setup).await?;
+        let mut upstream = None;
+        let mut report = Report::default();
+        let mut recorded = String::new();
         for group in &suite.groups {
             let (theirs, ours) = tokio::try_join!(self.ask_upstream(&mut upstream, &suite, group), quiltd.ask(group))?;
             recorded += &format!("# {}\n", group.name);
             for (case, (their_reply, our_reply)) in group.cases.iter().zip(theirs.iter().zip(&ours)) {
                 let name = format!("{} {}", group.name, case.name);
                 let [theirs, ours] = [their_reply, our_reply].map(|reply| Answer::new(reply, group, case));
-                let (mut unwanted, mut deliberate) = (theirs.compare(&ours), BTreeSet::new());
+                let mut unwanted = theirs.compare(&ours);
+                let mut deliberate = BTreeSet::new();
                 unwanted
                     .retain(|finding| exceptions.explain(&name, finding).map(|row| deliberate.insert(row)).is_none());
                 report.add(group.kind(), &name, &unwanted, &deliberate);

@@ -74,7 +74,8 @@ impl<'a> Mutator<'a> {
                     add(None, json!([]));
                     let items = place.value.as_array().map_or(&[][..], Vec::as_slice);
                     if let Some(first) = items.first() {
-                        let (name, pointer) = (format!("{}[0] twice", place.path), format!("{}/-", place.pointer));
+                        let name = format!("{}[0] twice", place.path);
+                        let pointer = format!("{}/-", place.pointer);
                         all.push(Mutation { name, pointer, value: first.clone() });
                     }
                 }
@@ -133,16 +134,19 @@ impl Place<'_> {
 /// The object and all values in it.
 fn list_places<'a>(types: &'a Types, object: &'a Value, type_name: &'a str) -> Vec<Place<'a>> {
     let root = Place { path: String::new(), pointer: String::new(), type_name, values: &[], value: object };
-    let (mut open, mut places) = (vec![root], Vec::new());
+    let mut open = vec![root];
+    let mut places = Vec::new();
     while let Some(place) = open.pop() {
         match types.shape(place.type_name) {
             Shape::Struct(fields) => open.extend(fields.iter().filter_map(|field| {
-                let (value, (path, pointer)) = (place.value.get(&field.name)?, place.below(&field.name));
+                let value = place.value.get(&field.name)?;
+                let (path, pointer) = place.below(&field.name);
                 Some(Place { path, pointer, type_name: &field.type_name, values: &field.values, value })
             })),
             Shape::List(type_name) => {
                 for (index, value) in place.value.as_array().into_iter().flatten().enumerate() {
-                    let (path, pointer) = (format!("{}[{index}]", place.path), format!("{}/{index}", place.pointer));
+                    let path = format!("{}[{index}]", place.path);
+                    let pointer = format!("{}/{index}", place.pointer);
                     open.push(Place { path, pointer, type_name, values: place.values, value });
                 }
             }
@@ -161,7 +165,8 @@ fn list_places<'a>(types: &'a Types, object: &'a Value, type_name: &'a str) -> V
 }
 
 fn list_replacements(scalar: &str, place: &Place<'_>) -> Vec<Value> {
-    let (old, next) = (text(place.value), place.value.as_i64().unwrap_or_default().saturating_add(1));
+    let old = text(place.value);
+    let next = place.value.as_i64().unwrap_or_default().saturating_add(1);
     let values = match scalar {
         "string" if !place.values.is_empty() => {
             json!([place.values, &[String::new(), "Bogus".to_owned()][..]].concat())

@@ -47,7 +47,8 @@ pub(super) fn write(root: &Path, lines: &str) -> Result<()> {
 
 fn parse_line(line: &str) -> Option<(&str, (Digest, Vec<&str>))> {
     let mut words = line.split(' ');
-    let (key, code) = (words.next()?, words.next()?.parse().ok()?);
+    let key = words.next()?;
+    let code = words.next()?.parse().ok()?;
     let mut part = || u32::from_str_radix(words.next()?, 16).ok();
     let parts = [part()?, part()?, part()?];
     Some((key, (Digest { code, parts }, words.collect())))
@@ -59,8 +60,10 @@ pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
     let file = read(&root.join(FILES).join(FILE))?;
     let lines = file.lines().filter(|line| !line.starts_with('#'));
     let recorded: BTreeMap<_, _> = lines.map(parse_line).collect::<Option<_>>().context("the recording is damaged")?;
-    let (suite, exceptions) = (Suite::load(root, &RECORDED)?, Differences::load(root)?.api);
-    let (server, mut failures) = (Server::start_quiltd(quiltd, &suite.setup).await?, Vec::new());
+    let suite = Suite::load(root, &RECORDED)?;
+    let exceptions = Differences::load(root)?.api;
+    let server = Server::start_quiltd(quiltd, &suite.setup).await?;
+    let mut failures = Vec::new();
     for group in &suite.groups {
         for (case, reply) in group.cases.iter().zip(server.ask(group).await?) {
             let name = format!("{} {}", group.name, case.name);
@@ -72,7 +75,9 @@ pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
                 let [is_known, is_deliberate] =
                     format_labels(class, &digest).map(|label| listed.contains(&label.as_str()));
                 if !(is_known || is_deliberate && exceptions.covers(&name, class)) {
-                    let (hash, class, code) = (digest.hash_of(class), class.name(), upstream.code);
+                    let hash = digest.hash_of(class);
+                    let class = class.name();
+                    let code = upstream.code;
                     let ours = format!("{} {}", reply.code, ours.message);
                     failures.push(format!("{class}={hash:x}: {name}: upstream {code}, quiltd {ours}"));
                 }

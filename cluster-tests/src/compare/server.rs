@@ -62,7 +62,8 @@ impl Server {
         more_flags: &[&str],
         setup: &[(String, Value)],
     ) -> Result<Self> {
-        let (directory, url) = (tempfile::tempdir()?, format!("http://{}", free_address(1)?));
+        let directory = tempfile::tempdir()?;
+        let url = format!("http://{}", free_address(1)?);
         let flags = vec![
             format!("--data-dir={}", directory.path().join("etcd").display()),
             format!("--listen-client-urls={url}"),
@@ -96,7 +97,8 @@ impl Server {
         etcd: Option<Process>,
         setup: &[(String, Value)],
     ) -> Result<Self> {
-        let (address, files) = (free_address(1)?, directory.path().display());
+        let address = free_address(1)?;
+        let files = directory.path().display();
         let port = address.rsplit(':').next().unwrap_or_default();
         let (ca, admin) = write_certificates(directory.path())?;
         flags.extend([
@@ -167,7 +169,8 @@ impl Server {
         self.client.post(&accounts, &named("default")).await?.expect(201)?;
         let mut object = group.object.clone();
         set(&mut object, "/status", &Value::Null);
-        let (mut stored, mut replies) = (object.clone(), Vec::new());
+        let mut stored = object.clone();
+        let mut replies = Vec::new();
         for case in &group.cases {
             let base = case.from.map(|base| if base == Base::Stored { &stored } else { &object });
             let reply = self.send(case, base).await.with_context(|| format!("{} {}", group.name, case.name))?;
@@ -240,12 +243,14 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
         params.distinguished_name.push(DnType::CommonName, name);
         Ok(params)
     };
-    let (mut authority, ca_key) = (describe("compare", Vec::new())?, KeyPair::generate()?);
+    let mut authority = describe("compare", Vec::new())?;
+    let ca_key = KeyPair::generate()?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = authority.self_signed(&ca_key)?.pem();
     std::fs::write(directory.join("ca.key"), ca_key.serialize_pem())?;
     let issuer = Issuer::new(authority, ca_key);
-    let (server_key, admin_key) = (KeyPair::generate()?, KeyPair::generate()?);
+    let server_key = KeyPair::generate()?;
+    let admin_key = KeyPair::generate()?;
     let server = describe("server", vec!["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;
     let mut admin = describe("admin", Vec::new())?;
     admin.distinguished_name.push(DnType::OrganizationName, "system:masters");

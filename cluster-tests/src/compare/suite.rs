@@ -75,12 +75,14 @@ pub(super) struct Suite {
 
 impl Suite {
     pub(super) fn load(root: &Path, selection: &Selection) -> Result<Self> {
-        let (types, files) = (Types::load(root)?, root.join(FILES));
+        let types = Types::load(root)?;
+        let files = root.join(FILES);
         let mut setup = Vec::new();
         for object in read_documents::<Value>(&files.join("setup.yaml"))? {
             setup.push((types.collection(&object, "default")?, object));
         }
-        let (mut objects, mut mutator) = (Vec::new(), Mutator::new(&types));
+        let mut objects = Vec::new();
+        let mut mutator = Mutator::new(&types);
         for file in crate::files::walk(&files.join("objects"))? {
             objects.extend(read_documents::<Value>(&file)?);
         }
@@ -105,7 +107,8 @@ impl Suite {
             let name = object["metadata"]["name"].as_str().unwrap_or("unnamed");
             let mut group = Group::new(format!("{}/{name}", text(&object["kind"])));
             ensure!(groups.iter().all(|other| other.name != group.name), "there are two objects {}", group.name);
-            let (kind, collection) = (types.kind_of(object)?, types.collection(object, &group.namespace)?);
+            let kind = types.kind_of(object)?;
+            let collection = types.collection(object, &group.namespace)?;
             let is_first = previous.replace(&kind.type_name) != Some(&kind.type_name);
             (group.object, group.path) = (object.clone(), format!("{collection}/{name}"));
             if is_selected(&group) {

@@ -58,7 +58,8 @@ impl Types {
 
     pub(super) fn load(root: &Path) -> Result<Self> {
         let mut types = Self::default();
-        let (mut kind, mut type_name) = (<(String, String)>::default(), String::new());
+        let mut kind = <(String, String)>::default();
+        let mut type_name = String::new();
         let tables = read(&root.join(format!("{TABLES}.kinds")))? + &read(&root.join(format!("{TABLES}.types")))?;
         for line in tables.lines().filter(|line| !line.starts_with('#')) {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -104,7 +105,8 @@ impl Types {
 
     /// The path to which an object is posted.
     pub(super) fn collection(&self, object: &Value, namespace: &str) -> Result<String> {
-        let (kind, version) = (self.kind_of(object)?, text(&object["apiVersion"]));
+        let kind = self.kind_of(object)?;
+        let version = text(&object["apiVersion"]);
         let prefix = if version.contains('/') { "apis" } else { "api" };
         let scope = if kind.is_namespaced { format!("/namespaces/{namespace}") } else { String::new() };
         Ok(format!("/{prefix}/{version}{scope}/{}", kind.plural))

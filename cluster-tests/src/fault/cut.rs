@@ -113,7 +113,8 @@ impl Cut {
         let mut silent = Vec::new();
         for (a, b, link, before) in &self.links {
             let now = link.passed();
-            let (held, dials) = (now.held - before.held, now.dials_held - before.dials_held);
+            let held = now.held - before.held;
+            let dials = now.dials_held - before.dials_held;
             if held + dials > 0 {
                 proof.took.push(format!("{held} bytes and {dials} dials from {a} to {b} held"));
             } else {
@@ -124,7 +125,8 @@ impl Cut {
             proof.missing.push(format!("nothing was sent over the links cut: {}", silent.join(", ")));
         }
         let after = term(cluster).await;
-        let (lasted, withheld) = (self.since.elapsed(), self.canary.withheld(&cluster.pids()));
+        let lasted = self.since.elapsed();
+        let withheld = self.canary.withheld(&cluster.pids());
         proof = steady(proof, (self.term, after), lasted, withheld);
         for (_, _, link, _) in self.links {
             link.heal();

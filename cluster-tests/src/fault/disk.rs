@@ -83,7 +83,8 @@ fn counts(cluster: &Cluster, id: u16) -> Result<Counts> {
 impl Disk {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, target: Target, fault: DiskFault) -> Result<Self> {
         let ids = target.choose(cluster, rng).await?;
-        let (mut before, term) = (Vec::new(), cut::term(cluster).await);
+        let mut before = Vec::new();
+        let term = cut::term(cluster).await;
         for id in &ids {
             let shim = cluster.loaded_shim(*id)?;
             before.push(counts(cluster, *id)?);
@@ -102,7 +103,8 @@ impl Disk {
                 }
             }
         }
-        let (since, canary) = (Instant::now(), Canary::start(cluster.directory(), &cluster.pids())?);
+        let since = Instant::now();
+        let canary = Canary::start(cluster.directory(), &cluster.pids())?;
         Ok(Self { fault, ids, before, term, since, canary, rng: Rng::new(rng.draw()) })
     }
 
@@ -127,7 +129,8 @@ impl Disk {
                 DiskFault::Full(_) => Proof::counted(now.refused - before.refused, "writes refused"),
                 DiskFault::SlowSync(_) => {
                     let proof = Proof::counted(now.delayed - before.delayed, "syncs delayed");
-                    let (term, withheld) = (cut::term(cluster).await, self.canary.withheld(&cluster.pids()));
+                    let term = cut::term(cluster).await;
+                    let withheld = self.canary.withheld(&cluster.pids());
                     steady(proof, self.fault, (self.term, term), self.since.elapsed(), withheld)
                 }
             };

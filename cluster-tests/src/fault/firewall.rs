@@ -40,7 +40,8 @@ pub struct Firewall {
 impl Firewall {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, blocked: Blocked) -> Result<Self> {
         let target = if blocked == Blocked::Address { Target::Leader } else { Target::Follower };
-        let (id, network) = (target.one(cluster, rng).await?, cluster.network());
+        let id = target.one(cluster, rng).await?;
+        let network = cluster.network();
         let mut links = Vec::new();
         for other in cluster.ids().into_iter().filter(|other| *other != id) {
             let (from, to) = if blocked == Blocked::Outbound { (id, other) } else { (other, id) };

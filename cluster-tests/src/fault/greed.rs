@@ -110,7 +110,8 @@ async fn deploy(tenant: &Tenant, replicas: u32, mut labels: Map<String, Value>, 
 
 /// Writes as the quiet tenant and measures the replicas, each a process and a directory, until `stop` completes.
 async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl Future) -> Observed {
-    let (mut observed, mut writes) = (Observed::default(), JoinSet::new());
+    let mut observed = Observed::default();
+    let mut writes = JoinSet::new();
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     tokio::pin!(stop);
     loop {
@@ -118,7 +119,8 @@ async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl F
             _ = &mut stop => break,
             _ = ticks.tick() => {}
         }
-        let (client, path) = (quiet.next().clone(), quiet.kubernetes_path(CONFIG_MAPS));
+        let client = quiet.next().clone();
+        let path = quiet.kubernetes_path(CONFIG_MAPS);
         writes.spawn(async move {
             let begun = Instant::now();
             client.post(&path, &json!({"metadata": {"generateName": "quiet-"}})).await?.expect(201)?;
@@ -208,7 +210,8 @@ impl Greedy {
                 let explanation = format!("{} writes failed, the first with: {first}", observed.failures.len());
                 proof = proof.broken(Promise::G19, "a quiet tenant is served", explanation);
             }
-            let (before, beside) = (baseline.p99(), observed.p99());
+            let before = baseline.p99();
+            let beside = observed.p99();
             let measured = format!("the quiet tenant's p99 went from {before:.1?} to {beside:.1?}");
             if beside > before * SLOWER_MAX {
                 proof = proof.broken(Promise::G19, "a quiet tenant's p99 stays within 3 times", &measured);

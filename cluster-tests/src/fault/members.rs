@@ -73,7 +73,8 @@ impl Members {
         let leads = Target::Leader.one(cluster, rng).await?;
         let follower = Target::Follower.one(cluster, rng).await?;
         let voters = voters(cluster).await?;
-        let (took, missing) = (Vec::new(), Vec::new());
+        let took = Vec::new();
+        let missing = Vec::new();
         let mut members = Self { change, took, missing, demoted: None, killed: None, joined: None, voters };
         match change {
             MembershipChange::Replace => {
@@ -153,7 +154,8 @@ async fn abandon(cluster: &mut Cluster, rng: &mut Rng, leader: u16, follower: u1
     let path = format!("/api/admin/replicas/{follower}/demote");
     let mut longest_us = ABANDONED_WITHIN_US;
     for attempt in 1..=ABANDONED_ATTEMPTS {
-        let (admin, asked) = (cluster.admin(follower)?, path.clone());
+        let admin = cluster.admin(follower)?;
+        let asked = path.clone();
         let asked = tokio::spawn(async move { admin.post(&asked, &json!({})).await });
         tokio::time::sleep(Duration::from_micros(rng.within(0..longest_us))).await;
         if asked.is_finished() && attempt < ABANDONED_ATTEMPTS {

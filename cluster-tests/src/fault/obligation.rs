@@ -99,7 +99,8 @@ impl Obligation {
 
     /// The error for something that is still not done. `None` while there is time.
     pub(crate) fn over(&self, why: &str) -> Option<anyhow::Error> {
-        let (elapsed, withheld) = (self.since.elapsed(), self.canary.withheld(&self.pids));
+        let elapsed = self.since.elapsed();
+        let withheld = self.canary.withheld(&self.pids);
         (withheld.at_last(elapsed) > self.limit).then(|| self.late(elapsed, withheld, why))
     }
 

@@ -137,14 +137,16 @@ async fn start_epoch(cluster: &mut Cluster, survivors: &[u16], proof: &mut Proof
     let plan = kept(cluster, "plan.json", &plan)?;
     let chosen = chosen["replica"].as_u64().and_then(|id| u16::try_from(id).ok()).context("a plan names a replica")?;
     let members = cluster.members(&cluster.ids());
-    let (number, place) = (chosen.to_string(), data(cluster, chosen)?);
+    let number = chosen.to_string();
+    let place = data(cluster, chosen)?;
     let place = ["--data-dir", &place, "--id", &number, "--initial-cluster", &members, "-o", "json", "--yes"];
     let applied = operator(cluster, &[&["recover", "apply", &plan], &place[..]].concat()).await?;
     let applied: Value = serde_json::from_str(&applied).context("the command prints JSON")?;
     let epoch = applied["epoch"].as_str().context("an epoch was begun")?.to_owned();
     let backup = applied["backup"].as_str().context("a backup was written")?;
     for id in cluster.ids().into_iter().filter(|id| *id != chosen) {
-        let (number, place) = (id.to_string(), data(cluster, id)?);
+        let number = id.to_string();
+        let place = data(cluster, id)?;
         let place = ["--data-dir", &place, "--id", &number, "--initial-cluster", &members, "--epoch", &epoch, "--yes"];
         operator(cluster, &[&["snapshot", "restore", backup], &place[..]].concat()).await?;
     }

@@ -129,7 +129,9 @@ impl Rot {
             start(cluster, &ids)?;
             serving(cluster, &cluster.running()).await?;
         }
-        let (mut changed, mut ends_lost, mut temporary) = (Vec::new(), Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut ends_lost = Vec::new();
+        let mut temporary = Vec::new();
         for (place, id) in ids.iter().enumerate() {
             let files = files.of(place);
             for path in chosen(&cluster.replica(*id)?.data_dir.join(files.place()), files)? {
@@ -293,6 +295,7 @@ mod tests {
         assert_eq!(changed(&[]).missing.len(), 1);
         assert!(changed(&[]).took.is_empty());
         let some = changed(&["replica 1: byte 7 of 9 of 000012.sst".into()]);
-        assert!(some.missing.is_empty() && some.took[0].contains("000012.sst"));
+        assert!(some.missing.is_empty());
+        assert!(some.took[0].contains("000012.sst"));
     }
 }

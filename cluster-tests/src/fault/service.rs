@@ -26,14 +26,16 @@ impl Service {
     /// Starts to write through these replicas, right after the fault has begun.
     pub fn begin(cluster: &Cluster, unaffected: &[u16], promise: (Promise, Duration)) -> Result<Self> {
         let canary = Canary::start(cluster.directory(), &cluster.pids())?;
-        let (since, probe) = (Instant::now(), Probe::start(cluster, unaffected)?);
+        let since = Instant::now();
+        let probe = Probe::start(cluster, unaffected)?;
         Ok(Self { promise, unaffected: unaffected.to_vec(), since, canary, probe })
     }
 
     /// Must be called before the fault ends.
     pub async fn end(self, cluster: &Cluster) -> Proof {
         let Self { promise, unaffected, since, canary, probe } = self;
-        let (lasted, withheld) = (since.elapsed(), canary.withheld(&cluster.pids()));
+        let lasted = since.elapsed();
+        let withheld = canary.withheld(&cluster.pids());
         let seen = probe.stop();
         let proof = resumed(&seen, promise, since, lasted, withheld);
         let mut proof = seen.judged(proof, promise.0, "a majority serves under the fault", withheld, lasted);
@@ -80,7 +82,8 @@ mod tests {
     /// none. A shorter fault proves nothing, and a host that starved the replicas excuses them.
     #[test]
     fn a_majority_must_serve_soon() {
-        let (since, seconds) = (Instant::now(), Duration::from_secs);
+        let since = Instant::now();
+        let seconds = Duration::from_secs;
         let after = |took| Seen { took: vec![(since, seconds(took)), (since, seconds(9))], ..Seen::default() };
         let judged =
             |seen: &Seen, lasted, withheld| resumed(seen, (Promise::G17, seconds(2)), since, seconds(lasted), withheld);

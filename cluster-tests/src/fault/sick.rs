@@ -45,11 +45,13 @@ impl Sick {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, ms: u64) -> Result<Self> {
         let id = Target::Leader.one(cluster, rng).await?;
         let shim = cluster.loaded_shim(id)?;
-        let (term, delayed) = (cut::term(cluster).await, shim.get(Word::SyncsDelayed)?);
+        let term = cut::term(cluster).await;
+        let delayed = shim.get(Word::SyncsDelayed)?;
         let healthy: Vec<u16> = cluster.running().into_iter().filter(|other| *other != id).collect();
         let probe = Probe::start(cluster, &healthy)?;
         let clients = healthy.iter().map(|id| cluster.admin(*id)).collect::<Result<Vec<Client>>>()?;
-        let (handed, canary) = (handed_over(cluster)?, Canary::start(cluster.directory(), &cluster.pids())?);
+        let handed = handed_over(cluster)?;
+        let canary = Canary::start(cluster.directory(), &cluster.pids())?;
         shim.slow_syncs(Duration::from_millis(ms))?;
         let since = Instant::now();
         let moved = tokio::spawn(moved(clients, id));
@@ -60,7 +62,8 @@ impl Sick {
         let Self { id, ms, since, term, delayed, handed, canary, probe, moved } = self;
         // It may still hand over in time.
         let moved = tokio::time::timeout(MOVES_MAX.saturating_sub(since.elapsed()), moved).await;
-        let (lasted, after) = (since.elapsed(), cut::term(cluster).await);
+        let lasted = since.elapsed();
+        let after = cut::term(cluster).await;
         let withheld = canary.withheld(&cluster.pids());
         let seen = probe.stop();
         let mut proof = Proof::counted(cluster.shim(id)?.get(Word::SyncsDelayed)? - delayed, "syncs delayed");

@@ -60,7 +60,9 @@ impl Upgrade {
         order.insert(leads, leader);
         let probe = Probe::start(cluster, &cluster.ids())?;
         let canary = Canary::start(cluster.directory(), &cluster.pids())?;
-        let (since, changed, proof) = (Instant::now(), Vec::new(), Proof::default());
+        let since = Instant::now();
+        let changed = Vec::new();
+        let proof = Proof::default();
         let mut upgrade = Self { steps, probe, changed, proof, since, canary };
         let count = order.len() - usize::from(steps == Steps::Rollback);
         for id in order.into_iter().take(count) {
@@ -95,7 +97,8 @@ impl Upgrade {
                 self.change(cluster, id, Build::Previous, false).await.context("the way back")?;
             }
         }
-        let (lasted, withheld) = (self.since.elapsed(), self.canary.withheld(&cluster.pids()));
+        let lasted = self.since.elapsed();
+        let withheld = self.canary.withheld(&cluster.pids());
         let seen = self.probe.stop();
         let mut proof = self.proof;
         proof.took.push(format!("{} writes, of which {} were sent twice", seen.took.len(), seen.repeated));

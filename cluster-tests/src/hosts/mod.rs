@@ -105,7 +105,8 @@ impl Hosts {
     /// Runs a script on the administrator's host, and returns its standard output.
     pub async fn run(&self, script: &str) -> Result<String> {
         // Files, since a process in the background would keep a pipe open.
-        let (output, errors) = (tempfile::tempfile()?, tempfile::tempfile()?);
+        let output = tempfile::tempfile()?;
+        let errors = tempfile::tempfile()?;
         let status = tokio::process::Command::new("bash")
             .arg(Path::new(SCRIPTS).join("enter-host"))
             .arg(self.pid.to_string())

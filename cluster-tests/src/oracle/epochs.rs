@@ -243,6 +243,7 @@ mod tests {
         let ids = |part: &History| part.operations.iter().map(|operation| operation.id).collect::<Vec<_>>();
         assert_eq!(parts.iter().map(ids).collect::<Vec<_>>(), [vec![0, 1], vec![1, 9]]);
         assert!(matches!(parts[0].operations[1].outcome, Outcome::Unknown { .. }));
-        assert!(parts[0].epochs.is_empty() && parts[1].epochs.len() == 1);
+        assert!(parts[0].epochs.is_empty());
+        assert!(parts[1].epochs.len() == 1);
     }
 }

@@ -454,7 +454,8 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
                     }
                 )
             });
-            let (first, last) = (*lists.first()?, *lists.last()?);
+            let first = *lists.first()?;
+            let last = *lists.last()?;
             history.operations[last].outcome = history.operations[first].outcome.clone();
         }
         F::ListLacksOne => {
@@ -534,7 +535,8 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
             let places = operations(history, |operation| {
                 operation.request.value().is_some() && matches!(operation.outcome, Outcome::Object(_))
             });
-            let (one, two) = (some(rng, &places)?, some(rng, &places)?);
+            let one = some(rng, &places)?;
+            let two = some(rng, &places)?;
             // Two versions of one object with the same value could be one.
             if history.operations[one].request.object() == history.operations[two].request.object() {
                 return None;
@@ -585,7 +587,8 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
             let places = operations(history, |operation| matches!(operation.outcome, Outcome::Object(_)));
             let writes: Vec<usize> =
                 places.into_iter().filter(|place| history.operations[*place].request.writes()).collect();
-            let (first, last) = (*writes.first()?, *writes.last()?);
+            let first = *writes.first()?;
+            let last = *writes.last()?;
             let begins = history.operations[last].returned + 10;
             history.operations[first].invoked = begins;
             history.operations[first].returned = begins + 5;

@@ -115,7 +115,8 @@ fn differs(
     let place =
         shown.iter().zip(wanted).take_while(|(shown, wanted)| shown.0 == wanted.0 && shown.1 == wanted.1.revision);
     let place = place.count();
-    let (is, should) = (shown.get(place), wanted.get(place));
+    let is = shown.get(place);
+    let should = wanted.get(place);
     if let Some((name, version)) = should
         && !shown.iter().any(|(other, _)| other == name)
     {

@@ -119,7 +119,8 @@ impl Store {
     }
 
     fn some_request(&mut self, number: u64) -> Request {
-        let (name, value) = (self.name(), format!("v{number}"));
+        let name = self.name();
+        let value = format!("v{number}");
         let object = object(&name);
         match self.rng.below(12) {
             0..2 => Request::Create { object, value, key: None },

@@ -174,7 +174,9 @@ impl Picture {
         // A Pod and the one that it replaces count once.
         let replaced: BTreeSet<&str> = bound().filter_map(|(_, pod)| pod.replaces.as_deref()).collect();
         let counted = bound().filter(|(uid, _)| !replaced.contains(uid.as_str())).map(|(_, pod)| pod);
-        let (mut count, mut cpu, mut memory) = (0_u64, 0_u64, 0_u64);
+        let mut count = 0_u64;
+        let mut cpu = 0_u64;
+        let mut memory = 0_u64;
         for pod in counted {
             count += 1;
             cpu += pod.cpu_millis;

@@ -44,7 +44,9 @@ fn correct_histories_pass() {
         let run = model::run(seed, 150);
         let verdict = assert_passes(&run.history);
         let counts = &verdict.counts;
-        assert!(counts.events > 100 && counts.lists > 10 && counts.bookmarks > 10, "seed {seed}: {counts:?}");
+        assert!(counts.events > 100, "seed {seed}: {counts:?}");
+        assert!(counts.lists > 10, "seed {seed}: {counts:?}");
+        assert!(counts.bookmarks > 10, "seed {seed}: {counts:?}");
         assert!(counts.unjudged.is_empty(), "seed {seed}: {counts:?}");
         late += run
             .history
@@ -498,7 +500,8 @@ fn a_bind_is_one_transaction() {
     split.history.streams[0].connections[0].frames.push(Frame { at: 13, line });
     split.fact(14, "old", EventKind::Modified, with(true, Some("n1"), None));
     let verdict = check(&split.history);
-    assert!(verdict.found.contains_key("Atomic") && verdict.found.contains_key("Bookmarkable"), "{verdict}");
+    assert!(verdict.found.contains_key("Atomic"), "{verdict}");
+    assert!(verdict.found.contains_key("Bookmarkable"), "{verdict}");
 }
 
 /// A Deployment of two with a surge of one may have three Pods, but not four. Pods from before it was scaled down are
@@ -548,7 +551,9 @@ fn a_violation_names_what_it_is_about() {
             let stale = verdict.violations.values().flatten().find(|one| one.check == "StaleRead");
             let stale = stale.expect("detected");
             assert_eq!(stale.promise, Promise::G2);
-            assert!(stale.operations.len() == 2 && stale.replica.is_some() && stale.revision.is_some(), "{stale:?}");
+            assert!(stale.operations.len() == 2, "{stale:?}");
+            assert!(stale.replica.is_some(), "{stale:?}");
+            assert!(stale.revision.is_some(), "{stale:?}");
             named += 1;
         }
     }
@@ -592,7 +597,8 @@ fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
     };
     assert_passes(&book((10, 20)));
     let verdict = check(&book((60, 70)));
-    assert!(verdict.found.contains_key("Refusal") && verdict.found.contains_key("StaleRead"), "{verdict}");
+    assert!(verdict.found.contains_key("Refusal"), "{verdict}");
+    assert!(verdict.found.contains_key("StaleRead"), "{verdict}");
 }
 
 /// A watch may notice the end of its epoch only after the next one has begun. The replay of the next one still begins

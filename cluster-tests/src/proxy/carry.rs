@@ -43,7 +43,8 @@ pub(super) async fn carry(
 ) {
     // The link alone determines the latency.
     let _small_packets = (dialled.set_nodelay(true), answered.set_nodelay(true));
-    let (jitter_up, jitter_down) = (Rng::new(rng.draw()), Rng::new(rng.draw()));
+    let jitter_up = Rng::new(rng.draw());
+    let jitter_down = Rng::new(rng.draw());
     let over = {
         let (from_dialled, to_dialled) = dialled.split();
         let (from_answered, to_answered) = answered.split();

@@ -28,7 +28,8 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
             .collect();
         let (Some(first), Some(last), Some(newest)) = (places.first(), places.last(), wanted.last()) else { continue };
         // Not all revisions of a transaction may be known, so those in between may belong to it.
-        let (oldest, newest) = (wanted.first().unwrap_or(newest), newest);
+        let oldest = wanted.first().unwrap_or(newest);
+        let newest = newest;
         let between: Vec<String> = (*first..=*last)
             .filter(|place| !places.contains(place))
             .filter_map(|place| observed.frames().get(place))

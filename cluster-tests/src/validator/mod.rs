@@ -108,7 +108,8 @@ impl<'a> Observed<'a> {
             Start::InitialEvents => None,
         };
         let mut upto = from.unwrap_or(0);
-        let (mut initial, mut changes) = (Vec::new(), Vec::new());
+        let mut initial = Vec::new();
+        let mut changes = Vec::new();
         for (place, frame) in connection.frames.iter().enumerate() {
             match &frame.line {
                 Line::Event { kind, seen, .. } => {

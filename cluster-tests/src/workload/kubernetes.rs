@@ -85,7 +85,8 @@ pub(super) async fn step(stage: &Arc<Stage>, session: &Session, rng: Rng) {
 pub(super) async fn finish(stage: &Arc<Stage>, session: &Session, seed: u64) {
     let ends = (0..).zip(GROUPS).map(async |(number, group)| {
         let mut client = ClientStep { stage, session, rng: Rng::new(seed).child(number) };
-        let (name, started) = (format!("end-{group}"), Instant::now());
+        let name = format!("end-{group}");
+        let started = Instant::now();
         while started.elapsed() < FINISH {
             let answer = client.create_as(&name, group).await;
             // Do not wait forever for a cluster that is down. The final lists will show it.
@@ -140,7 +141,8 @@ impl ClientStep<'_> {
     }
 
     async fn create(&mut self) {
-        let (name, group) = (self.name(), self.group());
+        let name = self.name();
+        let group = self.group();
         let answer = self.create_as(&name, group).await;
         // A client without an answer tries again, with another value.
         if answer.is_unknown() {
@@ -150,13 +152,15 @@ impl ClientStep<'_> {
 
     async fn create_as(&mut self, name: &str, group: &str) -> Answer {
         let value = self.stage.value();
-        let (path, body) = (path(self.stage), self.body(name, group, &value));
+        let path = path(self.stage);
+        let body = self.body(name, group, &value);
         let request = Request::Create { object: Self::object(name), value, key: None };
         self.ask(Call::new(As::Admin, Method::POST, &path).body(&body), request).await
     }
 
     async fn put(&mut self, name: &str, expected: u64) -> Answer {
-        let (value, group) = (self.stage.value(), self.group());
+        let value = self.stage.value();
+        let group = self.group();
         let path = format!("{}/{name}", path(self.stage));
         let mut body = self.body(name, group, &value);
         body["metadata"]["resourceVersion"] = expected.to_string().into();
@@ -187,7 +191,8 @@ impl ClientStep<'_> {
     }
 
     async fn patch(&mut self) {
-        let (name, value) = (self.name(), self.stage.value());
+        let name = self.name();
+        let value = self.stage.value();
         let path = format!("{}/{name}", path(self.stage));
         let mut body = json!({"data": {"value": value}});
         if self.rng.percent(50) {
@@ -266,7 +271,8 @@ impl ClientStep<'_> {
     async fn pages(&mut self) {
         let selector = self.rng.percent(30).then(|| Selector::Group(self.group().to_owned()));
         let first = format!("{}?limit={PAGE}&{}", path(self.stage), WatchPlan::query(selector.as_ref()));
-        let (mut path, mut page) = (first.clone(), Page::First);
+        let mut path = first.clone();
+        let mut page = Page::First;
         loop {
             let request = Request::List {
                 collection: CONFIG_MAPS,

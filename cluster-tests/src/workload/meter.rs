@@ -169,7 +169,8 @@ mod tests {
         meter.end(2);
         meter.request(Fate::Acknowledged);
         let latency = meter.latency();
-        assert!(latency.max >= Duration::from_millis(300) && latency.under_way == 1, "{latency:?}");
+        assert!(latency.max >= Duration::from_millis(300), "{latency:?}");
+        assert!(latency.under_way == 1, "{latency:?}");
         assert!(meter.rate() > 0.0);
         assert_eq!((meter.ended().due, meter.ended().acknowledged), (2, 1));
     }

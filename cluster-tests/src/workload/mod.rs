@@ -224,7 +224,8 @@ impl Shared {
             self.meter.begin(name, due);
             let session = rng.one(&self.sessions).clone();
             let rng = Rng::new(rng.draw());
-            let (shared, stage) = (Arc::clone(&self), self.stage());
+            let shared = Arc::clone(&self);
+            let stage = self.stage();
             let open = stage.step();
             tokio::spawn(async move {
                 match kind {

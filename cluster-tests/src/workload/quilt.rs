@@ -129,7 +129,8 @@ impl ClientStep<'_> {
     async fn create(&mut self) {
         let value = self.stage.value();
         let name = format!("w-{value}");
-        let (path, key) = (self.workloads(), format!("key-{value}"));
+        let path = self.workloads();
+        let key = format!("key-{value}");
         let body = Self::spec(&name, &value, 1 + self.rng.below(2));
         let first = self.session.any(&mut self.rng);
         let twice = self.rng.percent(25);
@@ -208,7 +209,8 @@ impl ClientStep<'_> {
         }
         let Some((known, secret)) = self.stage.some(TOKENS, &mut self.rng) else { return };
         let token = known.trim_start_matches(TOKENS).to_owned();
-        let (place, node) = (self.session.any(&mut self.rng), format!("n-{}", self.stage.value()));
+        let place = self.session.any(&mut self.rng);
+        let node = format!("n-{}", self.stage.value());
         let answer = self.register(place, token, secret, node).await;
         // Keep trying for a while after it has expired.
         if answer.refused() == Some(401) && self.rng.percent(5) {
@@ -218,7 +220,8 @@ impl ClientStep<'_> {
 
     /// Repeats the request for a token until there is an answer, and returns the secret.
     async fn issue(&mut self, token: &str, uses: u64, ttl_secs: u64) -> Option<String> {
-        let (path, key) = (format!("/api/clusters/{}/join-tokens", self.cluster), format!("key-{token}"));
+        let path = format!("/api/clusters/{}/join-tokens", self.cluster);
+        let key = format!("key-{token}");
         let body = json!({"ttl_secs": ttl_secs, "max_uses": uses});
         for _ in 0..SENT {
             let place = self.session.any(&mut self.rng);
@@ -280,7 +283,8 @@ impl ClientStep<'_> {
 
     /// A ready node gets Pods up to its capacity. Whether the heartbeat succeeded.
     async fn make_ready(&mut self, joined: &Value, cpu: &str) -> bool {
-        let (id, token) = (text(&joined["node"]["id"]), text(&joined["node_token"]));
+        let id = text(&joined["node"]["id"]);
+        let token = text(&joined["node_token"]);
         if id.is_empty() {
             return false;
         }

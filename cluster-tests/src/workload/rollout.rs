@@ -24,7 +24,8 @@ fn path(stage: &Stage) -> String {
 
 /// Adds and watches the collections that a rollout changes.
 pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
-    let (deployments, sets) = (path(stage), format!("/apis/apps/v1/namespaces/{}/replicasets", namespace(stage)));
+    let deployments = path(stage);
+    let sets = format!("/apis/apps/v1/namespaces/{}/replicasets", namespace(stage));
     let mut add = |path: &str, shape| stage.collection(sessions, path, shape, Writers::Shared, &As::Admin, rng);
     let deployments = add(&deployments, Shape::Deployment);
     add(&sets, Shape::ReplicaSet);

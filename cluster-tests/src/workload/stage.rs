@@ -160,7 +160,9 @@ impl Stage {
         };
         let rng = Rng::new(rng.draw());
         let watcher = Watcher::new(session.clone(), &self.recorder, plan, rng, self.hurry.subscribe());
-        let (plan, recording, position) = (watcher.plan().clone(), watcher.recording(), watcher.position());
+        let plan = watcher.plan().clone();
+        let recording = watcher.recording();
+        let position = watcher.position();
         let task = tokio::spawn(watcher.run());
         let following = Following { plan, recording, position, task };
         self.following.lock().unwrap_or_else(PoisonError::into_inner).push(following);

@@ -93,7 +93,8 @@ impl Watcher {
         hurry: watch::Receiver<bool>,
     ) -> Self {
         let recording = recorder.stream(plan.collection, plan.selector.clone(), plan.reader);
-        let (recorder, position) = (recorder.clone(), Arc::default());
+        let recorder = recorder.clone();
+        let position = Arc::default();
         Self { session, recorder, recording, plan, rng, position, hurry, earlier: VecDeque::new() }
     }
 

@@ -37,7 +37,8 @@ pub fn check_tables(path: &str, table: impl FnMut(&str) -> String) {
 }
 
 fn fill_tables(page: &str, mut table: impl FnMut(&str) -> String) -> String {
-    let (mut filled, mut is_table) = (String::new(), false);
+    let mut filled = String::new();
+    let mut is_table = false;
     for line in page.lines() {
         is_table &= line != END;
         if !is_table {

@@ -40,7 +40,8 @@ fn has_text(bytes: &[u8], text: &str) -> bool {
 
 /// Returns a control plane, a store, and the flags for that store.
 pub(crate) async fn start_with_store(replicas: u16) -> Result<(Cluster, Mock, String)> {
-    let (cluster, mock) = (Cluster::start(Shape { replicas, agents: 0 }).await?, Mock::start().await?);
+    let cluster = Cluster::start(Shape { replicas, agents: 0 }).await?;
+    let mock = Mock::start().await?;
     cluster.wait_for_features().await?;
     let keys = cluster.directory().join("s3.keys");
     let text =
@@ -54,7 +55,8 @@ pub(crate) async fn start_with_store(replicas: u16) -> Result<(Cluster, Mock, St
 async fn local_backups_are_taken_pruned_and_missed() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     cluster.wait_for_features().await?;
-    let (cli, data) = (Cli::of(&cluster, 1)?, cluster.replica(1)?.data_dir.clone());
+    let cli = Cli::of(&cluster, 1)?;
+    let data = cluster.replica(1)?.data_dir.clone();
     let dir = data.join("backups");
     wait_for_status(&cli, "backups: every 1h; none yet", true).await?;
     for (flags, code, error) in [
@@ -100,7 +102,8 @@ async fn backups_begin_without_any_setting() -> Result<()> {
     for id in cluster.ids() {
         let dir = cluster.replica(id)?.data_dir.join("backups");
         within(Duration::from_secs(420), "it begins", || async { Ok(fs::metadata(&dir)?) }).await?;
-        let (cli, verify) = (Cli::of(&cluster, id)?, format!("verify {}", dir.display()));
+        let cli = Cli::of(&cluster, id)?;
+        let verify = format!("verify {}", dir.display());
         until("it ends", || expect(&cli, &verify, 0, "_scheduled.quilt' is intact")).await?;
     }
     cluster.passed();
@@ -111,7 +114,9 @@ async fn backups_begin_without_any_setting() -> Result<()> {
 async fn what_leaves_the_host_is_encrypted() -> Result<()> {
     const VALUE: &str = "Jq8Xw2Vn6Kc4Yf0Ug";
     let (cluster, mock, store) = start_with_store(1).await?;
-    let (cli, admin, dir) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory().display().to_string());
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let dir = cluster.directory().display().to_string();
     let key = format!("--root-key {}/root.key", cluster.replica(1)?.data_dir.display());
     let map = json!({"metadata": {"name": "m"}, "data": {"password": format!("~~{VALUE}~~")}});
     admin.post("/api/v1/namespaces/default/configmaps", &map).await?.expect(201)?;
@@ -120,7 +125,8 @@ async fn what_leaves_the_host_is_encrypted() -> Result<()> {
     expect(&cli, "take", 0, "s3://b/p/").await?;
     expect(&cli, &format!("save {dir}/saved"), 0, "saved").await?;
     expect(&cli, &format!("save {dir}/plain --plain"), 0, "saved").await?;
-    let (plain, mut saved) = (fs::read(format!("{dir}/plain"))?, fs::read(format!("{dir}/saved"))?);
+    let plain = fs::read(format!("{dir}/plain"))?;
+    let mut saved = fs::read(format!("{dir}/saved"))?;
     ensure!(has_text(&plain, VALUE) && !has_text(&plain, SECRET) && !has_text(&saved, VALUE));
     ensure!(mock.state().objects.values().map(|object| has_text(object, VALUE)).eq([false]));
     let released = admin.request(reqwest::Method::GET, "/api/admin/snapshot").send().await?.bytes().await?;

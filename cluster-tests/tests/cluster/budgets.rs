@@ -50,7 +50,8 @@ async fn a_budget_is_shared_by_all_writers_and_outlives_the_leader() -> Result<(
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.wait_for_features().await?;
     let (leader, follower) = cluster.leader_and_follower().await?;
-    let (cli, admin) = (Cli::of(&cluster, follower)?, cluster.admin(follower)?);
+    let cli = Cli::of(&cluster, follower)?;
+    let admin = cluster.admin(follower)?;
     cli.is_refused("tenant budget set default --bytes lots", 2, "invalid value 'lots'", "").await?;
     cli.run(&format!("tenant budget set default --pods {PODS_MAX} --bytes 64Mi")).await?;
 
@@ -58,7 +59,8 @@ async fn a_budget_is_shared_by_all_writers_and_outlives_the_leader() -> Result<(
     let spec = json!({"replicas": 5, "selector": {"matchLabels": labels}, "template": pod(&json!({"labels": labels}))});
     admin.post(SETS, &json!({"metadata": {"name": "a"}, "spec": spec})).await?.expect(201)?;
     admin.wait_until("the set has its Pods", PODS, |pods| items(pods).count() == 5).await?;
-    let (clients, wanted) = (cluster.ids().into_iter().map(|id| cluster.admin(id)), pod(&json!({"generateName": "p"})));
+    let clients = cluster.ids().into_iter().map(|id| cluster.admin(id));
+    let wanted = pod(&json!({"generateName": "p"}));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let created = try_join_all(clients.iter().cycle().take(45).map(|client| create(client, PODS, &wanted))).await?;
     let created = created.into_iter().filter(|created| *created).count();

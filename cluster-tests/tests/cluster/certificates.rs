@@ -104,7 +104,8 @@ async fn expired_certificates_are_renewed() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn agents_follow_the_cas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
-    let (cli, kubectl) = (Cli::of(&cluster, 1)?, Kubectl::new(&cluster)?);
+    let cli = Cli::of(&cluster, 1)?;
+    let kubectl = Kubectl::new(&cluster)?;
     let pod = ["run", "p", "--image=none", "--restart=Never", "--command", "--", "/bin/sh", "-c"];
     kubectl.run(&[&pod[..], &["echo hello; sleep 1000"]].concat()).await?;
     let read_log = || async {

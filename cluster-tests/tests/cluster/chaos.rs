@@ -183,7 +183,8 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
     program.args(["--scenario", "calm", "--seed", "4", "--rate", "80", "--out"]).arg(directory.path());
     program.env("QUILTD_BIN", binary::quiltd()?).env("QUILTD_FAULT_SHIM", binary::shim()?);
     let mut program = program.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let (mut output, mut killed) = (String::new(), false);
+    let mut output = String::new();
+    let mut killed = false;
     for line in BufReader::new(program.stderr.take().context("standard error is piped")?).lines() {
         let line = line?;
         if !killed && line.contains("warming up: no fault") {

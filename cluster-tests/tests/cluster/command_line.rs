@@ -77,7 +77,8 @@ async fn output_may_be_read_in_part() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hangup_stops_nothing() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
-    let (replica, dev) = (cluster.process(1)?, cluster.dev()?);
+    let replica = cluster.process(1)?;
+    let dev = cluster.dev()?;
     let processes = [
         (replica.pid()?, replica.log.clone()),
         (cluster.manifest().agents[0].pid, replica.log.with_file_name("node-1.log")),

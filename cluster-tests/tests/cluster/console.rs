@@ -112,7 +112,8 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let cluster = start(1).await?;
     let admin = cluster.admin(1)?;
     let acme = admin.post("/api/admin/tenants", &json!({"name": "acme"})).await?.expect(201)?;
-    let (id, owner) = (text(&acme["tenant_id"]), with(&admin, &acme["api_key"]));
+    let id = text(&acme["tenant_id"]);
+    let owner = with(&admin, &acme["api_key"]);
     let (operator, session) = log_in(&admin).await?;
     ensure!(session["user"] == "quilt:admin" && session["kind"] == "operator", "{session}");
     ensure!(operator.post(SESSION, &json!({})).await?.expect(200)?["token"].is_null(), "a token renews itself");
@@ -138,8 +139,8 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let listed = viewer.get("/api/console/clusters").await?.expect(200)?["clusters"].take();
     ensure!(elements(&listed).count() == 1 && listed[0]["tenant_name"] == "acme", "{listed}");
     let shop = format!("/clusters/{}", text(&listed[0]["id"]));
-    let (maps, review) =
-        (format!("{shop}{CONFIG_MAPS}"), format!("{shop}/apis/authentication.k8s.io/v1/selfsubjectreviews"));
+    let maps = format!("{shop}{CONFIG_MAPS}");
+    let review = format!("{shop}/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let who = async |client: &Client| client.post(&review, &json!({})).await?.expect(201);
     ensure!(who(&viewer).await?["status"] == who(&key).await?["status"]);
     viewer.post(&maps, &json!({"metadata": {"name": "a"}})).await?.expect(403)?;
@@ -300,7 +301,8 @@ async fn the_port_for_browsers_has_its_own_certificate() -> Result<()> {
     let mut replica = Standalone::start(directory.path().join("data"), &flags)?;
     ensure!(replica.expect_exit(1).await?.contains("--ui-cert"));
 
-    let (origin, trusted) = (format!("https://{listen}"), renew()?);
+    let origin = format!("https://{listen}");
+    let trusted = renew()?;
     let replica = replica.restart(&flags)?;
     replica.wait_ready().await?;
     let browser = Client::new(&origin, &trusted, Credential::None)?;

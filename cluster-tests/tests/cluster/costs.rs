@@ -310,7 +310,8 @@ const REPLICA_CASES: &[Case] = &[
         vec![post("/api/v1/namespaces/default/services", "a", &service, "status 422")]
     }),
     ("small values in many revisions", |_| {
-        let (apps, labels) = ("/apis/apps/v1/namespaces/default", json!({"a": "b"}));
+        let apps = "/apis/apps/v1/namespaces/default";
+        let labels = json!({"a": "b"});
         let data = json!({"spec": {"template": {"a": vec![json!({"": 0}); 15_000]}}});
         let revision = |at| {
             let name = format!("r{at}");
@@ -450,7 +451,8 @@ async fn run(tenant: &Tenant, node: Option<&Node<'_>>, steps: &[Step]) -> Result
 /// Sends each route of the Quilt API that takes a body the one with the most values.
 async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
     let tenant = Tenant::create(cluster.tenants(&[1])?, &json!({})).await?;
-    let (node, token) = (tenant.register("plain").await?, tenant.create_join_token(&json!({})).await?);
+    let node = tenant.register("plain").await?;
+    let token = tenant.create_join_token(&json!({})).await?;
     let document = tenant.next().get("/openapi/quilt.json").await?.expect(200)?;
     for (template, operations) in document["paths"].as_object().context("paths")? {
         let path = template.replace("{cluster}", &tenant.id).replace("{node}", &node.id).replace("{tenant}", "default");
@@ -463,7 +465,8 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
                 Some(scheme) if scheme == "nodeToken" => node.next(),
                 _ => tenant.next().clone(),
             };
-            let (method, body) = (method.to_uppercase().parse()?, small_values(4_000_000));
+            let method = method.to_uppercase().parse()?;
+            let body = small_values(4_000_000);
             let expected = match operation["tags"][0].as_str() {
                 _ if ["joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => "status 401",
                 // These take files, and the path names no repository.
@@ -481,12 +484,14 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_process_grows_by_more_than_a_multiple_of_what_is_sent() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
-    let (mut meter, mut rng) = (Meter::new(&cluster)?, Rng::new(SEED));
+    let mut meter = Meter::new(&cluster)?;
+    let mut rng = Rng::new(SEED);
     let mut cases: Vec<_> =
         AGENT_CASES.iter().map(|case| (case, true)).chain(REPLICA_CASES.iter().map(|case| (case, false))).collect();
     while !cases.is_empty() {
         let ((name, make), has_agent) = cases.swap_remove(rng.index(cases.len()));
-        let (steps, clients) = (make(800 + rng.index(200)), cluster.tenants(&[1])?);
+        let steps = make(800 + rng.index(200));
+        let clients = cluster.tenants(&[1])?;
         let tenant = if has_agent {
             Tenant::new(clients, "default")
         } else {

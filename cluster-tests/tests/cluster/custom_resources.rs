@@ -40,7 +40,9 @@ async fn definitions_take_effect_everywhere_at_once() -> Result<()> {
         }
         let ids = cluster.running();
         let client = |n: usize| cluster.admin(ids[n % ids.len()]);
-        let (here, there, elsewhere) = (client(round)?, client(round + 1)?, client(round + 2)?);
+        let here = client(round)?;
+        let there = client(round + 1)?;
+        let elsewhere = client(round + 2)?;
         let plural = format!("things{round}");
         let objects = format!("/apis/example.com/v1/namespaces/default/{plural}");
         there.get(&objects).await?.expect(404)?;

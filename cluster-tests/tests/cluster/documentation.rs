@@ -166,8 +166,8 @@ page_tests! {
 #[tokio::test]
 #[ignore = "needs kubectl"]
 async fn upgrading_works_after_a_replacement() -> Result<()> {
-    let (mut replacing, upgrading) =
-        (pages::load("docs/operate/replicas.md")?, pages::load("docs/operate/upgrading.md")?);
+    let mut replacing = pages::load("docs/operate/replicas.md")?;
+    let upgrading = pages::load("docs/operate/upgrading.md")?;
     replacing.blocks.extend(upgrading.blocks);
     reader::follow(&replacing).await.map(drop)
 }
@@ -276,8 +276,8 @@ const QUOTED: &[(&str, &[&str])] = &[
 #[test]
 fn quoted_messages_exist() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (mut directories, mut code) =
-        (vec![root.join("src"), root.join("raft"), root.join("cluster-tests/src")], String::new());
+    let mut directories = vec![root.join("src"), root.join("raft"), root.join("cluster-tests/src")];
+    let mut code = String::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();

@@ -36,13 +36,15 @@ impl Authority {
     }
 
     fn issue_server(&self, host: &str) -> Result<(Certificate, KeyPair)> {
-        let (mut params, key) = (CertificateParams::new([host.to_owned()])?, KeyPair::generate()?);
+        let mut params = CertificateParams::new([host.to_owned()])?;
+        let key = KeyPair::generate()?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         Ok((params.signed_by(&key, &self.0)?, key))
     }
 
     fn issue_client(&self, user: &str, group: &str) -> Result<Credential> {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate()?;
         params.distinguished_name.push(DnType::CommonName, user);
         params.distinguished_name.push(DnType::OrganizationName, group);
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
@@ -79,8 +81,10 @@ impl Environment {
     /// `own_flags` may name the directory of certificates as `DIR`.
     async fn start(own_flags: &str) -> Result<Self> {
         let temporary = tempfile::tempdir()?;
-        let (dir, [x, y]) = (temporary.path(), loopback::reserve_network()?);
-        let (shown, host) = (dir.display(), format!("127.{x}.{y}.1"));
+        let dir = temporary.path();
+        let [x, y] = loopback::reserve_network()?;
+        let shown = dir.display();
+        let host = format!("127.{x}.{y}.1");
         let assets = print_assets(dir).await?;
         ensure!(assets == print_assets(dir).await?, "the directory is used again");
 
@@ -90,7 +94,8 @@ impl Environment {
              --listen-peer-urls=http://{host}:2380 --unsafe-no-fsync=true"
         );
         let etcd = launch(assets.join("etcd"), &flags, dir.join("etcd.log")).await?;
-        let (serving, clients) = (Authority::new()?, Authority::new()?);
+        let serving = Authority::new()?;
+        let clients = Authority::new()?;
         let serving_ca = serving.0.pem();
         Client::new(&store, &serving_ca, Credential::None)?.wait_for("/health", 200).await?;
 
@@ -248,7 +253,8 @@ async fn flags_decide_who_logs_in_and_what_is_admitted() -> Result<()> {
         environment.connect(unknown)?.get(PODS).await?.expect(401)?;
     }
 
-    let (admin, mut plain) = (&environment.admin, pod("a", json!({})));
+    let admin = &environment.admin;
+    let mut plain = pod("a", json!({}));
     let refusal = admin.post(PODS, &plain).await?.expect(403)?.to_string();
     ensure!(refusal.contains("error looking up service account default/default"), "{refusal}");
     let account = json!({"metadata": {"name": "default"}});
@@ -297,7 +303,8 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
         "name": "x.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "rules": [rule],
         "clientConfig": {"url": url, "caBundle": STANDARD.encode(certificate.pem())},
     });
-    let (admin, path) = (&environment.admin, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations");
+    let admin = &environment.admin;
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     admin.post(path, &json!({"metadata": {"name": "x"}, "webhooks": [hook]})).await?.expect(201)?;
     let map = json!({"metadata": {"generateName": "a"}});
     let refusal = until("the webhook refuses", || async { admin.post(CONFIG_MAPS, &map).await?.expect(403) }).await?;

@@ -59,7 +59,8 @@ async fn the_leader_is_paused() -> Result<()> {
     let newest = newest.context("writes were acknowledged")?;
     // This request waits in the leader's socket, before any message of the other replicas.
     let asking = tokio::spawn({
-        let (own, path) = (own.clone(), format!("{CONFIG_MAPS}/{}", newest.name));
+        let own = own.clone();
+        let path = format!("{CONFIG_MAPS}/{}", newest.name);
         async move { own.get(&path).await }
     });
     let writing = tokio::spawn({
@@ -208,7 +209,8 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     let leader = cluster.leader().await?;
     ids.iter().try_for_each(|id| cluster.loaded_shim(*id)?.slow_syncs(Duration::from_millis(1_100)))?;
     cluster.kill(leader).await?;
-    let (admin, object) = (cluster.admin(leader % 3 + 1)?, json!({"metadata": {"generateName": "after-"}}));
+    let admin = cluster.admin(leader % 3 + 1)?;
+    let object = json!({"metadata": {"generateName": "after-"}});
     until("a write succeeds", || async { admin.post(CONFIG_MAPS, &object).await?.expect(201) }).await?;
     cluster.passed();
     Ok(())

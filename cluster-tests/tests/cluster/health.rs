@@ -169,7 +169,8 @@ cases! {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_voter_is_an_alarm() -> Result<()> {
     let (mut cluster, leader) = start().await?;
-    let (lost, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let lost = leader % 3 + 1;
+    let follower = (leader + 1) % 3 + 1;
     let mut watching = cli(&cluster, &[leader]).start("status --watch")?;
     let mut lines = BufReader::new(watching.stdout.take().context("it is piped")?).lines();
     let mut wait_for_line = async |start: &str| {

@@ -198,7 +198,9 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     let lone = Standalone::start(dir.join("lone"), &["--audit-policy-file", &policy, "--audit-log-mode", "blocking"])?;
     lone.wait_ready().await?;
     let read = |name: &str| fs::read_to_string(dir.join(name));
-    let (ca, first, url) = (read("lone/tls/ca.crt")?, read("lone/admin.key")?, format!("https://{}", lone.listen));
+    let ca = read("lone/tls/ca.crt")?;
+    let first = read("lone/admin.key")?;
+    let url = format!("https://{}", lone.listen);
     let client = |at: &Standalone, key: &str| {
         Client::new(&format!("https://{}", at.listen), &ca, Credential::Bearer(key.into()))
     };
@@ -209,7 +211,8 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     let second = cli.run("operator keys create second").await?;
     fs::write(dir.join("second.key"), &second)?;
     cli.run("operator keys revoke first --yes").await?;
-    let (cli, admin) = (cli.with_key(&dir.join("second.key")), client(&lone, &second)?);
+    let cli = cli.with_key(&dir.join("second.key"));
+    let admin = client(&lone, &second)?;
     let token = text(&create(&admin, LOGIN_TOKENS, json!({}), "/token").await?.1["token"]);
     cli.run(&format!("operator snapshot save {}/saved.quilt", dir.display())).await?;
 
@@ -274,7 +277,8 @@ async fn check_secrets(client: &Client, count: usize) -> Result<()> {
 
 /// Makes replica 1 decrypt each kind of private key.
 async fn use_private_keys(cluster: &Cluster) -> Result<()> {
-    let (admin, cli) = (cluster.admin(1)?, Cli::of(cluster, 1)?);
+    let admin = cluster.admin(1)?;
+    let cli = Cli::of(cluster, 1)?;
     admin.post(ACCOUNT_TOKEN, &json!({"spec": {}})).await?.expect(201)?;
     admin.post(TENANT_TOKENS, &json!({})).await?.expect(201)?;
     cli.run("kubeconfig --user ada").await.map(drop)
@@ -297,7 +301,8 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
     let dir = cluster.directory().to_owned();
     let (leader, stopped) = cluster.leader_and_follower().await?;
     let third = 6 - leader - stopped;
-    let (admin, cli) = (cluster.admin(third)?, Cli::of(&cluster, third)?);
+    let admin = cluster.admin(third)?;
+    let cli = Cli::of(&cluster, third)?;
     // More than one transaction seals again.
     for n in 0..40 {
         create_secret(&admin, &format!("before-{n}")).await?;
@@ -367,7 +372,8 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
 #[ignore = "takes minutes: ./scripts/test --long rotations_survive_many_crashes"]
 async fn rotations_survive_many_crashes() -> Result<()> {
     let mut cluster = start(3).await?;
-    let (admin, mut secrets) = (cluster.admin(1)?, 0);
+    let admin = cluster.admin(1)?;
+    let mut secrets = 0;
     for round in 0..8 {
         let rotate = || async { admin.post(&format!("{ROOT_KEY}/rotate"), &json!({})).await?.expect(202) };
         let old = until("a rotation begins", rotate).await?["rotation"]["replaces"].take();

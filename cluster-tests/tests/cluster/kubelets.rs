@@ -63,7 +63,8 @@ struct Plan {
 #[tokio::test]
 #[ignore = "needs root, nodes"]
 async fn nginx_is_served_while_replicas_fail() -> Result<()> {
-    let (faults, full_stop) = (&[KILLED, HUNG, CUT_OFF], Duration::from_secs(10));
+    let faults = &[KILLED, HUNG, CUT_OFF];
+    let full_stop = Duration::from_secs(10);
     run(&Plan { faults, fault: Duration::ZERO, full_stop, afterwards: Duration::ZERO }).await
 }
 
@@ -71,7 +72,8 @@ async fn nginx_is_served_while_replicas_fail() -> Result<()> {
 #[tokio::test]
 #[ignore = "takes a quarter of an hour; needs root, nodes"]
 async fn nginx_is_served_through_long_outages() -> Result<()> {
-    let (faults, minute) = (&[KILLED, HUNG, CUT_OFF, UNPLUGGED], Duration::from_secs(60));
+    let faults = &[KILLED, HUNG, CUT_OFF, UNPLUGGED];
+    let minute = Duration::from_secs(60);
     run(&Plan { faults, fault: minute, full_stop: 2 * minute, afterwards: minute }).await
 }
 
@@ -305,7 +307,8 @@ impl Run<'_> {
         let pods = self.hosts.json("kubectl get pods --all-namespaces -o json").await?;
         let pods = items(&pods).filter(|pod| pod["spec"]["restartPolicy"] == "Always");
         let described = pods.map(|pod| {
-            let (metadata, container) = (&pod["metadata"], &pod["status"]["containerStatuses"][0]);
+            let metadata = &pod["metadata"];
+            let container = &pod["status"]["containerStatuses"][0];
             ensure!(container["restartCount"] == 0, "a container has restarted: {pod}");
             ensure!(metadata["deletionTimestamp"].is_null(), "a Pod is being deleted: {pod}");
             Ok(format!("{} {} {} {}", metadata["name"], metadata["uid"], container["containerID"], container["state"]))

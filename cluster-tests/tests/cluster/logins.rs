@@ -119,7 +119,8 @@ async fn log_in_to_console(cluster: &Cluster, fetch_code: impl AsyncFn(&str) -> 
         code[field] = "x".repeat(43).into();
         page.post(SESSION, &json!({"oidc": code})).await?.expect(401)?;
     }
-    let (login, before) = (json!({"oidc": fetch_code("ada").await?}), std::time::UNIX_EPOCH.elapsed()?.as_secs());
+    let login = json!({"oidc": fetch_code("ada").await?});
+    let before = std::time::UNIX_EPOCH.elapsed()?.as_secs();
     let session = page.post(SESSION, &login).await?.expect(200)?;
     // The ID token lasts an hour.
     ensure!(session["user"] == "company:ada" && session["expires_at"].as_u64() > Some(before + 7 * 3600), "{session}");

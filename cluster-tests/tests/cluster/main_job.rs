@@ -105,8 +105,9 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;
     let replicas = &cluster.manifest().replicas;
-    let (one, two, three) =
-        (kubectl.through(&replicas[0]), kubectl.through(&replicas[1]), kubectl.through(&replicas[2]));
+    let one = kubectl.through(&replicas[0]);
+    let two = kubectl.through(&replicas[1]);
+    let three = kubectl.through(&replicas[2]);
 
     one.run_with(&["apply", "-f", "-"], MANIFEST).await?;
     rolled_out(&two).await?;

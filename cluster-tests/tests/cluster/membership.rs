@@ -66,7 +66,8 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let leader = cluster.leader().await?;
     let [a, b] = cluster.others(leader)[..] else { anyhow::bail!("there are not three") };
-    let (on_a, on_b) = (Cli::of(&cluster, a)?, Cli::of(&cluster, b)?);
+    let on_a = Cli::of(&cluster, a)?;
+    let on_b = Cli::of(&cluster, b)?;
     let table = on_a.run("operator raft list-peers").await?;
     ensure!(table.contains("leader") && table.contains("TRAILS LEADER BY"), "{table}");
     let output = on_b.run(&format!("operator raft transfer-leadership {a}")).await?;

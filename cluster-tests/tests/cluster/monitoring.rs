@@ -59,7 +59,8 @@ pub(crate) async fn wait_for_lines(client: &Client, path: &str, patterns: &[&str
 async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.wait_for_features().await?;
-    let (admin, cli) = (cluster.admin(1)?, Cli::of(&cluster, 1)?);
+    let admin = cluster.admin(1)?;
+    let cli = Cli::of(&cluster, 1)?;
     cli.run("tenant budget set default --pods 2").await?;
     cli.run("operator snapshot take").await?;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
@@ -164,8 +165,8 @@ fn each_alert_has_its_runbook_in_the_manual() -> Result<()> {
 async fn the_page_sets_up_prometheus() -> Result<()> {
     let text = read_page(MANUAL)?.replace("/usr/share/quiltd", &format!("{ROOT}/src/quiltd/monitoring"));
     let mut page = pages::read(MANUAL, &text.replace(": 15s", ": 2s")).0;
-    let (promtool, prometheus) =
-        (prometheus::command("promtool")?.join(" "), prometheus::command("prometheus")?.join(" "));
+    let promtool = prometheus::command("promtool")?.join(" ");
+    let prometheus = prometheus::command("prometheus")?.join(" ");
     let address = free_address(1)?;
     let scrape = format!(
         r#"( timeout 200 {prometheus} --config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address={address} \

@@ -27,7 +27,8 @@ struct User {
 
 impl User {
     fn new(cluster: &Cluster, home: &str, address: &str) -> Result<Self> {
-        let (home, keys) = (cluster.directory().join(home), Path::new(&cluster.manifest().ca).with_file_name(""));
+        let home = cluster.directory().join(home);
+        let keys = Path::new(&cluster.manifest().ca).with_file_name("");
         std::fs::create_dir_all(home.join("bin"))?;
         std::os::unix::fs::symlink(binary::quiltd()?, home.join("bin/quiltd"))?;
         let kubectl = binary::kubectl()?;
@@ -199,7 +200,8 @@ async fn clients_survive_the_loss_of_their_replica() -> Result<()> {
 
     for (id, url) in &routes {
         let route: SocketAddr = url.trim_start_matches("https://").parse()?;
-        let (advertised, from) = (SocketAddr::new(route.ip(), 6443), Dialling::From(Place::Client(0)));
+        let advertised = SocketAddr::new(route.ip(), 6443);
+        let from = Dialling::From(Place::Client(0));
         cluster.network().proxy(advertised, from, Place::Replica(*id), route).await?;
     }
     for (fault, (victim, url)) in [Fault::Killed, Fault::Stopped, Fault::CutOff].into_iter().zip(&routes) {
@@ -292,7 +294,8 @@ async fn agents_report_anew_after_a_restore() -> Result<()> {
     )
     .await?;
     cluster.kill(1).await?;
-    let (dir, members) = (cluster.flag(1, "data-dir")?, cluster.flag(1, "initial-cluster")?);
+    let dir = cluster.flag(1, "data-dir")?;
+    let members = cluster.flag(1, "initial-cluster")?;
     let place = format!("--id 1 --data-dir={dir} --initial-cluster={members}");
     user.run(&format!("quiltd operator snapshot restore backup --yes {place}")).await?;
     cluster.recover(&[1]).await?;

@@ -24,7 +24,8 @@ fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
         .env("QUILTD_BIN", binary::quiltd()?.canonicalize()?)
         .stdin(Stdio::null())
         .output()?;
-    let (status, printed) = (output.status, String::from_utf8_lossy(&output.stdout));
+    let status = output.status;
+    let printed = String::from_utf8_lossy(&output.stdout);
     let is_expected = status.success() && pages::matches_output(expected, &printed);
     ensure!(is_expected, "{script}\n── {status}, and printed:\n{printed}── instead of:\n{expected}");
     Ok(())

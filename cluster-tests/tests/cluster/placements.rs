@@ -149,12 +149,14 @@ async fn a_token_admits_seven_nodes_while_the_leader_dies() -> Result<()> {
     let tenant = Tenant::create(cluster.tenants(&cluster.others(leader))?, &json!({})).await?;
     let token = tenant.create_join_token(&json!({"max_uses": 7})).await?;
     let joining = (0..50).map(|number| {
-        let (client, path) = (tenant.next().with(token.clone()), tenant.register_path());
+        let client = tenant.next().with(token.clone());
+        let path = tenant.register_path();
         async move { client.post(&path, &registration(&format!("n{number}"))).await }
     });
     let (answers, killed) = tokio::join!(futures::future::try_join_all(joining), cluster.kill(leader));
     killed?;
-    let (mut subnets, mut refused) = (BTreeSet::new(), 0);
+    let mut subnets = BTreeSet::new();
+    let mut refused = 0;
     for answer in answers? {
         match answer.status.as_u16() {
             201 => {

@@ -78,7 +78,8 @@ async fn passes() -> Result<()> {
 async fn delays_one_direction() -> Result<()> {
     let line = Line::new().await?;
     let (mut a, mut b) = line.connect().await?;
-    let (delay, jitter) = (Duration::from_millis(200), Duration::from_millis(50));
+    let delay = Duration::from_millis(200);
+    let jitter = Duration::from_millis(50);
     line.up().set(Shape { delay, jitter, ..Shape::default() });
     let sent = Instant::now();
     for n in 0..20_u8 {
@@ -254,7 +255,8 @@ async fn knows_who_dials() -> Result<()> {
     network.owners().set(1, 1);
     let proxy = network.proxy("127.0.0.1:0".parse()?, Dialling::Replicas, B, listener.local_addr()?).await?;
     let (a, b) = tokio::join!(TcpStream::connect(proxy), listener.accept());
-    let (mut a, mut b) = (a?, b?.0);
+    let mut a = a?;
+    let mut b = b?.0;
     a.write_all(b"abc").await?;
     read(&mut b, 3).await?;
     ensure!(network.link(Place::Replica(5), B).passed().bytes == 3);

@@ -27,7 +27,8 @@ async fn an_idempotency_key_makes_two_requests_one() -> Result<()> {
     let made = send(&clients[0], "/api/clusters", "make", &wanted).await?;
     ensure!(send(&clients[1], "/api/clusters", "make", &wanted).await? == made, "another replica answers the same");
     let base = format!("/api/clusters/{}", text(&made["id"]));
-    let (tokens, workloads) = (format!("{base}/join-tokens"), format!("{base}/workloads"));
+    let tokens = format!("{base}/join-tokens");
+    let workloads = format!("{base}/workloads");
     let rounds = async |from: u64, to: u64| -> Result<Vec<(String, Value, Value)>> {
         let mut answers = Vec::new();
         for number in from..to {
@@ -195,7 +196,8 @@ async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
     let workload = tenant.run("web", 6).await?;
     // What agents do: each reports that its placements run. Returns the ids, and how many placements each node has.
     let run = async |nodes: &[Node<'_>]| -> Result<(BTreeSet<String>, Vec<usize>)> {
-        let (mut ids, mut counts) = (BTreeSet::new(), Vec::new());
+        let mut ids = BTreeSet::new();
+        let mut counts = Vec::new();
         for node in nodes {
             let placements = node.assigned().await?;
             for placement in &placements {
@@ -254,7 +256,8 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         let id = Tenant::create(cluster.tenants(&[1])?, &json!({"name": format!("applied{round}")})).await?.id;
         let leader = cluster.leader().await?;
         let living = cluster.others(leader);
-        let (here, there) = (cluster.tenant(living[round % 2])?, cluster.tenant(living[(round + 1) % 2])?);
+        let here = cluster.tenant(living[round % 2])?;
+        let there = cluster.tenant(living[(round + 1) % 2])?;
         let body = json!({"cluster_id": id, "application": "shop", "manifest": manifest(round)});
         // The leader dies a little later each time.
         let kill = async {

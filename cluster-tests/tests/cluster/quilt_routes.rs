@@ -29,7 +29,8 @@ impl Walker {
 
     /// The life of a workload. It is deleted when `number` is even.
     async fn workload(&self, number: u64) -> Result<Option<String>> {
-        let (tenant, name) = (&self.tenant, format!("{}-{number}", self.name));
+        let tenant = &self.tenant;
+        let name = format!("{}-{number}", self.name);
         let path = format!("/workloads/{}", tenant.run(&name, 1).await?);
         tenant.get(&path).await?;
         let larger = json!({"name": name, "replicas": 2, "command": ["x"]});
@@ -80,7 +81,8 @@ impl Walker {
     /// A manifest is checked, applied, exported and deleted.
     async fn manifest(&self, cluster: &str) -> Result<()> {
         let manifest = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: settings}\ndata: {color: blue}\n";
-        let (body, query) = (json!({"cluster_id": cluster, "manifest": manifest}), format!("?cluster_id={cluster}"));
+        let body = json!({"cluster_id": cluster, "manifest": manifest});
+        let query = format!("?cluster_id={cluster}");
         self.next().get("/api/k8s/schema").await?.expect(200)?;
         let checked = self.next().post("/api/k8s/validate", &json!({"manifest": manifest})).await?.expect(200)?;
         ensure!(checked["valid"] == true, "{checked}");
@@ -152,7 +154,8 @@ async fn quilt_is_exactly_once_through_leader_kills() -> Result<()> {
     for round in 0..2 {
         let leader = cluster.leader().await?;
         let clients = cluster.tenants(&cluster.others(leader))?;
-        let (stop, ways) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let ways = Arc::new(AtomicU64::new(0));
         let tasks: Vec<_> = (0..2)
             .map(|task| {
                 let mut clients = clients.clone();

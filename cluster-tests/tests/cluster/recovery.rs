@@ -23,7 +23,8 @@ async fn names(cluster: &Cluster, through: u16) -> Result<Vec<String>> {
 
 /// Restores a replica's directory from a backup, in the same epoch as the first one.
 async fn restore(cluster: &Cluster, id: u16, backup: &str, epoch: &mut Option<String>) -> Result<()> {
-    let (dir, members) = (cluster.flag(id, "data-dir")?, cluster.flag(id, "initial-cluster")?);
+    let dir = cluster.flag(id, "data-dir")?;
+    let members = cluster.flag(id, "initial-cluster")?;
     let place = format!("--data-dir {dir} --id {id} --initial-cluster {members}");
     let given = epoch.as_ref().map(|epoch| format!("--epoch {epoch}")).unwrap_or_default();
     let cli = Cli::of(cluster, id)?;

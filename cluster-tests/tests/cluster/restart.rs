@@ -106,10 +106,14 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
 #[tokio::test]
 async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    let (cli, admin, directory) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory());
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let directory = cluster.directory();
     let token = cluster.tenant(1)?.post("/api/clusters/default/join-tokens", &json!({})).await?.expect(201)?;
     std::fs::write(directory.join("join.token"), token["join_token"].as_str().context("a token")?)?;
-    let (api, ca, dir) = (&cluster.replica(1)?.api, &cluster.manifest().ca, directory.display());
+    let api = &cluster.replica(1)?.api;
+    let ca = &cluster.manifest().ca;
+    let dir = directory.display();
     let line = format!(
         "agent --server={api} --ca={ca} --cluster=default --name=edge --address=127.0.0.1 --on-shutdown=stop \
          --data-dir={dir}/edge --join-token-file={dir}/join.token"
@@ -172,10 +176,12 @@ async fn a_changed_configuration_is_checked_and_applied() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("config.yaml");
     std::fs::write(&file, "log-keep: 64MiB\n")?;
-    let (shape, arguments) = (Shape { replicas: 1, agents: 0 }, vec![format!("--config={}", file.display())]);
+    let shape = Shape { replicas: 1, agents: 0 };
+    let arguments = vec![format!("--config={}", file.display())];
     let cluster =
         Cluster::launch(Plan { shape, arguments, proxies: Some(ProxyPlan::default()), ..Plan::default() }).await?;
-    let (cli, address) = (Cli::of(&cluster, 1)?, free_address(1)?);
+    let cli = Cli::of(&cluster, 1)?;
+    let address = free_address(1)?;
     std::fs::write(&file, format!("metrics-lisen: {address}\n"))?;
     expect_error(&cli, "operator restart --yes", 1, &["refuses the configuration", "metrics-lisen"]).await?;
     cluster.check_ready(1).await?;

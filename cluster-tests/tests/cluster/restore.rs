@@ -62,7 +62,9 @@ async fn wait_for_voters(client: &Client, expected: &[u64]) -> Result<()> {
 async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     cluster.wait_for_features().await?;
-    let (cli, admin, dir) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory().to_owned());
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let dir = cluster.directory().to_owned();
     let token = Standalone::create_token(&cluster, 1).await?;
     let second = Standalone::join(&cluster, "second", &token)?;
     wait_for_voters(&admin, &[1, 2]).await?;
@@ -116,7 +118,8 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_root_key_is_refused() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    let (cli, dir) = (Cli::of(&cluster, 1)?, cluster.directory().to_owned());
+    let cli = Cli::of(&cluster, 1)?;
+    let dir = cluster.directory().to_owned();
     let data = cluster.replica(1)?.data_dir.clone();
     until("identity names the root key", || async {
         ensure!(fs::read_to_string(data.join("identity"))?.contains("root_key = "), "not yet");
@@ -132,7 +135,8 @@ async fn another_root_key_is_refused() -> Result<()> {
     let fingerprint = quiltd(&dir, "operator snapshot inspect cp.quilt -o jsonpath={.root_key}", 0).await?;
     ensure!(fs::read_to_string(data.join("identity"))?.contains(&format!("root_key = {}\n", fingerprint.trim())));
 
-    let (listen, peer) = (free_address(8)?, free_address(8)?);
+    let listen = free_address(8)?;
+    let peer = free_address(8)?;
     let restore = format!("operator snapshot restore cp.quilt --data-dir {}", data.display());
     let in_place = format!("{restore} --initial-cluster 1={peer} --name own.example");
     says(&dir, &format!("{in_place} --dry-run"), 5, "stop the replica first").await?;
@@ -172,7 +176,8 @@ async fn a_backup_of_release_0_2_is_restored() -> Result<()> {
         fs::copy(entry.path(), dir.join(entry.file_name()))?;
     }
     fs::write(dir.join("other.key"), "ab".repeat(32))?;
-    let (listen, peer) = (free_address(9)?, free_address(9)?);
+    let listen = free_address(9)?;
+    let peer = free_address(9)?;
     let addresses = format!("--data-dir new --listen {listen} --peer-listen {peer}");
     let before = contents(dir)?;
     for line in ["verify cp.quilt", &format!("restore cp.quilt {addresses}")] {

@@ -38,7 +38,8 @@ pub(crate) async fn wait_for_name(ca: &Path, address: &str, name: &str, accepted
 async fn a_name_is_set_and_removed() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     cluster.wait_for_features().await?;
-    let (cli, ca) = (Cli::of(&cluster, 1)?, Path::new(&cluster.manifest().ca));
+    let cli = Cli::of(&cluster, 1)?;
+    let ca = Path::new(&cluster.manifest().ca);
     let first = cluster.replica(1)?.api.replace("https://", "");
     ensure!(is_accepted(ca, &first, "10.96.0.1").await?, "Pods cannot use the Service kubernetes");
     ensure!(!is_accepted(ca, &first, "api.example").await?);
@@ -81,7 +82,9 @@ async fn a_name_is_set_and_removed() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn the_names_of_init_are_shared() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (dir, listen, peer) = (directory.path(), free_address(1)?, free_address(1)?);
+    let dir = directory.path();
+    let listen = free_address(1)?;
+    let peer = free_address(1)?;
     quiltd(dir, &format!("init --initial-cluster 1={peer} --name api.example --out cp"), 0).await?;
     let ca = dir.join("cp/ca.crt");
     let first = Standalone::start_at(dir.join("cp/replica-1"), &listen, &peer, &["--name", "own.example"])?;

@@ -39,7 +39,8 @@ impl Bench {
 
     /// Appends `bytes` bytes to a file.
     fn append(&self, name: &str, bytes: u32, sync: Sync) -> Result<Output> {
-        let (to, count) = (format!("of={}", self.file(name).display()), format!("count={bytes}"));
+        let to = format!("of={}", self.file(name).display());
+        let count = format!("count={bytes}");
         let conv = if sync == Sync::Yes { "conv=notrunc,fsync" } else { "conv=notrunc" };
         self.run("dd", &["if=/dev/urandom", &to, "bs=1", &count, "oflag=append", conv])
     }

@@ -232,7 +232,9 @@ impl Check {
             request = request.header("content-type", content_type).body(body.to_string());
         }
         let response = request.send().await?;
-        let (status, headers, text) = (response.status(), response.headers().clone(), response.text().await?);
+        let status = response.status();
+        let headers = response.headers().clone();
+        let text = response.text().await?;
         let answer = serde_json::from_str(&text).unwrap_or_default();
         let is_right = status == self.status
             && self.headers.iter().all(|(name, value)| headers.get(name).is_some_and(|found| found == value))

@@ -34,7 +34,8 @@ async fn save_archive(cluster: &Cluster, cli: &Cli) -> Result<BTreeMap<String, S
 
 /// Writes objects and creates keys, and returns all that must stay secret.
 async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
-    let (admin, kubectl) = (cluster.admin(1)?, Kubectl::new(cluster)?);
+    let admin = cluster.admin(1)?;
+    let kubectl = Kubectl::new(cluster)?;
     let value = "planted-value-7c1e0b";
     let literal = format!("--from-literal=password={value}");
     kubectl.run(&["create", "secret", "generic", "planted", &literal]).await?;
@@ -93,7 +94,8 @@ async fn the_archive_has_no_secrets() -> Result<()> {
     for (name, text) in &archive {
         check_has_none(name, text, &secrets)?;
     }
-    let (saved, log) = (&archive["replica-1/log.jsonl"], cluster.log(1)?);
+    let saved = &archive["replica-1/log.jsonl"];
+    let log = cluster.log(1)?;
     check_has_none("the log", &log, &secrets)?;
     ensure!(saved.contains("replica is starting") && saved.contains("+ pods default/planted"), "{saved}");
     let library = r#""target":"h2::codec"#;
@@ -119,7 +121,8 @@ async fn the_archive_has_no_secrets() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn both_commands_work_without_a_leader() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 5, agents: 0 }).await?;
-    let (cli, admin) = (Cli::of(&cluster, 1)?, cluster.admin(1)?);
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
     let endpoints = "/api/v1/namespaces/default/endpoints/kubernetes";
     admin.wait_until("all replicas are advertised", endpoints, |all| all["subsets"][4].is_object()).await?;
     cluster.admin(2)?.wait_for(endpoints, 200).await?;

@@ -59,7 +59,8 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    let (admin, key) = (Cli::of(&cluster, 1)?, cluster.directory().join("acme.key"));
+    let admin = Cli::of(&cluster, 1)?;
+    let key = cluster.directory().join("acme.key");
     std::fs::write(&key, admin.run("tenant create acme -o jsonpath={.api_key}").await?)?;
     let acme = admin.with_key(&key);
     let id = acme.run("cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 -o jsonpath={.id}").await?;
@@ -202,7 +203,8 @@ async fn manifests_are_applied_from_files() -> Result<()> {
     write("a.yaml", "one", "1")?;
     write("b.yaml", "two", "1")?;
     let with_files = |command: &str| format!("{command} -f {} --application shop", files.display());
-    let (apply, diff) = (with_files("apply"), with_files("diff"));
+    let apply = with_files("apply");
+    let diff = with_files("diff");
     let (differences, _) = cli.exits(&diff, 1).await?;
     ensure!(differences == "create configmap/one in default\ncreate configmap/two in default\n", "{differences}");
     cli.run(&format!("{apply} --dry-run")).await?;
@@ -248,7 +250,8 @@ async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
         // The replica that is asked applies it at once.
         Cli::of(&cluster, id)?.run("operator limits on").await?;
     }
-    let (mut created, mut refused) = (0, 0);
+    let mut created = 0;
+    let mut refused = 0;
     for number in 0..30_u16 {
         let user = cluster.tenant(number % 3 + 1)?.with(editor.clone());
         let object = serde_json::json!({"metadata": {"name": format!("m{number}")}});

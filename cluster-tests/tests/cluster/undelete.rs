@@ -74,7 +74,8 @@ async fn a_tenant_runs_again_under_another_leader() -> Result<()> {
 async fn names_of_deleted_clusters_are_resolved() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     cluster.wait_for_features().await?;
-    let (cli, create) = (Cli::of(&cluster, 1)?, format!("cluster create prod {NETWORK} -o jsonpath={{.id}}"));
+    let cli = Cli::of(&cluster, 1)?;
+    let create = format!("cluster create prod {NETWORK} -o jsonpath={{.id}}");
     let first = cli.run(&create).await?;
     cli.run("cluster delete prod --yes").await?;
     cli.is_refused("cluster delete prod --yes", 3, "cluster 'prod' is deleted already", "add --now").await?;

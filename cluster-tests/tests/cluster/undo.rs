@@ -39,7 +39,9 @@ fn shop(id: &str) -> String {
 
 /// Creates a tenant with the cluster `prod`, and in it a shop. Returns the tenant's command line and the cluster's ID.
 async fn create_tenant(cluster: &Cluster, name: &str) -> Result<(Cli, String)> {
-    let (cli, admin, key) = (Cli::of(cluster, 1)?, cluster.admin(1)?, cluster.directory().join(format!("{name}.key")));
+    let cli = Cli::of(cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let key = cluster.directory().join(format!("{name}.key"));
     fs::write(&key, cli.run(&format!("tenant create {name} -o jsonpath={{.api_key}}")).await?)?;
     let cli = cli.with_key(&key);
     let id = cli.run("cluster create prod --pod-cidr 10.77.0.0/16 --node-cidr-prefix 25 -o jsonpath={.id}").await?;
@@ -64,12 +66,15 @@ async fn read_shop(admin: &Client, id: &str) -> Result<Vec<Value>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     let cluster = start(1).await?;
-    let ((cli, id), (stranger, other)) =
-        (create_tenant(&cluster, "acme").await?, create_tenant(&cluster, "beta").await?);
-    let (admin, maps) = (cluster.admin(1)?, format!("{}/configmaps", shop(&id)));
+    let (cli, id) = create_tenant(&cluster, "acme").await?;
+    let (stranger, other) = create_tenant(&cluster, "beta").await?;
+    let admin = cluster.admin(1)?;
+    let maps = format!("{}/configmaps", shop(&id));
     let watch =
         async |id| Watch::from_now(&admin, &format!("{}/configmaps?fieldSelector=metadata.name=web", shop(id))).await;
-    let (mut own, mut others, before) = (watch(&id).await?, watch(&other).await?, read_shop(&admin, &id).await?);
+    let mut own = watch(&id).await?;
+    let mut others = watch(&other).await?;
+    let before = read_shop(&admin, &id).await?;
 
     let change = json!({"data": {"k": "b29wcw=="}});
     admin.patch(&format!("{maps}/web"), &change).await?.expect(200)?;
@@ -158,17 +163,16 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
     let mut cluster = start(3).await?;
     for (count, is_large) in [(20, false), (2_500, true)] {
         let (leader, follower) = cluster.leader_and_follower().await?;
-        let (admin, file) = (cluster.admin(follower)?, cluster.directory().join("list.json"));
+        let admin = cluster.admin(follower)?;
+        let file = cluster.directory().join("list.json");
         let object = |n| {
             let metadata =
                 json!({"name": format!("m-{count}-{n}"), "namespace": "default", "labels": {"of": count.to_string()}});
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})
         };
         fs::write(&file, json!({"kind": "List", "items": Vec::from_iter((0..count).map(object))}).to_string())?;
-        let (path, line) = (
-            format!("/api/v1/configmaps?labelSelector=of={count}"),
-            format!("restore --yes --from {}", file.display()),
-        );
+        let path = format!("/api/v1/configmaps?labelSelector=of={count}");
+        let line = format!("restore --yes --from {}", file.display());
         let mut watch = Watch::from_now(&admin, &path).await?;
         let mut command = Cli::of(&cluster, leader)?.with_all_replicas(&cluster).start(&line)?;
         let mut lines = BufReader::new(command.stdout.take().context("a pipe")?).lines();

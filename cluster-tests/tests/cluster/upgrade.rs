@@ -136,7 +136,8 @@ async fn earlier_versions_come_back(admin: &Client, level: u64) -> Result<()> {
     let name = "before-through-1";
     admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
     let history = admin.get(&format!("/quilt/history?name={name}")).await?.expect(200)?;
-    let (deleted, created) = (&history["changes"][0], &history["changes"][1]);
+    let deleted = &history["changes"][0];
+    let created = &history["changes"][1];
     let author = json!((level >= 2).then_some("quilt:admin"));
     ensure!(
         deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"] == author,
@@ -287,7 +288,8 @@ async fn write_until_done(clients: &[Client], writer: usize, is_done: &Cell<bool
 async fn type_block(cluster: &mut Cluster, words: &str) -> Result<String> {
     let (page, _) = pages::read("upgrading.md", include_str!("../../../docs/operate/upgrading.md"));
     let block = page.blocks.iter().find(|block| block.text.contains(words)).context("the page has no such block")?;
-    let (cli, directory) = (Cli::of(cluster, 1)?.with_all_replicas(cluster), cluster.directory().to_owned());
+    let cli = Cli::of(cluster, 1)?.with_all_replicas(cluster);
+    let directory = cluster.directory().to_owned();
     let ssh = r##"printf '#!/bin/sh\necho "$*" > asking; mv asking asked\n' > ssh; chmod +x ssh"##;
     let script = format!("set -e; cd '{}'; {ssh}; PATH=$PWD:$PATH\n{}", directory.display(), block.text);
     let mut typed = std::pin::pin!(cli.shell(&script));
@@ -320,7 +322,8 @@ async fn check_release(cluster: &Cluster, program: &Path, level: u64) -> Result<
 }
 
 async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &Path) -> Result<()> {
-    let (current, cli) = (binary::quiltd()?, Cli::of(cluster, 1)?.with_all_replicas(cluster));
+    let current = binary::quiltd()?;
+    let cli = Cli::of(cluster, 1)?.with_all_replicas(cluster);
     let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().context("it has no feature level")?;
     installed.replace(&current)?;
     type_block(cluster, "--dry-run").await?;

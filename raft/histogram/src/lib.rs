@@ -138,7 +138,8 @@ mod tests {
         let around = |value: u64| [value.saturating_sub(1), value, value.saturating_add(1)];
         for value in (0..64).map(|power| 1_u64 << power).flat_map(around).chain(0..1_000).chain([u64::MAX]) {
             let begins = lowest(bucket(value));
-            assert!(begins <= value && value - begins <= value / 4, "{value} is in the bucket from {begins}");
+            assert!(begins <= value, "{value} is in the bucket from {begins}");
+            assert!(value - begins <= value / 4, "{value} is in the bucket from {begins}");
         }
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
         assert!((1..BUCKETS).all(|n| lowest(n - 1) < lowest(n) && bucket(lowest(n)) == n));

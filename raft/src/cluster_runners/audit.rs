@@ -43,7 +43,9 @@ impl<R: ClusterRunner> Audit<R> {
     /// # Panics
     /// The replica does not lead, or refuses a write.
     pub async fn run(self, steps: Vec<AuditStep>) -> Vec<[String; 2]> {
-        let (replica, audit, compared) = (self.replica.clone(), Arc::new(self), Comparisons::default());
+        let replica = self.replica.clone();
+        let audit = Arc::new(self);
+        let compared = Comparisons::default();
         let runners =
             ClusterRunners::new("audited", 1, ClusterMemory::unlimited()).with_delays(Duration::ZERO, Duration::ZERO);
         let kept = Arc::clone(&compared);

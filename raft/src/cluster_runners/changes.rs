@@ -74,7 +74,8 @@ impl Changes {
         runner: &mut R,
         Wake { cause, from, .. }: &Wake,
     ) -> Result<Self, RunnerError> {
-        let (listed, mut bytes) = (R::list_prefixes(cluster)?, 0);
+        let listed = R::list_prefixes(cluster)?;
+        let mut bytes = 0;
         let add = |key: &Key, record: &Record| {
             bytes += count_bytes(Some(record));
             runner.add_record(key, record);
@@ -119,7 +120,8 @@ impl Changes {
             },
         };
         for event in batch.events.iter().filter(|event| self.listed.iter().any(|prefix| prefix.contains(&event.key))) {
-            let (before, after) = (count_bytes(event.previous.as_deref()), count_bytes(event.record.as_deref()));
+            let before = count_bytes(event.previous.as_deref());
+            let after = count_bytes(event.record.as_deref());
             self.bytes = (self.bytes + after).saturating_sub(before);
         }
         if batch.events.iter().any(|event| (self.is_woken_by)(&event.key)) {

@@ -96,12 +96,14 @@ mod tests {
         requests.accept(request, Revision::new(7));
         requests.raise_barrier(Revision::new(9));
         requests.answer(Revision::new(8));
-        assert!(requests.is_waiting() && done.try_recv().is_err(), "its own write may make work");
+        assert!(requests.is_waiting(), "its own write may make work");
+        assert!(done.try_recv().is_err(), "its own write may make work");
         requests.raise_barrier(Revision::new(3));
         requests.answer(Revision::new(8));
         assert!(requests.is_waiting(), "a lower revision takes nothing back");
         requests.answer(Revision::new(9));
-        assert!(!requests.is_waiting() && done.try_recv().is_ok());
+        assert!(!requests.is_waiting());
+        assert!(done.try_recv().is_ok());
 
         let (request, mut done) = oneshot::channel();
         requests.accept(request, Revision::new(11));

@@ -323,7 +323,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
                 now
             });
             let inactive = Feature::ALL.into_iter().filter(|feature| !feature.is_active_at(directory.feature_level));
-            let (awaited, retry) = (inactive.min_by_key(|feature| feature.level()), self.memory.next_retry(at));
+            let awaited = inactive.min_by_key(|feature| feature.level());
+            let retry = self.memory.next_retry(at);
             let activation = pin!(async {
                 match awaited {
                     Some(feature) => replica.activation(feature).await,
@@ -336,7 +337,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
                     None => drop(set_aside.changed().await),
                 }
             });
-            let (of_clusters, of_tenants) = (pin!(clusters.next()), pin!(tenants.next()));
+            let of_clusters = pin!(clusters.next());
+            let of_tenants = pin!(tenants.next());
             match TypeConfig::select4(memory, of_tenants, of_clusters, activation).await {
                 Select4::First(()) => updated = None,
                 Select4::Second(batch) => {
@@ -388,8 +390,10 @@ impl<M: Send + 'static> ClusterRunners<M> {
             run_requests: RunRequests::new(incoming_requests),
             cache_size: CacheSize::new(&self.memory, cluster),
         };
-        let (common, wanted) = (Arc::clone(common), Arc::new(Notify::new()));
-        let (leader, check_due) = (self.leader.subscribe(), self.check_due.subscribe());
+        let common = Arc::clone(common);
+        let wanted = Arc::new(Notify::new());
+        let leader = self.leader.subscribe();
+        let check_due = self.check_due.subscribe();
         let task = Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader, check_due };
         let (work, task) = abortable(task.run(inbox, cause));
         TypeConfig::spawn(work);

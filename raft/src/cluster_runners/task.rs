@@ -192,7 +192,8 @@ impl<R: ClusterRunner> Task<R> {
         let Self { wanted, leader, check_due, .. } = self;
         runner.inbox().discard_requests();
         while !changes.is_idle() || runner.has_timed_objects() {
-            let (is_active, turn) = (changes.is_active(), changes.take_turn());
+            let is_active = changes.is_active();
+            let turn = changes.take_turn();
             let elected = async {
                 if is_active {
                     return leader.changed().await;

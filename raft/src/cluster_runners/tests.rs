@@ -64,7 +64,8 @@ impl ClusterRunner for Echo {
     async fn lead(&mut self, _: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
         self.say("leads with");
         while !changes.is_idle() || self.is_timed {
-            let (message, request) = (self.inbox.messages.recv(), self.inbox.run_requests.recv());
+            let message = self.inbox.messages.recv();
+            let request = self.inbox.run_requests.recv();
             let next =
                 TypeConfig::select4(pin!(message), pin!(request), pin!(changes.next()), pin!(pending::<()>())).await;
             match next {
@@ -111,15 +112,18 @@ impl Scene {
         let replica = Replica::memory(ReplicaId(1)).await;
         let runners = ClusterRunners::new("echo", 8, ClusterMemory::unlimited());
         let runners = runners.with_delays(Duration::from_millis(20), check_after);
-        let ((sender, log), unchanged) = (mpsc::unbounded_channel(), Arc::new(Notify::new()));
+        let (sender, log) = mpsc::unbounded_channel();
+        let unchanged = Arc::new(Notify::new());
         let scene =
             Self { replica: replica.clone(), runners: Arc::new(runners), log, unchanged: Arc::clone(&unchanged) };
         for op in records.into_iter().chain([Op::put(&Self::record(), "{}")]) {
             scene.write(op).await;
         }
-        let (runners, stops) = (Arc::clone(&scene.runners), sender.clone());
+        let runners = Arc::clone(&scene.runners);
+        let stops = sender.clone();
         let new = move |cluster: &str, inbox| {
-            let (log, unchanged) = (sender.clone(), Arc::clone(&unchanged));
+            let log = sender.clone();
+            let unchanged = Arc::clone(&unchanged);
             let echo = Echo { cluster: cluster.to_owned(), inbox, log, unchanged, records: 0, is_timed: false };
             echo.say("made with");
             echo
@@ -146,7 +150,8 @@ impl Scene {
 
     /// Leads from now until the sender is dropped.
     fn lead(&self) -> oneshot::Sender<()> {
-        let (runners, (end, ended)) = (Arc::clone(&self.runners), oneshot::channel());
+        let runners = Arc::clone(&self.runners);
+        let (end, ended) = oneshot::channel();
         let mut leading = Box::pin(async move { drop(select(ended, pin!(runners.lead(LEADER))).await) });
         assert!(leading.as_mut().now_or_never().is_none());
         TypeConfig::spawn(leading);
@@ -178,7 +183,8 @@ async fn the_index_outlives_leaderships() {
     scene.expect(&["leads with 2"]).await;
     scene.write(Op::delete(&Scene::record())).await;
     scene.expect(&["stopped c"]).await;
-    assert!(scene.runners.messages("c").is_err() && scene.runners.messages("default").is_ok());
+    assert!(scene.runners.messages("c").is_err());
+    assert!(scene.runners.messages("default").is_ok());
     scene.replica.shutdown().await;
 }
 

@@ -187,7 +187,8 @@ mod tests {
         let (resets, _unused) = mpsc::unbounded_channel();
         let id = ReplicaId(1);
         let tls = Arc::new(Tls::new(id, Authority::new().identity(id)).expect("its own certificate"));
-        let (cluster, apart) = ("test".to_owned(), Handle::current());
+        let cluster = "test".to_owned();
+        let apart = Handle::current();
         let peers = Peers::new(Some(Dialer { id, cluster, epoch: 0, tls, resets, apart }));
         let voter = peers.connect(2, &address).expect("an address");
         let nodes = BTreeMap::from([(1, Node::default()), (2, Node::default())]);

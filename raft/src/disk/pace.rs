@@ -122,7 +122,8 @@ mod tests {
     /// 20 ms each; a quiet half second gives no measurement.
     #[test]
     fn queueing_and_groups_count_once() {
-        let (pace, begun) = (Pace::default(), TypeConfig::now());
+        let pace = Pace::default();
+        let begun = TypeConfig::now();
         pace.sample(begun, 0);
         let mut now = begun;
         (0..3).for_each(|_| pace.begin_at(now));
@@ -140,7 +141,8 @@ mod tests {
     /// A stuck sync shows while it lasts, with its duration so far, and once more when it is done.
     #[test]
     fn a_sync_under_way_is_measured() {
-        let (pace, begun) = (Pace::default(), TypeConfig::now());
+        let pace = Pace::default();
+        let begun = TypeConfig::now();
         pace.sample(begun, 0);
         pace.begin_at(begun);
         for half_seconds in 1..20 {
@@ -155,7 +157,8 @@ mod tests {
     /// On a busy host, a sync of 80 ms of which the log writer waited 70 ms for a CPU took 10 ms.
     #[test]
     fn waiting_for_a_cpu_does_not_count() {
-        let (pace, begun) = (Pace::default(), TypeConfig::now());
+        let pace = Pace::default();
+        let begun = TypeConfig::now();
         pace.sample(begun, 0);
         pace.begin_at(begun);
         pace.end_at(begun + MS * 80, || MS * 70);
@@ -168,7 +171,8 @@ mod tests {
     /// A process that was paused for a minute does not blame its disk.
     #[test]
     fn a_paused_process_is_not_a_stalled_disk() {
-        let (pace, begun) = (Pace::default(), TypeConfig::now());
+        let pace = Pace::default();
+        let begun = TypeConfig::now();
         pace.sample(begun, 0);
         pace.begin_at(begun + MS);
         let woken = begun + Duration::from_secs(60);

@@ -243,7 +243,9 @@ mod tests {
             (RecentSyncs::default(), Slowness::new(LIMIT)),
             (RecentSyncs::default(), Slowness::new(LIMIT)),
         ];
-        let (mut habits, mut leader, mut moved) = ([1_u64; 3], 0_usize, 0);
+        let mut habits = [1_u64; 3];
+        let mut leader = 0_usize;
+        let mut moved = 0;
         for _ in 0..500_000 {
             if draw(40) == 0 {
                 habits[draw(3) as usize] = [0, 1, 1, 5, 30, 60, 400, 5_000][draw(8) as usize];

@@ -97,8 +97,8 @@ impl Elections {
                 timeout = self.delays.election_timeout(TypeConfig::now());
                 if now == ElectionRole::Alone {
                     // Its own vote is enough, once that is durable.
-                    let (changed, late) =
-                        (std::pin::pin!(server.changed()), std::pin::pin!(TypeConfig::sleep(timeout)));
+                    let changed = std::pin::pin!(server.changed());
+                    let late = std::pin::pin!(TypeConfig::sleep(timeout));
                     if matches!(TypeConfig::select2(changed, late).await, Select2::First(Err(_))) {
                         return;
                     }
@@ -111,7 +111,8 @@ impl Elections {
                     None => std::future::pending().await,
                 }
             };
-            let (changed, due) = (std::pin::pin!(server.changed()), std::pin::pin!(due));
+            let changed = std::pin::pin!(server.changed());
+            let due = std::pin::pin!(due);
             match TypeConfig::select3(changed, due, std::pin::pin!(self.lease.sooner.notified())).await {
                 Select3::First(Err(_)) => return,
                 Select3::First(Ok(())) | Select3::Third(()) => {}

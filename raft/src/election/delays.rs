@@ -48,7 +48,8 @@ impl Seen {
 
     /// The second largest delay: a single one is an accident.
     fn usual(&self) -> Duration {
-        let (mut largest, mut second) = (Duration::ZERO, Duration::ZERO);
+        let mut largest = Duration::ZERO;
+        let mut second = Duration::ZERO;
         for (_, late) in &self.late {
             if *late > largest {
                 second = largest;

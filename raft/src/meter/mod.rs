@@ -162,7 +162,8 @@ pub(crate) fn admit(applied: &Arc<Applied>, txn: &Txn) -> Result<Option<Reservat
 /// Counts the state, and again after every snapshot, until the replica stops.
 pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
     loop {
-        let (own_applied, own_meter) = (Arc::clone(&applied), Arc::clone(&meter));
+        let own_applied = Arc::clone(&applied);
+        let own_meter = Arc::clone(&meter);
         let step = host::blocking(move || {
             let mut progress = own_applied.metering().progress.lock();
             let (store, horizon) = own_applied.state();

@@ -80,7 +80,8 @@ fn what_a_meter_keeps_equals_a_recount() {
         let mut rng = Rng::new(seed);
         let store = Arc::new(MemoryStore::new());
         let mut machine = Machine::open(Arc::clone(&store)).expect("opens");
-        let (metering, kept) = (Metering::new(), Arc::new(Recorder::default()));
+        let metering = Metering::new();
+        let kept = Arc::new(Recorder::default());
         metering.get_or_create(|| Arc::<Recorder>::clone(&kept));
         let mut compared = 0;
         for index in 1..300 {

@@ -28,7 +28,8 @@ impl Replica {
         let mut clocks = inner.peers.wall_clocks();
         clocks.push(WallClock { id: inner.options.id, ahead_ms: 0 });
         let slow = members.iter().filter(|member| member.disk_is_slow == Some(true)).map(|member| {
-            let (id, ms) = (member.id, member.log_sync_us.unwrap_or(0) / 1_000);
+            let id = member.id;
+            let ms = member.log_sync_us.unwrap_or(0) / 1_000;
             format!("the disk of replica {id} is slow: a sync of its log takes {ms} ms")
         });
         let of_state = inner.alarms.lock().clone();

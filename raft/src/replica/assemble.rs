@@ -46,7 +46,8 @@ pub(super) async fn assemble(
     threads: Threads,
 ) -> Result<Inner, OpenError> {
     let Parts { store, log, snapshots } = parts;
-    let (id, control) = (options.id.0, threads.control());
+    let id = options.id.0;
+    let control = threads.control();
     let config = settings::config(&options.cluster, options.timing)?;
     let (peers, listening) = connect(&options, transport, &threads)?;
     if let Some(conflict) = snapshots.read_conflict().map_err(storage)? {
@@ -60,7 +61,8 @@ pub(super) async fn assemble(
     feature::check(machine.feature_level(), options.feature_level)?;
     rebuild::cover(&machine, &*log, &snapshots).await.map_err(storage)?;
 
-    let (horizon, term) = (machine.horizon(), machine.position().unwrap_or_default().term);
+    let horizon = machine.horizon();
+    let term = machine.position().unwrap_or_default().term;
     let clock = Arc::new(Clock::new(horizon.cluster_time_ms));
     let applied = Arc::new(Applied::new(Arc::clone(&store), horizon, term, machine.hash().halves()));
     let hub = Arc::new(Hub::new(Arc::clone(&applied), options.event_ring_bytes));
@@ -173,7 +175,8 @@ fn connect(
 ) -> Result<(Arc<Peers>, Option<Listening>), OpenError> {
     let Some(TransportOptions { listener, identity }) = transport else { return Ok((Arc::default(), None)) };
     transport::make_ready(&listener).map_err(OpenError::Listen)?;
-    let (tls, apart) = (Arc::new(Tls::new(options.id, identity)?), threads.apart());
+    let tls = Arc::new(Tls::new(options.id, identity)?);
+    let apart = threads.apart();
     let (resets, reset) = mpsc::unbounded_channel();
     let dialer = Dialer {
         id: options.id,

@@ -107,7 +107,8 @@ fn kept(replica: &Replica) -> Vec<(&'static str, usize)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_replica_releases_its_data() {
     let parts = Parts::memory();
-    let (log, store) = (Arc::downgrade(&parts.log), Arc::downgrade(&parts.store));
+    let log = Arc::downgrade(&parts.log);
+    let store = Arc::downgrade(&parts.store);
     let options = Options::new(ReplicaId(1), "leaks");
     let replica = Replica::open(options, parts, None).await.expect("opens");
     replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("initialized");
@@ -134,7 +135,8 @@ async fn forwarded_writes_leave_nothing_in_memory() {
     for replica in &replicas {
         traffic(replica, &format!("calm-{}", replica.id()), 700).await;
     }
-    let (first, busy) = (leader(&replicas).await, replicas.clone());
+    let first = leader(&replicas).await;
+    let busy = replicas.clone();
     let writing = TypeConfig::spawn(async move {
         futures::future::join_all(busy.iter().map(|replica| async move {
             traffic(replica, &format!("transfer-{}", replica.id()), 700).await;

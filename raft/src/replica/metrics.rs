@@ -47,8 +47,8 @@ impl Replica {
 
 impl Status {
     fn register_peers(&self, registry: &mut Registry) {
-        let (lag, silence) =
-            (Family::<_, Gauge<u64, AtomicU64>>::default(), Family::<_, Gauge<f64, AtomicU64>>::default());
+        let lag = Family::<_, Gauge<u64, AtomicU64>>::default();
+        let silence = Family::<_, Gauge<f64, AtomicU64>>::default();
         let round_trip = Family::<_, Gauge<f64, AtomicU64>>::default();
         let bandwidth = Family::<_, Gauge<u64, AtomicU64>>::default();
         for member in self.members.iter().filter(|member| member.id != self.id) {
@@ -75,7 +75,8 @@ impl Status {
     pub fn register_metrics(&self, registry: &mut Registry, now_ms: u64) {
         self.register_peers(registry);
         let mut gauge = |name: &str, value: u64, help: &str| registry.register(name, help, ConstGauge::new(value));
-        let (leads, has_leader) = (self.leader == Some(self.id), self.contact.has_leader());
+        let leads = self.leader == Some(self.id);
+        let has_leader = self.contact.has_leader();
         gauge("quiltd_raft_leader", leads.into(), "Whether this replica is the leader, and a majority follows it");
         let help = "Whether this replica has contact with a leader that a majority follows";
         gauge("quiltd_raft_has_leader", has_leader.into(), help);

@@ -59,7 +59,8 @@ impl Alone {
     }
 
     async fn open(id: u64, parts: Parts) -> Self {
-        let (log, snapshots) = (Arc::clone(&parts.log), Arc::clone(&parts.snapshots));
+        let log = Arc::clone(&parts.log);
+        let snapshots = Arc::clone(&parts.snapshots);
         let options = Options { timing: Timing::relaxed(), ..Options::new(ReplicaId(id), "regressions") };
         let replica = Replica::open(options, parts, None).await.expect("opens");
         Self { replica, log, snapshots }
@@ -127,11 +128,13 @@ impl Deposed {
     /// The change needs the vote of a second replica that does not run. The new leader's log ends after the change, and
     /// its own membership, a different one, is at an earlier index than the change.
     async fn begin() -> Self {
-        let (deposed, next) = (Alone::start(1).await, Alone::start(2).await);
+        let deposed = Alone::start(1).await;
+        let next = Alone::start(2).await;
         next.add_learner(1).await;
         deposed.write_up_to(next.last() + 5).await;
         deposed.add_learner(2).await;
-        let (raft, before) = (deposed.replica.raft().clone(), deposed.last());
+        let raft = deposed.replica.raft().clone();
+        let before = deposed.last();
         let asked = deposed.replica.on_runtime(async move {
             raft.change_membership(ChangeMembers::AddVoterIds([2].into()), true).await.is_ok()
         });
@@ -144,8 +147,8 @@ impl Deposed {
     /// Installs the new leader's snapshot on the deposed one.
     async fn install(&self) -> (Vote, LogId) {
         let snapshot = self.deposed.receive(&self.next);
-        let (vote, covered) =
-            (Vote::new_committed(self.deposed.metrics().current_term + 1, 2), snapshot.meta.last_log_id);
+        let vote = Vote::new_committed(self.deposed.metrics().current_term + 1, 2);
+        let covered = snapshot.meta.last_log_id;
         let raft = self.deposed.replica.raft();
         raft.install_full_snapshot(vote, snapshot).await.expect("installed");
         (vote, covered.expect("something"))
@@ -195,7 +198,8 @@ async fn an_installed_snapshot_sets_the_members() {
 /// another history. It is not installed: the replica stops and keeps its state.
 #[tokio::test]
 async fn a_snapshot_of_another_history_is_not_installed() {
-    let (here, other) = (Alone::start(1).await, Alone::start(2).await.restarted().await);
+    let here = Alone::start(1).await;
+    let other = Alone::start(2).await.restarted().await;
     // Once it has accepted a write, a replica adds no entries of its own.
     for alone in [&here, &other] {
         alone.write_up_to(alone.last() + 1).await;
@@ -205,12 +209,15 @@ async fn a_snapshot_of_another_history_is_not_installed() {
     other.write_up_to(end).await;
     let before = here.replica.status();
     let snapshot = here.receive(&other);
-    let (ours, theirs) = (here.replica.applied().mark(), snapshot.meta.last_log_id.expect("something"));
-    assert!(theirs.index == ours.index && *theirs.leader_id > ours.term, "{ours:?} {theirs}");
+    let ours = here.replica.applied().mark();
+    let theirs = snapshot.meta.last_log_id.expect("something");
+    assert!(theirs.index == ours.index, "{ours:?} {theirs}");
+    assert!(*theirs.leader_id > ours.term, "{ours:?} {theirs}");
 
     let installed = here.replica.raft().install_full_snapshot(Vote::new_committed(3, 2), snapshot).await;
     let reason = TypeConfig::timeout(DEADLINE, here.replica.stopped()).await.expect("it stops");
-    assert!(installed.is_err() && !reason.is_empty(), "{installed:?} {reason}");
+    assert!(installed.is_err(), "{installed:?} {reason}");
+    assert!(!reason.is_empty(), "{installed:?} {reason}");
     let after = here.replica.status();
     assert_eq!((after.revision, after.state_hash), (before.revision, before.state_hash));
 }
@@ -250,7 +257,8 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
 
     let learner = Replica::open(options, Parts::memory(), Some(transport)).await.expect("opens");
     let holds_all = || {
-        let (learner, first) = (learner.status(), first.status());
+        let learner = learner.status();
+        let first = first.status();
         learner.snapshot_index.is_some() && learner.applied_index >= first.applied_index
     };
     until("the learner has caught up by snapshot", holds_all).await;

@@ -74,11 +74,14 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         transferred_term: transferred_term.clone(),
     };
     TypeConfig::spawn(heartbeats.run());
-    let (lease, disk) = (Arc::clone(&inner.lease), Arc::clone(&inner.disk));
+    let lease = Arc::clone(&inner.lease);
+    let disk = Arc::clone(&inner.disk);
     TypeConfig::spawn(
         Elections { raft: raft.clone(), role: role.clone(), delays, lease, disk, peers: Arc::clone(peers) }.run(),
     );
-    let (applied, peers, lease) = (Arc::clone(applied), Arc::clone(peers), options.timing.lease());
+    let applied = Arc::clone(applied);
+    let peers = Arc::clone(peers);
+    let lease = options.timing.lease();
     TypeConfig::spawn(leadership::publish(
         raft.clone(),
         role.clone(),
@@ -88,7 +91,8 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         transferred_term,
         leadership,
     ));
-    let (clock, requests) = (Arc::clone(&inner.clock), Arc::clone(&inner.requests));
+    let clock = Arc::clone(&inner.clock);
+    let requests = Arc::clone(&inner.requests);
     TypeConfig::spawn(Arc::clone(&inner.proposer).run(raft.clone(), clock, requests));
     TypeConfig::spawn(Arc::clone(&inner.reads).run(raft.clone(), Arc::clone(&inner.peers), inner.destination.clone()));
     keep_house(inner, written);
@@ -137,14 +141,18 @@ fn monitor_health(inner: &Inner) {
 
 /// Raises the feature level, finishes abandoned membership changes, and carries out new ones.
 fn change_membership(inner: &Inner, levels: Arc<Levels>) {
-    let (membership, proposer) = (Arc::clone(&inner.membership), Arc::clone(&inner.proposer));
+    let membership = Arc::clone(&inner.membership);
+    let proposer = Arc::clone(&inner.proposer);
     let leadership = inner.leadership.clone();
     TypeConfig::spawn(async move { levels.keep_raised(membership, proposer, leadership).await });
-    let (membership, leadership) = (Arc::clone(&inner.membership), inner.leadership.clone());
+    let membership = Arc::clone(&inner.membership);
+    let leadership = inner.leadership.clone();
     TypeConfig::spawn(async move { membership.finish_abandoned(leadership).await });
-    let (membership, proposer) = (Arc::clone(&inner.membership), Arc::clone(&inner.proposer));
+    let membership = Arc::clone(&inner.membership);
+    let proposer = Arc::clone(&inner.proposer);
     let handler: Handler = Arc::new(move |body| {
-        let (membership, proposer) = (Arc::clone(&membership), Arc::clone(&proposer));
+        let membership = Arc::clone(&membership);
+        let proposer = Arc::clone(&proposer);
         Box::pin(async move { admin::serve(&membership, &proposer, body).await })
     });
     inner.services.register(admin::SERVICE, handler);
@@ -217,8 +225,10 @@ fn stop_after(inner: &Inner, task: impl Future<Output = String> + Send + 'static
 
 /// Stops the replica, and openraft, when the storage finds damage.
 fn stop_on_damage(inner: &Inner) {
-    let (raft, stopper) = (inner.raft.clone(), inner.stopper.clone());
-    let (snapshots, log) = (Arc::clone(&inner.snapshots), Arc::clone(&inner.log));
+    let raft = inner.raft.clone();
+    let stopper = inner.stopper.clone();
+    let snapshots = Arc::clone(&inner.snapshots);
+    let log = Arc::clone(&inner.log);
     TypeConfig::spawn(async move {
         if let Some(reason) = damage(&*snapshots, &*log, &stopper).await {
             stopper.stop(&reason);
@@ -295,7 +305,9 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         membership: Arc::clone(&inner.membership),
     };
     TypeConfig::spawn(pinger.run());
-    let (id, cluster, epoch) = (inner.options.id, inner.options.cluster.clone(), inner.options.epoch);
+    let id = inner.options.id;
+    let cluster = inner.options.cluster.clone();
+    let epoch = inner.options.epoch;
     let service = Service {
         admission: Admission { id, cluster, epoch },
         raft: inner.raft.clone(),

@@ -145,7 +145,8 @@ async fn a_wrong_clock_raises_an_alarm() {
         let alarms = replica.status().alarms;
         let found =
             alarms.iter().any(|it| it.starts_with("the clock of replica 4 is 6") && it.contains("behind cluster time"));
-        assert!(found && alarms.len() == 1, "{alarms:?}");
+        assert!(found, "{alarms:?}");
+        assert!(alarms.len() == 1, "{alarms:?}");
     }
 }
 
@@ -212,7 +213,8 @@ async fn a_full_disk_refuses_growth_only() {
     assert_eq!(replica.propose(update(), deadline).await, refused);
     replica.propose(delete("c"), deadline).await.expect("deletions still work");
     let view = replica.read(Consistency::Linearizable, deadline).await.expect("reads still work");
-    assert!(view.get(&key("a")).expect("readable").is_some() && view.get(&key("c")).expect("readable").is_none());
+    assert!(view.get(&key("a")).expect("readable").is_some());
+    assert!(view.get(&key("c")).expect("readable").is_none());
 
     until(1 << 30, 0).await;
     replica.propose(create("d"), deadline).await.expect("there is room again");

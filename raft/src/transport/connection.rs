@@ -161,12 +161,16 @@ impl Connection {
     ) -> Result<Self, String> {
         let id = hello.to;
         let introduce = Introduce::new(&hello)?;
-        let (control_dials, data_dials) = (Dials::default(), Dials::default());
+        let control_dials = Dials::default();
+        let data_dials = Dials::default();
         let data = wire::data(id, &address, Arc::clone(tls), data_dials.clone(), Arc::clone(&link))?;
         let snapshots = wire::snapshots(id, &address, Arc::clone(tls), apart)?;
-        let (tls, dials) = (Arc::clone(tls), control_dials.clone());
+        let tls = Arc::clone(tls);
+        let dials = control_dials.clone();
         let dial = Dial { address: address.clone(), hello, tls, dials, resets: resets.clone() };
-        let (last_received, report, acknowledged) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let last_received = Mutex::default();
+        let report = Mutex::default();
+        let acknowledged = Mutex::default();
         let promise = Mutex::default();
         Ok(Self {
             id,
@@ -357,7 +361,8 @@ impl Connection {
     /// Opens the data connection in the background, with a batch that is empty, if the peer runs.
     pub(super) fn open_data(&self) {
         if self.is_connected() {
-            let (id, mut client) = (self.id, self.data());
+            let id = self.id;
+            let mut client = self.data();
             TypeConfig::spawn(async move {
                 // If this fails, the first use opens the connection.
                 let _ = super::answer(id, SILENCE_MAX, client.forward(ForwardRequest::default())).await;

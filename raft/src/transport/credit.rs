@@ -143,7 +143,8 @@ mod tests {
         use openraft::entry::RaftEntry;
 
         let entries = (from + 1..=to).map(|index| Entry::new_blank(log_id(1, index))).collect();
-        let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, from)));
+        let vote = Vote::new_committed(1, 1);
+        let prev_log_id = Some(log_id(1, from));
         AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None }
     }
 

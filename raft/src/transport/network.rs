@@ -69,9 +69,14 @@ pub(crate) struct Client {
 
 impl Network {
     fn client(&self, target: u64, node: &Node, role: Role) -> Client {
-        let (peers, applied, disk) = (Arc::clone(&self.peers), Arc::clone(&self.applied), Arc::clone(&self.disk));
-        let (snapshots, outgoing) = (Arc::clone(&self.snapshots), Arc::clone(&self.outgoing));
-        let (address, clock, lease) = (node.addr.clone(), Arc::clone(&self.clock), Arc::clone(&self.lease));
+        let peers = Arc::clone(&self.peers);
+        let applied = Arc::clone(&self.applied);
+        let disk = Arc::clone(&self.disk);
+        let snapshots = Arc::clone(&self.snapshots);
+        let outgoing = Arc::clone(&self.outgoing);
+        let address = node.addr.clone();
+        let clock = Arc::clone(&self.clock);
+        let lease = Arc::clone(&self.lease);
         Client { id: self.id, target, address, role, peers, applied, clock, lease, disk, snapshots, outgoing }
     }
 }
@@ -154,12 +159,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        let (connection, term) = (self.connection()?, rpc.vote.leader_id.term);
+        let connection = self.connection()?;
+        let term = rpc.vote.leader_id.term;
         let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         if self.lease.is_silent() {
             return Err(Unreachable::from_string("no quorum follows this leader, so it sends no heartbeats").into());
         }
-        let (cluster_time_ms, sent) = (self.clock.lead(), TypeConfig::now());
+        let cluster_time_ms = self.clock.lead();
+        let sent = TypeConfig::now();
         let request = Body::Heartbeat(AppendRequest { cluster_time_ms, ..convert::append_out(&rpc) });
         let timeout = option.hard_ttl();
         let (lease_ms, reply) = match self.control(request, RPCTypes::AppendEntries, timeout).await? {
@@ -204,7 +211,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let mut client = connection.data();
             // openraft reads the log before it checks whether it still leads. By then a new leader may have truncated
             // the log or replaced it with a snapshot.
-            let (vote, disk) = (first.vote, Arc::clone(&self.disk));
+            let vote = first.vote;
+            let disk = Arc::clone(&self.disk);
             let input = poll_fn(move |cx| {
                 if disk.has_voted_beyond(&vote) {
                     return Poll::Ready(None);
@@ -280,7 +288,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let covered = snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index);
         let _sending = self.outgoing.begin(self.target, covered);
         let sending = TypeConfig::timeout(timeout, snapshot::send(&connection, vote, source, &self.snapshots));
-        let (cancel, sending) = (std::pin::pin!(cancel), std::pin::pin!(sending));
+        let cancel = std::pin::pin!(cancel);
+        let sending = std::pin::pin!(sending);
         match futures::future::select(cancel, sending).await {
             futures::future::Either::Left((closed, _)) => Err(closed.into()),
             futures::future::Either::Right((Ok(Ok(vote)), _)) => Ok(SnapshotResponse::new(vote)),

@@ -45,7 +45,8 @@ impl Pinger {
     /// Pings all peers until the replica stops.
     pub(crate) async fn run(self) {
         let hashes = HashConsensus::default();
-        let (mut known, mut rounds_behind) = (BTreeSet::new(), 0);
+        let mut known = BTreeSet::new();
+        let mut rounds_behind = 0;
         loop {
             let peers = self.peers.all();
             // Only another attempt shows that a failure is over.

@@ -174,7 +174,8 @@ impl Data for Service {
 
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Reply<Self::AppendStream> {
         let from = self.admit_request(&request)?;
-        let (peers, lease) = (Arc::clone(&self.peers), Arc::clone(&self.lease));
+        let peers = Arc::clone(&self.peers);
+        let lease = Arc::clone(&self.lease);
         let link = peers.link(from);
         let guard = Arc::clone(&self.guard);
         // A broken stream or an invalid message ends the requests; the leader opens a new stream.
@@ -255,7 +256,8 @@ impl SnapshotTransfer for Service {
     async fn install(&self, request: Request<Streaming<SnapshotPart>>) -> Reply<Self::InstallStream> {
         self.admit_request(&request)?;
         let (said, progress) = mpsc::channel(4);
-        let (raft, snapshots) = (self.raft.clone(), Arc::clone(&self.snapshots));
+        let raft = self.raft.clone();
+        let snapshots = Arc::clone(&self.snapshots);
         TypeConfig::spawn(snapshot::receive(raft, snapshots, request.into_inner(), said));
         Ok(Response::new(ReceiverStream::new(progress)))
     }

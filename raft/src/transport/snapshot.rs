@@ -84,7 +84,8 @@ async fn send_files(
 ) -> Result<(), SendError> {
     for SnapshotWantedFile { file, mut offset } in wanted.files {
         // The receiver would notice damage too, but would ask for the same file again and again.
-        let (checked, keeper) = (Arc::clone(source), Arc::clone(home));
+        let checked = Arc::clone(source);
+        let keeper = Arc::clone(home);
         let number = usize::try_from(file).unwrap_or(usize::MAX);
         blocking(move || match checked.damage(number)? {
             None => Ok(()),
@@ -95,7 +96,8 @@ async fn send_files(
         })
         .await?;
         loop {
-            let (reading, number) = (Arc::clone(source), usize::try_from(file).unwrap_or(usize::MAX));
+            let reading = Arc::clone(source);
+            let number = usize::try_from(file).unwrap_or(usize::MAX);
             let data = blocking(move || reading.read(number, offset, CHUNK_BYTES)).await?;
             let length = data.len();
             // An empty file is sent as one empty chunk, so that the receiver completes it.

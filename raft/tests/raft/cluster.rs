@@ -83,7 +83,8 @@ async fn replicas_can_initialize_at_the_same_time() {
     let members = cluster.members();
     let mut tasks = tokio::task::JoinSet::new();
     for id in cluster.ids() {
-        let (admin, members) = (cluster.get(id).admin(), members.clone());
+        let admin = cluster.get(id).admin();
+        let members = members.clone();
         tasks.spawn(async move { admin.initialize(members).await });
     }
     while let Some(initialized) = tasks.join_next().await {
@@ -327,7 +328,8 @@ async fn voters_become_learners_and_back() {
     let refused = admin.transfer_leadership(Some(ReplicaId(learner))).await;
     assert!(matches!(&refused, Err(AdminError::Refused(why)) if why.contains("does not vote")), "{refused:?}");
     let next = admin.transfer_leadership(None).await.expect("transferred");
-    assert!(next.0 != leader && next.0 != learner, "{next}");
+    assert!(next.0 != leader, "{next}");
+    assert!(next.0 != learner, "{next}");
     admin.promote(ReplicaId(learner), DEADLINE).await.expect("its log is complete");
     cluster.until(next.0, |status| status.members.iter().all(|member| member.voter)).await;
     drop(admin);

@@ -69,7 +69,9 @@ async fn damage_while_a_replica_was_down_is_repaired() {
     fill(&cluster, leader, 150..180).await;
     cluster.restart(hit).await;
     let why = cluster.stopped(hit).await;
-    assert!(why.contains("damaged") && why.contains("checksum") && why.contains(".sst"), "{why}");
+    assert!(why.contains("damaged"), "{why}");
+    assert!(why.contains("checksum"), "{why}");
+    assert!(why.contains(".sst"), "{why}");
     assert!(Home::is_marked_damaged(&cluster.data(hit)));
     // The other replicas are not affected.
     fill(&cluster, leader, 180..190).await;
@@ -175,7 +177,8 @@ async fn a_single_replica_without_state_does_not_start() {
     std::fs::remove_file(cluster.data(1).join("state/CURRENT")).expect("removed");
     match cluster.try_restart(1).await {
         Err(error @ OpenError::NoState { .. }) => {
-            assert!(error.to_string().contains("CURRENT") && error.to_string().contains("recovery.md"), "{error}");
+            assert!(error.to_string().contains("CURRENT"), "{error}");
+            assert!(error.to_string().contains("recovery.md"), "{error}");
         }
         other => panic!("{other:?}"),
     }
@@ -223,7 +226,8 @@ async fn a_damaged_table_of_the_log_is_replaced_by_the_replicas_own_state() {
     }
     for id in &followers {
         let why = cluster.stopped(*id).await;
-        assert!(why.contains("the log is damaged") && why.contains(".sst"), "{why}");
+        assert!(why.contains("the log is damaged"), "{why}");
+        assert!(why.contains(".sst"), "{why}");
         assert!(Home::is_marked_damaged(&cluster.data(*id)));
     }
     for id in &followers {

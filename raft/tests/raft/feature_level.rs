@@ -117,11 +117,8 @@ async fn a_replica_that_supports_less_is_kept_out() {
     let (older, address) = cluster.add_supporting(FIRST).await;
     let refused = |done: Result<(), AdminError>| {
         let Err(AdminError::Refused(why)) = &done else { panic!("{done:?}") };
-        assert!(
-            why.contains("replica 2 supports feature level 0")
-                && why.contains(&format!("at level {FEATURE_LEVEL_SUPPORTED}")),
-            "{why}"
-        );
+        assert!(why.contains("replica 2 supports feature level 0"), "{why}");
+        assert!(why.contains(&format!("at level {FEATURE_LEVEL_SUPPORTED}")), "{why}");
     };
     refused(admin.add_learner(ReplicaId(older), address.clone()).await);
     assert_eq!(cluster.get(1).status().members.len(), 1);
@@ -148,11 +145,8 @@ async fn a_replica_that_supports_less_is_kept_out() {
     cluster.install(older, FIRST);
     let refused = cluster.try_restart(older).await;
     let Err(OpenError::Unsupported(why)) = &refused else { panic!("{refused:?}") };
-    assert!(
-        why.to_string().contains(&format!("at feature level {FEATURE_LEVEL_SUPPORTED}"))
-            && why.to_string().contains("start quiltd"),
-        "{why}"
-    );
+    assert!(why.to_string().contains(&format!("at feature level {FEATURE_LEVEL_SUPPORTED}")), "{why}");
+    assert!(why.to_string().contains("start quiltd"), "{why}");
     drop(admin);
     cluster.stop().await;
 }

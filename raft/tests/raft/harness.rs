@@ -155,7 +155,8 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let dir = tempfile::tempdir().expect("a directory");
-        let (throttle, disk_is_full) = (Arc::default(), Arc::default());
+        let throttle = Arc::default();
+        let disk_is_full = Arc::default();
         self.nodes.insert(id, Node { dir, throttle, disk_is_full, address, feature_level, running: None });
         self.open(id, listener).await;
         (id, address.to_string())
@@ -176,9 +177,12 @@ impl Cluster {
         id: u64,
         listener: TcpListener,
     ) -> impl Future<Output = Result<(Replica, Home), OpenError>> + Send + use<> {
-        let (timing, disk_stalled, feature_level) = (self.timing, self.stalled, self.nodes[&id].feature_level);
+        let timing = self.timing;
+        let disk_stalled = self.stalled;
+        let feature_level = self.nodes[&id].feature_level;
         let identity = self.authority.identity(ReplicaId(id));
-        let (data, throttle) = (self.data(id), Arc::clone(&self.nodes[&id].throttle));
+        let data = self.data(id);
+        let throttle = Arc::clone(&self.nodes[&id].throttle);
         let disk_is_full = Arc::clone(&self.nodes[&id].disk_is_full);
         async move {
             let home = open_home(&data, id).await;
@@ -270,7 +274,8 @@ impl Cluster {
 
     /// Makes two stopped replicas start at each other's address. Their peers are not informed.
     pub(crate) fn swap_addresses(&mut self, one: u64, other: u64) {
-        let (here, there) = (self.nodes[&one].address, self.nodes[&other].address);
+        let here = self.nodes[&one].address;
+        let there = self.nodes[&other].address;
         self.nodes.get_mut(&one).expect("known").address = there;
         self.nodes.get_mut(&other).expect("known").address = here;
     }

@@ -42,9 +42,11 @@ impl Proxy {
     }
 
     async fn forward(&self, from: TcpStream, to: TcpStream) {
-        let ((mut from_read, mut from_write), (mut to_read, mut to_write)) = (from.into_split(), to.into_split());
+        let (mut from_read, mut from_write) = from.into_split();
+        let (mut to_read, mut to_write) = to.into_split();
         let forth = async {
-            let (mut forwarded, mut buffer) = (0, vec![0; 64 << 10]);
+            let mut forwarded = 0;
+            let mut buffer = vec![0; 64 << 10];
             while forwarded < BREAKS_AFTER {
                 let count = match from_read.read(&mut buffer).await {
                     Ok(0) | Err(_) => return,
@@ -91,8 +93,9 @@ async fn an_interrupted_snapshot_is_resumed() {
     cluster.until(away, |status| status.ready).await;
     cluster.same_state().await;
 
-    let (broken, bytes, state) =
-        (proxy.broken.load(Ordering::Relaxed), proxy.bytes.load(Ordering::Relaxed), u64::from(VALUES) * VALUE as u64);
+    let broken = proxy.broken.load(Ordering::Relaxed);
+    let bytes = proxy.bytes.load(Ordering::Relaxed);
+    let state = u64::from(VALUES) * VALUE as u64;
     assert!(broken >= state / BREAKS_AFTER - 1, "{broken} connections broke");
     // The last connection carries more than the snapshot.
     assert!(

@@ -55,7 +55,8 @@ async fn pending_operations_read_like_committed_ones() {
         let ops: Vec<Op> = (0..=rng.below(25)).map(|_| random_op(&mut rng)).collect();
         // In steps, as the parts of a transaction are planned.
         let (first, rest) = ops.split_at(ops.len() / 2);
-        let (before, mut planned) = (base.clone(), base);
+        let before = base.clone();
+        let mut planned = base;
         planned.add(first).expect("readable");
         planned.add(rest).expect("readable");
         replica.propose(Txn::new(vec![], ops.clone()), DEADLINE).await.expect("applied");
@@ -71,7 +72,8 @@ async fn pending_operations_read_like_committed_ones() {
             assert_eq!(planned.revisions(&prefix), committed.revisions(&prefix), "round {round}: {prefix:?}");
             for limit in [(1, 1 << 20), (3, 1 << 20), (1_000, 90), (1_000, 1 << 20)] {
                 let limit = Limit { records: limit.0, bytes: limit.1 };
-                let (shown, expected) = (pages(&planned, &prefix, limit), pages(&committed, &prefix, limit));
+                let shown = pages(&planned, &prefix, limit);
+                let expected = pages(&committed, &prefix, limit);
                 assert_eq!(shown, expected, "round {round}: {prefix:?} {limit:?}");
             }
         }

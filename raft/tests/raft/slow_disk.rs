@@ -14,7 +14,9 @@ const SLOW: Duration = Duration::from_millis(400);
 /// Writes through all replicas but one, one write after the other, for a given time or until another replica leads.
 /// Returns the longest duration of a write.
 async fn write_beside(cluster: &Cluster, avoid: u64, lasts: Duration, until_led_by_another: bool) -> Duration {
-    let (begun, mut longest, mut n) = (Instant::now(), Duration::ZERO, 0);
+    let begun = Instant::now();
+    let mut longest = Duration::ZERO;
+    let mut n = 0;
     while begun.elapsed() < lasts {
         for id in cluster.ids().into_iter().filter(|id| *id != avoid) {
             let asked = Instant::now();
@@ -91,7 +93,8 @@ async fn leadership_stays_when_all_disks_are_slow() {
     }
     cluster.kill(leader);
     let next = cluster.leader().await;
-    assert!(next != slow && next != leader, "{next}");
+    assert!(next != slow, "{next}");
+    assert!(next != leader, "{next}");
     cluster.stop().await;
 }
 

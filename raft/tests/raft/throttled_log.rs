@@ -85,8 +85,9 @@ impl ThrottledLog {
 
     /// Delays a completion, and with it the writer's thread, as a slow sync would, once for each sync.
     fn delay(&self, done: Completion) -> Completion {
-        let (shared, throttle, delayed) =
-            (Arc::clone(&self.shared), Arc::clone(&self.throttle), Arc::clone(&self.delayed));
+        let shared = Arc::clone(&self.shared);
+        let throttle = Arc::clone(&self.throttle);
+        let delayed = Arc::clone(&self.delayed);
         Box::new(move |result| {
             let sync = shared.lock().as_ref().map_or(0, |log| log.syncs());
             if delayed.swap(sync, Ordering::Relaxed) != sync {

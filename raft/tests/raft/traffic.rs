@@ -22,7 +22,8 @@ impl Traffic {
         let (stop, stopped) = watch::channel(false);
         let mut traffic = Self { stop, writers: JoinSet::new(), watches: Vec::new() };
         for id in cluster.ids().into_iter().filter(|id| *id != spared) {
-            let (replica, stopped) = (cluster.get(id).clone(), stopped.clone());
+            let replica = cluster.get(id).clone();
+            let stopped = stopped.clone();
             traffic.watches.push(replica.watch(prefix.clone(), Revision::ZERO));
             traffic.writers.spawn(async move {
                 let mut written = Vec::new();

@@ -65,7 +65,8 @@ impl Target {
         if self.is_native() {
             return Ok(());
         }
-        let (name, triple) = (self.debian_name()?, self.triple());
+        let name = self.debian_name()?;
+        let triple = self.triple();
         let packages = format!("g++-{}-linux-gnu qemu-user", self.0.replace('_', "-"));
         for tool in [self.name_tool("g++"), format!("qemu-{}", self.0)] {
             run(Command::new(&tool).arg("--version")).with_context(|| {

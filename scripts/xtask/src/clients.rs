@@ -41,7 +41,8 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
 
 fn install(source: &Path, dir: &Path) -> Result<()> {
     let _ = std::fs::remove_dir_all(dir);
-    let (python, javascript) = (dir.join("python"), dir.join("javascript"));
+    let python = dir.join("python");
+    let javascript = dir.join("javascript");
     std::fs::create_dir_all(&javascript).with_context(|| format!("cannot create {}", javascript.display()))?;
     run(Command::new("python3").args(["-m", "venv"]).arg(&python))
         .context("the tests need Python 3 with its module venv: install the package python3-venv")?;
@@ -88,7 +89,8 @@ fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("cannot run {name}"))?;
     if !output.status.success() {
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         bail!("{name} failed: {}{}", out.trim(), err.trim());
     }
     Ok(())

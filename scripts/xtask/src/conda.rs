@@ -24,7 +24,9 @@ asyncio.run(install(pathlib.Path(sys.argv[1]), sys.argv[2:]))
 /// Keeps the packages in the entry `name` of the cache. Returns the directory of their programs.
 pub(crate) fn ensure(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let dir = cache::dir()?.join(name);
-    let (programs, installed, wanted) = (dir.join("prefix/bin"), dir.join("installed"), packages.join(" "));
+    let programs = dir.join("prefix/bin");
+    let installed = dir.join("installed");
+    let wanted = packages.join(" ");
     let _lock = cache::lock(name)?;
     if programs.is_dir() && std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(programs);

@@ -46,7 +46,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let Some(suite) = &args.suite else {
-        let (workspace, filter) = (Workspace::load()?, "test(/^cri::conformance::/)");
+        let workspace = Workspace::load()?;
+        let filter = "test(/^cri::conformance::/)";
         return runner::run_serially(&workspace, "only", filter, &[(nodes::VARIABLE, nodes::ensure()?)]);
     };
     let suite = std::path::absolute(if suite.is_dir() { suite.join("e2e.test") } else { suite.clone() })?;
@@ -74,7 +75,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             });
         }
         let _until_the_end = running;
-        let (focus, serial) = (&args.focus, r"\[Serial\]|\[Disruptive\]");
+        let focus = &args.focus;
+        let serial = r"\[Serial\]|\[Disruptive\]";
         let parallel = [format!("-nodes={}", args.parallel), format!("-focus={focus}"), format!("-skip={serial}")];
         let mut results = run_phase(&suite, &out.join("parallel"), &parallel, cluster, args)?;
         let both = format!("-focus=({serial}).*({focus})|({focus}).*({serial})");
@@ -152,7 +154,8 @@ fn find_sig(test: &str) -> Option<&str> {
 fn summarize(results: &BTreeMap<String, bool>) -> String {
     let failed = results.iter().filter(|(_, has_passed)| !**has_passed);
     let mut lines: Vec<String> = failed.map(|(name, _)| format!("FAILED {name}\n")).collect();
-    let (mut by_sig, mut all) = (BTreeMap::<&str, (u32, u32)>::new(), (0, 0));
+    let mut by_sig = BTreeMap::<&str, (u32, u32)>::new();
+    let mut all = (0, 0);
     for (name, has_passed) in results {
         for counts in [by_sig.entry(find_sig(name).unwrap_or("other")).or_default(), &mut all] {
             *counts = (counts.0 + u32::from(*has_passed), counts.1 + 1);
@@ -174,7 +177,8 @@ struct Cluster {
 
 impl Cluster {
     fn start(quiltd: PathBuf, out: &Path, registries: Option<&Path>) -> Result<Self> {
-        let (dir, log) = (out.join("cluster"), out.join("quiltd.log"));
+        let dir = out.join("cluster");
+        let log = out.join("quiltd.log");
         let mut dev = Command::new(&quiltd);
         dev.args(["dev", "--runtime=cri", "--restart", "--api-port=0", "--http-port=0", "--peer-port=0", "--dir"])
             .arg(&dir);

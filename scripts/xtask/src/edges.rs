@@ -277,7 +277,9 @@ mod tests {
             .iter()
             .map(|(name, kind)| Dependency { name: (*name).into(), kind: kind.map(str::to_owned) })
             .collect();
-        let (id, version, license) = (String::new(), String::new(), None);
+        let id = String::new();
+        let version = String::new();
+        let license = None;
         check_package(&Package { id, name: name.into(), version, license, manifest_path: "".into(), dependencies })
     }
 

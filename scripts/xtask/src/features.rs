@@ -19,7 +19,8 @@ pub(crate) const OPTIONAL: &str = "--features=xtask/kinds";
 const WITHOUT: [&str; 5] = [CRATE, "quilt-build", "base2histogram", "cluster-tests-shim", "quilt-raft-simulated"];
 
 pub(crate) fn check(workspace: &Workspace) -> Result<Vec<String>> {
-    let (all, unified) = (list_features(workspace, &["--workspace", OPTIONAL])?, list_features(workspace, &[PACKAGE])?);
+    let all = list_features(workspace, &["--workspace", OPTIONAL])?;
+    let unified = list_features(workspace, &[PACKAGE])?;
     let differs =
         |line| format!("scripts/features/Cargo.toml must name what the other crates do, and differs in {line}");
     let mut errors: Vec<String> = all.symmetric_difference(&unified).map(differs).collect();

@@ -28,7 +28,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
-    let (program, dir) = (build(workspace)?, cache::dir()?.join("fuzz"));
+    let program = build(workspace)?;
+    let dir = cache::dir()?.join("fuzz");
     let known = write_seeds(&program, &dir)?;
     for name in args.targets.iter().filter(|name| *name != PROPERTIES) {
         ensure!(known.contains(name), "there is no target {name}: choose from {}, {PROPERTIES}", known.join(", "));

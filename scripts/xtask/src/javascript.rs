@@ -10,7 +10,8 @@ use crate::workspace::Workspace;
 /// Installs the packages beside the tests, where Node.js and editors look for them. Returns the directory of the tests.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     let dir = workspace.workspace_root.join("cluster-tests/browser");
-    let (lock, installed) = (dir.join("package-lock.json"), dir.join("node_modules/.installed"));
+    let lock = dir.join("package-lock.json");
+    let installed = dir.join("node_modules/.installed");
     let wanted = std::fs::read(&lock).with_context(|| format!("cannot read {}", lock.display()))?;
     if !std::fs::read(&installed).is_ok_and(|installed| installed == wanted) {
         clients::install_npm_packages(&clients::ensure(workspace)?, &dir)?;

@@ -17,7 +17,8 @@ pub(crate) fn check(documents: &BTreeMap<&str, String>) -> Vec<String> {
     let mut errors = Vec::new();
     for (name, text) in documents {
         for link in find_links(name, text) {
-            let (line, file) = (link.line, link.file.to_string_lossy());
+            let line = link.line;
+            let file = link.file.to_string_lossy();
             if name.starts_with("docs/") && !file.starts_with("docs/") {
                 errors.push(format!("{name}:{line}: the site does not have {file}: name it without a link"));
             }

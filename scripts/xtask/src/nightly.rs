@@ -44,7 +44,8 @@ const SIMULATED_WORLDS: u64 = 300;
 /// Runs all parts even if one fails.
 pub(crate) fn run(workspace: &Workspace, parts: &[Part]) -> Result<()> {
     let parts = if parts.is_empty() { Part::value_variants() } else { parts };
-    let (mut lines, mut failed) = (String::new(), 0);
+    let mut lines = String::new();
+    let mut failed = 0;
     for part in parts {
         eprintln!("══ {}", part.name());
         let result = part.run(workspace);

@@ -36,7 +36,8 @@ pub(crate) fn ensure() -> Result<PathBuf> {
 /// The same in another entry of the cache, of any release and with more packages.
 pub(crate) fn ensure_system(entry: &str, release: &str, more: &str) -> Result<PathBuf> {
     let dir = cache::dir()?.join(entry);
-    let (root, installed) = (dir.join("root"), dir.join("installed"));
+    let root = dir.join("root");
+    let installed = dir.join("installed");
     let wanted = format!("{release} {DEBIAN} {more}{CONDA:?} {CONDA_PROGRAMS:?}");
     let _lock = cache::lock(entry)?;
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {

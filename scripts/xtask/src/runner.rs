@@ -300,7 +300,8 @@ mod tests {
     #[test]
     fn the_checked_build_fails_on_each_kind_of_warning() -> Result<()> {
         let directory = tempfile::tempdir()?;
-        let (source, results) = (directory.path().join("main.rs"), directory.path().join("debug/deps"));
+        let source = directory.path().join("main.rs");
+        let results = directory.path().join("debug/deps");
         for (kind, text, warning) in [
             ("--crate-type lib", "/// See [`Vec`].\npub fn run() {}", None),
             ("--crate-type lib", "fn run() {}", Some("dead_code")),

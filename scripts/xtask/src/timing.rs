@@ -29,9 +29,11 @@ pub(crate) struct Timing {
 }
 
 pub(crate) fn measure<T>(name: &str, run: impl FnOnce() -> T) -> (T, Timing) {
-    let (started, cpu_before) = (Instant::now(), cpu_seconds());
+    let started = Instant::now();
+    let cpu_before = cpu_seconds();
     let result = run();
-    let (wall_seconds, cpu_seconds) = (started.elapsed().as_secs_f64(), cpu_seconds() - cpu_before);
+    let wall_seconds = started.elapsed().as_secs_f64();
+    let cpu_seconds = cpu_seconds() - cpu_before;
     (result, Timing { name: name.to_owned(), wall_seconds, cpu_seconds })
 }
 
@@ -56,7 +58,8 @@ fn read_process(id: u32) -> Option<Process> {
 fn parse_stat(stat: &str) -> Option<Process> {
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let ticks: f64 = fields.get(11..15)?.iter().filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
-    let (id, parent) = (stat.split(' ').next()?.parse().ok()?, fields[1].parse().ok()?);
+    let id = stat.split(' ').next()?.parse().ok()?;
+    let parent = fields[1].parse().ok()?;
     Some(Process { id, parent, cpu_seconds: ticks / TICKS_PER_SECOND })
 }
 
@@ -80,7 +83,8 @@ fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Opt
 /// Returns the highest sample.
 fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     let mut child = command.spawn()?;
-    let (id, (running, ended)) = (child.id(), mpsc::channel::<()>());
+    let id = child.id();
+    let (running, ended) = mpsc::channel::<()>();
     let sampler = std::thread::spawn(move || {
         let mut most = 0.0;
         while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {

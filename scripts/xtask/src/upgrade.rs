@@ -59,7 +59,8 @@ fn commit(workspace: &Workspace, from: &str) -> Result<String> {
 
 /// Builds `quiltd` of a commit in `dir`, and leaves only the binary there.
 fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
-    let (source, target) = (dir.join("source"), dir.join("target"));
+    let source = dir.join("source");
+    let target = dir.join("target");
     let _ = std::fs::remove_dir_all(&source);
     std::fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     unpack(workspace, commit, &source)?;
@@ -68,7 +69,8 @@ fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
     let arguments = ["--profile=ci", "--package=quiltd", &format!("--target-dir={}", target.display())];
     check(previous.cargo().args(["build", "--locked"]).args(arguments).envs(library))
         .with_context(|| format!("quiltd {commit}"))?;
-    let (built, binary) = (target.join("ci/quiltd"), dir.join("quiltd"));
+    let built = target.join("ci/quiltd");
+    let binary = dir.join("quiltd");
     std::fs::rename(&built, &binary).with_context(|| format!("cannot move {}", built.display()))?;
     for dir in [source, target] {
         std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;

@@ -48,7 +48,8 @@ pub(crate) fn ensure_arm64() -> Result<PathBuf> {
     ensure!(cfg!(target_arch = "x86_64"), "the virtual machine needs an x86-64 processor");
     command::run(Command::new("unshare").args(["--mount", "true"])).context("the virtual machine needs root")?;
     let dir = cache::dir()?.join("vm-arm64");
-    let (root, installed) = (dir.join("root"), dir.join("installed"));
+    let root = dir.join("root");
+    let installed = dir.join("installed");
     let wanted = format!("{} {ARM64_EMULATOR} {ARM64_GUEST}", debian::RELEASE);
     let _lock = cache::lock("vm-arm64")?;
     if std::fs::read_to_string(&installed).ok().as_ref() != Some(&wanted) {

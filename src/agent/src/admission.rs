@@ -15,7 +15,8 @@ use crate::pod::{Pod, Port, Refusal};
 /// `others` are the Pods that run here and are not being deleted. The plugins of `devices` may be away for a moment, so a
 /// Pod that a scheduler has placed waits for these resources.
 pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn(&str) -> bool) -> Result<(), Refusal> {
-    let (spec, is_scheduled) = (&pod.object["spec"], pod.find_condition("PodScheduled") == Some("True"));
+    let spec = &pod.object["spec"];
+    let is_scheduled = pod.find_condition("PodScheduled") == Some("True");
     if field::text(spec, &["os", "name"]).is_some_and(|name| name != "linux") {
         return Err(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
     }
@@ -29,7 +30,8 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
         return Err(Refusal::new(&format!("OutOf{}", shortage.resource), &shortage.describe()));
     }
     let fail = |predicate, why| Err(Refusal::new(predicate, &format!("Predicate {predicate} failed: node(s) {why}")));
-    let (rules, labels) = (NodeRules::of(spec), Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default());
+    let rules = NodeRules::of(spec);
+    let labels = Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default();
     if !rules.select(&pod.spec.node_name, &labels) {
         return fail("NodeAffinity", "didn't match Pod's node affinity/selector");
     }
@@ -49,7 +51,8 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
 
 /// The refusal is `Deferred` if the new requests would fit without the other Pods, and else `Infeasible`.
 pub(crate) fn admit_resize(pod: &Pod, before: &Pod, others: &[&Pod], node: &Value) -> Result<(), Refusal> {
-    let (allocatable, earlier) = (Amounts::read(node, &["status", "allocatable"]), list_requests(before));
+    let allocatable = Amounts::read(node, &["status", "allocatable"]);
+    let earlier = list_requests(before);
     let raised = list_requests(pod).filtered(|name, amount| earlier.get(name).is_none_or(|earlier| earlier < amount));
     if let Some(Shortage { resource, requested, capacity, .. }) = find_shortage(&raised, &[], &allocatable) {
         let message =

@@ -317,7 +317,8 @@ impl ControlPlane {
             Failure { may_have_applied: true, doubt: None, reason }
         };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
+        let etag = header(header::ETAG.as_str());
+        let ca_sha256 = header(CA_HEADER);
         let restart = header(quilt_api_types::restart::HEADER);
         let control_plane = header(CONTROL_PLANE_HEADER);
         let bytes = receive_body(replica, response).await.map_err(failure)?;

@@ -159,7 +159,8 @@ mod tests {
         assert!(!recent.is_new(&event("Warning", "a"), start + Duration::from_secs(29)));
         assert!(recent.is_new(&event("Warning", "b"), start));
         assert!(recent.is_new(&event("Warning", "a"), start + Duration::from_secs(30)));
-        assert!(recent.is_new(&event("Normal", "a"), start) && recent.is_new(&event("Normal", "a"), start));
+        assert!(recent.is_new(&event("Normal", "a"), start));
+        assert!(recent.is_new(&event("Normal", "a"), start));
         for n in 0..2 * REMEMBERED_MAX {
             recent.is_new(&event("Warning", &n.to_string()), start);
         }

@@ -41,7 +41,8 @@ fn devices_below(root: &Path, pod: &Pod, container: &Container) -> Result<Vec<Pa
     if ids.len() < wanted {
         return Err(format!("only the scheduler assigns {GPU}: select the node with nodeSelector instead of nodeName"));
     }
-    let (found, mut devices) = (find(root), Vec::new());
+    let found = find(root);
+    let mut devices = Vec::new();
     for id in ids {
         let files = found.iter().find_map(|(gpu, files)| (gpu.id == id).then_some(files));
         devices.extend_from_slice(files.ok_or_else(|| format!("the node has no GPU \"{id}\" any more"))?);
@@ -61,7 +62,8 @@ fn find(root: &Path) -> Vec<(Gpu, Vec<PathBuf>)> {
     let dev = root.join("dev");
     let mut found = Vec::new();
     for (index, path) in numbered(&dev, NVIDIA) {
-        let (model, driver_version) = (nvidia_model(root, index), read_text(root.join("sys/module/nvidia/version")));
+        let model = nvidia_model(root, index);
+        let driver_version = read_text(root.join("sys/module/nvidia/version"));
         let gpu = Gpu { model, driver_version, ..describe(&path, Some(NVIDIA), Some(index)) };
         found.push((gpu, NVIDIA_CONTROLS.iter().map(|name| dev.join(name)).chain([path]).collect::<Vec<_>>()));
     }

@@ -45,9 +45,12 @@ pub(crate) async fn run(
     let interval = options.heartbeat;
     let mut restart = restart::Restart::load(options);
     let mut meter = UsageMeter::default();
-    let (mut described_at, mut images, mut devices) = (None, None, pods.plugins.counts.subscribe());
+    let mut described_at = None;
+    let mut images = None;
+    let mut devices = pods.plugins.counts.subscribe();
     let mut backoff = RetryBackoff::default();
-    let (mut is_replaced, mut last_problem) = (false, None);
+    let mut is_replaced = false;
+    let mut last_problem = None;
     loop {
         let lost = (!crate::host::has_address(node.address)).then(|| {
             let cure =
@@ -75,8 +78,8 @@ pub(crate) async fn run(
         let mut report = if described_at.as_ref() == Some(&now) {
             NodeReport::default()
         } else {
-            let (features, devices) =
-                (pods.runtime.features().cloned(), Some(now.2.clone()).filter(|all| !all.is_empty()));
+            let features = pods.runtime.features().cloned();
+            let devices = Some(now.2.clone()).filter(|all| !all.is_empty());
             NodeReport { features, devices, images: images.clone(), ..node.report(now.1.clone()) }
         };
         report.metrics = measured;

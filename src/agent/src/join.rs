@@ -251,7 +251,8 @@ fn identity(options: &AgentOptions, response: ApiResponse<Registered>) -> Result
         return Err(AgentError::RegistrationRefused { status: response.status, message });
     }
     info!(node = %node.name, pod_cidr = allocation.pod_cidr, "registered");
-    let (cluster, allocation) = (options.cluster.clone(), json!(allocation));
+    let cluster = options.cluster.clone();
+    let allocation = json!(allocation);
     Ok(Identity { cluster, node_id: node.id, name: node.name, token, allocation })
 }
 

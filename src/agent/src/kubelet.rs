@@ -133,10 +133,13 @@ impl KubeletServer {
         };
         let Self { pods, streaming, metrics, .. } = self;
         let requested = Arc::new(Notify::new());
-        let (displaced, requests) = ((client == Client::Anonymous).then_some(displaced), Arc::clone(&requested));
+        let displaced = (client == Client::Anonymous).then_some(displaced);
+        let requests = Arc::clone(&requested);
         let service = service_fn(move |request: Request<Incoming>| {
             requested.notify_one();
-            let (pods, streaming, metrics) = (pods.clone(), streaming.clone(), metrics.clone());
+            let pods = pods.clone();
+            let streaming = streaming.clone();
+            let metrics = metrics.clone();
             async move {
                 let is_upgrade = request.headers().contains_key(header::UPGRADE);
                 Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {

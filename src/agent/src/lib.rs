@@ -149,7 +149,8 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
     if options.runtime != RuntimeKind::Cri {
         return Ok(());
     }
-    let (path, pods) = (data.join(""), data.join("pods"));
+    let path = data.join("");
+    let pods = data.join("pods");
     reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
     supervisor::volumes::delete(&pods).map_err(AgentError::file(pods))?;
     runtime::cri::containerd::stop(&path).await?;
@@ -362,7 +363,8 @@ async fn serve(
     tasks.spawn(pods.volumes.clone().catch_up_directories());
     let health = monitor.start(pods.clone());
 
-    let (mut on_shutdown, mut grace) = (options.on_shutdown, None);
+    let mut on_shutdown = options.on_shutdown;
+    let mut grace = None;
     let result = tokio::select! {
         () = heartbeat::run(session.clone(), (&node, &host), &pods, health, &mut trust, options) => {
             // The agent restarts, unless its node was removed or another host has it.

@@ -88,7 +88,10 @@ impl Entry<'_> {
 fn parse_entries(mountinfo: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ').skip(2);
-        let (device, root, point, options) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        let device = fields.next()?;
+        let root = fields.next()?;
+        let point = fields.next()?;
+        let options = fields.next()?;
         Some(Entry { device, root: unescape(root), point: unescape(point), options })
     })
 }

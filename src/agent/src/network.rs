@@ -164,7 +164,8 @@ impl Poll {
 
     /// The next change, or the whole network at first. `None` if the node was removed.
     async fn next(&mut self) -> Option<ClusterNetwork> {
-        let (mut backoff, mut last_refusal) = (RetryBackoff::default(), None);
+        let mut backoff = RetryBackoff::default();
+        let mut last_refusal = None;
         loop {
             match self.session.network(self.etag.as_deref()).await {
                 Ok(response) => {

@@ -254,7 +254,8 @@ impl Objects {
     }
 
     fn resolve(&mut self) -> Vec<Result<Assignment, Invalid>> {
-        let (changed, mut before) = (std::mem::take(&mut self.changed), std::mem::take(&mut self.pods));
+        let changed = std::mem::take(&mut self.changed);
+        let mut before = std::mem::take(&mut self.pods);
         for (id, listed) in &self.listed {
             let content = self.held.get(id).map(|held| &held.content);
             let (Some(placed), Some(Content::Pod(text))) = (&listed.pod, content) else { continue };
@@ -281,7 +282,8 @@ impl Objects {
     }
 
     fn resolve_pod(&self, placed: &PlacedPod, text: &str, first_list: u64) -> ResolvedPod {
-        let (object, mut references) = (serde_json::from_str::<Value>(text).unwrap_or_default(), BTreeSet::new());
+        let object = serde_json::from_str::<Value>(text).unwrap_or_default();
+        let mut references = BTreeSet::new();
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
         let find = |kind: Referred, name: &str| {
             let id = format!("{}/{}/{name}", kind.resource(), kind.namespace(&namespace));

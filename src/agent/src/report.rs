@@ -35,7 +35,8 @@ pub(crate) async fn run(
     let mut finished: Option<Report> = None;
     let mut reported = Reported::of(&assignment.borrow().pod);
     let mut backoff = RetryBackoff::default();
-    let (mut sent_at, mut repeat_after) = (Instant::now(), REPEAT_AFTER);
+    let mut sent_at = Instant::now();
+    let mut repeat_after = REPEAT_AFTER;
     loop {
         let seen = observed.borrow_and_update().clone();
         let current = assignment.borrow_and_update().clone();

@@ -117,7 +117,8 @@ pub fn list_missing(options: &ContainerOptions) -> Vec<Missing> {
 }
 
 fn host_error(missing: &[Missing]) -> AgentError {
-    let (mut problems, mut cures) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut cures = Vec::new();
     let packages: BTreeSet<&str> = missing.iter().flat_map(|one| one.packages.iter().copied()).collect();
     if !packages.is_empty() {
         let packages = Vec::from_iter(packages).join(" ");

@@ -68,7 +68,8 @@ impl Reset {
     /// # Errors
     /// A step has failed. A later run continues there.
     pub async fn remove_pods(&self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
-        let (path, pods) = (&self.path, self.pods());
+        let path = &self.path;
+        let pods = self.pods();
         if let Some(CriRecord { socket }) = &self.record {
             remove_pods(path, socket.as_deref()).await?;
             done(&format!("removed the containers, mounts and cgroups of all Pods ({pods})"));
@@ -95,7 +96,8 @@ impl Reset {
     /// # Errors
     /// A step has failed. A later run continues there.
     pub async fn run(self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
-        let (path, claims) = (&self.path, self.claims());
+        let path = &self.path;
+        let claims = self.claims();
         self.remove_pods(&mut done).await?;
         let others = delete_own_files(path)?;
         done(&format!("deleted the node's identity, the logs, and the data of all claims ({claims})"));

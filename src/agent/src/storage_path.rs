@@ -34,7 +34,8 @@ pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<P
     }
     let former = recorded.unwrap_or(default);
     if has_data(&former) && former != root && former.canonicalize().ok().as_ref() != Some(&root) {
-        let (former, root) = (former.display(), root.display());
+        let former = former.display();
+        let root = root.display();
         return Err(refuse(format!(
             "the data of claims is in {former}: keep the former setting, or end all Pods that have a claim here, \
              stop the agent, and move the content of that directory into {root}"
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn the_place_changes_only_with_the_data() -> Result<(), Box<dyn std::error::Error>> {
-        let (own, disk) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let own = tempfile::tempdir()?;
+        let disk = tempfile::tempdir()?;
         let data = DataDirectory::open(own.path())?;
         assert!(choose_root(&data, Some(&disk.path().join("missing"))).is_err());
         let default = choose_root(&data, None)?;
@@ -78,7 +80,8 @@ mod tests {
         assert!(choose_root(&data, Some(disk.path()))?.join("pvc-1").exists());
         assert!(choose_root(&data, None).is_err());
         std::fs::rename(disk.path().join(SUBDIRECTORY), disk.path().join("unmounted"))?;
-        assert!(choose_root(&data, None).is_err() && choose_root(&data, Some(disk.path())).is_err());
+        assert!(choose_root(&data, None).is_err());
+        assert!(choose_root(&data, Some(disk.path())).is_err());
         Ok(())
     }
 }

@@ -320,7 +320,8 @@ impl Sync {
         if self.reported_ended.contains_key(&placement_id) {
             return;
         }
-        let (session, id) = (self.session.clone(), placement_id.clone());
+        let session = self.session.clone();
+        let id = placement_id.clone();
         let send = async move {
             let mut backoff = RetryBackoff::default();
             while let Err(SessionError::Unavailable(_)) = session.report(&placement_id, &body).await {
@@ -395,7 +396,8 @@ impl Sync {
 
 /// The report of a placement that has failed.
 fn failed(message: &str) -> PlacementReport {
-    let (state, message) = (PlacementState::Failed.to_string(), Some(message.to_owned()));
+    let state = PlacementState::Failed.to_string();
+    let message = Some(message.to_owned());
     PlacementReport { state, message, ..PlacementReport::default() }
 }
 

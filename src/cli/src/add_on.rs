@@ -82,8 +82,8 @@ impl AddOn {
 /// The objects of an add-on in the cluster, without its CRDs. A user's copy of one has its label too, but another name.
 async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<Vec<Resource>> {
     let path = format!("/api/k8s/resources?cluster_id={}&application={}", cluster.id, add_on.application());
-    let (Resources { mut resources }, own) =
-        (cluster.session.get(&path).await?, manifest::read(&add_on.render(|_| true)?)?);
+    let Resources { mut resources } = cluster.session.get(&path).await?;
+    let own = manifest::read(&add_on.render(|_| true)?)?;
     resources.retain(|Resource { object, .. }| {
         own.iter().map(|document| &document.parsed.value).any(|own| {
             let namespace = field::text(own, &["metadata", "namespace"]);

@@ -247,7 +247,8 @@ impl Agent {
 
     pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
         // Without a subcommand, clap requires both.
-        let (cluster, ca) = (self.cluster.unwrap_or_default(), self.ca.unwrap_or_default());
+        let cluster = self.cluster.unwrap_or_default();
+        let ca = self.ca.unwrap_or_default();
         let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
         options.join_token_file = self.join_token_file;
         self.node.fill_options(&mut options)?;
@@ -286,7 +287,9 @@ fn reset(data_dir: &Path, confirm: Confirm) -> anyhow::Result<()> {
         output::line(&format!("nothing to remove: {} has no data of an agent", data_dir.display()));
         return Ok(());
     };
-    let (directory, pods, claims) = (data_dir.display(), reset.pods(), reset.claims());
+    let directory = data_dir.display();
+    let pods = reset.pods();
+    let claims = reset.claims();
     confirm.ask(&format!(
         "Remove the agent of {directory} from this host, with its Pods ({pods}) and the data of its claims ({claims})?"
     ))?;

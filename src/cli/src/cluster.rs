@@ -139,7 +139,9 @@ impl Cluster {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match &self.verb {
             ClusterVerb::Create { name, pod_cidr, service_cidr, node_cidr_prefix, ttl } => {
-                let (name, pod_cidr, service_cidr) = (name.clone(), pod_cidr.clone(), service_cidr.clone());
+                let name = name.clone();
+                let pod_cidr = pod_cidr.clone();
+                let service_cidr = service_cidr.clone();
                 let node_cidr_prefix = Some(i64::from(*node_cidr_prefix));
                 let ttl_secs = ttl.map(whole_seconds);
                 self.create(&NewCluster {

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn only_y_and_yes_confirm() {
-        assert!(is_yes("y\n") && is_yes(" Yes\n"));
+        assert!(is_yes("y\n"));
+        assert!(is_yes(" Yes\n"));
         for no in ["\n", "", "n\n", "yep\n", "no\n"] {
             assert!(!is_yes(no), "{no}");
         }

@@ -86,7 +86,8 @@ pub(crate) fn undelete<D: Deleted, T: DeserializeOwned>(
     word: &str,
     name: Option<String>,
 ) -> anyhow::Result<Verbatim<T>> {
-    let (kind, deleted) = (D::KIND, fetch::<D>(connection)?.common());
+    let kind = D::KIND;
+    let deleted = fetch::<D>(connection)?.common();
     let found = find(&deleted, word);
     let Some(last) = found.first() else {
         let why = if deleted.kept_secs == 0 { NOT_KEPT.into() } else { format!("see quiltd {kind} list --deleted") };
@@ -127,7 +128,8 @@ impl Deletion {
         if existing.as_ref().is_err_and(|error| !is_not_found(error)) {
             return existing.map(drop);
         }
-        let (kind, before) = (D::KIND, fetch::<D>(connection)?.common());
+        let kind = D::KIND;
+        let before = fetch::<D>(connection)?.common();
         let id = self.choose(kind, word, existing, &find(&before, word))?;
         let plan = match before.clusters.iter().find(|deleted| deleted.id == id) {
             Some(deleted) => format!("delete what is kept of {kind} '{word}' ({})", format_size(deleted.bytes)),

@@ -102,7 +102,8 @@ impl ExecCredential {
 
     /// Several clients may do this at the same time. The proxy that gets the port serves them all, and the others stop.
     fn ensure_proxy(&self, listen: SocketAddr, ca_pem: &str) -> anyhow::Result<()> {
-        let (name, begun) = (control_plane_name(&self.address, ca_pem), Instant::now());
+        let name = control_plane_name(&self.address, ca_pem);
+        let begun = Instant::now();
         let mut started: Option<Child> = None;
         let mut was_other = false;
         loop {

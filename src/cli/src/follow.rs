@@ -49,7 +49,8 @@ impl<'a> Follower<'a> {
     pub(crate) fn new(cluster: &'a TenantCluster, route: String, watched: &[&str]) -> anyhow::Result<Self> {
         let separator = |path: &str| if path.contains('?') { '&' } else { '?' };
         let watched = watched.iter().map(|path| cluster.kubernetes(&format!("{path}{}{WATCH}", separator(path))));
-        let (watched, session) = (watched.collect(), cluster.watching()?);
+        let watched = watched.collect();
+        let session = cluster.watching()?;
         Ok(Self { cluster, route, watched, session, events: None, pause: PAUSE_MIN })
     }
 

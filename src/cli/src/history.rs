@@ -102,7 +102,8 @@ async fn read_pages(
     mut query: HistoryQuery,
     limit: usize,
 ) -> anyhow::Result<history::History> {
-    let (mut changes, mut revision) = (Vec::new(), None);
+    let mut changes = Vec::new();
+    let mut revision = None;
     loop {
         query.limit = Some(PAGE_MAX.min(limit - changes.len()));
         let mut page = get(&format!("quilt/history?{}", serde_urlencoded::to_string(&query)?)).await?;

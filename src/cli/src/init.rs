@@ -155,7 +155,9 @@ mod tests {
         init(dir.clone(), &[(1, "10.0.0.1:7443"), (2, "[fd00::2]:7443"), (3, "cp-3:7443")]).run().expect("makes");
         for (id, own) in [(1, "10.0.0.1"), (2, "fd00::2"), (3, "cp-3")] {
             let paths = ReplicaFiles::new(&dir.join(format!("replica-{id}")));
-            assert!(paths.bootstrap().exists() && paths.root_key().exists() && paths.peer_ca().exists());
+            assert!(paths.bootstrap().exists());
+            assert!(paths.root_key().exists());
+            assert!(paths.peer_ca().exists());
             let (certificate, key) = paths.serving();
             assert_eq!(std::fs::metadata(key).expect("a key").permissions().mode() & 0o777, 0o600);
             let text = std::fs::read(certificate).expect("a certificate");
@@ -173,7 +175,9 @@ mod tests {
                     _ => false,
                 })
             };
-            assert!(named(own) && named("api.example.org") && named("127.0.0.1"), "{own}: {names:?}");
+            assert!(named(own), "{own}: {names:?}");
+            assert!(named("api.example.org"), "{own}: {names:?}");
+            assert!(named("127.0.0.1"), "{own}: {names:?}");
         }
         // Earlier releases wrote no file with the shared names.
         let paths = ReplicaFiles::new(&dir.join("replica-2"));

@@ -165,8 +165,8 @@ pub fn run(servers: Servers) -> ExitCode {
 
 fn run_command(servers: Servers) -> anyhow::Result<()> {
     let matches = arguments::parse()?;
-    let (cli, inner) =
-        (Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), arguments::innermost(&matches));
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let inner = arguments::innermost(&matches);
     client::run::name_program(&matches);
     let data_dir = inner.try_get_one::<PathBuf>("data_dir").ok().flatten();
     if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
@@ -308,7 +308,8 @@ mod tests {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut super::Cli::command(), "quiltd", &mut script);
             let script = String::from_utf8(script).expect("text");
-            assert!(script.contains("kubeconfig") && script.contains("revoke-key"), "{shell}");
+            assert!(script.contains("kubeconfig"), "{shell}");
+            assert!(script.contains("revoke-key"), "{shell}");
         }
     }
 }

@@ -245,6 +245,8 @@ mod tests {
     fn nodes_are_chosen_by_name_or_id() {
         let nodes = Nodes { wanted: vec!["a".into()] };
         let is = |id: &str, name: &str| nodes.accepts(&typed(json!({"id": id, "name": name})));
-        assert!(is("1", "a") && is("a", "b") && !is("1", "b"));
+        assert!(is("1", "a"));
+        assert!(is("a", "b"));
+        assert!(!is("1", "b"));
     }
 }

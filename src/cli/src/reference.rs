@@ -32,7 +32,9 @@ fn renamed_flags_are_still_accepted() {
 }
 
 fn page() -> Result<String, std::fmt::Error> {
-    let (mut commands, mut shared, mut own) = (String::new(), Vec::new(), String::new());
+    let mut commands = String::new();
+    let mut shared = Vec::new();
+    let mut own = String::new();
     each(&super::Cli::command(), "quiltd", &mut |words, command| {
         if let Some(verb) = words.strip_prefix("quiltd operator snapshot") {
             if verb.is_empty() {
@@ -66,7 +68,8 @@ fn page() -> Result<String, std::fmt::Error> {
 }
 
 fn row(argument: &Arg) -> String {
-    let (mut value, mut default) = (String::new(), String::new());
+    let mut value = String::new();
+    let mut default = String::new();
     if argument.get_action().takes_values() {
         value = argument.get_value_names().into_iter().flatten().map(|name| format!(" {name}")).collect();
         default = argument.get_default_values().iter().map(|value| format!("`{}`", value.to_string_lossy())).collect();

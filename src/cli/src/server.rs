@@ -289,6 +289,7 @@ mod tests {
         );
         assert!(["0B", "64", "KiB", "99999999999GiB"].iter().all(|wrong| bytes(wrong).is_err()));
         assert!(loopback("10.0.0.1:8080").is_err());
-        assert!(reachable("0.0.0.0:6443").is_err() && reachable("10.0.0.1:6443").is_ok());
+        assert!(reachable("0.0.0.0:6443").is_err());
+        assert!(reachable("10.0.0.1:6443").is_ok());
     }
 }

@@ -205,7 +205,9 @@ impl NewSetupToken {
     async fn create(&self, session: &Session) -> anyhow::Result<SetupToken> {
         let ca = ca_hash(&session.send(&Request::get(CA)).await?.text().await?)?;
         let shared = session.get::<Endpoint>("/api/admin/endpoint").await?.url;
-        let (uses, mut cluster, mut pod_cidr) = (self.uses.unwrap_or(1), None, None);
+        let uses = self.uses.unwrap_or(1);
+        let mut cluster = None;
+        let mut pod_cidr = None;
         let secret = match self.purpose {
             Purpose::Server => {
                 let body = NewReplicaToken { ttl_secs: Some(self.ttl.as_secs()), max_uses: Some(uses.into()) };
@@ -263,7 +265,8 @@ mod tests {
     #[test]
     fn tokens_are_read_as_people_pass_them_on() {
         let token = token("https://10.0.0.1:6443");
-        let (text, other) = (token.text(Purpose::Agent), token.text(Purpose::Login));
+        let text = token.text(Purpose::Agent);
+        let other = token.text(Purpose::Login);
         for at in "quiltd-agent.".len()..text.len() {
             let (head, tail) = text.split_at(at);
             let passed_on = format!("{other}\r\n> \"{head}\r\n> {tail}\"\r\n{other}");

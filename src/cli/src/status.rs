@@ -65,7 +65,8 @@ impl Status {
     }
 
     fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<Verbatim<status::Status>> {
-        let (started, mut committed) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut committed = None;
         loop {
             let timeout =
                 limit.saturating_sub(started.elapsed()).max(Duration::from_secs(2)).min(self.connection.timeout);
@@ -379,7 +380,8 @@ mod tests {
     fn an_earlier_release_cannot_count_inactive_objects() {
         let old = "Failed to deserialize query string: inactive: unknown field `inactive`, expected `from`";
         let text = name_the_release(anyhow::anyhow!(old)).to_string();
-        assert!(text.contains("earlier release") && text.contains("--address"), "{text}");
+        assert!(text.contains("earlier release"), "{text}");
+        assert!(text.contains("--address"), "{text}");
         assert_eq!(name_the_release(anyhow::anyhow!("no route to host")).to_string(), "no route to host");
     }
 

@@ -123,7 +123,8 @@ impl Undo {
     }
 
     async fn list(&self, cluster: &TenantCluster, limit: u16) -> anyhow::Result<Commands> {
-        let (namespace, automatic) = (self.namespace.clone(), self.automatic);
+        let namespace = self.namespace.clone();
+        let automatic = self.automatic;
         let query = serde_urlencoded::to_string(CommandsQuery { namespace, limit: Some(limit.into()), automatic })?;
         match cluster.session.get(&cluster.kubernetes(&format!("quilt/commands?{query}"))).await {
             Err(error) if is_missing(&error) => {

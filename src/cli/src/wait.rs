@@ -141,7 +141,8 @@ pub(crate) async fn wait_drained(
         let name = &node.name;
         // A node that is gone has no containers.
         let Some(object) = objects.iter().find(|object| object["uid"] == node.id) else { continue };
-        let (host, mut left) = (field::text_or_empty(object, &["name"]), Vec::new());
+        let host = field::text_or_empty(object, &["name"]);
+        let mut left = Vec::new();
         let waiting = follow_pods(cluster, host, &mut left);
         let Ok(result) = tokio::time::timeout_at(end, waiting).await else {
             let failure = Failure::TimedOut(format!(
@@ -222,9 +223,12 @@ mod tests {
         let new = json!({"uid": "2", "name": "b", "annotations": {"quilt.sh/replaces": "1"}});
         let ending = json!({"uid": "1", "name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z"});
         assert!(are_replaced(&[old.clone(), new.clone()]));
-        assert!(!are_replaced(&[ending, new.clone()]) && !are_replaced(&[new]) && !are_replaced(&[old]));
+        assert!(!are_replaced(&[ending, new.clone()]));
+        assert!(!are_replaced(&[new]));
+        assert!(!are_replaced(&[old]));
         let pod = |hash: &str| json!({"uid": hash, "annotations": {"quilt.sh/spec-hash": hash}});
-        assert!(are_replaced(&[pod("1"), pod("2")]) && !are_replaced(&[pod("1"), pod("1")]));
+        assert!(are_replaced(&[pod("1"), pod("2")]));
+        assert!(!are_replaced(&[pod("1"), pod("1")]));
     }
 
     #[test]

@@ -135,7 +135,9 @@ impl BrakeState {
             count.suspect += usize::from(silence_ms >= timeout_ms / 2);
         }
         let sum = |field: fn(&Count) -> usize| counts.values().map(field).sum::<usize>();
-        let (nodes, lost, suspect) = (sum(|it| it.nodes), sum(|it| it.lost), sum(|it| it.suspect));
+        let nodes = sum(|it| it.nodes);
+        let lost = sum(|it| it.lost);
+        let suspect = sum(|it| it.suspect);
         self.counted_until_ms = now_ms + (nodes / NODES_PER_MS) as u64;
         self.zones.retain(|name, _| counts.contains_key(name));
         for (name, count) in counts {
@@ -158,7 +160,8 @@ impl BrakeState {
 }
 
 fn log(view: &View<'_>, zone: &str, count: Count, pace: Pace) {
-    let (cluster, zone) = (view.cluster.id(), Some(zone).filter(|zone| !zone.is_empty()));
+    let cluster = view.cluster.id();
+    let zone = Some(zone).filter(|zone| !zone.is_empty());
     match explain(count, pace) {
         Some(why) => tracing::warn!(cluster, zone, "{why}"),
         None => tracing::info!(cluster, zone, "enough nodes are ready: Pods are evicted from lost nodes again"),

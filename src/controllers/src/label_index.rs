@@ -55,7 +55,8 @@ impl LabelIndex {
 
     /// `key` must be a clone of the `Arc` that was added.
     pub(crate) fn remove_pod(&mut self, key: &Arc<Key>, labels: &Labels) {
-        let (namespace, pod) = (key.parts().namespace, ByAddress(Arc::clone(key)));
+        let namespace = key.parts().namespace;
+        let pod = ByAddress(Arc::clone(key));
         for (label, value) in labels.iter() {
             if let Entry::Occupied(mut pods) = self.0.entry(hash_label(namespace, label, value)) {
                 pods.get_mut().remove(&pod);
@@ -94,11 +95,13 @@ mod tests {
     #[test]
     fn the_index_finds_what_a_scan_finds() {
         for seed in 0..10 {
-            let (mut rng, mut cluster) = (Rng::new(seed), Cluster::new("labels"));
+            let mut rng = Rng::new(seed);
+            let mut cluster = Cluster::new("labels");
             for _ in 0..400 {
                 let namespace = *rng.one(&["a", "b"]);
                 let key = cluster.key("", "pods", namespace, &format!("pod-{}", rng.below(40))).expect("valid");
-                let (rare, common) = (rng.below(8).to_string(), rng.below(2).to_string());
+                let rare = rng.below(8).to_string();
+                let common = rng.below(2).to_string();
                 let pod = json!({"metadata": {"labels": {"rare": rare, "common": common}}}).to_string();
                 if rng.percent(20) {
                     cluster.remove(&key);

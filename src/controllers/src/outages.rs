@@ -49,7 +49,8 @@ impl Uptime {
 
     /// For how long it has served between two times.
     pub(crate) fn served_ms(&self, from_ms: u64, to_ms: u64) -> u64 {
-        let (from_ms, to_ms) = (from_ms.max(self.since_ms), to_ms.min(self.until_ms));
+        let from_ms = from_ms.max(self.since_ms);
+        let to_ms = to_ms.min(self.until_ms);
         let missed = self.gaps.iter().map(|gap| gap.end.min(to_ms).saturating_sub(gap.start.max(from_ms)));
         to_ms.saturating_sub(from_ms).saturating_sub(missed.sum())
     }

@@ -604,7 +604,8 @@ mod tests {
 
     #[test]
     fn a_set_may_name_itself_as_its_controller() {
-        let (mut cluster, mut work) = (Cluster::new("c"), BTreeSet::new());
+        let mut cluster = Cluster::new("c");
+        let mut work = BTreeSet::new();
         let key = Key::new("c", "apps", "replicasets", "n", "x").expect("valid");
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "u", "controller": true});
         let stored = json!({"metadata": {"uid": "u", "ownerReferences": [owner]}}).to_string();

@@ -109,7 +109,8 @@ impl Tallies {
     /// Notes a change that `cluster` has already.
     pub(crate) fn note(&self, cluster: &Cluster, change: &Change) {
         let mut kept = self.0.lock();
-        let (before, after) = (change.before.as_deref(), change.after.as_deref());
+        let before = change.before.as_deref();
+        let after = change.after.as_deref();
         kept.objects = (kept.objects + usize::from(after.is_some())).saturating_sub(usize::from(before.is_some()));
         kept.note_finalizing(before, after);
         kept.orphans.note_change(cluster, change);

@@ -103,7 +103,8 @@ impl Cluster {
         if let Some(similar) = known.or_else(sibling) {
             object.share(similar);
         }
-        let (key, object) = (object.key.clone(), Arc::new(object));
+        let key = object.key.clone();
+        let object = Arc::new(object);
         let before = self.objects.insert(Arc::clone(&handle), Arc::clone(&object));
         match before.as_deref().map(|before| (before, before.pod().zip(object.pod()))) {
             // Most changes are those of a Pod's status, or its binding.

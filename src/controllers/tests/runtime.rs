@@ -327,8 +327,8 @@ async fn one_transaction_establishes_a_definition() {
 /// A definition that an earlier release has stored is established by a later one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn definitions_are_established_after_an_upgrade() {
-    let (key, parts) =
-        (key("apiextensions.k8s.io", "customresourcedefinitions", "widgets.example.com"), Parts::memory());
+    let key = key("apiextensions.k8s.io", "customresourcedefinitions", "widgets.example.com");
+    let parts = Parts::memory();
     let again =
         Parts { store: Arc::clone(&parts.store), log: Arc::clone(&parts.log), snapshots: Arc::clone(&parts.snapshots) };
     let options = |feature_level| Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
@@ -397,7 +397,8 @@ async fn controllers_wait_for_a_reviewer() {
     reviewer.pods.add_permits(1);
     bench.until("three Pods available", async |bench| rolled_out(bench, 3, "web:1").await).await;
     assert_eq!(reviewer.asked_about_pods.load(Ordering::Relaxed), 2);
-    let (pods, sets) = (bench.list("", "pods").await, bench.list("apps", "replicasets").await);
+    let pods = bench.list("", "pods").await;
+    let sets = bench.list("apps", "replicasets").await;
     assert_eq!(pods[0].2["metadata"]["generateName"], format!("{}-", sets[0].0.parts().name));
     for (objects, field) in [(&pods, "created"), (&sets, "created"), (&sets, "updated")] {
         for (key, _, object) in objects {
@@ -429,7 +430,8 @@ impl Reviewer for Keeper {
 /// A reviewer sees the writes of controllers as the requests that those of Kubernetes send, and can refuse a deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reviewer_sees_statuses_and_deletions() {
-    let (replica, keeper) = (Replica::memory(ReplicaId(1)).await, Arc::<Keeper>::default());
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let keeper = Arc::<Keeper>::default();
     let bench = Bench::start_with(replica, Some(Arc::clone(&keeper) as _), ClusterMemory::unlimited());
     let asked = || Vec::from_iter(keeper.0.lock().expect("not poisoned").clone());
     let web = key("apps", "deployments", "web");
@@ -468,7 +470,8 @@ async fn a_disabled_tenant_is_paused() {
     bench.put_record("clusters", "default", &json!({"tenant_id": "t"})).await;
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.until("they run", Bench::are_running).await;
-    let (heartbeats, now) = (bench.controllers.heartbeats(), || bench.replica.cluster_time_ms());
+    let heartbeats = bench.controllers.heartbeats();
+    let now = || bench.replica.cluster_time_ms();
     let silence = || heartbeats.silence_ms("default", "n1", now()).expect("it leads");
 
     bench.put_record("tenants", "t", &json!({"disabled": true})).await;
@@ -545,7 +548,8 @@ async fn a_lasting_problem_keeps_its_event() {
     bench.replica.propose(Txn::new(Vec::new(), vec![Op::put(&record, "{}")]), DEADLINE).await.expect("written");
     bench.until("a second runner", async |bench| bench.controllers.reconcile_now("other").await.is_ok()).await;
     let has_one_runner = || {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         memory.register_metrics(&mut registry);
         encode(&mut text, &registry).expect("encoded");
         text.lines().any(|line| line.starts_with("quiltd_clusters_indexed") && line.ends_with(" 1"))

@@ -151,7 +151,8 @@ mod tests {
     #[test]
     fn only_the_control_plane_may_recover() {
         let error = hinted(Failure::TimedOut("too slow\nfor this".into()), "wait");
-        assert!(is_temporary(&error) && !is_temporary(&Failure::NotFound("x".into()).into()));
+        assert!(is_temporary(&error));
+        assert!(!is_temporary(&Failure::NotFound("x".into()).into()));
         assert_eq!(first_line(&error), "too slow");
     }
 

@@ -43,7 +43,8 @@ impl Joining {
             Failure::Usage(format!("no valid replica token in '{}': {why}", self.token_file.display()))
         })?;
         files::private_dir(&self.data_dir)?;
-        let (serving_key, peer_key) = (key(&paths.serving().1)?, key(&paths.peer().1)?);
+        let serving_key = key(&paths.serving().1)?;
+        let peer_key = key(&paths.peer().1)?;
         let request = JoinRequest {
             serving_csr: CertificateParams::default().serialize_request(&serving_key)?.pem()?,
             peer_csr: CertificateParams::default().serialize_request(&peer_key)?.pem()?,

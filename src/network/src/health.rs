@@ -119,7 +119,10 @@ mod tests {
         let services = [("shop/web".to_owned(), Some(Service { endpoints, ..Service::default() }))].into();
         let cluster = ClusterNetwork { services, ..ClusterNetwork::default() };
         let [a, b] = ["a", "b"].map(|node| response("shop/web", node, &cluster));
-        assert!(a.starts_with("HTTP/1.1 200 ") && a.contains("\"localEndpoints\": 2") && a.contains("\"shop\""), "{a}");
-        assert!(b.starts_with("HTTP/1.1 503 ") && b.contains("\"localEndpoints\": 0"), "{b}");
+        assert!(a.starts_with("HTTP/1.1 200 "), "{a}");
+        assert!(a.contains("\"localEndpoints\": 2"), "{a}");
+        assert!(a.contains("\"shop\""), "{a}");
+        assert!(b.starts_with("HTTP/1.1 503 "), "{b}");
+        assert!(b.contains("\"localEndpoints\": 0"), "{b}");
     }
 }

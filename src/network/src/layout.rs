@@ -67,8 +67,8 @@ impl Layout {
             let what = || format!("the cluster's {field} is {cidr:?}, but the network of pods needs an IPv4 range");
             parse_cidr(cidr).ok_or_else(|| Missing::new(what(), "join a cluster that has IPv4 ranges"))
         };
-        let (pod_cidr, service_cidr) =
-            (parse("pod_cidr", &cluster.pod_cidr)?, parse("service_cidr", &cluster.service_cidr)?);
+        let pod_cidr = parse("pod_cidr", &cluster.pod_cidr)?;
+        let service_cidr = parse("service_cidr", &cluster.service_cidr)?;
         Ok(Self { node, pod_cidr, service_cidr, gateway_port: 0 })
     }
 
@@ -144,19 +144,23 @@ mod tests {
     #[test]
     fn the_ports_of_ssh_and_vxlan_are_reserved() {
         let layout = Layout::example();
-        assert!(layout.is_reserved(Protocol::Tcp, 22) && layout.is_reserved(Protocol::Udp, VXLAN_PORT));
-        assert!(!layout.is_reserved(Protocol::Udp, 22) && !layout.is_reserved(Protocol::Tcp, VXLAN_PORT));
+        assert!(layout.is_reserved(Protocol::Tcp, 22));
+        assert!(layout.is_reserved(Protocol::Udp, VXLAN_PORT));
+        assert!(!layout.is_reserved(Protocol::Udp, 22));
+        assert!(!layout.is_reserved(Protocol::Tcp, VXLAN_PORT));
     }
 
     /// The name is part of the input of `nft`.
     #[test]
     fn only_plain_names_are_accepted_for_the_bridge() {
-        let (pod_cidr, service_cidr) = ("10.42.0.0/16".to_owned(), "10.96.0.0/12".to_owned());
+        let pod_cidr = "10.42.0.0/16".to_owned();
+        let service_cidr = "10.96.0.0/12".to_owned();
         let cluster = ClusterNetwork { pod_cidr, service_cidr, ..ClusterNetwork::default() };
         let accepts = |name: &str| {
             Layout::new(Settings { bridge_name: name.to_owned(), ..Layout::example().node }, &cluster).is_ok()
         };
-        assert!(accepts("quilt0") && accepts("br-pods_1.a"));
+        assert!(accepts("quilt0"));
+        assert!(accepts("br-pods_1.a"));
         for name in ["", "a b", "a\"b", "a\nb", "a*", "-a", "veth0", "quiltvx", "sixteen-letters0"] {
             assert!(!accepts(name), "{name}");
         }

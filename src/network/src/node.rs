@@ -100,7 +100,8 @@ impl Node {
         layout.gateway_port = listener.local_addr().map_err(no_port)?.port();
 
         let (sender, requests) = mpsc::unbounded_channel();
-        let (layout, cluster) = (Arc::new(layout), stored.cluster.subscribe());
+        let layout = Arc::new(layout);
+        let cluster = stored.cluster.subscribe();
         let mut task = Task::new(Arc::clone(&layout), stored);
         (task.replicas, task.has_overlap) = (replicas.to_vec(), overlap.is_err());
         task.log(CONNECT, &connected);
@@ -114,7 +115,8 @@ impl Node {
                         nft_ct, nft_fib_ipv4, nft_numgen and nft_reject_ipv4";
             Missing::new(format!("cannot write the rules of the node: {error}"), cure)
         })?;
-        let (mut servers, problem) = (JoinSet::new(), task.problem.subscribe());
+        let mut servers = JoinSet::new();
+        let problem = task.problem.subscribe();
         servers.spawn(dns.serve(cluster.clone()));
         task.apply().await;
         let (found, name_servers) = watch::channel(last);
@@ -222,7 +224,8 @@ impl Task {
         mut requests: mpsc::UnboundedReceiver<Request>,
         mut name_servers: watch::Receiver<Vec<SocketAddrV4>>,
     ) {
-        let (mut checks, mut searched) = (interval(CHECK_INTERVAL), Instant::now());
+        let mut checks = interval(CHECK_INTERVAL);
+        let mut searched = Instant::now();
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {

@@ -68,7 +68,8 @@ impl Stored {
         let read = |name| durable::read_optional(&directory.join(name)).map(Option::unwrap_or_default);
         let bytes = read(CLUSTER_FILE)?;
         let mut lines = bytes.split(|byte| *byte == b'\n');
-        let (mut cluster, mut pods) = (ClusterNetwork::default(), LocalPods::new());
+        let mut cluster = ClusterNetwork::default();
+        let mut pods = LocalPods::new();
         if lines.next() == Some(node_id.as_bytes()) {
             for change in lines.map_while(|line| serde_json::from_slice(line).ok()) {
                 merge(&mut cluster, change);
@@ -77,7 +78,8 @@ impl Stored {
         } else {
             durable::remove_optional(&directory.join(PODS_FILE))?;
         }
-        let (node_id, cluster) = (node_id.to_owned(), watch::Sender::new(Arc::new(cluster)));
+        let node_id = node_id.to_owned();
+        let cluster = watch::Sender::new(Arc::new(cluster));
         Ok(Self { directory, node_id, cluster, saved_pods: pods.clone(), pods, unsaved: Vec::new(), room: 0 })
     }
 

@@ -48,7 +48,9 @@ impl DnsSettings {
     /// Reads the ConfigMap. Also returns a warning for each of the first lines that have no effect.
     #[must_use]
     pub fn read(config_map: &Value) -> (Self, Vec<String>) {
-        let (mut settings, mut warnings, mut room) = (Self::default(), Vec::new(), TEXT_BYTES_MAX);
+        let mut settings = Self::default();
+        let mut warnings = Vec::new();
+        let mut room = TEXT_BYTES_MAX;
         let files = config_map["data"].as_object().into_iter().flatten();
         for (key, text) in BTreeMap::from_iter(files.map(|(key, text)| (key, text.as_str().unwrap_or_default()))) {
             let mut warn = |place: &str, why: &str| {
@@ -111,7 +113,8 @@ impl DnsSettings {
                 return self.add_rewrite(rule).map(|()| Block::Options);
             }
             (Some(Block::Server(zones)), ["forward", from, servers @ ..]) => {
-                let (from, servers) = (parse_zone(from)?, parse_servers(servers)?);
+                let from = parse_zone(from)?;
+                let servers = parse_servers(servers)?;
                 for zone in if from.is_empty() { zones } else { std::slice::from_ref(&from) } {
                     self.stub_domains.entry(zone.clone()).or_insert_with(|| servers.clone());
                 }

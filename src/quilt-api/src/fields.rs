@@ -64,7 +64,8 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
     super::tests::contract::note_request(&name);
     let request = REQUESTS.get(&*name).ok_or_else(|| refuse::internal(format!("no route takes a {name}")))?;
     let mut faults = Faults { request, found: Vec::new(), too_many_items: None };
-    let (empty, largest) = (json!(T::default()), json!(i64::MAX));
+    let empty = json!(T::default());
+    let largest = json!(i64::MAX);
     let decode = |values: &[(&str, &Value)]| T::deserialize(MapDeserializer::new(values.iter().copied()));
     let mut values: Vec<_> = schemas::fields(request).map(|(field, _)| (field, &empty[field])).collect();
     for (index, (field, schema)) in schemas::fields(request).enumerate() {

@@ -89,7 +89,8 @@ impl HeartbeatBatcher {
 
 fn batch(open: &Open, open_for: Duration, replica: Replica, deadline: Duration) -> (Beats, Sent) {
     let beats = Beats::default();
-    let (open, own) = (Arc::clone(open), Arc::clone(&beats));
+    let open = Arc::clone(open);
+    let own = Arc::clone(&beats);
     let sent = async move {
         tokio::time::sleep(open_for).await;
         {

@@ -224,7 +224,8 @@ impl IdempotentRequest {
     ) -> Result<WritePlan<T>, Problem> {
         match plan {
             WritePlan::Commit(Change { mut compares, mut ops, answer }) => {
-                let (key, reply) = (self.record_key()?, reply(&answer));
+                let key = self.record_key()?;
+                let reply = reply(&answer);
                 compares.push(Compare::absent(&key));
                 ops.push(self.put(&key, &reply, completeness)?);
                 *self.recorded.lock() = Some((reply, completeness));

@@ -31,13 +31,16 @@ const ENDED_MAX: usize = 100;
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let NewJoinToken { ttl_secs, max_uses } = fields::read(body)?;
-    let (ttl_secs, max_uses) = (ttl_secs.unwrap_or(JOIN_TOKEN_TTL_SECS), max_uses.unwrap_or(JOIN_TOKEN_USES));
-    let (secret, token_id) = (Secret::generate(SecretKind::JoinToken), fresh_id());
+    let ttl_secs = ttl_secs.unwrap_or(JOIN_TOKEN_TTL_SECS);
+    let max_uses = max_uses.unwrap_or(JOIN_TOKEN_USES);
+    let secret = Secret::generate(SecretKind::JoinToken);
+    let token_id = fresh_id();
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, 86_400)?.unsigned_abs();
-            let (bound, now_ms) = (tenant.bound, call.replica().cluster_time_ms());
+            let bound = tenant.bound;
+            let now_ms = call.replica().cluster_time_ms();
             let created_at = call.replica().wall_ms() / 1000;
             let ttl_secs = bound.as_ref().map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, call.replica()));
             let ttl_ms = (ttl_secs * 1000).max(1);

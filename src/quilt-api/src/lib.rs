@@ -288,7 +288,8 @@ impl Quilt {
         permit: &Permit,
         standing: &mut Standing,
     ) -> Result<Reply, Problem> {
-        let (method, audit_event) = (&parts.method, call.audit_event);
+        let method = &parts.method;
+        let audit_event = call.audit_event;
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
             let body = match read_object(&self.api, body).await {
                 Ok(body) => body,

@@ -39,6 +39,7 @@ mod tests {
             assert!(is_object_name(&slug), "{name}: {slug}");
         }
         assert_eq!(slug("Web  Server", "0f8fad5b-d9cb"), "web-server-0f8fad5b");
-        assert!(!is_object_name("Web") && is_object_name("web.one"));
+        assert!(!is_object_name("Web"));
+        assert!(is_object_name("web.one"));
     }
 }

@@ -144,11 +144,9 @@ impl NodeReport {
     fn check_taints(&self) -> Result<(), Problem> {
         const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
         for taint in self.taints.iter().flatten() {
-            let (key, value, effect) = (
-                field::text_or_empty(taint, &["key"]),
-                field::text_or_empty(taint, &["value"]),
-                field::text_or_empty(taint, &["effect"]),
-            );
+            let key = field::text_or_empty(taint, &["key"]);
+            let value = field::text_or_empty(taint, &["value"]);
+            let effect = field::text_or_empty(taint, &["effect"]);
             if !EFFECTS.contains(&effect) {
                 let message = format!("taint effect must be one of {}", EFFECTS.join(", "));
                 return Err(refuse::invalid("taints_json", message, &EFFECTS, clip(effect)));

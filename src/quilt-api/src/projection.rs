@@ -82,7 +82,8 @@ impl Projection {
                 }
                 PodOwner::Bare => {
                     fills.entry(pod.uid().into()).or_default().push(facts);
-                    let (api_version, kind) = (PODS.api_version.into(), PODS.kind.into());
+                    let api_version = PODS.api_version.into();
+                    let kind = PODS.kind.into();
                     projection.sources.push(Source::Projected { api_version, kind, object: pod });
                 }
                 PodOwner::Known(uid) => fills.entry(uid).or_default().push(facts),

@@ -55,7 +55,8 @@ fn the_allocator_is_silent_on_one_cpu() {
     };
     assert_eq!(stderr(""), "");
     let confirmed = stderr("confirm_conf:true");
-    assert!(confirmed.contains("percpu_arena:percpu") && confirmed.contains("thp:always"), "{confirmed}");
+    assert!(confirmed.contains("percpu_arena:percpu"), "{confirmed}");
+    assert!(confirmed.contains("thp:always"), "{confirmed}");
 }
 
 #[test]

@@ -94,7 +94,8 @@ mod tests {
         }
         for (indexes, list) in &mut held {
             list.drain(..).for_each(|index| indexes.release(index));
-            assert!(indexes.is_empty() && indexes.runs.is_empty());
+            assert!(indexes.is_empty());
+            assert!(indexes.runs.is_empty());
         }
     }
 }

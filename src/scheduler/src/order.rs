@@ -87,7 +87,8 @@ impl Order {
         let closed = node.cordoned || !node.ready;
         let free = least_allocated::free_percent(node, ledger.footprint);
         let used = 200 - free - balanced_allocation::balance(node, ledger, &Resources::default());
-        let (placements, created) = (ledger.placements, node.created);
+        let placements = ledger.placements;
+        let created = node.created;
         let labels = LabelFilter::of(&node.labels);
         if let Some(rank) = self.ranks.get_mut(name) {
             let group = &rank.group;

@@ -198,7 +198,8 @@ impl Template {
         let mut affinity = affinity.transpose()?.unwrap_or_default();
         let node_terms = affinity.required_node_terms().map(Arc::from);
         let node_selector = Arc::new(spec.node_selector.unwrap_or_default());
-        let (at, labels) = (pod.meta.key.parts(), &pod.meta.labels);
+        let at = pod.meta.key.parts();
+        let labels = &pod.meta.labels;
         let reader = Reader {
             namespace: at.namespace,
             labels,

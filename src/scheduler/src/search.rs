@@ -132,8 +132,10 @@ impl<'a> Search<'a> {
         let named = named.iter().flatten().filter_map(|name| self.snapshot.node(name));
         let mut found: Vec<Found<'a>> = Vec::with_capacity(ENOUGH);
         // How many nodes meet its preferences best, and how well.
-        let (mut good, mut best) = (0, i64::from(soft_rules.are_for_some_nodes()));
-        let (mut worse, mut skipped) = (0, 0);
+        let mut good = 0;
+        let mut best = i64::from(soft_rules.are_for_some_nodes());
+        let mut worse = 0;
+        let mut skipped = 0;
         for node in named.chain(anywhere).filter(|node| affinity::permits(self.pod, node)) {
             let met = soft_rules.met_by(self.pod, node);
             // While there are better ones, a few of the others are enough to compare them with.

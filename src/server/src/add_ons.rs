@@ -87,13 +87,16 @@ async fn apply_built_in(api: &Arc<Api>, add_on: BuiltIn) -> anyhow::Result<()> {
         let key = Key::new(ClusterId::built_in().as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", name);
         key.is_ok_and(|key| matches!(view.revision_of(&key), Ok(Some(_))))
     })?;
-    let (name, version) = (add_on.name().to_owned(), secret::sha256_hex(&add_on.render(|_| false)?));
+    let name = add_on.name().to_owned();
+    let version = secret::sha256_hex(&add_on.render(|_| false)?);
     apply(api, AddOn { name, application: add_on.application(), manifest, version, is_edited: false, adopts: false })
         .await
 }
 
 async fn follow_directory(api: &Arc<Api>, directory: PathBuf) {
-    let (mut known, mut has_scanned, mut last) = (BTreeMap::<String, Seen>::new(), false, LastError::default());
+    let mut known = BTreeMap::<String, Seen>::new();
+    let mut has_scanned = false;
+    let mut last = LastError::default();
     loop {
         let path = directory.clone();
         match tokio::task::spawn_blocking(move || read_directory(&path)).await.unwrap_or_else(|error| Err(error.into()))
@@ -117,12 +120,14 @@ async fn follow_directory(api: &Arc<Api>, directory: PathBuf) {
 impl Seen {
     /// Notes a new version of the file, or applies the known one if that is due.
     async fn follow(&mut self, api: &Arc<Api>, name: &str, manifest: String, has_scanned: bool) -> anyhow::Result<()> {
-        let (version, now) = (secret::sha256_hex(&manifest), Instant::now());
+        let version = secret::sha256_hex(&manifest);
+        let now = Instant::now();
         if version != self.version {
             *self = Self { version, is_edited: has_scanned, due: Some(now), error: LastError::default() };
         } else if self.due.is_some_and(|due| due <= now) {
             self.due = Some(now + RETRY_INTERVAL);
-            let (name, application) = (name.to_owned(), APPLICATION.to_owned());
+            let name = name.to_owned();
+            let application = APPLICATION.to_owned();
             apply(api, AddOn { name, application, manifest, version, is_edited: self.is_edited, adopts: true }).await?;
             self.due = None;
         }

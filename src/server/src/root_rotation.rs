@@ -60,7 +60,8 @@ pub(crate) struct RootRotation {
 
 impl RootRotation {
     pub(crate) fn new(api: &Arc<Api>, data_dir: &Path) -> Arc<Self> {
-        let (paths, ring) = (ReplicaFiles::new(data_dir), api.options.root_key.clone());
+        let paths = ReplicaFiles::new(data_dir);
+        let ring = api.options.root_key.clone();
         Arc::new(Self {
             replica: api.replica.clone(),
             roster: Roster::new(api.replica.clone(), DEADLINE),

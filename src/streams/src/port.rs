@@ -31,7 +31,8 @@ pub(crate) async fn forward(
 ) {
     let PortClient { input, output, finish, present } = client;
     let (mut from_port, to_port) = split(port);
-    let ((uploading, uploaded), (downloading, downloaded)) = (watch::channel(()), watch::channel(()));
+    let (uploading, uploaded) = watch::channel(());
+    let (downloading, downloaded) = watch::channel(());
     let upload = async {
         pass(input, to_port, &downloaded, &present).await;
         drop(uploading);

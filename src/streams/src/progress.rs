@@ -25,7 +25,8 @@ impl Progress {
 
     /// Returns when there was none for at least `limit`.
     pub(crate) async fn stalled(&self, limit: Duration) {
-        let (mut seen, mut since) = (self.0.load(Ordering::Relaxed), Instant::now());
+        let mut seen = self.0.load(Ordering::Relaxed);
+        let mut since = Instant::now();
         while since.elapsed() < limit {
             sleep(CHECK_INTERVAL).await;
             let now = self.0.load(Ordering::Relaxed);

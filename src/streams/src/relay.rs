@@ -18,8 +18,10 @@ pub async fn relay(
     idle_timeout: Duration,
     on_download: impl Fn(usize),
 ) {
-    let ((from_client, to_client), (from_node, to_node)) = (split(client), split(node));
-    let (delivered, (downloading, downloaded)) = (Progress::default(), watch::channel(()));
+    let (from_client, to_client) = split(client);
+    let (from_node, to_node) = split(node);
+    let delivered = Progress::default();
+    let (downloading, downloaded) = watch::channel(());
     // Clients need not close a connection that has ended. Nodes do, once their command has read its input.
     let upload = pass(from_client, to_node, &delivered, || closed(downloaded.clone()), |_| ());
     let download = async {
@@ -41,7 +43,8 @@ async fn pass<F: Future<Output = ()>>(
     lingers: impl Fn() -> F,
     on_read: impl Fn(usize),
 ) {
-    let (mut buffer, mut is_gone) = (Vec::with_capacity(BUFFER_BYTES), false);
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    let mut is_gone = false;
     while let Some(Ok(count @ 1..)) = timeout_after(lingers(), LINGER, from.read_buf(&mut buffer)).await {
         on_read(count);
         is_gone = is_gone || to.write_all(&buffer).await.is_err() || to.flush().await.is_err();
@@ -64,7 +67,8 @@ mod tests {
     async fn the_last_bytes_arrive_whoever_closes_first() {
         let sent: Vec<u8> = (0..200_000_u32).flat_map(u32::to_be_bytes).collect();
         for client_closes in [true, false] {
-            let ((mut closing, one), (mut slow, other)) = (duplex(sent.len()), duplex(64));
+            let (mut closing, one) = duplex(sent.len());
+            let (mut slow, other) = duplex(64);
             let (client, node) = if client_closes { (one, other) } else { (other, one) };
             closing.write_all(&sent).await.expect("fits");
             drop(closing);

@@ -113,7 +113,8 @@ async fn run_program(case: Case, mut from: impl AsyncRead + Unpin, mut to: impl 
 async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
     if case.protocol == Protocol::PortInChannels {
         let (port, program) = duplex(case.capacity);
-        let ((from, to), port) = (split(program), std::sync::Mutex::new(Some(port)));
+        let (from, to) = split(program);
+        let port = std::sync::Mutex::new(Some(port));
         let dial = |_| std::future::ready(port.lock().expect("a lock").take().ok_or_else(String::new));
         let (input, ()) = tokio::join!(
             run_program(case, from, to),
@@ -123,7 +124,8 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
     }
     if matches!(case.protocol, Protocol::Port | Protocol::PortInWebSocket) {
         let mut connection = Connection::start(io);
-        let (errors, data) = (connection.next().await.expect("a stream"), connection.next().await.expect("a stream"));
+        let errors = connection.next().await.expect("a stream");
+        let data = connection.next().await.expect("a stream");
         errors.writer.accept().await.and(data.writer.accept().await).expect("open");
         let (port, program) = duplex(case.capacity);
         let (from, to) = split(program);
@@ -159,7 +161,8 @@ async fn converse(case: Case, send: impl Future<Output = ()>, receive: impl Futu
 /// Returns the output and the status.
 async fn websocket_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     let (mut to, mut from) = WebSocketStream::from_raw_socket(io, Role::Client, None).await.split();
-    let (mut output, mut status) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut status = Vec::new();
     let send = async {
         for part in pattern(case.input_bytes).chunks(20_000) {
             to.send(Message::binary([&[0], part].concat())).await.expect("the server reads");
@@ -215,13 +218,15 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     let types: &[&str] = if is_port { &["error", "data"] } else { &["error", "stdin", "stdout"] };
     let ids = || (1..).step_by(2).take(types.len());
     let wire = |frames: Vec<Sent>| {
-        let (mut has_begun, mut bytes) = (false, BytesMut::new());
+        let mut has_begun = false;
+        let mut bytes = BytesMut::new();
         for frame in &frames {
             encode(frame, &mut has_begun, &mut bytes);
         }
         bytes
     };
-    let ((mut from, mut to), mut decoder) = (split(io), Decoder::new());
+    let (mut from, mut to) = split(io);
+    let mut decoder = Decoder::new();
     let headers = |name: &str| Headers(vec![("streamtype".to_owned(), name.to_owned())]);
     let opens = ids().zip(types).map(|(stream, name)| Sent::Open { stream, headers: headers(name) });
     to.write_all(&wire(opens.collect())).await.expect("the server reads");
@@ -240,9 +245,12 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
         let sent = to.write_all(&wire(frames)).await;
         assert!(sent.is_ok() || case.client_end == ClientEnd::Closes, "the server reads");
     };
-    let (mut output, mut status) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut status = Vec::new();
     let receive = async {
-        let (mut accept, mut replies, mut ended) = (Some(accept), 0, 0);
+        let mut accept = Some(accept);
+        let mut replies = 0;
+        let mut ended = 0;
         while ended < types.len() && from.read_buf(decoder.space()).await.is_ok_and(|count| count > 0) {
             while let Some(frame) = decoder.next().expect("a frame") {
                 replies += usize::from(matches!(frame, Received::Reply { .. }));
@@ -289,7 +297,8 @@ async fn wrap_in_websocket(inner: DuplexStream, io: DuplexStream) {
 
 /// Returns what the program has read, and the client's output and status. All parts have ended by then.
 async fn run_case(case: Case) -> (Vec<u8>, (Vec<u8>, Vec<u8>)) {
-    let (mut parts, (report, input)) = (Vec::new(), oneshot::channel());
+    let mut parts = Vec::new();
+    let (report, input) = oneshot::channel();
     let (mut io, node) = duplex(case.capacity);
     parts.push(tokio::spawn(serve(case, node, report)));
     // From the node towards the client.

@@ -118,7 +118,8 @@ mod tests {
         let failure = Error::AlertReceived(AlertDescription::HandshakeFailure);
         for error in [unsupported.into(), CertificateError::BadSignature.into(), failure] {
             let text = super::explain_algorithms(&error.to_string());
-            assert!(text.contains("RSA with at least 2048 bits") && text.len() < 400, "{text}");
+            assert!(text.contains("RSA with at least 2048 bits"), "{text}");
+            assert!(text.len() < 400, "{text}");
         }
         assert_eq!(super::explain_algorithms("UnknownIssuer"), "UnknownIssuer");
     }

@@ -145,7 +145,8 @@ impl List {
         for container in field::items(spec, &["containers"]) {
             running.add(&self.of(container));
         }
-        let (mut sidecars, mut starting) = (Amounts::default(), Amounts::default());
+        let mut sidecars = Amounts::default();
+        let mut starting = Amounts::default();
         for container in field::items(spec, &["initContainers"]) {
             let mut needed = self.of(container);
             if field::text(container, &["restartPolicy"]) == Some("Always") {
@@ -187,7 +188,8 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
                     .and_then(|amount| Quantity::from_value(amount).ok())
                     .filter(|amount| *amount != Quantity::ZERO)
             };
-            let (request, limit) = (amount("requests"), amount("limits"));
+            let request = amount("requests");
+            let limit = amount("limits");
             any |= request.is_some() || limit.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }

@@ -171,7 +171,8 @@ impl Canonical {
 
 fn write_between(bytes: &[u8], from: usize, to: usize, revision: u64) -> Bytes {
     let digits = revision.to_string();
-    let (head, tail) = (bytes.get(..from).unwrap_or_default(), bytes.get(to..).unwrap_or_default());
+    let head = bytes.get(..from).unwrap_or_default();
+    let tail = bytes.get(to..).unwrap_or_default();
     let mut out = BytesMut::with_capacity(head.len() + digits.len() + tail.len());
     out.extend_from_slice(head);
     out.extend_from_slice(digits.as_bytes());
@@ -294,7 +295,8 @@ mod tests {
         assert!(prefix.serve(&stored).is_some());
         let unread = encode_unread(&object).splice(12);
         for record in [&stored, &unread] {
-            assert!(is_in_version(record, "x.io/v1") && !is_in_version(record, "x.io/v2"));
+            assert!(is_in_version(record, "x.io/v1"));
+            assert!(!is_in_version(record, "x.io/v2"));
         }
         assert_eq!(prefix.serve(&unread), None);
         assert_eq!(parse_as("x.io/v2", "Db", &unread).expect("parses"), parse_as("", "Db", &stored).expect("parses"));

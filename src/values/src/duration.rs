@@ -60,7 +60,8 @@ fn parse_amount(number: &str, unit: &str) -> Option<i128> {
 pub fn format(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let nanos = nanos.unsigned_abs();
-    let (minutes, seconds) = (nanos / (60 * SECOND), decimal(nanos % (60 * SECOND), 9));
+    let minutes = nanos / (60 * SECOND);
+    let seconds = decimal(nanos % (60 * SECOND), 9);
     match nanos {
         1..1_000 => format!("{sign}{nanos}ns"),
         1_000..1_000_000 => format!("{sign}{}µs", decimal(nanos, 3)),

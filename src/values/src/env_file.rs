@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 /// # Errors
 /// With the number of the line, and without its text, which may be secret.
 pub fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let (mut variables, mut rest) = (BTreeMap::new(), text.trim_start_matches('\u{feff}').trim_start());
+    let mut variables = BTreeMap::new();
+    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
     while !rest.is_empty() {
         let fail = |why: &str| format!("line {} {why}", text[..text.len() - rest.len()].matches('\n').count() + 1);
         let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));

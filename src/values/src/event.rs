@@ -174,7 +174,9 @@ impl ObjectReference {
 
     #[must_use]
     pub fn pod(namespace: &str, name: &str, uid: &str) -> Self {
-        let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
+        let uid = uid.to_owned();
         Self { api_version: "v1".into(), kind: "Pod".into(), namespace, name, uid, field_path: String::new() }
     }
 }
@@ -267,7 +269,8 @@ impl Recorder {
         // The random part keeps the names of two recorders apart.
         let part_of_ms = u64::try_from(draw() % 1_000_000).unwrap_or(0);
         self.named_ns = self.named_ns.max(wall_ms.saturating_mul(1_000_000).saturating_add(part_of_ms));
-        let (mut ops, mut bytes) = (Vec::new(), 0_usize);
+        let mut ops = Vec::new();
+        let mut bytes = 0_usize;
         while self.allowance > 0
             && bytes < BATCH_BYTES_MAX
             && let Some((component, event)) = self.waiting.pop_front()
@@ -401,7 +404,8 @@ mod tests {
     /// Names sort in the order of the Events, also if the clock is set back.
     #[test]
     fn names_keep_the_order() {
-        let (mut recorder, mut names) = (Recorder::new("c"), Vec::new());
+        let mut recorder = Recorder::new("c");
+        let mut names = Vec::new();
         let mut bits = u128::MAX;
         let mut draw = || {
             bits /= 3;
@@ -414,7 +418,8 @@ mod tests {
             let events = values(&recorder.batch(5, wall_ms, &mut draw).expect("due"));
             names.extend(events.iter().map(|event| event["metadata"]["name"].to_string()));
         }
-        assert!(names.len() == 12 && names.is_sorted_by(|earlier, later| earlier < later), "{names:?}");
+        assert!(names.len() == 12, "{names:?}");
+        assert!(names.is_sorted_by(|earlier, later| earlier < later), "{names:?}");
     }
 
     /// An Event of a node is refused if a field is empty, or has a value that nodes do not report.

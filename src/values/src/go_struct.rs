@@ -148,7 +148,8 @@ fn align<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<(char, &'a st
         lines.extend(old.iter().map(|line| ('-', line.as_str())));
         return lines.extend(new.iter().map(|line| ('+', line.as_str())));
     }
-    let ((before, rest), (new_before, new_rest)) = (old.split_at(start), new.split_at(new_start));
+    let (before, rest) = old.split_at(start);
+    let (new_before, new_rest) = new.split_at(new_start);
     let (kept, after) = rest.split_at(length);
     align(before, new_before, lines);
     lines.extend(kept.iter().map(|line| (' ', line.as_str())));
@@ -164,7 +165,8 @@ mod tests {
     #[test]
     fn a_diff_has_the_names_and_the_order_of_its_shape() {
         let shape = "First? Size=0 Path:place { Name gone } On=false Last";
-        let (old, new) = (json!({"place": {"name": "a"}}), json!({"place": {"name": "b"}}));
+        let old = json!({"place": {"name": "a"}});
+        let new = json!({"place": {"name": "b"}});
         let expected = "\n@@ -2,7 +2,7 @@\n  \"First\": null,\n  \"Size\": 0,\n  \"Path\": {\n-  \"Name\": \"a\"\n+  \
                         \"Name\": \"b\"\n  },\n  \"On\": false,\n  \"Last\": \"\"\n";
         assert_eq!(diff(&old, &new, shape), expected);

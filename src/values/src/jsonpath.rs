@@ -122,7 +122,8 @@ impl Step {
             Self::Slice { start, end, step } => {
                 let items = value.as_array().map(Vec::as_slice).unwrap_or_default();
                 let bound = |bound: Option<i64>, absent| bound.map_or(Some(absent), |at| position(at, items.len()));
-                let (start, end) = (bound(*start, 0), bound(*end, items.len()));
+                let start = bound(*start, 0);
+                let end = bound(*end, items.len());
                 if let (Some(start), Some(end)) = (start, end) {
                     found.extend(items.iter().take(end).skip(start).step_by(*step));
                 }
@@ -267,7 +268,9 @@ fn field<'a>(text: &'a str, steps: &mut Vec<Step>) -> Result<&'a str, String> {
 
 /// Splits at the closing bracket. Ignores brackets in quotes and nested ones.
 fn bracket(text: &str) -> Option<(&str, &str)> {
-    let (mut depth, mut quote, mut escaped) = (0_usize, None, false);
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut escaped = false;
     for (at, letter) in text.char_indices() {
         match (quote, letter) {
             _ if escaped => escaped = false,
@@ -460,7 +463,8 @@ mod tests {
 
     #[test]
     fn a_union_ends_at_the_limit() {
-        let (items, mut found) = (Value::from(vec![0; 1_000]), Vec::new());
+        let items = Value::from(vec![0; 1_000]);
+        let mut found = Vec::new();
         let union = Step::Union(vec![Step::Each; 1_000]);
         union.apply(&items, &mut found);
         assert_eq!(found.len(), VALUES_MAX + 1_000);

@@ -33,7 +33,8 @@ pub const TOO_MANY_VALUES: &str =
 
 /// About the most that the value of `text` takes. It need not be valid JSON.
 pub fn parsed_bytes(text: &[u8]) -> usize {
-    let (mut total, mut rest) = (text.len(), text);
+    let mut total = text.len();
+    let mut rest = text;
     while let [first, tail @ ..] = rest {
         rest = tail;
         total += match (first, tail.first()) {
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn only_many_small_values_do_not_fit() {
-        let (dense, plain) = (r#"{"":0},"#.repeat(100_000), format!("{:?}", "x".repeat(700_000)));
+        let dense = r#"{"":0},"#.repeat(100_000);
+        let plain = format!("{:?}", "x".repeat(700_000));
         for (text, count, fits) in [(&dense, 1, true), (&dense, 4, false), (&plain, 4, true)] {
             assert_eq!(fit_when_parsed(std::iter::repeat_n(text.as_bytes(), count)), fits, "{count}");
         }

@@ -203,7 +203,8 @@ fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
     let Some(mut amount) = mantissa.checked_div(divisor).and_then(|whole| whole.checked_mul(factor)) else {
         return limit;
     };
-    let (mut rest, divisor) = ((mantissa % divisor).unsigned_abs(), divisor.unsigned_abs());
+    let mut rest = (mantissa % divisor).unsigned_abs();
+    let divisor = divisor.unsigned_abs();
     let mut tail: i128 = 0;
     for _ in 0..factor.trailing_zeros() {
         rest *= 2;
@@ -253,7 +254,8 @@ impl fmt::Display for Quantity {
 
 /// The amount with as many factors of 1000 as possible moved into the exponent.
 fn reduced(nano: i128) -> (i128, i32) {
-    let (mut amount, mut exponent) = (nano, -9);
+    let mut amount = nano;
+    let mut exponent = -9;
     while exponent < 18 && amount % 1000 == 0 {
         amount /= 1000;
         exponent += 3;
@@ -339,7 +341,8 @@ mod tests {
         assert_eq!(quantity("1000m"), quantity("1"));
         assert_eq!(quantity("100m").plus(quantity("0.9")).to_string(), "1");
         assert_eq!(Quantity::ZERO.plus(quantity("1Gi")).to_string(), "1Gi");
-        assert!(quantity("-1").is_negative() && !quantity("1500m").is_whole());
+        assert!(quantity("-1").is_negative());
+        assert!(!quantity("1500m").is_whole());
         assert_eq!(Quantity::from_value(&serde_json::json!(0.5)).expect("number").to_string(), "500m");
         assert!(Quantity::from_value(&serde_json::json!(true)).is_err());
     }

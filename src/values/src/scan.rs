@@ -178,7 +178,9 @@ fn pad_block(bytes: &[u8]) -> [u8; 32] {
 /// The offset after the bracket that closes the one at the start. It looks at 32 bytes at once, with a bit for each.
 fn find_closing_bracket(json: &[u8]) -> Option<usize> {
     // All bits are set if a block begins within a string, and the first one if it begins after a backslash.
-    let (mut depth, mut in_string, mut escaped) = (0, 0_u32, 0_u64);
+    let mut depth = 0;
+    let mut in_string = 0_u32;
+    let mut escaped = 0_u64;
     for (number, bytes) in json.chunks(32).enumerate() {
         let block: [u8x16; 2] = wide::bytemuck::cast(bytes.first_chunk().copied().unwrap_or_else(|| pad_block(bytes)));
         let mut backslashes = u64::from(mark_bytes(block, b'\\')) & !escaped;

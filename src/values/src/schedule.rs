@@ -158,7 +158,8 @@ impl Fields {
     /// 0 if the schedule has this time; else a number of minutes in which there is none. Clocks change by multiples of 15
     /// minutes, and by less than 3 hours.
     fn minutes_to_skip(&self, at: DateTime) -> u64 {
-        let (hour, minute) = (u64::from(at.hour().unsigned_abs()), u64::from(at.minute().unsigned_abs()));
+        let hour = u64::from(at.hour().unsigned_abs());
+        let minute = u64::from(at.minute().unsigned_abs());
         let to_quarter = 15 - minute % 15;
         if !self.has_day(at) {
             let left = 24 * 60 - hour * 60 - minute;
@@ -201,7 +202,8 @@ fn fields(text: &str) -> Result<Times, ScheduleError> {
 impl Bounds {
     /// The values of a field as bits, and whether it is unrestricted.
     fn parse(&self, text: &str) -> Result<(u64, bool), ScheduleError> {
-        let (mut bits, mut any) = (0, false);
+        let mut bits = 0;
+        let mut any = false;
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let syntax = || ScheduleError::Syntax(part.to_owned());
             let (range, step) = part.split_once('/').map_or((part, None), |(range, step)| (range, Some(step)));

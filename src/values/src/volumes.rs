@@ -191,7 +191,8 @@ impl Volume {
             return false;
         }
 
-        let (offered, wanted) = (&self.storage, &claim.storage);
+        let offered = &self.storage;
+        let wanted = &claim.storage;
         let fits = offered.attributes_class == wanted.attributes_class
             && offered.is_block == wanted.is_block
             && offered.bytes >= wanted.bytes

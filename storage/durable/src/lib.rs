@@ -94,7 +94,8 @@ mod tests {
     #[test]
     fn a_file_is_replaced_whole_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, interrupted) = (dir.path().join("ca.key"), dir.path().join("ca.key.new"));
+        let path = dir.path().join("ca.key");
+        let interrupted = dir.path().join("ca.key.new");
         fs::write(&interrupted, "of an interrupted write").unwrap();
         fs::set_permissions(&interrupted, Permissions::from_mode(0o644)).unwrap();
         replace(&path, b"first").unwrap();

@@ -171,7 +171,9 @@ fn truncate_torn_write(dir: &Path) -> Result<(), LogError> {
         Tail::Whole => Ok(()),
         Tail::Torn(cut) => {
             cut.apply().map_err(failed)?;
-            let (file, end, removed) = (cut.file.display(), cut.end, cut.removed_bytes);
+            let file = cut.file.display();
+            let end = cut.end;
+            let removed = cut.removed_bytes;
             tracing::warn!(%file, end, removed, "removed an incomplete last log write, which was never acknowledged");
             Ok(())
         }
@@ -419,7 +421,8 @@ impl Inner {
         options.fill_cache(false);
         let mode = IteratorMode::From(&entry_key(range.start), Direction::Forward);
         let mut records = Vec::new();
-        let (mut next, mut bytes) = (range.start, 0);
+        let mut next = range.start;
+        let mut bytes = 0;
         for row in self.db.iterator_opt(mode, options) {
             let (key, value) = row.map_err(|error| self.read_failed(next, &error))?;
             if entry_index(&key) != Some(next) {

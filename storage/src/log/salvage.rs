@@ -41,7 +41,8 @@ fn log_of(home: &Path) -> PathBuf {
 
 /// Finishes a recovery that a crash interrupted: moves a complete new log into place, or deletes an incomplete one.
 pub(crate) fn finish(home: &Path) -> io::Result<()> {
-    let (log, new) = (log_of(home), home.join(NEW));
+    let log = log_of(home);
+    let new = home.join(NEW);
     if !new.exists() {
         return Ok(());
     }
@@ -72,7 +73,9 @@ struct Salvaged {
 /// # Errors
 /// The vote is lost as well, so nothing can be recovered; or a file cannot be read or written.
 pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), LogError> {
-    let (log, new, aside) = (log_of(home), home.join(NEW), home.join(SET_ASIDE));
+    let log = log_of(home);
+    let new = home.join(NEW);
+    let aside = home.join(SET_ASIDE);
     let failed = |error: io::Error| LogError::Open(format!("{}: {error}", log.display()));
     let db = open_if_listed(&log).map_err(failed)?;
     let salvaged = match db.as_ref().and_then(|db| examine(db, &log)) {
@@ -98,7 +101,9 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
     files::sync_dir(home).map_err(failed)?;
     std::fs::rename(&new, &log).map_err(failed)?;
     files::sync_dir(home).map_err(failed)?;
-    let (kept_from, lost, dir) = (salvaged.first, salvaged.loss, aside.display());
+    let kept_from = salvaged.first;
+    let lost = salvaged.loss;
+    let dir = aside.display();
     tracing::warn!(reason, ?lost, ?kept_from, %dir, "the damaged log was set aside; the directory can be deleted");
     Ok(())
 }

@@ -116,7 +116,8 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
     let Some(rest) = content.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) else { return true };
     let zeros = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     // Sectors that were never written read as zeros. At both ends of the record, only part of a sector belongs to it.
-    let (header, end) = (rest.get(..HEADER_BYTES), rest.get(rest.len() - 2..));
+    let header = rest.get(..HEADER_BYTES);
+    let end = rest.get(rest.len() - 2..);
     if header.is_some_and(zeros) || end.is_some_and(zeros) || rest.chunks(UNWRITTEN_BYTES).any(zeros) {
         return true;
     }
@@ -174,7 +175,8 @@ fn fragment(content: &[u8], at: usize) -> Option<(Kind, usize)> {
 
 /// The offset of the first damaged record; `None` if all records are intact and only unwritten space follows them.
 fn whole_until(content: &[u8]) -> Option<usize> {
-    let (mut at, mut whole) = (0, 0);
+    let mut at = 0;
+    let mut whole = 0;
     loop {
         let left = BLOCK_BYTES - at % BLOCK_BYTES;
         if left < HEADER_BYTES {

@@ -80,7 +80,8 @@ impl LogView {
 
     /// Checks that all entries of a range are available.
     pub(super) fn check_range(&self, range: &Range<u64>) -> Result<(), LogError> {
-        let (first, end) = (self.first, self.end());
+        let first = self.first;
+        let end = self.end();
         if range.is_empty() || (range.start >= first && range.end <= end) {
             return Ok(());
         }
@@ -154,7 +155,8 @@ impl LogView {
     ) -> Result<Option<u64>, LogError> {
         let Some(limit) = self.end_offset.checked_sub(keep_bytes) else { return Ok(None) };
         // Binary search: offsets increase with the index.
-        let (mut low, mut high) = (self.first, self.end());
+        let mut low = self.first;
+        let mut high = self.end();
         while low < high {
             let middle = low + (high - low) / 2;
             if self.entry(middle, &stored)?.end_offset <= limit {

@@ -277,6 +277,7 @@ mod tests {
         assert_eq!(at(feature::SUPPORTED), (FORMAT, Ok(())));
         let (format, refused) = at(feature::SUPPORTED + 1);
         let Err(ManifestError::Unsupported(why)) = refused else { panic!("{refused:?}") };
-        assert!(format == FORMAT && why.to_string().contains("start quiltd 0.9.0"), "{why}");
+        assert!(format == FORMAT, "{why}");
+        assert!(why.to_string().contains("start quiltd 0.9.0"), "{why}");
     }
 }

@@ -58,7 +58,8 @@ impl StagedState<'_> {
         files::remove_dir(self.dir).map_err(io_error(self.dir))?;
         files::create_dir(self.dir).map_err(io_error(self.dir))?;
         for file in &self.manifest.files {
-            let (from, to) = (from(file), self.dir.join(&file.name));
+            let from = from(file);
+            let to = self.dir.join(&file.name);
             if !from.exists() {
                 return Err(SnapshotError::Incomplete(file.name.clone()));
             }

@@ -120,7 +120,9 @@ impl Reader {
         from.push(0);
         let from = if last.is_empty() { &[][..] } else { &from[..] };
         let mut current = row::split_version(&last).map(|(key, _)| Bytes::copy_from_slice(key));
-        let (mut at, mut bytes, mut more) = (last, 0, false);
+        let mut at = last;
+        let mut bytes = 0;
+        let mut more = false;
         let mut malformed = false;
         store.scan_uncached(Family::Versions, from, &END, &mut |row_key, value| {
             let Some((key, _)) = row::split_version(row_key) else {

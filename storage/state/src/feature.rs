@@ -243,7 +243,8 @@ mod tests {
         for feature in Feature::ALL {
             assert!(!feature.is_active_at(0), "{feature:?} is active at level 0");
             assert!(!feature.is_active_at(feature.level() - 1));
-            assert!(feature.is_active_at(feature.level()) && feature.is_active_at(feature.level() + 1));
+            assert!(feature.is_active_at(feature.level()));
+            assert!(feature.is_active_at(feature.level() + 1));
         }
     }
 

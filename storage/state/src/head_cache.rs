@@ -161,7 +161,8 @@ mod tests {
         update(&mut cache, "b", head(2, 1_000));
         update(&mut cache, "c", head(3, 1_000));
         assert!(cache.get(b"a").is_none(), "the oldest is evicted");
-        assert!(cache.get(b"b").is_some() && cache.get(b"c").is_some());
+        assert!(cache.get(b"b").is_some());
+        assert!(cache.get(b"c").is_some());
         update(&mut cache, "b", head(4, 1_000));
         update(&mut cache, "d", head(5, 1_000));
         assert!(cache.get(b"c").is_none(), "b was rewritten after c");
@@ -187,7 +188,8 @@ mod tests {
             let key = format!("k{}", revision * revision % 97);
             let size = usize::try_from(revision % 700).expect("small");
             update(&mut cache, &key, if revision % 11 == 0 { None } else { head(revision, size) });
-            assert!(cache.bytes <= 10_000 && contents(&cache).1 == cache.bytes, "{} bytes", cache.bytes);
+            assert!(cache.bytes <= 10_000, "{} bytes", cache.bytes);
+            assert!(contents(&cache).1 == cache.bytes, "{} bytes", cache.bytes);
         }
         assert!(contents(&cache).0 > 5, "most of the limit is used");
         cache.set_limit(0);

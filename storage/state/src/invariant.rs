@@ -43,7 +43,9 @@ fn versions<S: Store + ?Sized>(
 ) -> Result<StateHash, ApplyError> {
     let mut hash = StateHash::default();
     let mut newest: Option<Bytes> = None;
-    let (mut live_keys, mut expiring, mut expiry_rows) = (0_u64, 0_u64, 0_u64);
+    let mut live_keys = 0_u64;
+    let mut expiring = 0_u64;
+    let mut expiry_rows = 0_u64;
     for_each_row(store, Family::Versions, |row_key, value| {
         let Some((key, revision)) = row::split_version(row_key) else {
             return report(found, "a version row has a malformed key".into());

@@ -146,7 +146,8 @@ impl<S: Store + ?Sized> Machine<S> {
             Some(bytes) => MachineState::decode(bytes)?,
             None => MachineState::default(),
         };
-        let (mut floors, mut dropped) = (BTreeMap::new(), BTreeSet::new());
+        let mut floors = BTreeMap::new();
+        let mut dropped = BTreeSet::new();
         store.scan(Family::Meta, &[], row::SWEPT, &mut |key, value| {
             if let (Some(cluster), Ok(floor)) = (row::split_floor(key), value.try_into()) {
                 floors.insert(cluster.to_owned(), u64::from_be_bytes(floor));

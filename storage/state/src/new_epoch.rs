@@ -59,7 +59,8 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
     let hash = StateHash::from_halves(before.hash_high, before.hash_low);
     let head_cache = HeadCache::default();
     let mut pending = Pending::new(store, &head_cache, hash, before.live_keys);
-    let (mut clusters, mut forgotten) = (BTreeSet::new(), 0);
+    let mut clusters = BTreeSet::new();
+    let mut forgotten = 0;
 
     // The newest version of a key comes first. It is a tombstone if the key was deleted.
     let mut current: Option<Bytes> = None;

@@ -163,7 +163,9 @@ pub fn for_each_row<S: Store + ?Sized, E: From<StoreError>>(
 ) -> Result<(), E> {
     let mut from = Vec::new();
     loop {
-        let (mut page, mut bytes, mut full) = (Vec::new(), 0, false);
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        let mut full = false;
         store.scan(family, &from, &END, &mut |key, value| {
             page.push((key.to_vec(), Bytes::copy_from_slice(value)));
             bytes += value.len();

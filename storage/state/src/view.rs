@@ -289,7 +289,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     pub fn last_change(&self, key: &Key) -> Result<Option<(Revision, Change)>, ViewError> {
         self.check(key.cluster())?;
         let mut found = None;
-        let (from, to) = (row::version(key.bytes(), self.revision), row::versions_end(key.bytes()));
+        let from = row::version(key.bytes(), self.revision);
+        let to = row::versions_end(key.bytes());
         self.store.scan(Family::Versions, &from, &to, &mut |row_key, _| {
             found = row::split_version(row_key).map(|(_, revision)| revision);
             Step::Stop
@@ -340,7 +341,9 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         }
         let from = row::change(cluster, after.next());
         let to = row::change(cluster, self.revision.next());
-        let (mut count, mut complete, mut txn_end) = (0, self.revision, after);
+        let mut count = 0;
+        let mut complete = self.revision;
+        let mut txn_end = after;
         let mut failure = None;
         self.store.scan(Family::Changes, &from, &to, &mut |row_key, value| {
             let Some((_, revision)) = row::split_change(row_key) else {

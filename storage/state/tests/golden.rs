@@ -99,7 +99,8 @@ fn put(numbers: &mut Numbers, cluster: u64) -> Op {
 
 /// A delete-range that is nearly always valid.
 fn range(numbers: &mut Numbers, cluster: u64) -> Op {
-    let (one, other) = (key(numbers, cluster), key(numbers, cluster));
+    let one = key(numbers, cluster);
+    let other = key(numbers, cluster);
     let limit = u32::try_from(numbers.below(6)).expect("small");
     Op::delete_range(one.bytes().min(other.bytes()).clone(), one.bytes().max(other.bytes()).clone(), limit)
 }
@@ -130,7 +131,8 @@ fn record_a_golden_log() {
     let mut numbers = Numbers(2_026);
     let mut replay = Replay::new();
     let mut text = String::new();
-    let (mut sequences, mut last) = ([0_u64; 2], None);
+    let mut sequences = [0_u64; 2];
+    let mut last = None;
     for n in 0..400_u64 {
         let at_ms = 1_000 + n * 7;
         let mut commands = Vec::new();

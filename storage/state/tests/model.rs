@@ -224,7 +224,8 @@ impl Model {
                         None => assert!(deleted.next.is_empty() || expected.len() == limit),
                     }
                     if let (false, Some(last)) = (deleted.next.is_empty(), expected.iter().take(limit).next_back()) {
-                        assert!(deleted.next > *last.bytes() && deleted.next < range.to);
+                        assert!(deleted.next > *last.bytes());
+                        assert!(deleted.next < range.to);
                     }
                 }
             }
@@ -322,7 +323,8 @@ impl World {
                 (vec![], vec![put(&key(8), 2, 0), range, Op::delete(&key(9))])
             }
             Act::TwoRanges { middle } => {
-                let (all, middle) = (things(cluster), key(*middle).bytes().clone());
+                let all = things(cluster);
+                let middle = key(*middle).bytes().clone();
                 let upper = Op::delete_range(middle.clone(), all.end(), 2);
                 (vec![], vec![upper, Op::delete_range(all.bytes().clone(), middle, 1)])
             }
@@ -347,7 +349,8 @@ impl World {
             },
             Act::Expire { limit } => return of(command::Kind::Expire(Expire { limit: *limit })),
             Act::Compact { back, limit } => {
-                let (cluster, floor) = (cluster.to_owned(), self.model.revision.saturating_sub(*back));
+                let cluster = cluster.to_owned();
+                let floor = self.model.revision.saturating_sub(*back);
                 return of(command::Kind::Compact(Compact { cluster, floor, limit: *limit }));
             }
             Act::Acknowledge => {
@@ -509,7 +512,8 @@ impl World {
             assert_eq!(read, expected);
             assert!(read.iter().all(|event| (event.kind == EventKind::Create) == event.previous.is_none()));
             // `changed_keys` returns the same keys, here in pages of another size.
-            let (mut changed, mut after) = (BTreeSet::new(), floor);
+            let mut changed = BTreeSet::new();
+            let mut after = floor;
             let prefix = KeyPrefix::cluster(cluster).expect("valid");
             while after < horizon.revision {
                 let (keys, complete) = view.changed_keys(&prefix, after, 3).expect("not compacted");
@@ -608,7 +612,8 @@ proptest! {
         let World { store, machine, inputs, audits, .. } = &world;
         prop_assert!(*audits > 0 || inputs.len() < 60 || page < 300, "audits finish");
         let report = audit(&**store).expect("readable");
-        prop_assert!(report.matches() && report.expected == machine.hash());
+        prop_assert!(report.matches());
+        prop_assert!(report.expected == machine.hash());
 
         // Replaying in other batches, with another cache and a restart in the middle, gives the same rows.
         let again = Arc::new(MemoryStore::new());

@@ -42,7 +42,8 @@ impl Replica {
 
     /// All keys at a revision, listed page by page and checked with a read of each key.
     fn at(&self, revision: Revision) -> Vec<Key> {
-        let (mut keys, mut after) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut after = None;
         loop {
             let (key, more) = self.page(revision, ExpiredKeys::Visible, after.as_ref());
             keys.extend(key.clone());
@@ -98,11 +99,13 @@ fn begin(replica: &mut Replica) -> Revision {
 /// also on replicas that have applied fewer or more entries.
 #[test]
 fn pages_of_a_list_are_consistent() {
-    let (mut early, mut late) = (Replica::new(), Replica::new());
+    let mut early = Replica::new();
+    let mut late = Replica::new();
     let revision = begin(&mut early);
     assert_eq!(begin(&mut late), revision);
     let (first, more) = early.page(revision, ExpiredKeys::Visible, None);
-    assert!(first == Some(key("a")) && more);
+    assert!(first == Some(key("a")));
+    assert!(more);
     // `lent` has expired, and has not been deleted yet.
     late.apply(150, put("z", 0));
     assert_eq!(late.page(revision, ExpiredKeys::Visible, Some(&key("b"))).0, Some(key("lent")));

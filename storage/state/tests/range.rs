@@ -60,7 +60,8 @@ fn tombstones_are_skipped_in_bounded_steps() {
     let all: Vec<usize> = (0..RANGE_KEYS_SEEN_MAX + 10).collect();
     let put = |keys: &[usize]| Txn::new(vec![], keys.iter().map(|n| Op::put(&key(*n), "{}")).collect());
     let delete = |keys: &[usize]| Txn::new(vec![], keys.iter().map(|n| Op::delete(&key(*n))).collect());
-    let (mut apart, mut together) = (World::new(), World::new());
+    let mut apart = World::new();
+    let mut together = World::new();
     // All keys but the last three are deleted.
     let puts: Vec<Txn> = all.chunks(TXN_OPS_MAX).map(put).collect();
     let deletes = all[..all.len() - 3].chunks(TXN_OPS_MAX).map(delete);

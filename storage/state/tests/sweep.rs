@@ -52,7 +52,8 @@ fn keys_expire_during_a_sweep() {
         replicas.apply(command::Kind::DropCluster(DropCluster { cluster: "gone".into() }));
         assert!(replicas.has_rows());
 
-        let (mut leader, dropped) = (SweepCursors::default(), replicas.running.horizon().dropped);
+        let mut leader = SweepCursors::default();
+        let dropped = replicas.running.horizon().dropped;
         for sweep in 0..100 {
             let limit = leader.next_limit(&*replicas.stores[0], &dropped, 1).expect("readable");
             if limit == 0 {

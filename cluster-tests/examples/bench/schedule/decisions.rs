@@ -47,8 +47,11 @@ pub(crate) fn run(hosts: usize, pods: usize, say: &mut dyn FnMut(&str)) -> Resul
     let took = begun.elapsed();
 
     say("judging the decisions");
-    let (mut judge, hosts) = (Judge::new(&trace), by_name(&trace.hosts));
-    let (mut broken, mut unplaced, mut judged) = (0_usize, 0_usize, Vec::new());
+    let mut judge = Judge::new(&trace);
+    let hosts = by_name(&trace.hosts);
+    let mut broken = 0_usize;
+    let mut unplaced = 0_usize;
+    let mut judged = Vec::new();
     for (number, (app, chosen)) in decided.iter().enumerate() {
         let Some(chosen) = chosen else {
             // Whether there was no room is for the reader to see: the trace has enough.

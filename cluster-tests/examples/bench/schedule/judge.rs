@@ -75,7 +75,9 @@ impl<'a> Judge<'a> {
 
     /// Whether a Pod of the application may go to the host.
     pub(crate) fn fits(&self, app: usize, host: usize) -> bool {
-        let (own, on, used) = (&self.trace.apps[app], &self.trace.hosts[host], &self.used[host]);
+        let own = &self.trace.apps[app];
+        let on = &self.trace.hosts[host];
+        let used = &self.used[host];
         let zones = self.in_zones(app);
         let fewest = zones.iter().min().copied().unwrap_or_default();
         let obeys = match own.rule {
@@ -92,9 +94,12 @@ impl<'a> Judge<'a> {
     }
 
     fn raw(&self, app: usize, host: usize, hosts: f64) -> Raw {
-        let (own, on, used) = (&self.trace.apps[app], &self.trace.hosts[host], &self.used[host]);
+        let own = &self.trace.apps[app];
+        let on = &self.trace.hosts[host];
+        let used = &self.used[host];
         let share = |used: i64, has: i64| used as f64 / has as f64;
-        let (cpu, memory) = (share(used.cpu + own.cpu, on.cpu), share(used.memory + own.memory, on.memory));
+        let cpu = share(used.cpu + own.cpu, on.cpu);
+        let memory = share(used.memory + own.memory, on.memory);
         // NodeResourcesFit with LeastAllocated, and NodeResourcesBalancedAllocation.
         let resources = MAX * (1.0 - (cpu + memory) / 2.0) + MAX * (1.0 - (cpu - memory).abs() / 2.0);
         let in_zone = self.in_zones(app)[on.zone] as f64 * (ZONES as f64 + 2.0).ln();
@@ -123,7 +128,9 @@ impl<'a> Judge<'a> {
         self.start = (self.start + SAMPLE) % hosts;
         let raw: Vec<Raw> = fitting.iter().map(|host| self.raw(app, *host, fitting.len() as f64)).collect();
         let most = |part: fn(&Raw) -> f64| raw.iter().map(part).fold(0.0, f64::max);
-        let (avoided, preferred, spread) = (most(|raw| raw.avoided), most(|raw| raw.preferred), most(|raw| raw.spread));
+        let avoided = most(|raw| raw.avoided);
+        let preferred = most(|raw| raw.preferred);
+        let spread = most(|raw| raw.spread);
         let least_spread = raw.iter().map(|raw| raw.spread).fold(f64::INFINITY, f64::min);
         let score = |raw: &Raw| {
             let taints = if avoided > 0.0 { MAX * (1.0 - raw.avoided / avoided) } else { MAX };

@@ -42,7 +42,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let pods = arguments.pods.unwrap_or(PODS / share);
     let created = arguments.created.unwrap_or(CREATED / share);
     ensure!(nodes > 0 && pods > 0 && created > 0, "--nodes, --pods and --created must be at least 1");
-    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let directory = arguments.common.directory()?;
+    let build = arguments.common.build()?;
     println!("{nodes} nodes and {pods} Pods in memory, {created} Pods through the API, {} CPUs", build.cpus);
     println!("{build}\n");
     let plan = Plan { created, selection: arguments.selection, under: directory.path().to_owned() };

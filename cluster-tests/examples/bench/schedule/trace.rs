@@ -62,7 +62,8 @@ impl Trace {
         let mut rng = Rng::of(SEED, "hosts");
         let hosts = (0..hosts).map(|number| host(number, &mut rng)).collect();
         let mut rng = Rng::of(SEED, "apps");
-        let (mut apps, mut left) = (Vec::new(), pods);
+        let mut apps = Vec::new();
+        let mut left = pods;
         while left > 0 {
             let app = app(left, &mut rng);
             left -= app.replicas;
@@ -132,7 +133,8 @@ pub(crate) fn node(host: &Host, revision: u64) -> anyhow::Result<Node> {
 
 /// A Pod as the scheduler knows it.
 pub(crate) fn pod(app: &App, number: usize, index: usize, revision: u64) -> anyhow::Result<Pod> {
-    let (set, name) = (format!("app-{number}"), format!("app-{number}-{index}"));
+    let set = format!("app-{number}");
+    let name = format!("app-{number}-{index}");
     let selector = json!({"matchLabels": {"app": set}});
     let requests = json!({"cpu": format!("{}m", app.cpu), "memory": format!("{}Mi", app.memory)});
     let mut spec = json!({"schedulerName": "default-scheduler", "priority": 0,

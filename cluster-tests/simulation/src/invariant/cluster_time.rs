@@ -47,7 +47,8 @@ impl ClusterTime {
         if mark.cluster_ms == 0 || mark.cluster_ms <= before {
             return Ok(());
         }
-        let (passed, truly) = (mark.cluster_ms - before, stamped_ms.saturating_sub(at));
+        let passed = mark.cluster_ms - before;
+        let truly = stamped_ms.saturating_sub(at);
         let ahead = (ahead + passed).saturating_sub(truly * FASTEST_PERMILLE / 1_000);
         self.newest = Some((mark.cluster_ms, stamped_ms, ahead));
         if ahead > STEP_MS_MAX {
@@ -61,7 +62,8 @@ impl ClusterTime {
         let (Some(&(applied_ms, at)), Some(stamp)) = (self.known.get(&leader), stamp_ms(record)) else { return Ok(()) };
         let least = applied_ms + (now_ms - at) * SLOWEST_PERMILLE / 1_000;
         if stamp + LOST_MS_MAX < least {
-            let (lost, index) = (least - stamp, record.index);
+            let lost = least - stamp;
+            let index = record.index;
             return Err(format!("replica {leader} loses {lost} ms of cluster time when it stamps entry {index}"));
         }
         Ok(())
@@ -79,7 +81,8 @@ impl ClusterTime {
             return Ok(());
         }
         let (began, at) = *self.first.get_or_insert((mark.cluster_ms, now_ms));
-        let (passed, truly) = (mark.cluster_ms.saturating_sub(began), now_ms - at);
+        let passed = mark.cluster_ms.saturating_sub(began);
+        let truly = now_ms - at;
         if passed > truly * FASTEST_PERMILLE / 1_000 + MARGIN_MS {
             return Err(format!("{passed} ms of cluster time have passed in {truly} ms, at {mark:?}"));
         }

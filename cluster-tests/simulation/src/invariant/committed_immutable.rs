@@ -20,7 +20,8 @@ impl Invariant for CommittedImmutable {
             Observation::Applied { replica, mark, .. } | Observation::Installed { replica, mark } => {
                 let known = *self.terms.entry(mark.index).or_insert(mark.term);
                 if known != mark.term {
-                    let (index, term) = (mark.index, mark.term);
+                    let index = mark.index;
+                    let term = mark.term;
                     return Err(format!(
                         "replica {replica} applies entry {index} of term {term}, another one applied it with term {known}"
                     ));

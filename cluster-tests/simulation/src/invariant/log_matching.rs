@@ -43,7 +43,8 @@ impl Invariant for LogMatching {
             let found = (xxh3_64(&record.payload), before);
             let known = *self.entries.entry((record.index, record.term)).or_insert(found);
             if known != found {
-                let (index, term) = (record.index, record.term);
+                let index = record.index;
+                let term = record.term;
                 return Err(format!(
                     "replica {replica} appends another entry {index} of term {term}: {found:?}, {known:?}"
                 ));

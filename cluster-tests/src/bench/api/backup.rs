@@ -32,7 +32,8 @@ pub async fn fill_state(client: &Client, mib: u64) -> Result<()> {
 /// Writes one object after the other until `end` completes. Returns the p99 in milliseconds.
 async fn measure_p99<T>(client: &Client, case: &Case, end: impl Future<Output = T>) -> Result<(f64, T)> {
     let object = json!({"metadata": {"generateName": "beside-"}, "data": {"text": "x".repeat(case.size.value_bytes)}});
-    let (mut end, mut times) = (std::pin::pin!(end), Vec::new());
+    let mut end = std::pin::pin!(end);
+    let mut times = Vec::new();
     loop {
         let began = Instant::now();
         client.post(CONFIG_MAPS, &object).await?.expect(201)?;
@@ -50,12 +51,15 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
     let client = cluster.admin(cluster.leader().await?)?;
     say(&format!("  writing {} MiB", plan.backup_mib));
     fill_state(&client, plan.backup_mib).await?;
-    let (mut latencies, mut times, mut sizes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut latencies = Vec::new();
+    let mut times = Vec::new();
+    let mut sizes = Vec::new();
     for _ in 0..plan.slices.pairs.min(PAIRS_MAX) {
         let request = client.separate()?.request(http::Method::POST, BACKUPS).timeout(Duration::from_secs(3_600));
         let began = Instant::now();
         let (during, response) = measure_p99(&client, case, tokio::spawn(request.send())).await?;
-        let (took, taken): (_, Value) = (began.elapsed(), response??.json().await?);
+        let took = began.elapsed();
+        let taken: Value = response??.json().await?;
         ensure!(taken["errors"] == json!([]), "the backup failed: {taken}");
         let (without, ()) = measure_p99(&client, case, tokio::time::sleep(took)).await?;
         say(&format!("  {during:.2} ms with a backup of {took:.1?}, {without:.2} ms without"));

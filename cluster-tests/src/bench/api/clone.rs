@@ -25,7 +25,8 @@ pub(super) async fn measure(plan: &Plan, servers: &Servers, case: &Case) -> Resu
     let create =
         |_| async { source.next().post(&source.kubernetes_path(CONFIG_MAPS), &object).await?.expect(201).map(drop) };
     stream::iter(0..OBJECTS).map(create).buffer_unordered(16).try_collect::<()>().await?;
-    let (cli, mut times) = (Cli::of(cluster, 1)?, Vec::new());
+    let cli = Cli::of(cluster, 1)?;
+    let mut times = Vec::new();
     for number in 0..plan.slices.pairs {
         let line =
             format!("restore --cluster original --into copy-{number} --yes -o jsonpath={{.restore.counts.create}}");

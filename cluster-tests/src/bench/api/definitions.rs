@@ -33,7 +33,8 @@ pub(super) fn definition(group: &str, plural: &str, spec: &Value) -> Value {
 /// The path of the objects of a definition.
 pub(super) fn collection(definition: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (group, plural) = (text(&definition["spec"]["group"]), text(&definition["spec"]["names"]["plural"]));
+    let group = text(&definition["spec"]["group"]);
+    let plural = text(&definition["spec"]["names"]["plural"]);
     format!("/apis/{group}/v1/namespaces/default/{plural}")
 }
 

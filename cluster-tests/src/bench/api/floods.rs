@@ -124,7 +124,8 @@ impl Sender {
         let mut tasks = JoinSet::new();
         match flood {
             Flood::SlowConnections => {
-                let (tls, handshakes) = (self.dial.tls(b"http/1.1")?, Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE)));
+                let tls = self.dial.tls(b"http/1.1")?;
+                let handshakes = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE));
                 for _ in 0..size {
                     tasks.spawn(self.clone().stall(tls.clone(), Arc::clone(&handshakes)));
                 }
@@ -138,7 +139,8 @@ impl Sender {
             }
             Flood::Watches | Flood::Lists => {
                 for first in (0..size).step_by(STREAMS) {
-                    let (client, requests) = (self.dial.connect(0).await?, STREAMS.min(size - first));
+                    let client = self.dial.connect(0).await?;
+                    let requests = STREAMS.min(size - first);
                     if matches!(flood, Flood::Watches) {
                         tasks.spawn(self.clone().watch(client, requests));
                     } else {
@@ -231,9 +233,11 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
     let reads = Spec { first_server: 0, ..spec(slices, &load, &case.size, 0).await? };
     let pid = *servers.pids().first().context("a replica runs")?;
     let threads = Threads::new()?;
-    let (mut rows, mut failures) = (Vec::new(), Failures::default());
+    let mut rows = Vec::new();
+    let mut failures = Failures::default();
     for (flood, size, [latency_row, memory_row]) in FLOODS {
-        let (mut latencies, mut growths) = (Vec::new(), Vec::new());
+        let mut latencies = Vec::new();
+        let mut growths = Vec::new();
         for _ in 0..slices.pairs {
             let alone = slice(&reads).await?;
             usage::forget_peak(pid)?;

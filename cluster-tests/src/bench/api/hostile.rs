@@ -84,7 +84,8 @@ pub(super) async fn beside(
     let slices = &Slices { keys: READ.min(slices.keys), ..slices.clone() };
     slices::fill(slices, &loads[1], case.size.value_bytes).await?;
     let progress = Arc::new(Progress::default());
-    let (mut pairs, mut failures) = ([Vec::new(), Vec::new()], Failures::default());
+    let mut pairs = [Vec::new(), Vec::new()];
+    let mut failures = Failures::default();
     for number in 0..PAIRS_MAX {
         if number >= 2 * slices.pairs && progress.next.load(Ordering::Relaxed) > count {
             break;
@@ -126,7 +127,8 @@ pub(super) async fn beside(
 /// The schema of a spec, and a spec that makes it work. The numbers change the size a little, so that no two schemas are
 /// equal.
 fn schema(number: usize) -> (Value, Value) {
-    let (shape, more) = (number % 10, number / 10);
+    let shape = number % 10;
+    let more = number / 10;
     match shape {
         0 => deep(20 + more % 6),
         1 => wide(3_000 + more),
@@ -156,7 +158,8 @@ fn text(most: usize) -> Value {
 
 /// Objects within objects, with a rule on each level.
 fn deep(levels: usize) -> (Value, Value) {
-    let (mut schema, mut value) = (text(10), json!("a"));
+    let mut schema = text(10);
+    let mut value = json!("a");
     for _ in 0..levels {
         schema = object(&json!({"a": schema}), &["has(self.a) && self == self".to_owned()]);
         value = json!({"a": value});
@@ -175,7 +178,8 @@ fn wide(fields: usize) -> (Value, Value) {
 fn patterns(more: usize) -> (Value, Value) {
     let patterns = ["^(a+)+$", "^(a|aa)+$", "^(a|a)*b$", "^(.*a){20}$", "^([ab]*a[ab]{100})*c$", "^(a{1,100}){1,10}$"];
     let long = format!("{}!", "a".repeat(50_000 + more));
-    let (mut fields, mut value) = (Map::new(), Map::new());
+    let mut fields = Map::new();
+    let mut value = Map::new();
     for (at, pattern) in patterns.iter().enumerate() {
         fields.insert(format!("f{at}"), json!({"type": "string", "pattern": pattern}));
         value.insert(format!("f{at}"), long.as_str().into());

@@ -60,7 +60,8 @@ fn resident_mib(servers: &Servers) -> Result<f64> {
 pub(super) async fn create(servers: &Servers, count: usize) -> Result<Vec<Figure>> {
     let before = resident_mib(servers)?;
     let schema = schema();
-    let (mut served, mut paths) = (Vec::new(), Vec::new());
+    let mut served = Vec::new();
+    let mut paths = Vec::new();
     for number in 0..count {
         let client = definitions::client(servers, number)?;
         let group = format!("large{}.example.com", number / GROUP_KINDS);

@@ -34,7 +34,8 @@ async fn read(client: &mut Client, path: &str) -> Result<Read> {
     let response = client.http(Method::GET, path, Bytes::new()).await?;
     ensure!(response.status() == StatusCode::OK, "{path} was answered with {}", response.status());
     let mut body = response.into_body();
-    let (mut bytes, mut first_byte) = (0, None);
+    let mut bytes = 0;
+    let mut first_byte = None;
     while let Some(frame) = body.frame().await {
         bytes += frame?.data_ref().map_or(0, Bytes::len);
         first_byte.get_or_insert_with(|| began.elapsed());
@@ -58,7 +59,10 @@ pub(super) async fn list(slices: &Slices, servers: &Servers, objects: u64, case:
     }
     let pid = *servers.pids().first().context("a replica runs")?;
     let mut client = servers.dial_tenant()?.connect(0).await?;
-    let (mut memory, mut before, mut first, mut whole) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut memory = Vec::new();
+    let mut before = Vec::new();
+    let mut first = Vec::new();
+    let mut whole = Vec::new();
     for _ in 0..ROUNDS {
         // The same path of code without objects.
         let empty = read(&mut client, "/api/v1/namespaces/empty/configmaps").await?;

@@ -129,7 +129,8 @@ impl Node {
 
     /// Sends a heartbeat. Only what was measured differs from the one before, as in those of `quiltd agent`.
     pub async fn beat(&self) -> Result<()> {
-        let (number, mut body) = (self.beats.fetch_add(1, Ordering::Relaxed), json!({"state": "ready"}));
+        let number = self.beats.fetch_add(1, Ordering::Relaxed);
+        let mut body = json!({"state": "ready"});
         if number.is_multiple_of(MEASURED_EVERY) {
             let containers = json!([{"name": "main", "cpu_nano": 1_000_000 + number, "memory_kib": 20_000 + number}]);
             let pods: Vec<_> =
@@ -157,7 +158,8 @@ impl Node {
     pub async fn poll(&self, known: Option<&str>, waits: bool) -> Result<String> {
         let query = if waits { format!("?wait_secs=30&timeout_secs={POLL_TIMEOUT_SECS}") } else { String::new() };
         let response = self.send(Method::GET, &format!("revisions{query}"), None, known).await?;
-        let (status, tag) = (response.status(), response.headers().get(ETAG).cloned());
+        let status = response.status();
+        let tag = response.headers().get(ETAG).cloned();
         let tag = tag.with_context(|| format!("a list of revisions without a tag: {status}"))?.to_str()?.to_owned();
         if status == StatusCode::NOT_MODIFIED {
             return Ok(tag);

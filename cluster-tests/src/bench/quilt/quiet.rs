@@ -47,7 +47,8 @@ pub(in crate::bench) async fn cpu_us_with_pauses<T>(
 
 /// Leaves out what needs `usual` CPUs.
 async fn cpu_us_beyond<T>(pids: &[u32], usual: f64, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
-    let (begun, before) = (Instant::now(), usage::of(pids)?);
+    let begun = Instant::now();
+    let before = usage::of(pids)?;
     let done = work.await?;
     settle(pids, usual).await?;
     let used = Duration::from_micros((usage::of(pids)? - before).cpu_us).as_secs_f64();

@@ -353,7 +353,8 @@ impl<'a> Side<'a> {
 
     /// The servers while nothing changes.
     async fn live(&mut self, suffix: &str) -> Result<()> {
-        let (pids, leader) = (self.servers.pids(), self.servers.settled().await?);
+        let pids = self.servers.pids();
+        let leader = self.servers.settled().await?;
         tokio::time::sleep(REST).await;
         let cpus = usage::measure_cpus(&pids, CYCLE).await?;
         self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * cpus);

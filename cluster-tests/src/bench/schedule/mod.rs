@@ -92,6 +92,7 @@ mod tests {
         ];
         assert_eq!(rows.each_ref().map(Row::is_missed), [false, true, true, false]);
         let table = table(&rows);
-        assert!(table.contains("at least 5000  1/s  MISSED") && table.contains("at most 120"), "{table}");
+        assert!(table.contains("at least 5000  1/s  MISSED"), "{table}");
+        assert!(table.contains("at most 120"), "{table}");
     }
 }

@@ -228,8 +228,8 @@ async fn cordon(clients: &[Client], path: &str, cordoned: bool) -> Result<()> {
     let list = clients[0].get(path).await?.expect(200)?;
     let mut running = JoinSet::new();
     for (number, node) in items(&list).enumerate() {
-        let (client, path) =
-            (clients[number % clients.len()].clone(), format!("{path}/{}", text(&node["metadata"]["name"])));
+        let client = clients[number % clients.len()].clone();
+        let path = format!("{path}/{}", text(&node["metadata"]["name"]));
         running.spawn(async move {
             client.patch(&path, &json!({"spec": {"unschedulable": cordoned}})).await?.expect(200).map(drop)
         });
@@ -243,7 +243,8 @@ async fn cordon(clients: &[Client], path: &str, cordoned: bool) -> Result<()> {
 async fn create(clients: &[Client], path: &str, pods: usize) -> Result<()> {
     let mut running = JoinSet::new();
     for number in 0..AT_ONCE.min(pods) {
-        let (client, path) = (clients[number % clients.len()].clone(), path.to_owned());
+        let client = clients[number % clients.len()].clone();
+        let path = path.to_owned();
         running.spawn(async move {
             for number in (number..pods).step_by(AT_ONCE) {
                 client.post(&path, &pod(&format!("bound-{number}"))).await?.expect(201)?;
@@ -262,7 +263,8 @@ async fn until_bound(client: Client, path: String, revision: String, pods: usize
     let path = format!("{path}?watch=true&resourceVersion={revision}&timeoutSeconds=3600");
     let mut response = client.request(Method::GET, &path).send().await?;
     ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
-    let (mut line, mut bound) = (Vec::new(), 0);
+    let mut line = Vec::new();
+    let mut bound = 0;
     while bound < pods {
         let chunk = response.chunk().await?.context("the replica closed the watch")?;
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {

@@ -46,7 +46,8 @@ impl Selector {
     }
 
     pub(super) fn selects(&self, pod: &Pod) -> bool {
-        let (group, node) = (pod.metadata.labels.get("group"), pod.spec.as_ref().map(|spec| &spec.node_name));
+        let group = pod.metadata.labels.get("group");
+        let node = pod.spec.as_ref().map(|spec| &spec.node_name);
         match self {
             Self::Group(wanted) => group == Some(wanted),
             Self::Bound(wanted) => group == Some(wanted) && node.is_some_and(|node| !node.is_empty()),
@@ -57,7 +58,8 @@ impl Selector {
 
 async fn fetch(client: &Client, path: &str, accept: &str) -> Result<Bytes> {
     let response = client.request(Method::GET, path).header("accept", accept).timeout(LIMIT).send().await?;
-    let (status, body) = (response.status(), response.bytes().await?);
+    let status = response.status();
+    let body = response.bytes().await?;
     ensure!(status.is_success(), "{path}: {status}: {}", String::from_utf8_lossy(&body));
     Ok(body)
 }

@@ -163,7 +163,8 @@ impl Work {
 
     /// Creates Pods and waits until the watchers have them. Returns how many.
     async fn create_watched(self, side: &Side) -> Result<usize> {
-        let (count, watchers) = (count_watched(side), &side.watchers);
+        let count = count_watched(side);
+        let watchers = &side.watchers;
         let pod = |_| {
             let number = side.take_number();
             if self == Self::WatchByLabel {
@@ -204,7 +205,8 @@ impl Request {
 
     /// Sends it for the next object, and checks the answer. Lists allow upstream to answer from its cache.
     async fn send(self, side: &Side, client: &Client) -> Result<()> {
-        let (number, pods) = (side.take_number(), side.sizes.pods);
+        let number = side.take_number();
+        let pods = side.sizes.pods;
         let name = manifests::pod_name(number % pods);
         match self {
             Self::Get => {
@@ -245,7 +247,8 @@ impl Request {
                 patch(client, &format!("{FILLED}/{name}"), MERGE, &change, "/metadata/annotations/turn").await.map(drop)
             }
             Self::Status => {
-                let (path, status) = (format!("{FILLED}/{name}/status"), manifests::pod_status(number));
+                let path = format!("{FILLED}/{name}/status");
+                let status = manifests::pod_status(number);
                 patch(client, &path, STRATEGIC, &status, "/status/containerStatuses/0/restartCount").await.map(drop)
             }
             Self::CreateConfigMap => answers::create(client, CONFIG_MAPS, &manifests::config_map(number)).await,
@@ -297,7 +300,8 @@ async fn deploy(side: &Side, slice: usize) -> Result<usize> {
 
 /// Returns the median in milliseconds.
 async fn measure_latency(side: &Side) -> Result<f64> {
-    let (begun, mut times) = (Instant::now(), Histogram::default());
+    let begun = Instant::now();
+    let mut times = Histogram::default();
     for client in side.clients().iter().cycle() {
         let sent = Instant::now();
         Request::CreateConfigMap.send(side, client).await?;

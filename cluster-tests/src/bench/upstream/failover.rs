@@ -63,7 +63,8 @@ pub(super) async fn measure_idle_clusters(side: &Side, slice: usize) -> Result<V
     if slice == 0 {
         tokio::time::sleep(IDLE_SLICES * side.sizes.slice).await;
     }
-    let ((mib, cpus), clusters) = (side.before_clusters, side.sizes.clusters as f64);
+    let (mib, cpus) = side.before_clusters;
+    let clusters = side.sizes.clusters as f64;
     let cpus = (side.measure_cpus(IDLE_SLICES / 2 * side.sizes.slice).await? - cpus).max(0.0);
     let bytes = (side.measure_mib()? - mib).max(0.0) * f64::from(1 << 20) / side.clients().len() as f64;
     Ok(vec![
@@ -92,7 +93,8 @@ async fn deploy(
     first: impl FnOnce(&mut Side) -> Result<()>,
 ) -> Result<Duration> {
     let watcher = Watcher::open_on(side, server..server + 1, |_| Selector::Bound(name.to_owned())).await?.pop();
-    let (watcher, deployment) = (watcher.context("a watcher")?, manifests::deployment(name, 1));
+    let watcher = watcher.context("a watcher")?;
+    let deployment = manifests::deployment(name, 1);
     watcher.expect(1);
     let begun = Instant::now();
     first(side)?;

@@ -17,8 +17,10 @@ const GROWTH_MAX: f64 = 0.1;
 
 /// Writes a program that runs `quiltd` and its children under callgrind. Counting is off, which makes the start quicker.
 pub(super) fn write_wrapper(quiltd: &Path, directory: &Path) -> Result<PathBuf> {
-    let (path, flags) = (directory.join("counted-quiltd"), "--tool=callgrind --trace-children=yes --instr-atstart=no");
-    let (quiltd, directory) = (quiltd.display(), directory.display());
+    let path = directory.join("counted-quiltd");
+    let flags = "--tool=callgrind --trace-children=yes --instr-atstart=no";
+    let quiltd = quiltd.display();
+    let directory = directory.display();
     let command = format!("valgrind {flags} --callgrind-out-file='{directory}/callgrind.%p' '{quiltd}'");
     std::fs::write(&path, format!("#!/bin/sh\nexec {command} \"$@\"\n"))?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;

@@ -50,7 +50,9 @@ fn pod(number: usize, kubelets: usize) -> serde_json::Value {
 }
 
 async fn act(side: &Side, kubelet: usize, slice: usize) -> Result<()> {
-    let (watcher, kubelets, node) = (&side.watchers[kubelet], side.sizes.kubelets, manifests::node_name(kubelet));
+    let watcher = &side.watchers[kubelet];
+    let kubelets = side.sizes.kubelets;
+    let node = manifests::node_name(kubelet);
     let client = &watcher.client;
     let is_due = |every: usize| (kubelet + slice).is_multiple_of(every);
 

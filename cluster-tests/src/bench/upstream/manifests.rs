@@ -21,7 +21,8 @@ pub(super) fn micro_time(slice: usize) -> String {
 
 /// Only nodes with odd numbers take Pods of Deployments, so that the Pods of the others are known.
 pub(super) fn node(number: usize) -> Value {
-    let (name, room) = (node_name(number), json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"}));
+    let name = node_name(number);
+    let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});
     let labels = json!({"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "pool": (number % 2).to_string()});
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},
         "status": {"capacity": room, "allocatable": room, "conditions": node_status(0)["status"]["conditions"]}})

@@ -127,7 +127,8 @@ struct Run<'a> {
 
 impl Run<'_> {
     async fn measure(&mut self, has_empty: bool, cases: &[(&'static str, Work)]) -> Result<()> {
-        let (mut sides, mut pairs) = (Vec::new(), Vec::new());
+        let mut sides = Vec::new();
+        let mut pairs = Vec::new();
         for _ in 0..if has_empty { self.plan.sizes.pairs } else { 1 } {
             sides.clear();
             for programs in std::iter::once(&self.plan.ours).chain(&self.plan.peer) {
@@ -206,7 +207,8 @@ impl Run<'_> {
 
 fn line(row: &Row) -> String {
     let invert = |ratio: Option<f64>| ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{:.2}", ratio.recip()));
-    let (ours, peer) = (number(row.ours), row.peer.map_or_else(|| "-".to_owned(), number));
+    let ours = number(row.ours);
+    let peer = row.peer.map_or_else(|| "-".to_owned(), number);
     let interval = format!("{} .. {}", invert(row.ratio_high), invert(row.ratio_low));
     align(&[&row.row, &ours, &peer, &invert(row.ratio), &interval, row.unit])
 }
@@ -221,6 +223,7 @@ mod tests {
         let rows = vec![row(CPU, Some(2.0)), row(CPU, Some(8.0)), row(CPU, None), row("MiB", Some(100.0))];
         assert!(line(&rows[1]).contains("8.00 .. 8.00"));
         let (mean, count) = Results { rows, failures: Vec::new() }.mean().expect("rows");
-        assert!((mean - 4.0).abs() < 1e-9 && count == 2, "{mean} of {count}");
+        assert!((mean - 4.0).abs() < 1e-9, "{mean} of {count}");
+        assert!(count == 2, "{mean} of {count}");
     }
 }

@@ -151,7 +151,8 @@ impl Plane {
         for process in self.processes_of(host)? {
             process.wait_until_killed().await?;
         }
-        let (begun, client) = (Instant::now(), self.clients[host].clone());
+        let begun = Instant::now();
+        let client = self.clients[host].clone();
         for (index, process) in self.processes_of(host)?.into_iter().enumerate() {
             if index == 2 {
                 // A controller manager ends if it waits too long for its API server.

@@ -69,9 +69,12 @@ where
 
 impl Side {
     pub(super) async fn start(programs: &Programs, plan: &Plan) -> Result<Self> {
-        let (name, begun) = (programs.name(), Instant::now());
+        let name = programs.name();
+        let begun = Instant::now();
         let plane = Plane::start(programs, &plan.under).await.context(name)?;
-        let (start, sizes, next) = (begun.elapsed(), plan.sizes, Cell::new(0));
+        let start = begun.elapsed();
+        let sizes = plan.sizes;
+        let next = Cell::new(0);
         let (watchers, leases, before_clusters, idle, idle_instructions, nodes) = Default::default();
         Ok(Self { name, sizes, watchers, leases, before_clusters, plane, start, idle, idle_instructions, nodes, next })
     }
@@ -131,7 +134,9 @@ impl Side {
     }
 
     pub(super) async fn fill(&mut self) -> Result<()> {
-        let (name, nodes, groups) = (self.name, self.filled_nodes(), self.groups());
+        let name = self.name;
+        let nodes = self.filled_nodes();
+        let groups = self.groups();
         self.create_namespace("filled").await.context(name)?;
         self.create_namespace("created").await.context(name)?;
         self.add_nodes(nodes).await.context(name)?;
@@ -158,7 +163,8 @@ impl Side {
 
     pub(super) async fn create_all(&self, path: &str, count: usize, object: impl Fn(usize) -> Value) -> Result<()> {
         let create = |number| {
-            let (client, object) = (self.client(number), object(number));
+            let client = self.client(number);
+            let object = object(number);
             async move { client.post(path, &object).await?.expect(201).map(drop) }
         };
         for_each(count, create).await.map(drop)
@@ -199,12 +205,15 @@ impl Side {
     /// The cost of one of the operations that `work` counts. It includes what the servers do after they have answered,
     /// and not what they need anyway.
     pub(super) async fn measure_cost(&self, work: impl Future<Output = Result<usize>>) -> Result<Cost> {
-        let (before, begun, own) = (self.read_usage()?, Instant::now(), usage::own_cpu_us()?);
+        let before = self.read_usage()?;
+        let begun = Instant::now();
+        let own = usage::own_cpu_us()?;
         let operations = work.await? as f64;
         let client = (usage::own_cpu_us()? - own) as f64 / 1e3;
         self.settle().await?;
         let seconds = begun.elapsed().as_secs_f64();
-        let (used, idle) = (self.read_usage()? - before, self.idle_instructions.unwrap_or(self.idle * 1e3));
+        let used = self.read_usage()? - before;
+        let idle = self.idle_instructions.unwrap_or(self.idle * 1e3);
         let servers = (used - idle * seconds).max(0.0);
         Ok(Cost { servers: servers / operations, client: client / operations })
     }

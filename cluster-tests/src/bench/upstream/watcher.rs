@@ -56,12 +56,14 @@ impl Watcher {
         let list = side.client(0).get(PODS).await?.expect(200)?;
         let revision = text(&list["metadata"]["resourceVersion"]);
         let open = |number| {
-            let (selector, revision) = (selector(number), revision.clone());
+            let selector = selector(number);
+            let revision = revision.clone();
             async move {
                 let client = side.client(number).separate()?;
                 let response = request(&client, &selector, &revision).await?;
                 let counts = Arc::new(Counts::default());
-                let (own, shared) = (client.clone(), Arc::clone(&counts));
+                let own = client.clone();
+                let shared = Arc::clone(&counts);
                 let task = tokio::spawn(async move {
                     if let Err(error) = follow(&own, &selector, revision, response, &shared).await {
                         shared.failure.get_or_init(|| format!("{error:#}"));

@@ -43,7 +43,9 @@ impl Corpus {
     pub(super) fn mutate(&self, seed: u64, count: u64) -> Vec<(String, Case)> {
         let parents: Vec<_> = self.cases.iter().filter(|(_, case)| !case.alone).collect();
         let mutant = |number: u64| {
-            let (mut rng, mut names, mut all) = (Rng::new(seed).child(number), String::new(), json!({}));
+            let mut rng = Rng::new(seed).child(number);
+            let mut names = String::new();
+            let mut all = json!({});
             for _ in 0..rng.between(2, 3) {
                 let (name, case) = rng.one(&parents);
                 let Case { main, spec, metadata, objects, then, .. } = case;
@@ -62,7 +64,8 @@ impl Corpus {
 
     /// The fields of a Pod's spec that no case sets, and that get no warning.
     pub(super) fn list_missing_fields(&self, root: &Path) -> Result<Vec<String>> {
-        let (types, differences) = (Types::load(root)?, Differences::load(root)?);
+        let types = Types::load(root)?;
+        let differences = Differences::load(root)?;
         let warned: BTreeSet<&String> = differences.node.0.iter().flat_map(|row| &row.fields).collect();
         let mut specs: Vec<Value> = self.cases.values().map(|case| case.build_pod("a")["spec"].take()).collect();
         specs.extend(self.cases.values().flat_map(|case| &case.then).flat_map(|step| [step, &step["spec"]]).cloned());

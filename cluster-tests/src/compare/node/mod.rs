@@ -77,7 +77,8 @@ pub struct Report {
 impl Comparison {
     /// Moves the calling thread into the network of the hosts.
     pub async fn run(&self) -> Result<Report> {
-        let (corpus, exceptions) = (Corpus::load(&self.root)?, Differences::load(&self.root)?.node);
+        let corpus = Corpus::load(&self.root)?;
+        let exceptions = Differences::load(&self.root)?.node;
         let mut cases: Vec<(String, Case)> = corpus.cases.clone().into_iter().collect();
         if let Peer::Kubelet { seed, mutants } = self.peer {
             cases.extend(corpus.mutate(seed, mutants));
@@ -87,7 +88,8 @@ impl Comparison {
         cases.sort_by_key(|(_, case)| (case.until.is_empty(), case.then.is_empty()));
         let has_kubelet = matches!(self.peer, Peer::Kubelet { .. } | Peer::Recorder);
         let (hosts, api) = start_cluster(has_kubelet).await?;
-        let (mut recording, mut report) = (Recording::read(&self.root)?, Report::default());
+        let mut recording = Recording::read(&self.root)?;
+        let mut report = Report::default();
         if has_kubelet {
             let kubelet = Node::prepare(&self.root, &hosts, KUBELET, &api, &corpus.objects).await?;
             let observe = async |(name, case): &(String, Case)| {
@@ -156,7 +158,9 @@ async fn start_cluster(has_kubelet: bool) -> Result<(Hosts, Client)> {
     }
     hosts.start_agents(&[AGENT], "").await?;
     let [prefix, key, ca] = ["echo ${cluster:+/clusters/$cluster}", "cat $QUILTD_TOKEN_FILE", "cat cp/ca.crt"];
-    let (prefix, key, ca) = (hosts.run(prefix).await?, hosts.run(key).await?, hosts.run(ca).await?);
+    let prefix = hosts.run(prefix).await?;
+    let key = hosts.run(key).await?;
+    let ca = hosts.run(ca).await?;
     hosts.enter_network()?;
     let api =
         Client::new(&format!("https://10.0.0.1:6443{}", prefix.trim()), &ca, Credential::Bearer(key.trim().into()))?;
@@ -170,7 +174,8 @@ pub fn list_missing_fields(root: &Path) -> Result<Vec<String>> {
 
 impl Report {
     fn add<'a>(&mut self, case: &str, stages: impl Iterator<Item = (&'a View, &'a View)>, exceptions: &Exceptions) {
-        let (mut known, mut is_different) = (BTreeSet::new(), false);
+        let mut known = BTreeSet::new();
+        let mut is_different = false;
         for (stage, (theirs, ours)) in stages.enumerate() {
             for line in subtract(theirs, ours).filter(|line| known.insert(line.clone())) {
                 if let Some(row) = explain(exceptions, case, &line, ours) {

@@ -56,7 +56,8 @@ fn list_changes(mut predicted: View, view: &View, plain: &[View]) -> Vec<String>
             .filter_map(|line| Some(line.split_once(':')?.0.into()))
             .collect()
     };
-    let (before, after) = (containers(&predicted), containers(view));
+    let before = containers(&predicted);
+    let after = containers(view);
     let mut changes: Vec<String> = before.difference(&after).map(|name| format!("-{name}: *")).collect();
     changes.extend(after.difference(&before).filter(|_| !plain.is_empty()).map(|name| format!("+{name}: *")));
     changes.iter().for_each(|change| apply(&mut predicted, change, plain));
@@ -67,7 +68,8 @@ fn list_changes(mut predicted: View, view: &View, plain: &[View]) -> Vec<String>
 
 impl Recording {
     pub(super) fn read(root: &Path) -> Result<Self> {
-        let (file, mut recording) = (read(&root.join(FILES).join(FILE))?, Self::default());
+        let file = read(&root.join(FILES).join(FILE))?;
+        let mut recording = Self::default();
         for case in file.split("\n# ").skip(1) {
             let stages: Vec<&str> = case.split("\n## ").collect();
             let (name, hash) = stages[0].split_once(' ').context("the recording is damaged")?;

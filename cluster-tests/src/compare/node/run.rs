@@ -51,7 +51,8 @@ impl Node {
             (format!("limit:{}", allocatable("cpu")? * 1000), "limit:ALLOCATABLE"),
             (format!("MEMORY_LIMIT={}", allocatable("memory")?.div_ceil(1 << 20)), "MEMORY_LIMIT=ALLOCATABLE"),
         ];
-        let (types, program) = (Types::load(root)?, read(&root.join(FILES).join("run"))?);
+        let types = Types::load(root)?;
+        let program = read(&root.join(FILES).join("run"))?;
         let node = Self { api: api.clone(), types, files: hosts.root_of(n)?, program, names, name };
         for object in [json!({"kind": "Namespace", "metadata": {"name": "NODE"}})].iter().chain(objects) {
             node.create(object, "").await?.expect(201)?;
@@ -89,7 +90,8 @@ impl Node {
         if !created.status.is_success() {
             return Ok(Err(text(&created.body["message"]).to_owned()));
         }
-        let (path, mut views) = (format!("/api/v1/namespaces/{}/pods/{pod}", self.name), Vec::new());
+        let path = format!("/api/v1/namespaces/{}/pods/{pod}", self.name);
+        let mut views = Vec::new();
         let events = format!("/api/v1/namespaces/{}/events?fieldSelector=involvedObject.name={pod}", self.name);
         for stage in 0..case.then.len() + 2 {
             let until = match stage.checked_sub(1).map(|step| case.then.get(step)) {
@@ -109,7 +111,8 @@ impl Node {
                 }
                 Some(None) => self.api.delete(&path).await?.expect(200).map(|_| DELETED)?,
             };
-            let (begun, mut last) = (Instant::now(), (Instant::now(), View::new()));
+            let begun = Instant::now();
+            let mut last = (Instant::now(), View::new());
             loop {
                 let pod = self.api.get(&path).await?.expect(200)?;
                 let mut events: Vec<Value> =

@@ -60,8 +60,8 @@ pub(super) fn describe(pod: &Value, events: &[Value], trace: &Path, names: &[(St
         lines.push(format!("event {kind} {reason} {}: {message}", text(&event["involvedObject"]["fieldPath"])));
     }
     for file in std::fs::read_dir(trace).into_iter().flatten().flatten() {
-        let (name, content) =
-            (file.file_name().display().to_string(), std::fs::read_to_string(file.path()).unwrap_or_default());
+        let name = file.file_name().display().to_string();
+        let content = std::fs::read_to_string(file.path()).unwrap_or_default();
         if let Some(container) = name.strip_suffix(".view") {
             lines.extend(content.lines().map(|line| format!("in {container}: {line}")));
         } else if name.ends_with("journal") && !content.is_empty() {

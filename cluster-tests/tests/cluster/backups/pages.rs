@@ -150,7 +150,8 @@ fn split_page(name: &str, text: &str) -> Result<(Page, Page)> {
 
 async fn start_store_and_replicas(hosts: &Hosts) -> Result<()> {
     let tls = rcgen::generate_simple_self_signed(["s3.example.org".to_owned()])?;
-    let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
+    let certificate = tls.cert.pem();
+    let key = tls.signing_key.serialize_pem();
     hosts.run(&format!("echo '{certificate}' > s3.crt; echo '{key}' > s3.key\n{START_STORE}")).await?;
     hosts.follow_page("docs/start/provisioning.md").await
 }

@@ -26,8 +26,8 @@ async fn the_behaviours_of_nodes_hold() -> Result<()> {
 
 async fn check(options: &str) -> Result<()> {
     let hosts = boot().await?;
-    let (scripts, home) =
-        (concat!(env!("CARGO_MANIFEST_DIR"), "/conformance"), format!("/proc/{}/root/root", hosts.pid()));
+    let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/conformance");
+    let home = format!("/proc/{}/root/root", hosts.pid());
     ensure!(Command::new("cp").args(["-r", scripts, &home]).status()?.success(), "cannot copy {scripts}");
     let run = async {
         // It may take longer than one script is allowed to.

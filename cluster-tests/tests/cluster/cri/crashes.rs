@@ -43,7 +43,8 @@ fn manifest() -> String {
 }
 
 pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
-    let (create, ready) = ("kubectl apply -f pods.json", "kubectl wait --for=condition=Ready pods --all --timeout=3m");
+    let create = "kubectl apply -f pods.json";
+    let ready = "kubectl wait --for=condition=Ready pods --all --timeout=3m";
     // The first Pods leave what all share, such as their image.
     hosts.run(&format!("echo '{}' > pods.json; {create}; {ready}; kubectl delete pods --all", manifest())).await?;
     let before = until("the end of the first Pods", || async {
@@ -58,7 +59,8 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let mut rng = Rng::new(1);
     for round in 0..rounds {
         let victim = VICTIMS[round % VICTIMS.len()];
-        let (starting, ending) = (rng.below(1_000), rng.below(3_000));
+        let starting = rng.below(1_000);
+        let ending = rng.below(3_000);
         let state = format!("round {round}, {starting} ms into the start and {ending} ms into the end: {victim}");
         println!("{state}");
         let kill = async |ms: u64| hosts.run_on(1, &format!("sleep {ms}e-3; {victim}")).await;

@@ -129,7 +129,8 @@ async fn start(directory: &Path, plugin: Plugin, tasks: &mut JoinSet<()>) -> Res
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let directory: PathBuf = hosts.root_of(1)?.join("var/lib/kubelet/device-plugins");
-    let ((broken, receiver), mut tasks) = (watch::channel(""), JoinSet::new());
+    let (broken, receiver) = watch::channel("");
+    let mut tasks = JoinSet::new();
     let plugin = Plugin { broken: receiver, prepared: Arc::default() };
     start(&directory, plugin.clone(), &mut tasks).await?;
     for wrong in [

@@ -105,7 +105,8 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     check_removal(hosts).await?;
 
     let node = hosts.json("kubectl get node host-1 -o json").await?;
-    let (info, kernel) = (&node["status"]["nodeInfo"], hosts.run("uname -r").await?);
+    let info = &node["status"]["nodeInfo"];
+    let kernel = hosts.run("uname -r").await?;
     let runtime = info["containerRuntimeVersion"].as_str().unwrap_or_default();
     ensure!(info["kernelVersion"] == kernel.trim() && runtime.starts_with("containerd://"), "{info}");
     ensure!(node["metadata"]["annotations"]["quilt.sh/pod-network"] == "true", "{node}");
@@ -139,7 +140,9 @@ async fn create_user_of(hosts: &Hosts, pod: &str, sources: &[(&str, Value)]) -> 
     let object = |kind, name, spec| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
     let on_host =
         json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["host-1"]}]});
-    let (mut objects, mut volumes, mut mounts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut volumes = Vec::new();
+    let mut mounts = Vec::new();
     for (name, source) in sources {
         let volume = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [on_host]}}});
@@ -218,7 +221,8 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
 async fn check_removal(hosts: &Hosts) -> Result<()> {
     let uid = hosts.run(&format!("{KUBECTL} get pod user -o jsonpath={{.metadata.uid}}")).await?;
     let volume = hosts.run(&format!("{KUBECTL} get pvc notes -o jsonpath={{.spec.volumeName}}")).await?;
-    let (pod, data) = (format!("/var/lib/quilt-agent/pods/{uid}"), format!("/var/lib/quilt-agent/volumes/{volume}"));
+    let pod = format!("/var/lib/quilt-agent/pods/{uid}");
+    let data = format!("/var/lib/quilt-agent/volumes/{volume}");
     hosts.run_on(1, &format!("grep -q {pod} /proc/mounts")).await?;
     check_kubelet_paths(hosts, &uid, &volume).await?;
     hosts.run(&format!("{KUBECTL} delete pods --all --timeout=2m")).await?;

@@ -68,7 +68,8 @@ impl Alerts {
 /// The control plane is healthy for `healthy_scrapes`.
 async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Duration) -> Result<()> {
     let (mut cluster, targets) = start().await?;
-    let (cli, admin) = (Cli::of(&cluster, 1)?, cluster.admin(1)?);
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
     let mut writer = JoinSet::new();
     writer.spawn(keep_writing(admin.clone()));
     let _watch = admin.request(Method::GET, "/api/v1/nodes?watch=true").send().await?;
@@ -140,7 +141,8 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
         .await?;
     alerts.wait_for(&["QuiltdReplicaDown", "QuiltdDegraded", "QuiltdNoLeader", "QuiltdClockWrong"], "inactive").await?;
     let fill = async {
-        let (file, room) = (std::fs::File::create(disk.join("filler"))?, rustix::fs::statvfs(&disk)?);
+        let file = std::fs::File::create(disk.join("filler"))?;
+        let room = rustix::fs::statvfs(&disk)?;
         let bytes = room.f_bavail.saturating_sub(room.f_blocks * 6 / 10) * room.f_frsize;
         Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
     };
@@ -160,7 +162,8 @@ async fn start() -> Result<(Cluster, Vec<String>)> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.wait_for_features().await?;
     cluster.admin(1)?.create_config_map("counter").await?;
-    let (ids, mut targets) = (cluster.ids(), Vec::new());
+    let ids = cluster.ids();
+    let mut targets = Vec::new();
     cluster.kill_all(&ids).await?;
     for id in &ids {
         let address = free_address(1)?;
@@ -231,7 +234,8 @@ async fn check_slow_request(cluster: &Cluster) -> Result<()> {
     // A write that meets an election is in another stage.
     until("a slow write is logged", || async {
         let request = admin.request(Method::POST, CONFIG_MAPS).json(&json!({"metadata": {"generateName": "slow-"}}));
-        let (response, log) = (request.send().await?, cluster.log(1)?);
+        let response = request.send().await?;
+        let log = cluster.log(1)?;
         let id = response.headers()["audit-id"].to_str()?;
         let line: Value =
             serde_json::from_str(log.lines().find(|line| line.contains(id)).context("no line has its id")?)?;

@@ -63,7 +63,8 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
     let has_worked =
         |summary: &Value| summary["pods"][0]["containers"][0]["cpu"]["usageCoreNanoSeconds"].as_u64() > Some(0);
     let summary = admin.wait_until("the Pod has used CPU", &format!("{NODE}/proxy/stats/summary"), has_worked).await?;
-    let (of_node, of_pod) = (&summary["node"], &summary["pods"][0]);
+    let of_node = &summary["node"];
+    let of_pod = &summary["pods"][0];
     ensure!(of_node["nodeName"] == "a" && of_pod["podRef"]["uid"] == pod["metadata"]["uid"], "{summary}");
     let memory = |stats: &Value| stats["memory"]["workingSetBytes"].as_u64();
     ensure!(memory(of_node) > memory(of_pod) && memory(of_pod) > Some(0), "{summary}");
@@ -89,7 +90,8 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
 }
 
 async fn check_access(cluster: &Cluster) -> Result<()> {
-    let (admin, kubectl) = (cluster.admin(1)?, Kubectl::new(cluster)?);
+    let admin = cluster.admin(1)?;
+    let kubectl = Kubectl::new(cluster)?;
     let run = async |line: &str| kubectl.run(&line.split(' ').collect::<Vec<_>>()).await;
     let node = admin.get(NODE).await?.expect(200)?;
     let url = format!("https://127.0.0.1:{}", node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]);

@@ -25,7 +25,8 @@ pub(crate) fn command(name: &str) -> Result<Vec<String>> {
 
 /// Fails unless promtool can parse the text, and finds no fault with its names.
 pub(super) async fn lint_metrics(directory: &Path, text: &str) -> Result<()> {
-    let (words, file) = (command("promtool")?, directory.join("scraped"));
+    let words = command("promtool")?;
+    let file = directory.join("scraped");
     std::fs::write(&file, text)?;
     let mut promtool = tokio::process::Command::new(&words[0]);
     let output =
@@ -51,7 +52,8 @@ impl Prometheus {
         });
         std::fs::write(directory.join("alerts.yaml"), rules)?;
         std::fs::write(directory.join("prometheus.yml"), config.to_string())?;
-        let (mut words, address) = (command("prometheus")?, free_address(1)?);
+        let mut words = command("prometheus")?;
+        let address = free_address(1)?;
         words.extend([
             format!("--config.file={}/prometheus.yml", directory.display()),
             format!("--storage.tsdb.path={}/tsdb", directory.display()),

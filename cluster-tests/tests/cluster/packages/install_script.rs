@@ -31,7 +31,8 @@ fn serve_releases() -> Result<(TempDir, String)> {
     let directory = tempfile::Builder::new().prefix("with space").tempdir()?;
     expect_output(directory.path(), RELEASES, "")?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (url, root) = (format!("http://{}", listener.local_addr()?), directory.path().to_owned());
+    let url = format!("http://{}", listener.local_addr()?);
+    let root = directory.path().to_owned();
     std::thread::spawn(move || listener.incoming().try_for_each(|stream| send_file(&stream?, &root)));
     Ok((directory, url))
 }

@@ -15,8 +15,11 @@ const NEW_ID: &str = "--yes -o jsonpath={.cluster.id}";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
     let (cluster, _mock, store) = start_with_store(3).await?;
-    let ((tenant, id), cli, admin) = (create_tenant(&cluster, "acme").await?, Cli::of(&cluster, 1)?, cluster.admin(1)?);
-    let (before, saved) = (read_shop(&admin, &id).await?, format!("{}/saved", cluster.directory().display()));
+    let (tenant, id) = create_tenant(&cluster, "acme").await?;
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let before = read_shop(&admin, &id).await?;
+    let saved = format!("{}/saved", cluster.directory().display());
     let local = Cli::of(&cluster, 3)?.run("operator snapshot take -o name --no-discovery").await?;
     let (dir, name) = local.rsplit_once('/').context("a path")?;
     cli.run(&format!("operator snapshot save {saved}")).await?;
@@ -72,7 +75,8 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_the_release_is_cloned_into_another_control_plane() -> Result<()> {
     let cluster = start(1).await?;
-    let (cli, released) = (Cli::of(&cluster, 1)?, concat!(env!("CARGO_MANIFEST_DIR"), "/backups/5807e09"));
+    let cli = Cli::of(&cluster, 1)?;
+    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/backups/5807e09");
     for name in ["cp", "without-cas"] {
         let file = cluster.directory().join(name);
         fs::copy(format!("{released}/{name}.quilt"), &file)?;

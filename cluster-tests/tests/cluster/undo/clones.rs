@@ -13,8 +13,10 @@ use super::{create_tenant, expect, read_shop, shop, start};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_is_complete_or_absent() -> Result<()> {
     let cluster = start(1).await?;
-    let ((cli, id), admin) = (create_tenant(&cluster, "acme").await?, cluster.admin(1)?);
-    let (before, file) = (read_shop(&admin, &id).await?, cluster.directory().join("invalid.json"));
+    let (cli, id) = create_tenant(&cluster, "acme").await?;
+    let admin = cluster.admin(1)?;
+    let before = read_shop(&admin, &id).await?;
+    let file = cluster.directory().join("invalid.json");
     let mut export: Value = serde_json::from_str(&cli.run("cluster export prod").await?)?;
     let invalid =
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "Not_Valid", "namespace": "shop"}});
@@ -46,13 +48,16 @@ async fn a_clone_is_complete_or_absent() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn exports_are_read_as_people_save_them() -> Result<()> {
     let cluster = start(1).await?;
-    let ((cli, id), admin) = (create_tenant(&cluster, "acme").await?, cluster.admin(1)?);
-    let (before, file) = (read_shop(&admin, &id).await?, cluster.directory().join("shop.json"));
+    let (cli, id) = create_tenant(&cluster, "acme").await?;
+    let admin = cluster.admin(1)?;
+    let before = read_shop(&admin, &id).await?;
+    let file = cluster.directory().join("shop.json");
     let outside = format!("/clusters/{id}/api/v1/namespaces/default/configmaps");
     admin.post(&outside, &json!({"metadata": {"name": "outside"}})).await?.expect(201)?;
     expect(&cli, &format!("cluster export prod -n shop {}", file.display()), 0, "objects at revision").await?;
     ensure!(fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
-    let (json, yaml) = (fs::read_to_string(&file)?, cli.run("cluster export prod -n shop -o yaml").await?);
+    let json = fs::read_to_string(&file)?;
+    let yaml = cli.run("cluster export prod -n shop -o yaml").await?;
     let windows = format!("\u{feff}{}\r\n", json.replace('\n', " \r\n"));
     let restore = format!("restore --prune --yes --from {}", file.display());
     for saved in [

@@ -33,7 +33,9 @@ webhooks:
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
     let cluster = start(1).await?;
-    let (cli, admin, key) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory().join("ann.key"));
+    let cli = Cli::of(&cluster, 1)?;
+    let admin = cluster.admin(1)?;
+    let key = cluster.directory().join("ann.key");
     for name in ["one", "two"] {
         cli.run(&format!("workload create {name} --image none")).await?;
     }
@@ -70,10 +72,12 @@ async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn commands_of_kubectl_are_taken_back() -> Result<()> {
     let cluster = start(1).await?;
-    let (cli, kubectl) = (Cli::of(&cluster, 1)?, Kubectl::new(&cluster)?);
+    let cli = Cli::of(&cluster, 1)?;
+    let kubectl = Kubectl::new(&cluster)?;
     let read_uids = async || kubectl.run_with(&["get", "-f", "-", "-o", "jsonpath={..uid}"], OBJECTS).await;
     kubectl.run_with(&["apply", "-f", "-"], OBJECTS).await?;
-    let (created, before) = (cli.run("undo -o jsonpath={.commands[0].id}").await?, read_uids().await?);
+    let created = cli.run("undo -o jsonpath={.commands[0].id}").await?;
+    let before = read_uids().await?;
     kubectl.run_with(&["delete", "-f", "-"], OBJECTS).await?;
     let deleted = cli.run("undo -o jsonpath={.commands[0].id}").await?;
     expect(&cli, "undo", 0, "kubectl delete   deleted configmap/one, deleted serviceaccount/two, deleted clusterrole")
@@ -122,7 +126,9 @@ async fn commands_of_kubectl_are_taken_back() -> Result<()> {
 async fn helm_goes_on_after_an_undo_of_its_commands() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     cluster.wait_for_features().await?;
-    let (replica, manifest, key) = (cluster.replica(1)?, cluster.manifest(), cluster.directory().join("undo.key"));
+    let replica = cluster.replica(1)?;
+    let manifest = cluster.manifest();
+    let key = cluster.directory().join("undo.key");
     fs::write(&key, &manifest.api_key)?;
     let key = key.display().to_string();
     let arguments = ["chart_undo.py", "--address", &replica.api, "--ca", &manifest.ca, "--token-file", &key];

@@ -180,7 +180,8 @@ impl Model {
                 let write = r#"test -s token || printf %s "${PWD##*/}" > token"#;
                 let pod = Some(self.create_pod(node, &claim, write).await?);
                 let volume = self.wait_until_bound(&claim).await?;
-                let (handle, claim) = (volume.clone(), Some(claim));
+                let handle = volume.clone();
+                let claim = Some(claim);
                 self.data.push(Data {
                     node,
                     handle,
@@ -219,7 +220,8 @@ impl Model {
 
     /// Gives `data` back to the model, unless it has been deleted for a good reason.
     async fn step_on(&mut self, step: Step, mut data: Data) -> Result<bool> {
-        let (place, runs) = (self.place_of(&data), self.runs(data.node));
+        let place = self.place_of(&data);
+        let runs = self.runs(data.node);
         let mut is_possible = true;
         match (step, data.claim.clone()) {
             (Step::Read, Some(claim)) if data.pod.is_none() => {

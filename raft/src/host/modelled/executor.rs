@@ -70,7 +70,8 @@ impl Executor {
 
     /// Runs all tasks until `main` has finished. Panics on a deadlock or a busy loop.
     pub(super) fn block_on<T>(&mut self, main: impl Future<Output = T>) -> T {
-        let (mut main, main_number) = (pin!(main), Task::start().number);
+        let mut main = pin!(main);
+        let main_number = Task::start().number;
         let mut polls = 0;
         loop {
             let Some(task) = RUNNABLE.with_borrow_mut(VecDeque::pop_front) else {
@@ -81,7 +82,8 @@ impl Executor {
             polls += 1;
             assert!(polls <= POLLS_PER_INSTANT_MAX, "a task is in a busy loop at {} ns", now_ns());
             task.is_runnable.store(false, Ordering::Relaxed);
-            let (number, waker) = (task.number, Waker::from(task));
+            let number = task.number;
+            let waker = Waker::from(task);
             let context = &mut Context::from_waker(&waker);
             if number != main_number {
                 poll_task(number, context);

@@ -20,10 +20,12 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
     let leader = Alone::start(2).await;
     leader.add_learner(1).await;
     leader.write_up_to(leader.last() + 2).await;
-    let (throttle, parts) = (Arc::<Throttle>::default(), Parts::memory());
+    let throttle = Arc::<Throttle>::default();
+    let parts = Parts::memory();
     let log = Arc::new(ThrottledLog::new(parts.log, Arc::clone(&throttle)));
     let follower = Alone::open(1, Parts { log, ..parts }).await;
-    let (raft, vote) = (follower.replica.raft(), leader.metrics().vote);
+    let raft = follower.replica.raft();
+    let vote = leader.metrics().vote;
     let snapshot = follower.receive(&leader);
     let covered = snapshot.meta.last_log_id.expect("something");
     let append = |prev_log_id, entries| {

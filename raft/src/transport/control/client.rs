@@ -226,7 +226,8 @@ async fn run_session(stream: PeerStream, session: &watch::Sender<Option<Session>
             }
         }
     };
-    let (reading, writing) = (std::pin::pin!(reading), std::pin::pin!(write(writing, requests)));
+    let reading = std::pin::pin!(reading);
+    let writing = std::pin::pin!(write(writing, requests));
     let why = match select(reading, writing).await {
         Either::Left((why, _)) | Either::Right((why, _)) => why,
     };

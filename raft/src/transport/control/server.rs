@@ -138,7 +138,8 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
 
     Ok(match body {
         Body::Heartbeat(request) => {
-            let (arrived, cluster_time_ms) = (TypeConfig::now(), request.cluster_time_ms);
+            let arrived = TypeConfig::now();
+            let cluster_time_ms = request.cluster_time_ms;
             let request = convert::append_in(request).map_err(|error| text(&error))?;
             if !service.guard.admits(&request) {
                 return Err(text(&PeerError::Conflict));
@@ -169,7 +170,8 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             Body::VoteReply(VoteReply { vote, ..VoteReply::default() })
         }
         Body::Vote(request) => {
-            let (is_transfer, request) = (request.leadership_transfer, convert::vote_request_in(request));
+            let is_transfer = request.leadership_transfer;
+            let request = convert::vote_request_in(request);
             let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| text(&error))?;
             // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
             if !service.guard.may_elect(request.last_log_id) || !is_transfer && service.lease.holds() {
@@ -275,7 +277,8 @@ async fn append_heartbeat(
     service: &Service,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
-    let (raft, vote) = (&service.raft, request.vote);
+    let raft = &service.raft;
+    let vote = request.vote;
     let mut answered = std::pin::pin!(raft.append_entries(request));
     let follows = std::pin::pin!(async {
         TypeConfig::sleep(STORED_WITHIN).await;

@@ -62,7 +62,8 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
             let there = there.map_err(|error| Status::unavailable(error.to_string()))?;
             let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);
             let (parts, body) = request.into_parts();
-            let (End { reader: mut replies, writer }, End { reader: incoming, writer: answering }) = (ours, theirs);
+            let End { reader: mut replies, writer } = ours;
+            let End { reader: incoming, writer: answering } = theirs;
 
             let (sending, stop_sending) = abortable(transfer(body, writer));
             drop(tls.host.spawn(sending));

@@ -63,7 +63,8 @@ pub(crate) async fn listen(
         .serve_with_incoming(ReceiverStream::new(states));
     let snapshot_server = apart.spawn(snapshot_server);
     let accepting = accept(listener, Acceptor { tls, service, data, snapshots, apart });
-    let (accepting, data_server) = (std::pin::pin!(accepting), std::pin::pin!(data_server));
+    let accepting = std::pin::pin!(accepting);
+    let data_server = std::pin::pin!(data_server);
     match select(accepting, select(data_server, snapshot_server)).await {
         Either::Left(((), _)) => Err("the listener has stopped".into()),
         Either::Right((Either::Left((ended, _)), _)) => ended.map_err(|error| error.to_string()),

@@ -83,7 +83,9 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Option<Arc
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let address = address.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
-        let (address, tls, dials) = (address.clone(), Arc::clone(&tls), dials.clone());
+        let address = address.clone();
+        let tls = Arc::clone(&tls);
+        let dials = dials.clone();
         let link = link.clone();
         let dial = async move {
             let socket = connect(&address, purpose).await?;

@@ -148,7 +148,8 @@ async fn connect_with(
 /// another authority, or is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_certificate_is_refused() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other = Authority::new();
     let (replica, address, _silent) = one_of_three(&authority).await;
     let hello = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
     let name = |id| peer_name(ReplicaId(id));
@@ -175,7 +176,8 @@ async fn a_wrong_certificate_is_refused() {
 /// replica's certificate is refused, and the identity in use stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewed_identity_is_used_for_new_connections() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let old = Authority::new();
+    let new = Authority::new();
     let (replica, address, _silent) = one_of_three(&old).await;
     let hello = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
     let peer_of = |authority: &Authority| Some(authority.certify(peer_name(ReplicaId(2))));

@@ -86,7 +86,8 @@ fn configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenError> 
     // Session tickets would cost a write after every handshake; connections are few and long-lived.
     server.send_tls13_tickets = 0;
     let with_protocol = |protocol: &[u8]| {
-        let (mut server, mut client) = (server.clone(), client.clone());
+        let mut server = server.clone();
+        let mut client = client.clone();
         server.alpn_protocols = vec![protocol.to_vec()];
         client.alpn_protocols = vec![protocol.to_vec()];
         (Arc::new(server), Arc::new(client))

@@ -104,7 +104,8 @@ fn describe_image(release: &Release, layer_digest: &str) -> Result<Value> {
 
 /// Moves a file into the layout, and returns its path there and its descriptor.
 fn store_blob(layout: &Tree, file: &Path, kind: &str) -> Result<(String, Value)> {
-    let (digest, size) = (compute_digest(file)?, file.metadata()?.len());
+    let digest = compute_digest(file)?;
+    let size = file.metadata()?.len();
     let path = format!("blobs/{}", digest.replace(':', "/"));
     std::fs::rename(file, layout.create_parent(&path)?).with_context(|| format!("cannot move {}", file.display()))?;
     Ok((path, json!({ "mediaType": format!("{MEDIA_TYPE}.{kind}"), "digest": digest, "size": size })))

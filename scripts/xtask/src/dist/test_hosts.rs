@@ -24,7 +24,8 @@ const MASKED: &str = "apt-daily.timer apt-daily-upgrade.timer fstrim.timer getty
 /// Returns the root of the file system.
 pub(super) fn ensure() -> Result<PathBuf> {
     let dir = cache::dir()?.join("debian");
-    let (root, wanted) = (dir.join("root"), format!("{RELEASE} {PACKAGES} {MASKED}"));
+    let root = dir.join("root");
+    let wanted = format!("{RELEASE} {PACKAGES} {MASKED}");
     let _lock = cache::lock("debian")?;
     if std::fs::read_to_string(dir.join("installed")).is_ok_and(|installed| installed == wanted) {
         return Ok(root);

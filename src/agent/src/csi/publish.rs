@@ -227,7 +227,8 @@ impl Csi {
         group: Option<Group>,
         before: Record,
     ) -> Result<PathBuf, Failure> {
-        let (record, target) = (Record { may_be_published: true, ..before.clone() }, before.target_path());
+        let record = Record { may_be_published: true, ..before.clone() };
+        let target = before.target_path();
         let request = api::PublishRequest {
             volume_id: volume.handle.clone(),
             publish_context: volume.attachment.clone().unwrap_or_default().context,
@@ -260,8 +261,8 @@ impl Csi {
         let volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         let _turn = self.take_turn((volume.driver.clone(), volume.handle.clone())).await;
         let record = self.find_record(wanted)?.filter(|record| record.is_ready);
-        let (record, driver) =
-            (record.ok_or_else(|| "it is not mounted".to_owned())?, self.find_driver(&volume.driver)?);
+        let record = record.ok_or_else(|| "it is not mounted".to_owned())?;
+        let driver = self.find_driver(&volume.driver)?;
         if !driver.can(Capability::ExpandVolume) {
             return Ok(Expansion::Refused(format!("the driver {} cannot expand volumes on a node", volume.driver)));
         }

@@ -113,7 +113,8 @@ impl Csi {
     async fn answer_plugin(&self, socket: &Path) -> Result<bool, Status> {
         let mut client = RegistrationClient::new(open_channel(socket)?);
         let plugin = call(client.get_info(Empty {})).await?;
-        let (name, error) = (plugin.name.clone(), self.register(socket, plugin).await.err());
+        let name = plugin.name.clone();
+        let error = self.register(socket, plugin).await.err();
         if let Some(error) = &error {
             warn!(plugin = name, error, "refusing a plugin");
             self.remove_driver(socket);

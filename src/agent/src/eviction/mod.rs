@@ -169,7 +169,8 @@ impl Conditions {
 fn candidates(pods: &Pods) -> Vec<Arc<PodState>> {
     let mut states = pods.all();
     states.retain(|state| {
-        let (pod, seen) = (state.pod(), state.seen());
+        let pod = state.pod();
+        let seen = state.seen();
         let seen = seen.borrow();
         seen.progress == Progress::Active && seen.eviction.is_none() && victims::is_evictable(&pod)
     });
@@ -197,7 +198,8 @@ async fn is_runtime_up(pods: &Pods) -> bool {
 
 async fn watch_limits(pods: &Pods) {
     loop {
-        let (start, mut limited) = (Instant::now(), candidates(pods));
+        let start = Instant::now();
+        let mut limited = candidates(pods);
         limited.retain(|state| victims::has_disk_limit(&state.pod()));
         for (state, used) in consumption::measure(pods, limited, Resource::Disk).await.pods {
             if let Some(message) = victims::limit_message(&state.pod(), &used) {
@@ -234,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_condition_begins_at_once_and_ends_after_the_transition_period() {
-        let (mut conditions, start) = (Conditions::default(), Instant::now());
+        let mut conditions = Conditions::default();
+        let start = Instant::now();
         let mut at = |secs, resources: &[Resource]| {
             let shortages = resources.iter().map(|&resource| Shortage { resource, minimum: 1, available: 0 });
             conditions.update(&shortages.collect::<Vec<_>>(), start + Duration::from_secs(secs))

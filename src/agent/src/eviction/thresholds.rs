@@ -178,7 +178,8 @@ mod tests {
     fn signals_are_read() {
         for resource in [Resource::Memory, Resource::Disk, Resource::Pids] {
             let (available, total) = resource.read(&std::env::temp_dir()).unwrap();
-            assert!(available > 0 && available <= total, "{resource:?}: {available} of {total}");
+            assert!(available > 0, "{resource:?}: {available} of {total}");
+            assert!(available <= total, "{resource:?}: {available} of {total}");
         }
     }
 }

@@ -50,7 +50,9 @@ pub(super) fn rank(pod: &Pod, used: &Consumption, resource: Resource) -> impl Or
 
 pub(super) fn pressure_message(pod: &Pod, used: &Consumption, shortage: Shortage) -> String {
     let Shortage { resource, minimum, available } = shortage;
-    let (name, minimum, available) = (resource.name(), resource.quantity(minimum), resource.quantity(available));
+    let name = resource.name();
+    let minimum = resource.quantity(minimum);
+    let available = resource.quantity(available);
     let summary =
         format!("The node was low on resource: {name}. Threshold quantity: {minimum}, available: {available}. ");
     let containers = pod.spec.all_containers().filter(|_| resource <= Resource::Disk).filter_map(|container| {
@@ -85,7 +87,8 @@ pub(super) fn limit_message(pod: &Pod, used: &Consumption) -> Option<String> {
         return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
     }
     pod.spec.all_containers().find_map(|container| {
-        let (name, limit) = (&container.name, amount(&container.resources.limits, Resource::Disk).filter(is_set)?);
+        let name = &container.name;
+        let limit = amount(&container.resources.limits, Resource::Disk).filter(is_set)?;
         exceeds(*used.containers.get(name)?, limit)
             .then(|| format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "))
     })
@@ -123,7 +126,8 @@ mod tests {
             rank(&requesting(request, priority), &using(used, 0, 0), Resource::Memory)
         });
         assert!(ranks.is_sorted_by(|first, second| first < second));
-        assert!(is_evictable(&requesting("0", 1_000_000_000)) && !is_evictable(&requesting("0", 2_000_000_000)));
+        assert!(is_evictable(&requesting("0", 1_000_000_000)));
+        assert!(!is_evictable(&requesting("0", 2_000_000_000)));
     }
 
     #[test]
@@ -141,7 +145,8 @@ mod tests {
         let container = |name: &str| json!({"name": name, "resources": {"limits": {"ephemeral-storage": "1k"}}});
         let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "500"}}]);
         let limited = pod(&json!({"containers": [container("a"), container("b")], "volumes": volumes}));
-        assert!(has_disk_limit(&limited) && !has_disk_limit(&requesting("1", 0)));
+        assert!(has_disk_limit(&limited));
+        assert!(!has_disk_limit(&requesting("1", 0)));
         for (used, expected) in [
             (using(1000, 500, 500), None),
             (using(0, 0, 501), Some("Usage of EmptyDir volume \"v\" exceeds the limit \"500\". ")),

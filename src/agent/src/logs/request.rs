@@ -32,7 +32,9 @@ pub(crate) struct ReadOptions {
 /// of a response with status 400.
 pub(crate) fn parse(path: &str, query: &str, now: Timestamp) -> Option<Result<LogRequest, String>> {
     let mut parts = path.strip_prefix("/containerLogs/")?.split('/');
-    let (namespace, pod, container) = (parts.next()?, parts.next()?, parts.next()?);
+    let namespace = parts.next()?;
+    let pod = parts.next()?;
+    let container = parts.next()?;
     if parts.next().is_some() {
         return None;
     }
@@ -122,7 +124,9 @@ mod tests {
         .expect("valid");
         assert_eq!((request.pod.as_str(), request.container.as_str()), ("web", "main"));
         assert_eq!(request.uid.as_deref(), Some("u-1"));
-        assert!(request.read.follow && request.read.timestamps && !request.previous);
+        assert!(request.read.follow);
+        assert!(request.read.timestamps);
+        assert!(!request.previous);
         assert_eq!(request.read.tail_lines, Some(5));
         assert_eq!(request.read.since.as_deref(), Some("2026-01-08T09:59:00.000000000Z"));
         assert_eq!(request.read.stream.as_deref(), Some("stderr"));

@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_pod_removes_only_its_own_logs() {
-        let (root, data) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let root = tempfile::tempdir().expect("a directory");
+        let data = tempfile::tempdir().expect("a directory");
         let start = |name: &str, uid: &str, runs: u32| {
             let metadata = json!({"namespace": "shop", "name": name, "uid": uid});
             let pod =

@@ -161,7 +161,8 @@ struct Filter<'a> {
 
 impl<'a> Filter<'a> {
     fn new(read: &'a ReadOptions) -> Self {
-        let (bytes_left, since_reached) = (read.limit_bytes, read.since.is_none());
+        let bytes_left = read.limit_bytes;
+        let since_reached = read.since.is_none();
         Self { read, incomplete: Vec::new(), bytes_left, since_reached, is_in_line: false }
     }
 
@@ -281,7 +282,8 @@ mod tests {
         let future = ReadOptions { since: Some("9999".into()), ..ReadOptions::default() };
         assert_eq!(read_all(&log, future).await, "");
         let with_time = read_all(&log, ReadOptions { timestamps: true, ..tail(1) }).await;
-        assert!(with_time.ends_with("Z no newline\n") && with_time.starts_with("20"), "{with_time}");
+        assert!(with_time.ends_with("Z no newline\n"), "{with_time}");
+        assert!(with_time.starts_with("20"), "{with_time}");
     }
 
     #[tokio::test]

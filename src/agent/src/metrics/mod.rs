@@ -52,7 +52,8 @@ pub(crate) struct NodeMetrics {
 
 impl NodeMetrics {
     pub(crate) fn new(options: &AgentOptions, session: Session, pods: Arc<Pods>) -> Arc<Self> {
-        let (access, proxy_prefix) = (Access::new(session.clone()), format!("/clusters/{}", options.cluster));
+        let access = Access::new(session.clone());
+        let proxy_prefix = format!("/clusters/{}", options.cluster);
         let containers = &options.containers;
         let reserved: Map<_, _> =
             containers.reserved.iter().map(|(name, amount)| (name.clone(), amount.to_string().into())).collect();
@@ -117,8 +118,8 @@ impl NodeMetrics {
     }
 
     async fn encode_health(&self) -> String {
-        let (mut series, is_up) =
-            (Series::default(), timeout(RUNTIME_TIMEOUT, self.pods.runtime.is_up()).await == Ok(true));
+        let mut series = Series::default();
+        let is_up = timeout(RUNTIME_TIMEOUT, self.pods.runtime.is_up()).await == Ok(true);
         let labels = vec![("name", "runtime".to_owned()), ("type", "healthz".to_owned())];
         series.add(("kubernetes_healthcheck", "Whether a check succeeds"), labels, is_up.into(), 1.0);
         series.encode()
@@ -139,7 +140,8 @@ impl NodeMetrics {
 
     /// The metrics of the agent itself. They name no Pod.
     pub(crate) fn collect(&self) -> Registry {
-        let (mut pods, containers) = (0_u64, Family::<_, Gauge>::default());
+        let mut pods = 0_u64;
+        let containers = Family::<_, Gauge>::default();
         let [running, exited] =
             ["running", "exited"].map(|state| containers.get_or_create_owned(&[("container_state", state)]));
         for state in self.pods.all() {

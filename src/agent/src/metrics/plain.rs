@@ -25,7 +25,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves what `collect` returns, until it is cancelled.
 pub async fn serve_plain(listener: TcpListener, collect: impl Fn() -> Registry + Send + Sync + 'static) {
-    let (collect, mut connections) = (Arc::new(collect), JoinSet::new());
+    let collect = Arc::new(collect);
+    let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;

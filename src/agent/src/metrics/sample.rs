@@ -60,12 +60,14 @@ impl Sample {
         let layers =
             timeout(LAYERS_TIMEOUT, pods.runtime.measure_layers(with_layers)).await.ok().flatten().unwrap_or_default();
         let reading = Reading::take(timeout(USAGE_TIMEOUT, pods.runtime.usage(runs.clone())).await.ok()??)?;
-        let (time, runtime) = (clock::now(), Arc::clone(&pods.runtime));
+        let time = clock::now();
+        let runtime = Arc::clone(&pods.runtime);
         let mut all = tokio::task::spawn_blocking(move || runtime.read_statistics(&runs)).await.ok()?;
         let mut measure = |record: &ContainerRecord| {
             let ContainerState::Running { started_at, .. } = &record.state else { return None };
             let id = record.container_id.clone()?;
-            let (used, mut statistics) = (reading.containers.get(&id)?, all.containers.remove(&id).unwrap_or_default());
+            let used = reading.containers.get(&id)?;
+            let mut statistics = all.containers.remove(&id).unwrap_or_default();
             statistics.counters.extend(BASIC.into_iter().zip([nanos(used.cpu_time), used.memory_kib * 1024]));
             statistics.counters.extend(layers.get(&id).map(|bytes| (Counter::Layer, *bytes)));
             let image = record.image_name.as_ref().unwrap_or(&record.image).clone();

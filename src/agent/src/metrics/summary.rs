@@ -82,7 +82,8 @@ impl Summary {
     }
 
     fn describe_usage(&self, key: &str, statistics: &Statistics, started: &str) -> Value {
-        let (cpu, before) = (statistics.get(Counter::CpuTime), self.cpu_before.get(key).copied().unwrap_or(0));
+        let cpu = statistics.get(Counter::CpuTime);
+        let before = self.cpu_before.get(key).copied().unwrap_or(0);
         let rate = cpu.map(|cpu| cpu_nano(Duration::from_nanos(cpu.saturating_sub(before)), self.window));
         let free = statistics
             .get(Counter::MemoryLimit)
@@ -128,14 +129,15 @@ impl Summary {
 
     fn describe_pod(&self, PodSample { state, statistics, containers }: &PodSample) -> Value {
         let (pod, started) = (state.pod(), state.seen().borrow().started_at.clone());
-        let (mut described, mut ephemeral) =
-            (self.describe_usage(&pod.uid, statistics, &started), DiskUsage::default());
+        let mut described = self.describe_usage(&pod.uid, statistics, &started);
+        let mut ephemeral = DiskUsage::default();
         described["podRef"] = json!({"name": pod.name, "namespace": pod.namespace, "uid": pod.uid});
         let of_containers = containers.iter().map(|container| {
             let mut usage =
                 self.describe_usage(&container.id, &container.statistics, &clock::to_seconds(container.started));
             let directory = state.logs.container(&container.name).directory.clone();
-            let (logs, layer) = (volumes::measure(&directory), container.statistics.get(Counter::Layer));
+            let logs = volumes::measure(&directory);
+            let layer = container.statistics.get(Counter::Layer);
             usage["name"] = json!(container.name);
             usage["logs"] = self.describe_disk(&directory, Some(logs));
             if let Some(bytes) = layer {

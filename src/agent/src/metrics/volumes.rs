@@ -22,7 +22,9 @@ pub(super) const FIGURES: [(&str, &str); 6] = [
 
 /// The volumes that are `wanted`, without paths of the host and images.
 pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec<(Volume, Figures)> {
-    let (pod, paths, references) = (state.pod(), state.volumes.paths(), state.references().unwrap_or_default());
+    let pod = state.pod();
+    let paths = state.volumes.paths();
+    let references = state.references().unwrap_or_default();
     let measure = |volume: &Volume| {
         if remote::find_source(volume, &references).is_some() {
             return Some((volume.clone(), state.volumes.remote.figures(&volume.name)?));

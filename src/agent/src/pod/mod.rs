@@ -515,7 +515,8 @@ impl Pod {
         }
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();
-        let (status, is_new) = (summarize_status(&object["status"]), object["status"]["startTime"].is_null());
+        let status = summarize_status(&object["status"]);
+        let is_new = object["status"]["startTime"].is_null();
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
         }

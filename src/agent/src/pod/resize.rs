@@ -57,7 +57,8 @@ impl Pod {
 
     /// This Pod as it was before a resize, with all its other changes.
     pub(crate) fn with_resources_of(&self, before: &Self) -> Self {
-        let (mut pod, earlier) = (self.clone(), &before.object["spec"]);
+        let mut pod = self.clone();
+        let earlier = &before.object["spec"];
         pod.spec.resources.clone_from(&before.spec.resources);
         let containers = pod.spec.init_containers.iter_mut().chain(&mut pod.spec.containers);
         containers.zip(before.spec.all_containers()).for_each(|(own, old)| own.resources.clone_from(&old.resources));

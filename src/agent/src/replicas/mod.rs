@@ -195,10 +195,13 @@ impl Replicas {
         max_age: Duration,
         open: impl Fn(Arc<Replica>) -> F,
     ) -> Result<T, NoneReady> {
-        let (outcome, responded) = (Mutex::new(NoneReady::default()), Notify::new());
+        let outcome = Mutex::new(NoneReady::default());
+        let responded = Notify::new();
         let mut attempts = Vec::new();
         for replica in among {
-            let (outcome, responded, open) = (&outcome, &responded, &open);
+            let outcome = &outcome;
+            let responded = &responded;
+            let open = &open;
             attempts.push(async move {
                 let is_fresh = matches!(replica.health(), Health::Ready(at) if at.elapsed() < max_age);
                 match if is_fresh { Ok(true) } else { self.probe(&replica).await } {

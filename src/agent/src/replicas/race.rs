@@ -34,7 +34,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_attempt_follows_a_failure_or_the_delay() {
-        let (at_once, soon) = (Duration::ZERO, Duration::from_millis(20));
+        let at_once = Duration::ZERO;
+        let soon = Duration::from_millis(20);
         assert_eq!(race(vec![attempt(soon, Some(1)), attempt(at_once, Some(2))], NEVER).await, Some(1));
         assert_eq!(race(vec![attempt(at_once, None), attempt(at_once, Some(2))], NEVER).await, Some(2));
         assert_eq!(race(vec![attempt(NEVER, Some(1)), attempt(at_once, Some(2))], soon).await, Some(2));

@@ -47,7 +47,8 @@ pub struct Replica {
 
 impl Replica {
     pub(super) fn new(url: String, is_given: bool) -> Self {
-        let (health, prober) = (Mutex::new(Health::Unknown), tokio::sync::Mutex::new(()));
+        let health = Mutex::new(Health::Unknown);
+        let prober = tokio::sync::Mutex::new(());
         Self {
             url,
             is_given,

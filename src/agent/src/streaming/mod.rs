@@ -41,7 +41,8 @@ impl Call {
     /// Returns when the command has ended, or the client is detached from the container.
     async fn run(self, streams: Streams) -> Outcome {
         // A command without a client, which may run for ever, keeps no other client out.
-        let (client_left, permit) = (streams.client_left(), self.permit);
+        let client_left = streams.client_left();
+        let permit = self.permit;
         tokio::spawn(async move {
             client_left.await;
             drop(permit);

@@ -139,9 +139,11 @@ pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, 
     if restricted.is_empty() {
         return;
     }
-    let (state, container) = (Arc::clone(state), container.clone());
+    let state = Arc::clone(state);
+    let container = container.clone();
     let report = move || -> io::Result<()> {
-        let (own, mut other) = (fs::read("/proc/self/mountinfo")?, Vec::new());
+        let own = fs::read("/proc/self/mountinfo")?;
+        let mut other = Vec::new();
         fs::File::open(format!("/proc/{pid}/mountinfo"))?.take(TABLE_BYTES_MAX).read_to_end(&mut other)?;
         for (name, path, options) in restricted {
             let lost = mounts::find_lost_options(&own, &other, &path.canonicalize()?, &options).join(",");
@@ -173,7 +175,8 @@ pub(super) async fn pull_images(
         pod.spec.volumes.iter().filter(|volume| container.volume_mounts.iter().any(|it| it.name == volume.name));
     for volume in mounted {
         if let Some((source, target)) = volume.image.as_ref().zip(volumes.get(&volume.name)) {
-            let (image, image_pull_policy) = (source.reference.clone(), source.pull_policy.clone());
+            let image = source.reference.clone();
+            let image_pull_policy = source.pull_policy.clone();
             let wanted = Container { name: container.name.clone(), image, image_pull_policy, ..Container::default() };
             let failed = |why| report_failed_mount(state, (state.profile().texts.volume_error)(&volume.name, why));
             state.sandbox.mount_image(&wanted, references, target).await?.map_err(failed)?;

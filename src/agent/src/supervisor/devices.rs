@@ -17,7 +17,8 @@ pub(super) async fn allocate(
     slot: Slot,
     container: &Container,
 ) -> Result<Vec<Allocation>, StartError> {
-    let (plugins, mut all) = (&state.pods.plugins, Vec::new());
+    let plugins = &state.pods.plugins;
+    let mut all = Vec::new();
     for (resource, amount) in container.resources.limits.iter().filter(|(resource, _)| plugins.provides(resource)) {
         let count = Quantity::from_value(amount).ok().and_then(|amount| usize::try_from(amount.value()).ok());
         let Some(count) = count.filter(|count| *count > 0) else { continue };
@@ -39,9 +40,12 @@ async fn find_or_allocate(state: &PodState, slot: Slot, resource: &str, count: u
         return Ok(known);
     }
     let _only_one = state.pods.allocating.lock().await;
-    let (pod, mut taken, mut reusable) = (state.pod(), BTreeSet::new(), BTreeSet::new());
+    let pod = state.pod();
+    let mut taken = BTreeSet::new();
+    let mut reusable = BTreeSet::new();
     for other in state.pods.all() {
-        let (is_own, seen) = (other.pod().uid == pod.uid, other.seen());
+        let is_own = other.pod().uid == pod.uid;
+        let seen = other.seen();
         let seen = seen.borrow();
         for record in seen.records().filter(|_| seen.progress == Progress::Active) {
             // An init container has ended when the next container starts.

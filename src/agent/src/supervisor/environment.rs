@@ -39,7 +39,8 @@ pub(super) struct NodeFields<'a> {
 impl NodeFields<'_> {
     pub(super) fn example() -> Self {
         static NOTHING: Value = Value::Null;
-        let (address, pod_address) = ([10, 0, 0, 1].into(), [10, 42, 0, 2].into());
+        let address = [10, 0, 0, 1].into();
+        let pod_address = [10, 42, 0, 2].into();
         Self {
             name: "node-a",
             address,
@@ -205,7 +206,8 @@ fn lines(map: &BTreeMap<String, String>) -> String {
 pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
     let mut expanded = String::with_capacity(text.len());
     // Once no closing bracket was found, none is looked for again.
-    let (mut rest, mut is_closed) = (text, true);
+    let mut rest = text;
+    let mut is_closed = true;
     while let Some(at) = rest.find('$') {
         expanded.push_str(&rest[..at]);
         rest = &rest[at + 1..];
@@ -332,7 +334,8 @@ mod tests {
     fn expansion_is_bounded() {
         let doubled = |at: usize| json!({"name": format!("V{}", at + 1), "value": format!("$(V{at})$(V{at})")});
         let error = environment(&(0..40).map(doubled).collect(), &json!({})).expect_err("too long");
-        assert!(error.contains("V15") && error.contains("128 KiB"), "{error}");
+        assert!(error.contains("V15"), "{error}");
+        assert!(error.contains("128 KiB"), "{error}");
         let large = json!({"env": {"main": {"L": "x".repeat(100 << 10)}}});
         let repeated = (0..100).map(|at| json!({"name": format!("V{at}"), "value": "$(L)"})).collect();
         assert!(environment(&repeated, &large).is_err_and(|error| error.contains("6 MiB")));

@@ -248,7 +248,8 @@ impl PodSupervisor {
         };
         let run = async {
             // They help to find out why a pod does not start, so they wait for nothing.
-            let (mut ephemeral, mut sidecars) = (JoinSet::new(), Vec::new());
+            let mut ephemeral = JoinSet::new();
+            let mut sidecars = Vec::new();
             ephemeral.spawn(others.clone().run_ephemeral().in_current_span());
             let mut all_exited = true;
             if is_done {
@@ -301,7 +302,8 @@ impl PodSupervisor {
     }
 
     fn start_sidecar(&self, index: usize, container: &Container) -> Sidecar {
-        let ((held, hold), mut task) = (watch::channel(()), JoinSet::new());
+        let (held, hold) = watch::channel(());
+        let mut task = JoinSet::new();
         task.spawn(
             ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) }
                 .run()
@@ -323,8 +325,10 @@ impl PodSupervisor {
 
     /// Runs the containers that users add to the pod, until the other containers have ended.
     async fn run_ephemeral(self) {
-        let (mut assignment, mut stop) = (self.state.assignment.clone(), self.stop.clone());
-        let (mut containers, mut started) = (JoinSet::new(), BTreeSet::new());
+        let mut assignment = self.state.assignment.clone();
+        let mut stop = self.stop.clone();
+        let mut containers = JoinSet::new();
+        let mut started = BTreeSet::new();
         loop {
             let pod = assignment.borrow_and_update().pod.clone();
             for container in &pod.spec.ephemeral_containers {

@@ -209,7 +209,8 @@ impl Pods {
 
     fn supervise(self: &Arc<Self>, assignment: Assignment, seen: Observation) -> PodHandle {
         let stop = seen.is_removed.then(|| Stop::now(assignment.pod.grace(), StopCause::Removed));
-        let (assignment, stop) = (watch::Sender::new(assignment), watch::Sender::new(stop));
+        let assignment = watch::Sender::new(assignment);
+        let stop = watch::Sender::new(stop);
         let state = Arc::new(PodState::new(Arc::clone(self), assignment.subscribe(), seen));
         let pod = state.pod();
         self.by_name().insert((pod.namespace.clone(), pod.name.clone()), Arc::downgrade(&state));

@@ -140,7 +140,8 @@ impl PodState {
     pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
         let Pods { address, allocatable, volumes, .. } = &*self.pods;
         let volumes = volumes.root();
-        let (pod_address, profile) = (self.address(), self.profile());
+        let pod_address = self.address();
+        let profile = self.profile();
         NodeFields { name: &pod.spec.node_name, address: *address, pod_address, profile, allocatable, volumes }
     }
 
@@ -153,7 +154,8 @@ impl PodState {
         if !self.profile().has_mounts {
             return Ok(change(self));
         }
-        let (state, turn) = (Arc::clone(self), Arc::clone(&self.changing_files).lock_owned().await);
+        let state = Arc::clone(self);
+        let turn = Arc::clone(&self.changing_files).lock_owned().await;
         let change = move || {
             let _turn = turn;
             let _span = state.pod().create_span().entered();

@@ -27,8 +27,10 @@ pub(super) async fn follow(state: &PodState) {
     if !state.profile().has_limits {
         return pending().await;
     }
-    let (mut assignment, mut seen) = (state.assignment.clone(), state.seen());
-    let (mut applied, mut refused) = (state.pod(), None);
+    let mut assignment = state.assignment.clone();
+    let mut seen = state.seen();
+    let mut applied = state.pod();
+    let mut refused = None;
     loop {
         let pod = assignment.borrow_and_update().pod.clone();
         let is_due = {

@@ -43,7 +43,8 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
             return Ok(false);
         }
     };
-    let (id, mut is_same) = (state.sandbox.id(), true);
+    let id = state.sandbox.id();
+    let mut is_same = true;
     state.change(|seen| {
         seen.address = address;
         is_same = seen.sandbox.is_none() || seen.sandbox == id;

@@ -59,7 +59,8 @@ impl From<SourceError> for Failure {
 impl ContainerSupervisor {
     /// Retries until the container has been started, or there is a stop request.
     pub(super) async fn start(&mut self) -> Start {
-        let (mut assignment, mut retry) = (self.state.assignment.clone(), Retry::from(self.state.profile().retry));
+        let mut assignment = self.state.assignment.clone();
+        let mut retry = Retry::from(self.state.profile().retry);
         // The message of an earlier run of the agent is outdated too.
         let mut is_message_outdated = true;
         let mut waits_since = None;
@@ -199,7 +200,8 @@ impl ContainerSupervisor {
     }
 
     fn record_start(&self, run: Box<dyn ContainerRun>, config: ContainerConfig, number: u32) -> Arc<RunningContainer> {
-        let (RunId { container_id, process }, user) = (run.id(), run.user());
+        let RunId { container_id, process } = run.id();
+        let user = run.user();
         let running = self.publish(run, config.into());
         let container = &self.container;
         let is_awaited = self.awaited_ports(&running).is_some();
@@ -222,7 +224,8 @@ impl ContainerSupervisor {
         self.report(EventType::Normal, "Created", &format!("Created container: {}", self.container.name));
         self.report(EventType::Warning, "Failed", &format!("Error: {message}"));
         self.apply_restart_rules(StartError::RUN_EXIT_CODE);
-        let (number, now) = (self.next_run(), clock::to_seconds(clock::now()));
+        let number = self.next_run();
+        let now = clock::to_seconds(clock::now());
         self.state.update(self.slot, |record| {
             record.enter(ContainerState::Terminated(Termination {
                 exit_code: StartError::RUN_EXIT_CODE,
@@ -240,8 +243,8 @@ impl ContainerSupervisor {
     }
 
     fn record_start_error(&self, error: StartError) {
-        let (event, is_error) =
-            ((self.state.profile().texts.start_error)(&error), error.reason != StartError::CREATING);
+        let event = (self.state.profile().texts.start_error)(&error);
+        let is_error = error.reason != StartError::CREATING;
         // One Event for each new error.
         if self.record_waiting(error) && is_error {
             self.report(EventType::Warning, "Failed", &event);

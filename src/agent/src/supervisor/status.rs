@@ -384,7 +384,8 @@ mod tests {
         let gates = json!([{"conditionType": "example.com/lb"}, {"conditionType": "example.com/dns"}]);
         let open = |kind: &str| json!({"type": kind, "status": "True"});
         let closed = |kind: &str| json!({"type": kind, "status": "False"});
-        let (lb, dns) = ("example.com/lb", "example.com/dns");
+        let lb = "example.com/lb";
+        let dns = "example.com/dns";
         for (containers, conditions, expected) in [
             (true, json!([]), ("True", "False", json!("ReadinessGatesNotReady"))),
             (true, json!([open(lb)]), ("True", "False", json!("ReadinessGatesNotReady"))),
@@ -407,7 +408,8 @@ mod tests {
                 let all = status["conditions"].as_array().expect("a list").iter();
                 all.clone().find(|condition| condition["type"] == condition_type).expect("present").clone()
             };
-            let (all, ready) = (condition("ContainersReady"), condition("Ready"));
+            let all = condition("ContainersReady");
+            let ready = condition("Ready");
             let value = |condition: &serde_json::Value| condition["status"].as_str().expect("a text").to_owned();
             assert_eq!((value(&all).as_str(), value(&ready).as_str(), ready["reason"].clone()), expected, "{status}");
         }

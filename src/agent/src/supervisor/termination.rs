@@ -66,7 +66,8 @@ pub(super) async fn message(state: &PodState, container: &Container, run: u32, h
 }
 
 fn read_end(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (shared_file::options().read(true).open(path)?, Vec::new());
+    let mut file = shared_file::options().read(true).open(path)?;
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(FILE_BYTES_MAX as u64)))?;
     file.take(FILE_BYTES_MAX as u64).read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -59,7 +59,8 @@ async fn fails_over_when_its_replica_dies() {
 #[tokio::test]
 async fn learns_the_other_replicas() {
     for fault in [None, Some(Fault::Silent), Some(Fault::Status(503))] {
-        let (plane, foreign) = (FakeControlPlane::start(1).await, FakeControlPlane::start(1).await);
+        let plane = FakeControlPlane::start(1).await;
+        let foreign = FakeControlPlane::start(1).await;
         let second = plane.listen(1, "127.0.0.2").await;
         let replicas = format!("1={},2={},3={}", plane.servers[0].address, foreign.servers[0].address, second.address);
         plane.change(|state| state.replicas = Some(replicas));

@@ -154,7 +154,8 @@ async fn a_container_has_its_environment_and_volumes() {
 async fn containers_survive_a_restart_of_the_agent() {
     let plane = FakeControlPlane::start(1).await;
     let agent = Agent::start(plane.options("data"));
-    let (pid_file, go) = (plane.directory.path().join("pid"), plane.directory.path().join("go"));
+    let pid_file = plane.directory.path().join("pid");
+    let go = plane.directory.path().join("go");
     let script = format!(
         "echo $$$$ > {}; echo before; until [ -e {} ]; do sleep 0.05; done; echo after; sleep 1000",
         pid_file.display(),
@@ -299,13 +300,12 @@ async fn events_are_reported() {
     assert_eq!(event("sick", "Created").await, normal("Created container: main"));
     assert_eq!(event("sick", "Started").await, normal("Started container main"));
     let (event_type, message) = event("sick", "Unhealthy").await;
-    assert!(
-        event_type == "Warning" && message.as_str().expect("text").starts_with("Liveness probe failed: "),
-        "{message}"
-    );
+    assert!(event_type == "Warning", "{message}");
+    assert!(message.as_str().expect("text").starts_with("Liveness probe failed: "), "{message}");
     assert_eq!(event("sick", "Killing").await, normal("Container main failed liveness probe, will be restarted"));
     let (event_type, message) = event("none", "Failed").await;
-    assert!(event_type == "Warning" && message.as_str().expect("text").contains("ImageNotRunnable"), "{message}");
+    assert!(event_type == "Warning", "{message}");
+    assert!(message.as_str().expect("text").contains("ImageNotRunnable"), "{message}");
     let (event_type, message) = event("gone", "BackOff").await;
     let expected = "Back-off restarting failed container main in pod gone_default(uid-gone)";
     assert_eq!((event_type.as_str(), message.as_str()), ("Warning", Some(expected)));

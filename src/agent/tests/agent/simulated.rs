@@ -26,7 +26,8 @@ async fn the_simulated_runtime_runs_nothing() {
         output(&plane, "/containerLogs/default/p/main").await,
         (404, "the simulated runtime has no logs".into())
     );
-    assert!(!on_host.exists() && !plane.directory.path().join("data/pods").exists());
+    assert!(!on_host.exists());
+    assert!(!plane.directory.path().join("data/pods").exists());
     plane.terminate("p");
     plane.report("p", "stopped", |report| report["state"] == "stopped").await;
     assert!(plane.state(|state| state.events.is_empty()));

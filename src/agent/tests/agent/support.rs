@@ -164,13 +164,17 @@ impl FakeControlPlane {
         let address = listener.local_addr().expect("address");
         let fault = Arc::new(Mutex::new(Fault::None));
         let connections: Arc<Mutex<Vec<JoinHandle<()>>>> = Arc::default();
-        let (state, version) = (self.state.clone(), self.version.clone());
-        let (connections_of_task, fault_of_task) = (connections.clone(), fault.clone());
+        let state = self.state.clone();
+        let version = self.version.clone();
+        let connections_of_task = connections.clone();
+        let fault_of_task = fault.clone();
         let task = tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else { continue };
-                let (acceptor, state, version, fault) =
-                    (acceptor.clone(), state.clone(), version.clone(), fault_of_task.clone());
+                let acceptor = acceptor.clone();
+                let state = state.clone();
+                let version = version.clone();
+                let fault = fault_of_task.clone();
                 let connection = tokio::spawn(async move {
                     if *fault.lock().expect("lock") == Fault::Silent {
                         std::future::pending::<()>().await;
@@ -179,8 +183,10 @@ impl FakeControlPlane {
                     let (lost, losing) = oneshot::channel::<()>();
                     let lost = Arc::new(Mutex::new(Some(lost)));
                     let service = service_fn(move |request| {
-                        let (state, version, fault, lost) =
-                            (state.clone(), version.clone(), fault.clone(), lost.clone());
+                        let state = state.clone();
+                        let version = version.clone();
+                        let fault = fault.clone();
+                        let lost = lost.clone();
                         async move {
                             let answer = answer(index, request, &state, &version, &fault).await;
                             if answer.is_none() {
@@ -502,7 +508,8 @@ async fn route(
             }
 
             let mut state = state.lock().expect("lock");
-            let (all, ids) = (objects(&state), query?.strip_prefix("ids=")?.split(','));
+            let all = objects(&state);
+            let ids = query?.strip_prefix("ids=")?.split(',');
             state.fetched.extend(ids.clone().map(str::to_owned));
             let found = |id| json!({"id": id, "revision": all.get(id).map_or(0, revision), "object": all.get(id)});
             json_answer(200, &json!({"objects": ids.map(found).collect::<Vec<_>>()}))
@@ -564,7 +571,8 @@ fn revision(object: &Value) -> u64 {
 fn revisions(state: &State) -> Value {
     let mut listed: Value = objects(state).iter().map(|(id, it)| (id, json!({"revision": revision(it)}))).collect();
     for (placement, entry) in &state.assignments {
-        let (uid, terminating) = (&entry["pod"]["metadata"]["uid"], &entry["terminating"]);
+        let uid = &entry["pod"]["metadata"]["uid"];
+        let terminating = &entry["terminating"];
         listed[pod_id(entry)]["pod"] = json!({"uid": uid, "placement": placement, "terminating": terminating});
     }
     json!({"objects": listed, "token_key": state.token_key})

@@ -28,12 +28,14 @@ async fn an_agent_follows_a_change_of_the_ca() {
             plane.log_client(Some(issuer)).get(plane.log_url("/containerLogs/default/none/main").await).send().await;
         answer.is_ok_and(|answer| answer.status() == 404)
     };
-    assert!(reads_logs(&plane.authority).await && !reads_logs(&next).await);
+    assert!(reads_logs(&plane.authority).await);
+    assert!(!reads_logs(&next).await);
 
     let both = next.pem() + &first;
     plane.change(|state| state.ca = Some(both.clone()));
     reported(&plane, &both).await;
-    assert!(reads_logs(&plane.authority).await && reads_logs(&next).await);
+    assert!(reads_logs(&plane.authority).await);
+    assert!(reads_logs(&next).await);
     agent.stop().await.expect("stops");
     plane.change(|state| (state.ca, state.heartbeats) = (None, Vec::new()));
     let agent = Agent::start(options);

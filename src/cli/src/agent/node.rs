@@ -52,7 +52,8 @@ impl NodeFlags {
 
 fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    let (key, value) = (key.trim(), value.trim());
+    let key = key.trim();
+    let value = value.trim();
     if !names::qualified_name(key).is_empty() || !names::label_value(value).is_empty() {
         return Err(
             "expected a key and a value of up to 63 letters, digits, - _ and ., such as example.org/disk=ssd".into()

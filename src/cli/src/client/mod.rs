@@ -63,7 +63,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(address: Vec<String>, ca: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
-        let (timeout, discovery) = (Duration::from_secs(15), DiscoveryOptions::default());
+        let timeout = Duration::from_secs(15);
+        let discovery = DiscoveryOptions::default();
         Self { address, ca, token_file, tenant_key_file: None, timeout, discovery }
     }
 
@@ -215,7 +216,8 @@ mod tests {
             "https://me:word@cp-1",
             "cp-1#x",
         ] {
-            assert!(address(wrong).is_err() && tls_address(wrong).is_err(), "{wrong}");
+            assert!(address(wrong).is_err(), "{wrong}");
+            assert!(tls_address(wrong).is_err(), "{wrong}");
         }
         assert_eq!(tls_address("cp-1"), Ok("https://cp-1:6443".to_owned()));
         assert!(tls_address("http://127.0.0.1:8080").is_err());

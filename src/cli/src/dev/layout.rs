@@ -197,7 +197,8 @@ impl Layout {
 
     /// Gives clients the CA that the replicas have now.
     pub(crate) fn follow_ca(&self) -> anyhow::Result<()> {
-        let (former, current) = (files::read(&self.ca)?, current_ca(&self.replicas)?);
+        let former = files::read(&self.ca)?;
+        let current = current_ca(&self.replicas)?;
         if former == current {
             return Ok(());
         }

@@ -112,7 +112,9 @@ impl Network {
     }
 
     fn connect(&self) -> anyhow::Result<()> {
-        let (bridge, subnet, gateway) = (self.bridge(), self.subnet, self.address(254));
+        let bridge = self.bridge();
+        let subnet = self.subnet;
+        let gateway = self.address(254);
         // Without an address of its own, a bridge changes it with its ports.
         let mut links = format!(
             "link add {bridge} address 02:71:64:00:00:{:02x} up type bridge\naddress add {gateway}/24 dev {bridge}\n",

@@ -105,7 +105,8 @@ async fn relay_queries(socket: Arc<UdpSocket>, resolver: SocketAddr) {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let (socket, query) = (Arc::clone(&socket), buffer[..length].to_vec());
+        let socket = Arc::clone(&socket);
+        let query = buffer[..length].to_vec();
         tokio::spawn(tokio::time::timeout(DNS_TIMEOUT, async move {
             let upstream = UdpSocket::bind((resolver.ip(), 0)).await?;
             upstream.connect(resolver).await?;

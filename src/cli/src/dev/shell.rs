@@ -85,7 +85,8 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
     let path = |name: &str| quoted(&layout.dir.join(name).display().to_string());
     let count = layout.replicas.len();
     let several = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-    let (replicas, agents) = (several(count, "replica"), several(layout.agents.len(), "agent"));
+    let replicas = several(count, "replica");
+    let agents = several(layout.agents.len(), "agent");
     let (pods, workload, name) = match layout.runtime {
         "cri" => (" with containers", CONTAINER_WORKLOAD, "nginx"),
         "simulated" => (" with simulated Pods", PROCESS_WORKLOAD, "hello"),

@@ -12,7 +12,8 @@ pub(super) struct Flags(Vec<(String, String)>);
 impl Flags {
     /// Reads `--name=value`, `--name value` and `--name`, which means `true`. One dash does as well as two.
     pub(super) fn parse(words: impl Iterator<Item = String>) -> Result<Self, Failure> {
-        let (mut words, mut flags) = (words.peekable(), Vec::new());
+        let mut words = words.peekable();
+        let mut flags = Vec::new();
         while let Some(word) = words.next() {
             if !word.starts_with('-') {
                 return Err(Failure::Usage(format!("unexpected argument '{word}': expected a flag")));

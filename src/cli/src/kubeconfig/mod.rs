@@ -155,7 +155,8 @@ impl Kubeconfig {
     /// The same user, with the plugin that starts the proxy.
     fn through_proxy<'a>(&self, credential: &Credential<'a>, addresses: &[String]) -> anyhow::Result<Credential<'a>> {
         let mut command = vec![own_command()?, "exec-credential".into(), format!("--address={}", addresses.join(","))];
-        let (millis, secs) = (self.idle_timeout.as_millis(), self.idle_timeout.as_secs());
+        let millis = self.idle_timeout.as_millis();
+        let secs = self.idle_timeout.as_secs();
         let idle_timeout = if millis % 1000 == 0 { format!("{secs}s") } else { format!("{millis}ms") };
         command.push(format!("--idle-timeout={idle_timeout}"));
         command.extend(self.connection.discovery.no_discovery.then(|| "--no-discovery".to_owned()));
@@ -283,7 +284,8 @@ mod tests {
 
     #[test]
     fn the_proxy_listens_where_certificates_are_valid() {
-        assert!(loopback("127.0.0.1:7445").is_ok() && loopback("[::1]:7445").is_ok());
+        assert!(loopback("127.0.0.1:7445").is_ok());
+        assert!(loopback("[::1]:7445").is_ok());
         for refused in ["127.0.0.1:0", "0.0.0.0:7445", "127.0.0.2:7445", "7445"] {
             assert!(loopback(refused).is_err(), "{refused}");
         }

@@ -87,7 +87,8 @@ mod tests {
         let before = "users: [{name: admin, user: {token: '007'}}]\nclusters: null\npreferences: {colors: true}\n\
                       contexts: [{name: prod, context: {cluster: old, namespace: shop}}]";
         let mut file = UserKubeconfig { path: PathBuf::new(), content: parse("k", before).expect("valid") };
-        assert!(file.has("prod") && !file.has("quilt"));
+        assert!(file.has("prod"));
+        assert!(!file.has("quilt"));
         let new = render(&[("quilt".into(), "https://a".into())], "a", &Credential::Token("t"));
         file.add("prod", &new).and_then(|()| file.add("prod", &new)).expect("added");
         let expected = json!({

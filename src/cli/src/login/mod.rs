@@ -92,7 +92,8 @@ impl Login {
             Some(token) => self.redeem_token(token, confirm)?,
             None => self.check_connection().and_then(|access| confirm(&access.ca_pem).map(|()| access))?,
         };
-        let (ca, token_file) = (directory.join("ca.crt"), directory.join("key"));
+        let ca = directory.join("ca.crt");
+        let token_file = directory.join("key");
         files::write_private(&token_file, access.key.as_bytes())?;
         files::write_public(&ca, access.ca_pem.as_bytes())?;
         let mut login = StoredLogin { addresses: access.addresses, ca, token_file };

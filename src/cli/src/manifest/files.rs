@@ -93,7 +93,8 @@ impl Manifest {
         let mut located = String::with_capacity(message.len());
         let mut rest = message;
         while let Some(at) = rest.find(LINE) {
-            let (before, after) = (&rest[..at], &rest[at + LINE.len()..]);
+            let before = &rest[..at];
+            let after = &rest[at + LINE.len()..];
             located.push_str(before);
             let is_word = !before.ends_with(char::is_alphanumeric);
             match number(after).filter(|_| is_word) {
@@ -140,7 +141,8 @@ fn is_plain(text: &str) -> bool {
 
 /// The objects as JSON, each on its line of the file.
 fn as_json(documents: &[Document]) -> String {
-    let (mut text, mut line) = (String::new(), 1);
+    let mut text = String::new();
+    let mut line = 1;
     for document in documents {
         text.extend(std::iter::repeat_n('\n', document.line.saturating_sub(line)));
         line = line.max(document.line);

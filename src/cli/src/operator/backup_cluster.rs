@@ -55,7 +55,8 @@ impl BackupCluster<'_> {
     }
 
     async fn fetch_root_key(&self) -> anyhow::Result<KeyFile> {
-        let (session, path) = (Session::open(self.connection, Limit::Total)?, "/api/admin/root-key/export");
+        let session = Session::open(self.connection, Limit::Total)?;
+        let path = "/api/admin/root-key/export";
         let exported: ExportedRootKey = session.request(&Method::POST, path, &()).await?;
         KeyFile::parse(Path::new(path), &exported.root_key)
     }

@@ -79,7 +79,8 @@ impl Certs {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self.verb {
             CertsVerb::List { output } => {
-                let (status, agents) = (self.connection.status()?, self.connection.agents()?);
+                let status = self.connection.status()?;
+                let agents = self.connection.agents()?;
                 let mut shown = status.json().clone();
                 if let Some(agents) = &agents {
                     shown["agents"] = json!(agents);

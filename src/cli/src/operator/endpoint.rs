@@ -136,7 +136,8 @@ impl Endpoint {
     fn set_vip(&self, ip: Ipv4Addr) -> anyhow::Result<Vip> {
         self.request(&Method::PUT, &format!("{PATH}/vip"), &NewVip { ip: ip.to_string() })?;
         output::note(&format!("waiting for a replica to take {ip}"));
-        let (started, replicas) = (Instant::now(), self.connection.status()?.members.len());
+        let started = Instant::now();
+        let replicas = self.connection.status()?.members.len();
         let vip = loop {
             let vip = self.request(&Method::GET, PATH, &())?.vip.clone().unwrap_or_default();
             if vip.holder.is_some() || vip.problems.len() >= replicas || started.elapsed() > HOLDER_TIMEOUT {

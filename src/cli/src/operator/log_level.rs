@@ -65,7 +65,8 @@ impl LogLevel {
             let each = self.selection.find().await?;
             Ok(join_all(each.found.iter().map(async |(id, url)| (*id, each.send(url, request).await))).await)
         })?;
-        let (mut replicas, mut failure) = (Vec::new(), None);
+        let mut replicas = Vec::new();
+        let mut failure = None;
         for (id, answer) in answers {
             match answer.and_then(|body| serde_json::from_slice(&body).context("its response is not one of quiltd")) {
                 Ok(level) => replicas.push(level),

@@ -120,11 +120,13 @@ pub(super) fn write(
     membership: Membership,
 ) -> anyhow::Result<()> {
     let (authorities, admin_key_sha256) = require_keys(backup, contents)?;
-    let (paths, id) = (ReplicaFiles::new(data_dir), ReplicaId(membership.replica));
+    let paths = ReplicaFiles::new(data_dir);
+    let id = ReplicaId(membership.replica);
     let own = machine::names(addresses.listen.unwrap_or(LISTEN), None, &addresses.names(&membership.address));
     let (all, shared) =
         Wanted { api_addresses: None, own, shared: Some(contents.shared_names.clone()) }.after(&[], &[].into());
-    let (serving, peer) = (authorities.serving.clone(), authorities.peer.clone());
+    let serving = authorities.serving.clone();
+    let peer = authorities.peer.clone();
     files::write_public(&paths.serving_ca(), serving.certificate.as_bytes())?;
     files::write_public(&paths.peer_ca(), peer.certificate.as_bytes())?;
     identity::issue(&paths, id, &Authority::from_pair(serving), &Authority::from_pair(peer), &Vec::from_iter(all))?;

@@ -248,7 +248,8 @@ fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Valu
     drop(home);
     output::note(&format!("applied the last {applied} entries of the log"));
     let backup = Backup::open(&backup)?;
-    let (contents, epoch) = (backup.contents(&key, None)?, EpochName::of(restore::wall_us(), &backup.manifest));
+    let contents = backup.contents(&key, None)?;
+    let epoch = EpochName::of(restore::wall_us(), &backup.manifest);
     restore::Plan { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }.apply()
 }
 

@@ -177,7 +177,8 @@ impl Plan<'_> {
 
 impl Restore {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (backup, dir) = (Backup::find(&self.file, &self.store)?, self.target.data_dir.as_path());
+        let backup = Backup::find(&self.file, &self.store)?;
+        let dir = self.target.data_dir.as_path();
         let given = self.root_key.as_deref().map(read_key).transpose()?;
         if backup.path != self.file {
             output::note(&format!("the newest is '{}'", backup.path.display()));
@@ -251,7 +252,8 @@ impl Restore {
         Home::reserve(dir).map_err(|error| refusal(error.into()))?;
         let key = identity::read(dir)?.root_key;
         if let Some(given) = given.filter(|given| given.fingerprint() != key.fingerprint()) {
-            let (given, own) = (given.path.display(), key.path.display());
+            let given = given.path.display();
+            let own = key.path.display();
             return Err(Failure::Refused(format!("'{given}' and '{own}' are different keys")))
                 .hint(format!("quiltd backup verify {} --root-key FILE shows the right one", backup.path.display()));
         }
@@ -267,7 +269,8 @@ impl Restore {
             let authorities = plan.contents.authorities.clone().or(identity::authorities(&paths)?);
             let authorities = authorities.as_ref().map(|both| (both, Source::Local));
             renewal::renew(&paths, plan.id, (0, &wanted), validity::now(), authorities)?;
-            let (names, file) = (missing.join(", "), paths.serving().0);
+            let names = missing.join(", ");
+            let file = paths.serving().0;
             output::note(&if wanted.missing(&paths)?.is_empty() {
                 format!("added {names} to the certificate; check the addresses in server.env")
             } else {

@@ -154,7 +154,8 @@ fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()>
             .hint("name the file to write, such as backup.quilt");
     }
     let beside = |suffix: &str| file.with_added_extension(suffix);
-    let (partial, previous) = (beside(&format!("partial-{}", std::process::id())), beside("previous"));
+    let partial = beside(&format!("partial-{}", std::process::id()));
+    let previous = beside("previous");
     connection.download(&format!("/api/admin/snapshot?encrypt={}", !plain), &partial)?;
     let saved = Backup::open(&partial).context("the replica did not send a valid backup").and_then(|backup| {
         if file.exists() {

@@ -121,7 +121,8 @@ impl Applier<'_> {
                 (_, Some(at)) => format!("repeat the command with --at {at}"),
                 _ => "repeat the command".to_owned(),
             };
-            let (left, reasons) = (request.only.join(", "), reasons.join("\n  "));
+            let left = request.only.join(", ");
+            let reasons = reasons.join("\n  ");
             return Err(anyhow!("all is restored but {left}, because:\n  {reasons}"))
                 .hint(format!("once that is solved, {again}"));
         }
@@ -145,7 +146,8 @@ async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Res
     for change in done.changes.iter().filter(|_| done.command.is_some()) {
         let Some(note) = change.notes.iter().find(|note| note.starts_with(STAYS)) else { continue };
         let PlannedChange { api_version, resource, namespace, name, .. } = change;
-        let (root, plural) = (if api_version.contains('/') { "apis" } else { "api" }, resource.split('.').next());
+        let root = if api_version.contains('/') { "apis" } else { "api" };
+        let plural = resource.split('.').next();
         let scope = if namespace.is_empty() { String::new() } else { format!("namespaces/{namespace}/") };
         let path = format!("{root}/{api_version}/{scope}{}", plural.unwrap_or_default());
         let is_ending = |it: &Value| it["name"] == **name && it["deletionTimestamp"].is_string();
@@ -229,9 +231,10 @@ async fn execute(cluster: &TenantCluster, request: &mut RestoreRequest, planned:
 
 /// The numbers of objects that are deleted and that are otherwise written, each with its verb.
 fn phrase_counts(plan: &Restore, [delete, write]: [&str; 2]) -> String {
-    let (deleted, others) = (plan.counts.delete, plan.counts.written() - plan.counts.delete);
-    let (deletion, rest) =
-        (format!("{delete} {}", count_objects(deleted)), format!("{write} {}", count_objects(others)));
+    let deleted = plan.counts.delete;
+    let others = plan.counts.written() - plan.counts.delete;
+    let deletion = format!("{delete} {}", count_objects(deleted));
+    let rest = format!("{write} {}", count_objects(others));
     match (deleted, others) {
         (0, _) => rest,
         (_, 0) => deletion,

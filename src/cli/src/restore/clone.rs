@@ -37,7 +37,8 @@ impl Restore {
         let source = export.cluster.clone().context("the file does not say which cluster it is from");
         let source =
             source.hint("create one with quiltd cluster create, and name it with --cluster instead of --into")?;
-        let (objects, revision) = (export.items.len(), export.revision);
+        let objects = export.items.len();
+        let revision = export.revision;
         let is_part = self.object.is_some() || (self.namespace.is_some() && export.namespace.is_none());
         let data = self.with_data.then(|| match self.at {
             Some(_) => DataSource::as_of(&source.id, &export.items),

@@ -24,7 +24,8 @@ pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> a
             _ => {}
         }
     }
-    let (resource, name) = (request.resource.clone(), request.name.clone());
+    let resource = request.resource.clone();
+    let name = request.name.clone();
     let what = match (&resource, &name) {
         (Some(resource), Some(name)) => format!("of {resource}/{name}"),
         _ => format!("in namespace '{}'", namespace.as_deref().unwrap_or_default()),
@@ -37,7 +38,8 @@ pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> a
 
 /// What a program with a service account has changed counts only if no person has changed anything.
 async fn search(cluster: &TenantCluster, mut query: HistoryQuery) -> anyhow::Result<Option<ObjectChange>> {
-    let (is_named, mut automatic) = (query.name.is_some(), None);
+    let is_named = query.name.is_some();
+    let mut automatic = None;
     loop {
         let page = history::read(cluster, query.clone(), PAGE).await?;
         for change in page.changes.into_iter().filter(is_undone) {

@@ -94,7 +94,8 @@ impl Restore {
 
     fn build_request(&self) -> RestoreRequest {
         let (resource, name) = self.object.clone().unzip();
-        let (namespace, name) = (self.namespace.clone(), name.flatten());
+        let namespace = self.namespace.clone();
+        let name = name.flatten();
         RestoreRequest { resource, namespace, name, prune: self.prune, ..RestoreRequest::default() }
     }
 

@@ -33,7 +33,8 @@ pub(super) fn set_up(
     token: Option<SetupToken>,
 ) -> anyhow::Result<()> {
     let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
-    let (ca_file, token_file) = (host_path("/etc/quiltd/agent-ca.crt"), host_path("/etc/quiltd/agent-join.token"));
+    let ca_file = host_path("/etc/quiltd/agent-ca.crt");
+    let token_file = host_path("/etc/quiltd/agent-join.token");
     let one = |path: &Path| vec![path.display().to_string()];
     let pod_cidr = token.as_ref().and_then(|token| token.pod_cidr.clone()).filter(|_| node.is_none());
     let reached = match token {

@@ -32,8 +32,8 @@ pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
 pub(super) fn check_disk(data_dir: &Path, is_new: bool) -> anyhow::Result<()> {
     let Some(disk) = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()) else { return Ok(()) };
     let [free, total] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-    let (found, reserve) =
-        (format!("{} has {} MiB free", data_dir.display(), free >> 20), disk_reserve(total, DISK_RESERVE_BYTES));
+    let found = format!("{} has {} MiB free", data_dir.display(), free >> 20);
+    let reserve = disk_reserve(total, DISK_RESERVE_BYTES);
     if is_new && free < reserve {
         let error =
             Failure::Refused(format!("{found}, and a replica accepts no new objects below {} MiB", reserve >> 20));

@@ -68,7 +68,8 @@ impl Draft {
         for warning in arguments::check_variables() {
             output::note(&format!("warning: {warning}"));
         }
-        let (program, path) = (Cli::command(), role.default_file().with_extension("d").join("00-setup.yaml"));
+        let program = Cli::command();
+        let path = role.default_file().with_extension("d").join("00-setup.yaml");
         let defaults = Settings::new(role, &program, &ArgMatches::default());
         let mut draft = Self { settings: defaults.read_files()?, path, own: BTreeMap::new(), stored: BTreeMap::new() };
         if draft.path.exists() {
@@ -134,7 +135,8 @@ impl Draft {
 
     /// Returns whether the file has changed.
     pub(super) fn write(&self) -> anyhow::Result<bool> {
-        let (role, main) = (self.settings.role.name(), self.settings.role.default_file());
+        let role = self.settings.role.name();
+        let main = self.settings.role.default_file();
         if !main.exists() {
             let text = format!(
                 "# The keys are the flags of quiltd {role}. Files in {} override this one.\n\

@@ -67,8 +67,10 @@ impl Host {
 
     fn run_steps(&self, matches: &ArgMatches) -> anyhow::Result<()> {
         let options = &self.options;
-        let (replica, node) = (Service::open(Role::Server)?, Service::open(Role::Agent)?);
-        let (mut of_replica, mut of_node) = (Draft::open(Role::Server, matches)?, Draft::open(Role::Agent, matches)?);
+        let replica = Service::open(Role::Server)?;
+        let node = Service::open(Role::Agent)?;
+        let mut of_replica = Draft::open(Role::Server, matches)?;
+        let mut of_node = Draft::open(Role::Agent, matches)?;
         for (draft, names) in [(&mut of_replica, &*self.tls_san), (&mut of_node, self.node_name.as_slice())] {
             if !names.is_empty() {
                 draft.set("name", names.to_vec())?;
@@ -206,7 +208,8 @@ fn check_node_name(connection: &Connection, node: &Draft) -> anyhow::Result<()> 
 }
 
 fn check_membership(connection: &Connection, replica: &Draft) -> anyhow::Result<()> {
-    let (data_dir, status) = (replica.settings.data_dir(), connection.status()?);
+    let data_dir = replica.settings.data_dir();
+    let status = connection.status()?;
     let id = Owner::of(data_dir, false)?.context("the data of the replica is gone")?.replica.0;
     if status.joining.contains(&id) || status.members.iter().any(|member| member.id == id) {
         return Ok(());

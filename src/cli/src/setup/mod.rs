@@ -143,7 +143,8 @@ impl Setup {
 }
 
 fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result<()> {
-    let (name, data_dir) = (service.name(), draft.settings.data_dir().display());
+    let name = service.name();
+    let data_dir = draft.settings.data_dir().display();
     let rest = match draft.settings.role {
         Role::Server => "only quiltd operator raft remove ends a membership",
         Role::Agent => "Pods keep running until quiltd agent reset",

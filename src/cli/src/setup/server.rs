@@ -51,7 +51,8 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     } else if token.is_some() {
         output::note("to use quiltd and kubectl on this host too, give a login token to: quiltd login --join-file -");
     } else {
-        let (url, ca) = (login.addresses.join(","), login.ca.display());
+        let url = login.addresses.join(",");
+        let ca = login.ca.display();
         output::note(&format!(
             "to use quiltd on this host: quiltd login --address {url} --ca {ca} --token-file ADMIN_KEY"
         ));
@@ -73,9 +74,11 @@ pub(super) fn start(
     allow_vip: bool,
     token: Option<&SetupToken>,
 ) -> anyhow::Result<()> {
-    let (settings, data_dir) = (&draft.settings, draft.settings.data_dir());
+    let settings = &draft.settings;
+    let data_dir = draft.settings.data_dir();
     config::parse(settings)?.check()?;
-    let (owner, was_running) = (Owner::of(data_dir, token.is_some())?, service.is_running());
+    let owner = Owner::of(data_dir, token.is_some())?;
+    let was_running = service.is_running();
     if owner.is_none() {
         check_free(data_dir, was_running)?;
     }
@@ -125,7 +128,8 @@ pub(super) fn start(
         return Ok(());
     }
 
-    let (url, paths) = (own_url(settings)?, ReplicaFiles::new(data_dir));
+    let url = own_url(settings)?;
+    let paths = ReplicaFiles::new(data_dir);
     // A replica with data may be the first of several to start, and cannot be ready then.
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
     let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
@@ -187,7 +191,8 @@ fn check_free(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
 
 /// Joins before the service starts, so that errors come to the terminal and no token stays on the host.
 fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
-    let (mut joining, file) = (draft.clone(), draft.settings.data_dir().join("setup.token"));
+    let mut joining = draft.clone();
+    let file = draft.settings.data_dir().join("setup.token");
     joining.set("join", vec![url])?;
     joining.set("token-file", vec![file.display().to_string()])?;
     let Command::Server(server) = config::parse(&joining.settings)?.command else { return Ok(()) };

@@ -152,7 +152,8 @@ impl Service {
     }
 
     pub(super) fn remove(&self) -> anyhow::Result<()> {
-        let (unit, drop_ins) = (self.unit(), self.unit().with_extension("service.d"));
+        let unit = self.unit();
+        let drop_ins = self.unit().with_extension("service.d");
         if unit.exists() || self.is_packaged() {
             run("systemctl", &["disable", "--now", self.name()])?;
         }

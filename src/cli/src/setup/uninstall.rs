@@ -35,7 +35,8 @@ impl Uninstall {
         let data_dir = |role| anyhow::Ok(Draft::open(role, &ArgMatches::default())?.settings.data_dir().to_owned());
         let services = [Service::open(Role::Agent)?, Service::open(Role::Server)?];
         services.iter().try_for_each(Service::check_own_settings)?;
-        let (node, replica) = (data_dir(Role::Agent)?, data_dir(Role::Server)?);
+        let node = data_dir(Role::Agent)?;
+        let replica = data_dir(Role::Server)?;
         self.confirm
             .ask("Stop quiltd on this host, kill its Pods, and remove its images and its program? Data stays.")?;
         services.iter().try_for_each(Service::remove)?;
@@ -70,7 +71,8 @@ impl Uninstall {
 
 /// The program goes last, so that the command can be repeated after an error.
 fn remove_program() -> anyhow::Result<()> {
-    let (share, program) = (host_path("/usr/local/share"), host_path(PROGRAM));
+    let share = host_path("/usr/local/share");
+    let program = host_path(PROGRAM);
     let is_ours = |name: &str| name.strip_suffix(".1.gz").is_some_and(|page| page.split('-').next() == Some("quiltd"));
     let pages = std::fs::read_dir(share.join("man/man1")).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> =

@@ -57,7 +57,8 @@ impl Ui {
         let relay = Relay::new(replicas.clone(), key);
         block_on(async {
             let listener = self.bind().await?;
-            let (address, links) = (listener.local_addr()?, Arc::clone(&relay));
+            let address = listener.local_addr()?;
+            let links = Arc::clone(&relay);
             let print_url = move || {
                 links.create_link().map(|link| format!("http://{address}{link}")).inspect(|url| output::line(url))
             };
@@ -103,7 +104,8 @@ impl Ui {
 fn is_in_background() -> bool {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let (own_group, foreground) = (fields.get(2), fields.get(5));
+    let own_group = fields.get(2);
+    let foreground = fields.get(5);
     std::io::stdin().is_terminal() && own_group != foreground
 }
 

@@ -129,8 +129,9 @@ impl Relay {
 
     /// A stream ends when its replica is given up, so that the page connects again.
     fn respond(&self, replica: Arc<Replica>, answer: reqwest::Response, upgrade: Option<OnUpgrade>) -> Response {
-        let (status, headers, replicas) =
-            (answer.status(), end_to_end(answer.headers().clone()), self.replicas.clone());
+        let status = answer.status();
+        let headers = end_to_end(answer.headers().clone());
+        let replicas = self.replicas.clone();
         let lost = Box::pin(async move { replicas.supervise(&replica).await });
         let Some(upgrade) = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) else {
             return (status, headers, Body::from_stream(answer.bytes_stream().take_until(lost))).into_response();

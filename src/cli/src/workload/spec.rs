@@ -239,7 +239,8 @@ mod tests {
             assert_eq!(mebibytes(text), Ok(size), "{text}");
         }
         for wrong in ["", "0", "-1", "x"] {
-            assert!(cpu_percent(wrong).is_err() && mebibytes(wrong).is_err(), "{wrong}");
+            assert!(cpu_percent(wrong).is_err(), "{wrong}");
+            assert!(mebibytes(wrong).is_err(), "{wrong}");
         }
         assert!(mebibytes("512").is_err(), "it is certainly not meant in bytes");
         for wrong in ["", "=", "A", "-", "=b"] {

@@ -68,7 +68,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
 fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
     let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), GROUP, RESOURCE) else { return Ok(Some(Vec::new())) };
     let mut found: Vec<Vec<Value>> = vec![Vec::new(); selectors.len()];
-    let (mut after, mut bytes) = (None, 0);
+    let mut after = None;
+    let mut bytes = 0;
     loop {
         let page = view.source.page(&prefix, after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { break };

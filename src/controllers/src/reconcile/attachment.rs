@@ -138,7 +138,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// By the names of their attachments, each with a Pod that uses it.
 fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&'a Object, CsiVolume<'a>)>, LoadError> {
-    let (mut wanted, mut attaches) = (BTreeMap::new(), BTreeMap::new());
+    let mut wanted = BTreeMap::new();
+    let mut attaches = BTreeMap::new();
     for pod in view.cluster.on_node(node) {
         let Some(facts) = pod.pod().filter(|facts| facts.phase < Phase::Succeeded) else { continue };
         for (position, name) in facts.claims.iter().enumerate() {

@@ -315,11 +315,9 @@ impl Scaler<'_> {
 
 /// Finds `spec.scaleTargetRef`, whatever version it names. The inner error is for the user.
 fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<Target, String>, LoadError> {
-    let (api_version, name, target) = (
-        typed::AutoscalerSpec(spec).scale_target_ref_api_version(),
-        typed::AutoscalerSpec(spec).scale_target_ref_kind(),
-        typed::AutoscalerSpec(spec).scale_target_ref_name(),
-    );
+    let api_version = typed::AutoscalerSpec(spec).scale_target_ref_api_version();
+    let name = typed::AutoscalerSpec(spec).scale_target_ref_kind();
+    let target = typed::AutoscalerSpec(spec).scale_target_ref_name();
     let (group, _) = split_api_version(api_version);
     let unknown = || Ok(Err(format!("no matches for kind \"{name}\" in group \"{group}\"")));
     let kind = match registry().kinds().iter().find(|known| known.group == group && known.kind == name) {

@@ -79,7 +79,8 @@ fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, 
 fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
     let mut active = typed::CronJob(cron).status_active().to_vec();
     let by_uid: HashMap<&str, &StoredObject> = jobs.iter().map(|job| (job.uid(), job)).collect();
-    let (mut gone, mut uids_by_name) = (HashSet::new(), HashMap::new());
+    let mut gone = HashSet::new();
+    let mut uids_by_name = HashMap::new();
     for entry in &active {
         let uid = typed::ObjectReference(entry).uid().unwrap_or_default();
         let name = typed::ObjectReference(entry).name();

@@ -142,7 +142,8 @@ fn accept(wanted: &Names, held: &Names, in_use: &InUse) -> (Names, Option<Confli
             false
         }
     };
-    let (resources, kinds) = (&in_use.resources, &in_use.kinds);
+    let resources = &in_use.resources;
+    let kinds = &in_use.kinds;
     if is_free(resources, &[&wanted.plural], "PluralConflict") {
         accepted.plural.clone_from(&wanted.plural);
     }

@@ -19,7 +19,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let object = view.cluster.get(key).filter(|pod| view.settings.storage_protocol && pod.is_active_pod());
     let Some(object) = object else { return Ok(plan) };
     let Some(pod) = view.load_if_current(object)? else { return Ok(plan) };
-    let (namespace, reference) = (pod.namespace(), object.reference());
+    let namespace = pod.namespace();
+    let reference = object.reference();
     for volume in typed::Pod(&pod.value).volumes() {
         let Some(template) = typed::Volume(volume).ephemeral_volume_claim_template() else { continue };
         let volume = typed::Volume(volume).name();

@@ -203,7 +203,8 @@ fn choose_addresses(
         let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
         chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();
     }
-    let (mut seen, most) = (BTreeSet::new(), (LISTED_PORTS_MAX / ports.len().max(1)).max(1));
+    let mut seen = BTreeSet::new();
+    let most = (LISTED_PORTS_MAX / ports.len().max(1)).max(1);
     let addresses = chosen.iter().flat_map(|carrier| carrier.network.addresses.iter().copied());
     let addresses: Vec<Ipv4Addr> = addresses.filter(|address| seen.insert(*address)).take(most).collect();
     if !addresses.is_empty() {

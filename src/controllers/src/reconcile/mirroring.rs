@@ -33,10 +33,8 @@ pub(super) fn mirror(
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
     let Some(endpoints) = view.load(key)? else { return Ok(()) };
-    let (labels, mut annotations) = (
-        typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default(),
-        typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default(),
-    );
+    let labels = typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default();
+    let mut annotations = typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default();
     if annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
         return remove(plan, view, endpoints.uid(), context.now);
     }

@@ -206,7 +206,8 @@ impl Content {
             .iter()
             .map(|((resource, group), count)| format!("{resource}.{group} has {count} resource instances"));
         let held = self.held.iter().map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"));
-        let (remains, held) = (list(remains.collect()), list(held.collect()));
+        let remains = list(remains.collect());
+        let held = list(held.collect());
         let failures = self.describe_failures(namespace);
         let mut changed = false;
         for (kind, problem, reason, ok_reason, ok_message) in [

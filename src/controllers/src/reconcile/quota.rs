@@ -27,7 +27,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);
-    let (spec, mut of_pods) = (typed::ResourceQuota(&stored.value).spec(), Amounts::default());
+    let spec = typed::ResourceQuota(&stored.value).spec();
+    let mut of_pods = Amounts::default();
     for (group, plural) in quota::users(spec) {
         let resource = Resource::new(&group, &plural);
         if resource == pods::PODS {

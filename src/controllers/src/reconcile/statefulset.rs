@@ -525,7 +525,8 @@ fn status(
     let count = |counts: &dyn Fn(&Member) -> bool| {
         i64::try_from(members.values().filter(|member| counts(member)).count()).unwrap_or(i64::MAX)
     };
-    let (replicas, ready) = (count(&|_| true), count(&|member| member.readiness.is_ready));
+    let replicas = count(&|_| true);
+    let ready = count(&|member| member.readiness.is_ready);
     let of = |revision: &Revision| count(&|member| member.has(revision) && !member.is_terminating());
     let updated = of(newest);
     // The update is complete: the newest revision becomes the current one.

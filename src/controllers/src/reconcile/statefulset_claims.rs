@@ -70,7 +70,8 @@ impl<'a, 'v> Claims<'a, 'v> {
 
     /// Each template with the key of its claim.
     fn of(&self, ordinal: i64) -> impl Iterator<Item = (&'a Value, Key)> {
-        let (view, set) = (self.view, self.set);
+        let view = self.view;
+        let set = self.set;
         self.templates.iter().filter_map(move |&template| {
             let name = format!("{}-{}-{ordinal}", template_name(template), set.name());
             Some((template, view.cluster.key("", "persistentvolumeclaims", set.namespace(), &name)?))

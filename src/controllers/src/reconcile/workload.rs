@@ -480,7 +480,10 @@ fn template(workload: &Value) -> Value {
 
 /// The Workload's status: its slots, and the states of their Pods.
 fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, Arc<Object>>) -> Value {
-    let (mut pending, mut assigned, mut running, mut failed) = (0, 0, 0, 0);
+    let mut pending = 0;
+    let mut assigned = 0;
+    let mut running = 0;
+    let mut failed = 0;
     for slot in slots.values() {
         match live.get(&slot.pod_name).and_then(|pod| pod.pod()) {
             None => pending += 1,

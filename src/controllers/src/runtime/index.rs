@@ -119,7 +119,8 @@ impl ClusterRunner for Index {
 
 /// Whether it is the Endpoints of the API or one of their slices, whose names may end in a port.
 fn is_address_of_api(key: &Key) -> bool {
-    let (parts, (namespace, name)) = (key.parts(), well_known::API_SERVICE);
+    let parts = key.parts();
+    let (namespace, name) = well_known::API_SERVICE;
     let Some(rest) = parts.name.strip_prefix(name).filter(|_| parts.namespace == namespace) else { return false };
     let is_port = || rest.trim_start_matches("-v6").strip_prefix('-').is_some_and(|port| port.parse::<u16>().is_ok());
     match (parts.group, parts.resource) {
@@ -159,7 +160,8 @@ impl Cache {
 
     /// Applies one event. Returns `None` if no controller reads its record.
     pub(super) fn take(&mut self, event: &Event, shared: &Shared, size: &mut CacheSize) -> Option<Noted> {
-        let (key, parts) = (&event.key, event.key.parts());
+        let key = &event.key;
+        let parts = event.key.parts();
         let is_lease = is_node_lease(key);
         if is_lease && let Some(record) = &event.record {
             self.take_heartbeat(parts.name, shared);
@@ -244,7 +246,8 @@ mod tests {
 
     /// Returns a replica with Endpoints that have no Service, and their revision.
     async fn start_with_endpoints() -> (Replica, u64) {
-        let (replica, key) = (Replica::memory(ReplicaId(1)).await, make_key("endpoints"));
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let key = make_key("endpoints");
         let txn = Txn::new(Vec::new(), vec![Op::put(&key, r#"{"metadata":{"uid":"e"}}"#)]);
         replica.propose(txn, DEADLINE).await.expect("written");
         let created = replica.own_view().get(&key).expect("readable").expect("stored").create_revision;
@@ -271,7 +274,8 @@ mod tests {
             work.contains(&(Controller::Endpoints, noted.key))
         };
         assert!(deletes(true, created + 1));
-        assert!(!deletes(true, created - 1) && !deletes(false, created + 1));
+        assert!(!deletes(true, created - 1));
+        assert!(!deletes(false, created + 1));
         replica.shutdown().await;
     }
 

@@ -89,12 +89,14 @@ impl Controllers {
             history_window: None,
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
-        let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
+        let heartbeats = Arc::clone(&controllers.heartbeats);
+        let clock = controllers.replica.clone();
         controllers.replica.serve_requests(move |request: HeartbeatsRequest| {
             let reply = heartbeats.answer(&request, clock.cluster_time_ms(), clock.wall_ms());
             ready(reply.map_err(|error| error.to_string()))
         });
-        let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
+        let heartbeats = Arc::clone(&controllers.heartbeats);
+        let clock = controllers.replica.clone();
         controllers.replica.serve_requests(move |request: UsageRequest| {
             ready(heartbeats.usage(&request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
         });
@@ -169,9 +171,11 @@ impl Controllers {
     where
         F: Future<Output = Result<(), NotRunning>> + Send + 'static,
     {
-        let (controllers, schedule) = (self.clone(), Arc::new(schedule));
+        let controllers = self.clone();
+        let schedule = Arc::new(schedule);
         self.replica.serve_requests(move |ReconcileRequest { cluster }| {
-            let (controllers, schedule) = (controllers.clone(), Arc::clone(&schedule));
+            let controllers = controllers.clone();
+            let schedule = Arc::clone(&schedule);
             let run = async move {
                 controllers.reconcile_now(&cluster).await?;
                 schedule(cluster.clone()).await?;

@@ -233,7 +233,8 @@ mod tests {
     /// Work that is pushed twice is done once; work that is pushed while it is being done is done again.
     #[test]
     fn work_is_neither_duplicated_nor_lost() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.push(work("a"));
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));
@@ -247,7 +248,8 @@ mod tests {
     /// A key waits until the view shows its own last write; other keys do not.
     #[test]
     fn a_key_reads_its_own_writes() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::new(4)).is_some());
         queue.wrote(&work("a"), Revision::new(9));
@@ -261,7 +263,8 @@ mod tests {
     /// The queue is quiet when nothing is ready or being done.
     #[test]
     fn a_queue_is_quiet_when_no_work_is_left() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         assert!(queue.is_quiet());
         queue.push(work("a"));
         assert!(!queue.is_quiet(), "ready");
@@ -277,7 +280,8 @@ mod tests {
     /// Of several writes that can wait, the first is made at once, and the next after a pause.
     #[test]
     fn writes_that_can_wait_are_paced() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::ZERO).is_some());
         assert!(queue.is_due(&work("a"), now));
@@ -294,7 +298,8 @@ mod tests {
     /// delayed.
     #[test]
     fn long_work_rests() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for (took, is_delayed) in [(Duration::from_micros(400), false), (Duration::from_millis(5), true)] {
             queue.push(work("a"));
             assert!(queue.pop(now, Revision::ZERO).is_some());
@@ -314,7 +319,8 @@ mod tests {
     /// Failures back off, and an earlier time replaces a later one.
     #[test]
     fn failures_back_off() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::ZERO).is_some());
         queue.failed(&work("a"), now);

@@ -85,8 +85,10 @@ mod tests {
     fn the_room_is_filled_before_the_pauses_begin() {
         let work = (Controller::ReplicaSet, Key::new("c", "apps", "replicasets", "n", "web").expect("valid"));
         for room in [0, 1, 7, 199, 200, 333] {
-            let (mut refusals, mut now) = (Refusals::default(), Instant::now());
-            let (mut created, mut plans) = (0, 0);
+            let mut refusals = Refusals::default();
+            let mut now = Instant::now();
+            let mut created = 0;
+            let mut plans = 0;
             while let Allowance::Objects(objects) = refusals.allowance(&work, now) {
                 plans += 1;
                 if created + objects <= room {
@@ -96,7 +98,8 @@ mod tests {
                     refusals.refuse(&work, objects, "first".into(), now);
                 }
             }
-            assert!(created == room && plans < 30, "{created} of {room} with {plans} plans");
+            assert!(created == room, "{created} of {room} with {plans} plans");
+            assert!(plans < 30, "{created} of {room} with {plans} plans");
             let pauses = [0; 7].map(|_| {
                 now = refusals.pause(&work, now).expect("paused").until;
                 assert_eq!(refusals.allowance(&work, now), Allowance::Objects(1));

@@ -190,7 +190,8 @@ impl<'a> Runner<'a> {
 
     /// Returns when nothing is left to do in an idle cluster.
     pub(super) async fn run(&mut self, changes: &mut Changes) -> Result<(), RunnerError> {
-        let (mut awaited_turn, mut turn) = (None::<BoxFuture<'static, Turn>>, None);
+        let mut awaited_turn = None::<BoxFuture<'static, Turn>>;
+        let mut turn = None;
         loop {
             self.reconcile_ready(changes).await?;
             drop(turn.take());
@@ -309,7 +310,8 @@ impl<'a> Runner<'a> {
                 self.queue.done(&work);
                 continue;
             }
-            let (begun, done) = (Instant::now(), work.clone());
+            let begun = Instant::now();
+            let done = work.clone();
             let can_wait = create_span(&work).in_scope(|| self.step(work, &source));
             self.shared.metrics.queues.observe_work(done.0, begun);
             if can_wait && !self.inbox.run_requests.is_waiting() {
@@ -336,7 +338,8 @@ impl<'a> Runner<'a> {
         });
         attempt.reviews.refused_elsewhere = self.retries.count_others(&work);
 
-        let (mut context, now) = (attempt.context.clone(), Instant::now());
+        let mut context = attempt.context.clone();
+        let now = Instant::now();
         let view = View {
             cluster: &self.cache.cluster,
             source,
@@ -471,7 +474,8 @@ impl<'a> Runner<'a> {
             admitted,
             span: Span::current(),
         };
-        let (replica, leader) = (self.shared.replica.clone(), self.leader);
+        let replica = self.shared.replica.clone();
+        let leader = self.leader;
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
 
@@ -506,9 +510,11 @@ impl<'a> Runner<'a> {
         if self.writing_events {
             return;
         }
-        let (replica, leader) = (self.shared.replica.clone(), self.leader);
+        let replica = self.shared.replica.clone();
+        let leader = self.leader;
         let mut draw = || uuid::Uuid::new_v4().as_u128();
-        let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
+        let now = replica.cluster_time_ms();
+        let wall = replica.wall_ms();
         let batch = self.recorders().into_iter().find_map(|recorder| recorder.batch(now, wall, &mut draw));
         let Some(txn) = batch else { return };
         self.writing_events = true;

@@ -22,8 +22,10 @@ const KINDS: [(&str, &str); 6] =
 
 /// One of a few objects that own, select and run each other.
 fn draw_object(rng: &mut Rng) -> (Key, Value) {
-    let ((group, resource), number) = (*rng.one(&KINDS), rng.below(3));
-    let (name, namespace) = (format!("{resource}-{number}"), if resource == "nodes" { "" } else { "default" });
+    let (group, resource) = *rng.one(&KINDS);
+    let number = rng.below(3);
+    let name = format!("{resource}-{number}");
+    let namespace = if resource == "nodes" { "" } else { "default" };
     let labels = json!({"app": rng.below(2).to_string()});
     let mut metadata = json!({"name": name, "namespace": namespace, "uid": name, "labels": labels});
     if resource != "nodes" && rng.percent(50) {
@@ -54,7 +56,8 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
 async fn a_kept_index_equals_a_listed_one() {
     let mut reconciles = 0;
     for seed in 0..12 {
-        let (mut rng, replica) = (Rng::new(seed), Replica::memory(ReplicaId(1)).await);
+        let mut rng = Rng::new(seed);
+        let replica = Replica::memory(ReplicaId(1)).await;
         let steps = (0..50).map(|_| match (rng.below(4), draw_object(&mut rng)) {
             (0, _) => AuditStep::Lead(rng.below(40)),
             (1, (key, _)) => AuditStep::Write(Op::delete(&key)),
@@ -82,21 +85,26 @@ fn a_resync_in_steps_queues_everything() {
     let drain =
         |queue: &mut Queue| std::iter::from_fn(|| queue.pop(Instant::now(), Revision::ZERO)).collect::<Vec<_>>();
     for seed in 0..50 {
-        let (mut rng, mut cluster) = (Rng::new(seed), Cluster::new("default"));
+        let mut rng = Rng::new(seed);
+        let mut cluster = Cluster::new("default");
         for _ in 0..seed {
             let (key, value) = draw_object(&mut rng);
             cluster.put(Object::read(&key, Revision::new(1), value.to_string().as_bytes()).expect("an object"));
         }
-        let (mut whole, mut queue, mut resync) = (BTreeSet::new(), Queue::default(), Resync::default());
+        let mut whole = BTreeSet::new();
+        let mut queue = Queue::default();
+        let mut resync = Resync::default();
         for object in cluster.all() {
             let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
             work_of(&cluster, &change, None, &mut whole);
         }
-        let (mut found, mut is_done) = (Vec::new(), false);
+        let mut found = Vec::new();
+        let mut is_done = false;
         while !is_done {
             assert!(resync.is_due(&queue));
             is_done = resync.advance(&cluster, &mut queue);
-            assert!(queue.count_ready() <= 2 && resync.is_due(&queue) != queue.has_ready());
+            assert!(queue.count_ready() <= 2);
+            assert!(resync.is_due(&queue) != queue.has_ready());
             found.extend(drain(&mut queue));
         }
         assert!(found.is_sorted_by_key(|work| (work.0 != Controller::Node, work.0 == Controller::Garbage)));
@@ -109,7 +117,9 @@ fn a_resync_in_steps_queues_everything() {
 #[test]
 fn a_resync_keeps_up_with_a_busy_queue() {
     let key = |name: String| Key::new("default", "", "nodes", "", &name).expect("valid");
-    let (mut cluster, mut queue, mut resync) = (Cluster::new("default"), Queue::default(), Resync::default());
+    let mut cluster = Cluster::new("default");
+    let mut queue = Queue::default();
+    let mut resync = Resync::default();
     for number in 0..20 {
         let node = Object::read(&key(format!("cached-{number}")), Revision::new(1), br#"{"metadata":{}}"#);
         cluster.put(node.expect("an object"));
@@ -119,7 +129,8 @@ fn a_resync_keeps_up_with_a_busy_queue() {
     while !is_done && queue.count_ready() == 200 {
         is_done = resync.advance(&cluster, &mut queue);
     }
-    assert!(is_done && queue.count_ready() >= 220, "the first step with work has queued all of it");
+    assert!(is_done, "the first step with work has queued all of it");
+    assert!(queue.count_ready() >= 220, "the first step with work has queued all of it");
 }
 
 /// The addresses of the API wake no idle cluster, but those of a user's Service do.
@@ -131,5 +142,6 @@ fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
     let slices = ["kubernetes", "kubernetes-6443", "kubernetes-v6-6443", "kubernetes-x7b2k", "web"];
     assert_eq!(slices.map(|name| wakes("discovery.k8s.io", "endpointslices", name)), [false, false, false, true, true]);
     assert_eq!(["kubernetes", "kubernetes-1"].map(|name| wakes("", "endpoints", name)), [false, true]);
-    assert!(wakes("", "services", "kubernetes") && !wakes("", "events", "web"));
+    assert!(wakes("", "services", "kubernetes"));
+    assert!(!wakes("", "events", "web"));
 }

@@ -44,7 +44,8 @@ const WRITTEN: &[(&str, &str)] = &[
 ];
 
 fn find_type(name: &str) -> Node<'static> {
-    let (schema, end) = (registry().types(), format!(".{name}"));
+    let schema = registry().types();
+    let end = format!(".{name}");
     let found: Vec<_> = schema.types().filter(|(_, ty)| ty.name.ends_with(&end)).collect();
     assert_eq!(found.len(), 1, "{name} must name one type");
     schema.node(found[0].0)
@@ -73,7 +74,8 @@ fn can_read(reader: &str, shape: &Shape) -> bool {
 #[test]
 fn each_view_reads_fields_of_its_type() {
     for row in ROWS {
-        let (view, path) = (row.view, row.path.join("."));
+        let view = row.view;
+        let path = row.path.join(".");
         let node = follow(find_type(row.type_name), row.path).unwrap_or_else(|| panic!("{view} has no field {path}"));
         assert!(can_read(row.reader, node.shape()), "{view}: {} cannot read {path}, a {node:?}", row.reader);
     }
@@ -118,7 +120,8 @@ fn add_with_parts(types: &mut BTreeSet<TypeId>, node: Node<'_>) {
 
 /// The literal paths of `source` that no type has. A file that uses views is about their types, so only those count.
 fn find_unknown_paths<'a>(file: &str, source: &'a str) -> Vec<Vec<&'a str>> {
-    let (schema, mut types) = (registry().types(), BTreeSet::new());
+    let schema = registry().types();
+    let mut types = BTreeSet::new();
     let used: Vec<&Row> = ROWS.iter().filter(|row| source.contains(&format!("typed::{}(", row.view))).collect();
     if used.iter().all(|row| row.view == "Metadata") {
         types.extend(schema.types().map(|(id, _)| id));

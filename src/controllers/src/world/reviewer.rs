@@ -108,7 +108,8 @@ impl World {
         let reviewed = self.plan_under(Some(Arc::new(|_, _| Ok(None))), work, entropy);
         let describe = |plan: &Plan| (plan.to_string(), plan.more, plan.txn().ops);
 
-        let (expected, found) = (describe(plan), describe(&reviewed));
+        let expected = describe(plan);
+        let found = describe(&reviewed);
         (expected != found).then(|| format!("{work:?}\nalone:    {expected:?}\nreviewed: {found:?}"))
     }
 }

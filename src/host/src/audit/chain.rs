@@ -123,7 +123,8 @@ mod tests {
     /// A changed, a removed and an incomplete line are found, also between two files.
     #[test]
     fn changes_are_noticed() {
-        let (mut chain, mut lines) = (Chain::default(), Vec::new());
+        let mut chain = Chain::default();
+        let mut lines = Vec::new();
         for number in 0..4 {
             let event = json!({"auditID": number.to_string()}).as_object().cloned().expect("an object");
             let (line, next) = chain.line(event, u64::from(number == 3) * 7);

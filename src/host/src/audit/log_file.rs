@@ -148,7 +148,8 @@ fn open(path: &Path) -> io::Result<(Open, Chain)> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
     let mut noted = Chain::read_end(path).unwrap_or_default();
     let mut reader = BufReader::new(&file);
-    let (mut line, mut last) = (Vec::new(), Vec::new());
+    let mut line = Vec::new();
+    let mut last = Vec::new();
     while reader.read_until(b'\n', &mut line)? > 0 {
         // A line follows the noted one: the process has ended before it could note that.
         noted.take_if(|noted| String::from_utf8_lossy(&line).contains(noted.hash()));
@@ -209,7 +210,8 @@ mod tests {
         log = LogFile::new(path, limits);
         log.append(event(4), 0, start).expect("written");
         let written = files(&dir.join("log"));
-        assert!(written.len() > 1 && written.len() <= 4, "{written:?}");
+        assert!(written.len() > 1, "{written:?}");
+        assert!(written.len() <= 4, "{written:?}");
         assert!(written.iter().any(|path| path.ends_with("audit-2026-01-08T10-00-00.000.log")), "{written:?}");
         let intact = check(&written);
         assert_eq!((intact.lines, intact.faults.len()), (5, 0), "{intact:?}");
@@ -239,7 +241,8 @@ mod tests {
         ];
         for (rotate, restarts) in rotations.into_iter().flat_map(|rotate| [(rotate, false), (rotate, true)]) {
             let dir = std::env::temp_dir().join(format!("quiltd-audit-{}", uuid::Uuid::new_v4()));
-            let (path, old) = (dir.join("log/audit.log"), dir.join("old.log"));
+            let path = dir.join("log/audit.log");
+            let old = dir.join("old.log");
             let mut log = LogFile::new(path.clone(), UNLIMITED);
             log.append(event(0), 0, 0).expect("written");
             rotate(&path, &old).expect("rotated");
@@ -259,10 +262,12 @@ mod tests {
     fn a_cut_end_is_noticed() {
         let dir = std::env::temp_dir().join(format!("quiltd-audit-{}", uuid::Uuid::new_v4()));
         let files = [dir.join("audit.log")];
-        let (path, end) = (&files[0], Chain::end_path(&files[0]));
+        let path = &files[0];
+        let end = Chain::end_path(&files[0]);
         let append = |number| LogFile::new(path.clone(), UNLIMITED).append(event(number), 0, 0).expect("written");
         append(0);
-        let (first_line, first_end) = (fs::read(path).expect("read"), fs::read(&end).expect("read"));
+        let first_line = fs::read(path).expect("read");
+        let first_end = fs::read(&end).expect("read");
         append(1);
         fs::write(&end, first_end).expect("written");
         assert!(!check(&files).is_cut());

@@ -179,7 +179,8 @@ pub fn parse_url(url: &str) -> anyhow::Result<(&str, Path)> {
 pub fn parse_endpoint(text: &str) -> anyhow::Result<String> {
     let with_scheme = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
     let url = reqwest::Url::parse(&with_scheme).ok().filter(|url| {
-        let (text, is_http) = (url.as_str(), ["http", "https"].contains(&url.scheme()));
+        let text = url.as_str();
+        let is_http = ["http", "https"].contains(&url.scheme());
         is_http && text.len() <= 1_024 && !text.contains(['@', '?', '#']) && text.parse::<hyper::Uri>().is_ok()
     });
     let url = url.context("expected an endpoint such as https://s3.example.org:9000")?;

@@ -46,8 +46,11 @@ pub(crate) fn parse_names(files: impl IntoIterator<Item = (String, u64)>) -> Vec
 /// while none is taken. The newest one up to `now` always stays, and those of a clock that was ahead do not displace it.
 pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64, now: u64) -> Vec<StoredBackup> {
     let (past, future) = all.split_at(all.partition_point(|backup| backup.taken_at <= now));
-    let (mut counts, mut days, mut weeks) = (BTreeMap::<&str, usize>::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut bytes, mut expired) = (0_u64, Vec::new());
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut days = BTreeSet::new();
+    let mut weeks = BTreeSet::new();
+    let mut bytes = 0_u64;
+    let mut expired = Vec::new();
     for (place, backup) in past.iter().rev().chain(future.iter().rev()).enumerate() {
         let count = counts.entry(&backup.reason).or_default();
         *count += 1;
@@ -97,7 +100,8 @@ mod tests {
     /// Sixty days of hourly backups end on a Sunday.
     #[test]
     fn hours_days_and_weeks_are_kept() {
-        let (mut all, end) = (vec![backup(0, "manual", 1)], 60 * 24 - 1);
+        let mut all = vec![backup(0, "manual", 1)];
+        let end = 60 * 24 - 1;
         for hour in 1..=end {
             all.push(backup(hour * 3_600, SCHEDULED, 1));
             let expired = select_expired(&all, &Schedule::default(), u64::MAX, hour * 3_600);
@@ -118,7 +122,8 @@ mod tests {
                     backup(n * 20_000 + rng.below(20_000), rng.one::<&str>(&[SCHEDULED, "manual"]), rng.below(100))
                 })
                 .collect();
-            let (newest, bytes_max) = (rng.one(&all).clone(), rng.below(600));
+            let newest = rng.one(&all).clone();
+            let bytes_max = rng.below(600);
             let schedule = Schedule { keep: rng.between(1, 4) as u16, ..Schedule::default() };
             let expired = select_expired(&all, &schedule, bytes_max, newest.taken_at);
             all.retain(|backup| !expired.contains(backup));

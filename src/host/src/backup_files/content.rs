@@ -154,7 +154,8 @@ mod tests {
         for at in (0..copy.len()).step_by(7) {
             let mut changed = copy.clone();
             changed[at] ^= 1;
-            assert!(good.verify_copy(&*changed).is_err() && good.verify_copy(&copy[..at]).is_err(), "byte {at}");
+            assert!(good.verify_copy(&*changed).is_err(), "byte {at}");
+            assert!(good.verify_copy(&copy[..at]).is_err(), "byte {at}");
         }
         Pace::run(move |pace| good.verify_rows(pace)).await.expect("consistent");
 

@@ -48,7 +48,8 @@ pub fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
 /// Refuses what would bring a disk near its reserve, at which the control plane refuses writes.
 pub fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()> {
     let needed = bytes.saturating_add(DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5);
-    let (free_mib, needed_mib) = (free >> 20, needed.div_ceil(1 << 20));
+    let free_mib = free >> 20;
+    let needed_mib = needed.div_ceil(1 << 20);
     ensure!(free >= needed, "the disk has {free_mib} MiB free, but a backup and the reserve need {needed_mib} MiB");
     Ok(())
 }
@@ -56,7 +57,8 @@ pub fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()>
 /// Writes a backup, reads it again from the disk, and only then gives it its name.
 pub fn write(dir: &Path, name: &str, content: &Content, pace: &Pace) -> anyhow::Result<StoredBackup> {
     files::private_dir(dir)?;
-    let (unverified, path) = (dir.join(UNVERIFIED), dir.join(name));
+    let unverified = dir.join(UNVERIFIED);
+    let path = dir.join(name);
     let (length, source) = content.read();
     let attempt = || {
         // Replaces what a crash has left.

@@ -38,7 +38,8 @@ pub fn encrypt<R: Read>(
     let mut header = encode_description(length, &manifest.encode());
     header.extend(encode_field(&seal::seal(root, &header, &file_key)?));
     let total = (header.len() + SHA256_OUTPUT_LEN) as u64 + length + length.div_ceil(CHUNK_BYTES) * TAG_BYTES;
-    let (key, mut sum) = (import_key(&file_key)?, Context::new(&SHA256));
+    let key = import_key(&file_key)?;
+    let mut sum = Context::new(&SHA256);
     sum.update(&header);
     let chunks = list_chunks(length).map(Some).chain([None]).map(move |next| {
         let Some((nonce, size)) = next else { return Ok(sum.clone().finish().as_ref().to_vec().into()) };
@@ -67,7 +68,9 @@ impl<R: Read> Encrypted<R> {
         if read_up_to(&mut rest, MAGIC.len() as u64)? != MAGIC {
             return Ok(None);
         }
-        let (length, manifest, sealed_key) = (read_length(&mut rest)?, read_field(&mut rest)?, read_field(&mut rest)?);
+        let length = read_length(&mut rest)?;
+        let manifest = read_field(&mut rest)?;
+        let sealed_key = read_field(&mut rest)?;
         let description = encode_description(length, &manifest);
         Ok(Some(Self { manifest: Manifest::decode(&manifest)?, length, description, sealed_key, rest }))
     }
@@ -167,7 +170,8 @@ mod tests {
         for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
             let plain = vec![b'x'; length];
             let file = encrypted(&plain);
-            assert!(has_checksum(&file) && !file.windows(8).any(|part| part == b"xxxxxxxx"));
+            assert!(has_checksum(&file));
+            assert!(!file.windows(8).any(|part| part == b"xxxxxxxx"));
             assert_ne!(file, encrypted(&plain));
             assert_eq!((decrypted(&file, 7), decrypted(&file, 8)), (Some(plain), None));
         }

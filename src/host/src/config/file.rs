@@ -33,7 +33,8 @@ pub(super) fn refuse_misnamed(missing: &Path) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
-    let (found, missing) = (found.display(), missing.display());
+    let found = found.display();
+    let missing = missing.display();
     Err(hinted(Failure::Usage(format!("{found} would be ignored")), format!("mv {found} {missing}")))
 }
 
@@ -67,7 +68,8 @@ pub(super) fn read(settings: &mut Settings, path: &Path, source: &Source) -> any
 }
 
 pub fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) -> anyhow::Result<()> {
-    let (name, mut seen) = (path.display().to_string(), BTreeSet::new());
+    let name = path.display().to_string();
+    let mut seen = BTreeSet::new();
     for document in input::documents(&name, text)? {
         let Value::Object(entries) = &document.parsed.value else {
             anyhow::bail!("{name}:{}: expected lines of the form `key: value`", document.line);

@@ -210,7 +210,8 @@ fn find_nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option
 
 /// A warning for each of the variables that begins with `QUILTD_` and means nothing.
 pub fn check_variables(program: &Command, variables: impl Iterator<Item = String>) -> Vec<String> {
-    let (mut known, mut commands) = (BTreeSet::new(), vec![program]);
+    let mut known = BTreeSet::new();
+    let mut commands = vec![program];
     while let Some(command) = commands.pop() {
         known.extend(command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()?.strip_prefix("QUILTD_")));
         commands.extend(command.get_subcommands());

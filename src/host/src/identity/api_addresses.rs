@@ -56,8 +56,9 @@ pub(super) fn note(paths: &ReplicaFiles, addresses: &BTreeSet<String>) -> anyhow
 
 /// The names of the serving certificate without these addresses, also while it is being renewed.
 pub fn read_other_names(paths: &ReplicaFiles) -> anyhow::Result<Vec<String>> {
-    let (before, mut names, after) =
-        (read_noted(paths)?, validity::names(&files::read(&paths.serving().0)?)?, read_noted(paths)?);
+    let before = read_noted(paths)?;
+    let mut names = validity::names(&files::read(&paths.serving().0)?)?;
+    let after = read_noted(paths)?;
     names.retain(|name| !before.contains(name) && !after.contains(name));
     Ok(names)
 }

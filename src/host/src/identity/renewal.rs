@@ -166,7 +166,8 @@ impl Renewal {
         if source == Source::Latest {
             let missing = wanted.missing(&paths)?;
             if !missing.is_empty() && missing != self.missing {
-                let (names, file) = (missing.join(", "), paths.serving().0);
+                let names = missing.join(", ");
+                let file = paths.serving().0;
                 tracing::warn!(
                     "'{}' lacks {names}, and the control plane has no key of its CA: if clients use these names, \
                      install a certificate that has them",
@@ -213,7 +214,8 @@ pub fn renew(
     let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
     let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
     let mut is_renewed = false;
-    let (present, noted) = (validity::names(&files::read(&serving.leaf.0)?)?, names::shared_in(paths)?);
+    let present = validity::names(&files::read(&serving.leaf.0)?)?;
+    let noted = names::shared_in(paths)?;
     let noted_addresses = api_addresses::read_noted(paths)?;
     let of_operator: Vec<String> = present.iter().filter(|name| !noted_addresses.contains(*name)).cloned().collect();
     let (all, shared) = wanted.after(&of_operator, &noted);
@@ -299,7 +301,8 @@ impl Renewed<'_> {
         let certificate = Authority::from_pair(signer.clone()).sign(subject, &key, now)?;
         let file = &self.leaf.0;
         files::write_public(file, certificate.as_bytes())?;
-        let (before, after) = (Validity::of(&old.certificate)?, Validity::of(&certificate)?);
+        let before = Validity::of(&old.certificate)?;
+        let after = Validity::of(&certificate)?;
         tracing::info!(
             file = %file.display(),
             days_left_before = before.days_left(now),
@@ -318,9 +321,11 @@ mod tests {
     #[test]
     fn a_missing_name_is_added() {
         let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
-        let (paths, id) = (ReplicaFiles::new(&dir), ReplicaId(1));
+        let paths = ReplicaFiles::new(&dir);
+        let id = ReplicaId(1);
         let create = |name| Authority::create(name).expect("creates");
-        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        let serving_ca = create("serving");
+        let peer_ca = create("peer");
         identity::issue(&paths, id, &serving_ca, &peer_ca, &[]).expect("issues");
         identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
         let names = || validity::names(&files::read(&paths.serving().0).expect("reads")).expect("names");
@@ -332,17 +337,20 @@ mod tests {
         let renewed =
             |authorities| renew(&paths, id, (0, &Wanted::default()), validity::now(), authorities).expect("renews");
         assert!(!renewed(None), "a replica that has just joined waits for the keys of the CAs");
-        assert!(renewed(Some((&both, Source::Local))) && !renewed(Some((&both, Source::Local))));
+        assert!(renewed(Some((&both, Source::Local))));
+        assert!(!renewed(Some((&both, Source::Local))));
         assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
         std::fs::remove_dir_all(dir).expect("removed");
     }
 
     #[test]
     fn the_addresses_for_pods_never_count_as_names_of_the_replica() -> anyhow::Result<()> {
-        let (dir, id) = (std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4())), ReplicaId(1));
+        let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
+        let id = ReplicaId(1);
         let paths = ReplicaFiles::new(&dir);
         identity::create(&paths, id, &["10.0.0.1".to_owned()])?;
-        let (both, own) = (identity::authorities(&paths)?.context("no CAs")?, api_addresses::read_other_names(&paths)?);
+        let both = identity::authorities(&paths)?.context("no CAs")?;
+        let own = api_addresses::read_other_names(&paths)?;
         let addresses = ["10.0.0.1", "10.43.0.1"].map(str::to_owned);
         for (api_addresses, added) in [(Some(addresses.into()), 1), (None, 1), (Some(BTreeSet::new()), 0)] {
             renew(
@@ -366,7 +374,8 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
         let paths = ReplicaFiles::new(&dir);
         let create = |name| Authority::create(name).expect("creates");
-        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        let serving_ca = create("serving");
+        let peer_ca = create("peer");
         let id = ReplicaId(2);
         let addresses = ["10.0.0.2".to_owned(), "cp-2.example".to_owned()];
         identity::issue(&paths, id, &serving_ca, &peer_ca, &addresses).expect("issues");
@@ -388,10 +397,13 @@ mod tests {
             (pair.certificate, pair.key, files::read(&paths.peer().0).expect("reads"))
         };
         let before = read();
-        assert!(!renewed(0) && read() == before, "they are new");
+        assert!(!renewed(0), "they are new");
+        assert!(read() == before, "they are new");
         assert!(renewed(now + 60));
         let after = read();
-        assert!(after.0 != before.0 && after.1 == before.1 && after.2 != before.2);
+        assert!(after.0 != before.0);
+        assert!(after.1 == before.1);
+        assert!(after.2 != before.2);
         assert_eq!(validity::names(&after.0).expect("names"), validity::names(&before.0).expect("names"));
         let serial =
             |pem: &str| validity::parsed(pem, |certificate| Ok(certificate.raw_serial().to_vec())).expect("valid");
@@ -404,7 +416,8 @@ mod tests {
         files::write_public(&paths.serving_ca(), create("of the company").pair().certificate.as_bytes())
             .expect("writes");
         assert!(renewed(now + 60));
-        assert!(read().0 == after.0 && read().2 != after.2, "only the peer certificate is renewed");
+        assert!(read().0 == after.0, "only the peer certificate is renewed");
+        assert!(read().2 != after.2, "only the peer certificate is renewed");
         std::fs::remove_dir_all(dir).expect("removed");
     }
 }

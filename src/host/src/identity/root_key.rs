@@ -130,7 +130,8 @@ mod tests {
         assert_eq!(parsed(&format!("\u{feff}{}\r\n", "AB".repeat(32))).expect("a key"), "ab".repeat(32));
         for wrong in ["", "qa_secret", &"ab".repeat(31), &"ab".repeat(33)] {
             let error = parsed(wrong).expect_err("no key").to_string();
-            assert!(error.starts_with("'k' is not a root key: expected 64") && !error.contains("secret"), "{error}");
+            assert!(error.starts_with("'k' is not a root key: expected 64"), "{error}");
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 }

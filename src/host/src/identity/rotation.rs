@@ -37,7 +37,8 @@ fn replaced(
     next: impl Fn(&Authority) -> anyhow::Result<Option<Authority>>,
 ) -> anyhow::Result<Option<Authorities>> {
     let next = |pair: &PemPair| next(&Authority::from_pair(pair.clone()));
-    let (serving, peer) = (next(&current.serving)?, next(&current.peer)?);
+    let serving = next(&current.serving)?;
+    let peer = next(&current.peer)?;
     if serving.is_none() && peer.is_none() {
         return Ok(None);
     }

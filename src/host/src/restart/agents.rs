@@ -30,7 +30,8 @@ pub fn has_restarted(roll_id: u64, agent: &Agent) -> bool {
 /// Advances the batch of each tenant. If one has failed, the roll stops once the others are done.
 pub fn advance_batch(roll: &mut Roll, agents: &[Agent], now_ms: u64) {
     let Some(before) = &roll.agents else { return };
-    let (mut steps, mut tenants) = (before.clone(), BTreeMap::<&str, Vec<&Agent>>::new());
+    let mut steps = before.clone();
+    let mut tenants = BTreeMap::<&str, Vec<&Agent>>::new();
     for agent in agents.iter().filter(|agent| is_selected(before, agent)) {
         tenants.entry(&agent.tenant).or_default().push(agent);
     }

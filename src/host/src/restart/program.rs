@@ -107,7 +107,8 @@ pub fn request_restart() -> anyhow::Result<()> {
     let (listening, started) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || {
         runtime.block_on(async {
-            let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+            let mut terminate = signal(SignalKind::terminate())?;
+            let mut interrupt = signal(SignalKind::interrupt())?;
             IS_REQUESTED.store(true, Ordering::SeqCst);
             let _ = listening.send(());
             tokio::select! {

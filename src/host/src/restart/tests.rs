@@ -69,7 +69,8 @@ fn the_next_replica_waits_until_all_are_back() {
 
 #[test]
 fn each_turn_has_one_index_to_catch_up_with() {
-    let (mut roll, mut gate) = (new_roll(), Gate::default());
+    let mut roll = new_roll();
+    let mut gate = Gate::default();
     let later = status(Some(&roll), &[("/committed_index", json!(20))]);
     assert_eq!(gate.find_obstacle(&roll, &status(Some(&roll), &[])), None);
     assert_eq!(gate.find_obstacle(&roll, &later), None);
@@ -79,7 +80,8 @@ fn each_turn_has_one_index_to_catch_up_with() {
 
 #[test]
 fn the_level_rises_only_if_nothing_holds_it() {
-    let (free, healthy) = (RestartState::default(), status(None, &[]));
+    let free = RestartState::default();
+    let healthy = status(None, &[]);
     assert!(may_raise_level(&free, &healthy));
     assert!(!may_raise_level(&RestartState { roll: None, hold: Hold { id: 1, is_held: true } }, &healthy));
     assert!(!may_raise_level(&RestartState { roll: Some(new_roll()), hold: Hold::default() }, &healthy));

@@ -76,7 +76,8 @@ impl Roster {
     /// See [`RosterError`]; [`RosterError::NoAdminKey`], [`RosterError::LastAdminKey`].
     pub async fn revoke_admin_key(&self, sender: &PresentedKeys, id: &str) -> Result<(), RosterError> {
         self.write(|view| {
-            let ((_, mut compares), now_ms) = (authorize(view, sender)?, self.replica.cluster_time_ms());
+            let (_, mut compares) = authorize(view, sender)?;
+            let now_ms = self.replica.cluster_time_ms();
             let mut all = list_valid(view, CREDENTIALS, now_ms)?;
             all.extend(list_valid(view, LOGIN_TOKENS, now_ms)?);
             let at = all.iter().position(|found| found.record.key_id == id);
@@ -107,7 +108,8 @@ impl Roster {
         self.write(|view| {
             let (bound, guards) = authorize(view, sender)?;
             let token = self.new_record(&NewAdminKey { name: String::new(), role, ttl_secs: Some(ttl_secs) }, bound)?;
-            let (id, expires_at) = (token.key_id.clone(), token.expires_at.unwrap_or_default());
+            let id = token.key_id.clone();
+            let expires_at = token.expires_at.unwrap_or_default();
             let ttl_ms = self.ttl_ms(&token);
             let put = put_expiring_record(&key, &json!(LoginRecord { token, key_ttl_secs }), ttl_ms);
             Ok(WritePlan::commit(guards, vec![put], LoginToken { id, token: secret.plain().to_owned(), expires_at }))
@@ -147,7 +149,8 @@ impl Roster {
     }
 
     fn plan_key(&self, new: &NewAdminKey, bound: Option<Bound>) -> Result<WritePlan<CreatedAdminKey>, RosterError> {
-        let (secret, record) = (Secret::generate(SecretKind::AdminKey), self.new_record(new, bound)?);
+        let secret = Secret::generate(SecretKind::AdminKey);
+        let record = self.new_record(new, bound)?;
         let key = record_key(CREDENTIALS, &secret.digest())?;
         let put = put_expiring_record(&key, &record.to_json(), self.ttl_ms(&record));
         let AdminKey { id, name, role, expires_at, .. } = describe(record);
@@ -159,7 +162,8 @@ impl Roster {
         if bound.as_ref().is_some_and(|bound| bound.keys.len() >= GENERATIONS_MAX) {
             return Err(RosterError::Generations);
         }
-        let (created_at, role) = (self.now_secs(), new.role.unwrap_or_default());
+        let created_at = self.now_secs();
+        let role = new.role.unwrap_or_default();
         let asked = new.ttl_secs.map(|secs| (self.replica.cluster_time_ms() + secs * 1000, created_at + secs));
         let (expires_at_cluster_ms, expires_at) = limit_expiry(asked, bound.as_ref()).unzip();
         Ok(KeyRecord {

@@ -95,7 +95,8 @@ impl Roster {
     pub async fn store_authorities(&self, root: &RootKey, authorities: &Authorities) -> Result<(), RosterError> {
         let pairs = [(SERVING, &authorities.serving), (PEER, &authorities.peer)];
         self.write(|view| {
-            let (mut compares, mut ops) = (Vec::new(), Vec::new());
+            let mut compares = Vec::new();
+            let mut ops = Vec::new();
             for (name, pair) in pairs {
                 let key = key(name)?;
                 if view.get(&key)?.is_none() {
@@ -120,7 +121,8 @@ impl Roster {
         self.write(|view| {
             let current = Self::authorities(view, root)?.ok_or_else(|| unusable("there are none"))?;
             let Some(Authorities { serving, peer }) = next(&current)? else { return Ok(WritePlan::Unchanged(false)) };
-            let (mut compares, mut ops) = (Vec::new(), Vec::new());
+            let mut compares = Vec::new();
+            let mut ops = Vec::new();
             for (name, pair) in [(SERVING, &serving), (PEER, &peer)] {
                 let key = key(name)?;
                 let revision = view.get(&key)?.map_or(0, |record| record.mod_revision);

@@ -216,7 +216,8 @@ impl Roster {
         &self,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, RosterError>,
     ) -> Result<T, RosterError> {
-        let (until, late) = (Instant::now() + self.deadline, || RosterError::Deadline);
+        let until = Instant::now() + self.deadline;
+        let late = || RosterError::Deadline;
         let complete = |txn| Txn { uses_reserve: true, ..txn };
         Ok(plan_and_commit_with(complete, &self.replica, until, DryRun::Off, plan, late).await?.answer)
     }

@@ -66,7 +66,8 @@ impl Roster {
     }
 
     async fn reseal_resource(&self, root: &RootKey, prefix: &KeyPrefix, sealed: Sealed) -> Result<usize, RosterError> {
-        let (mut total, mut after) = (0, None);
+        let mut total = 0;
+        let mut after = None;
         loop {
             let (written, last) =
                 self.write(|view| self.plan_batch(view, root, prefix, after.as_ref(), sealed)).await?;
@@ -87,7 +88,9 @@ impl Roster {
         after: Option<&Key>,
         sealed: Sealed,
     ) -> Result<WritePlan<(usize, Option<Key>)>, RosterError> {
-        let (mut compares, mut ops, mut last) = (Vec::new(), Vec::new(), None);
+        let mut compares = Vec::new();
+        let mut ops = Vec::new();
+        let mut last = None;
         for (key, record) in view.scan(prefix, after, BATCH)?.records {
             match reseal_record(root, &key, &record, sealed, self.replica.cluster_time_ms()) {
                 Ok(Some(put)) => {

@@ -93,7 +93,8 @@ async fn tokens_are_revoked() {
 
 #[tokio::test]
 async fn tokens_are_listed_in_the_order_of_their_creation() {
-    let (roster, mut created) = (roster().await, Vec::new());
+    let roster = roster().await;
+    let mut created = Vec::new();
     for _ in 0..10 {
         created.push(roster.create_token(600, 1, None).await.expect("created").info);
     }
@@ -120,7 +121,8 @@ async fn authorities_are_stored_encrypted() {
 #[tokio::test]
 async fn the_state_names_its_root_key() {
     let roster = roster().await;
-    let (own, other) = (RootKey::new([1; 32]), RootKey::new([2; 32]));
+    let own = RootKey::new([1; 32]);
+    let other = RootKey::new([2; 32]);
     let matches = || [&own, &other].map(|key| Roster::match_root_key(&roster.replica.own_view(), key).expect("read"));
     roster.store_fingerprint(&other).await.expect("nothing to do");
     assert_eq!(matches(), [KeyMatch::Unknown, KeyMatch::Unknown]);

@@ -51,7 +51,8 @@ pub(super) fn list(
         return Ok(list);
     }
 
-    let (cluster, caller) = (request.cluster.id.as_str(), authorized.identity.author());
+    let cluster = request.cluster.id.as_str();
+    let caller = authorized.identity.author();
     let is_wanted = |stored: &str| {
         let author = Author::parse(stored);
         query.automatic || !author.is_automatic() || author.user == caller

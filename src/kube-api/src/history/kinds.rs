@@ -47,7 +47,8 @@ pub(super) fn find_former_kind(request: &ClusterRequest, view: &View, typed: &st
             let Some((deleted, _)) = view.last_change(&key)?.filter(|(_, it)| it.kind() == ChangeKind::Delete) else {
                 continue;
             };
-            let (past, group) = (view.at(Revision::new(deleted.get() - 1))?, key.parts().name.split_once('.'));
+            let past = view.at(Revision::new(deleted.get() - 1))?;
+            let group = key.parts().name.split_once('.');
             let kinds = kinds_of_group(&request.api.store, &past, cluster, group.unwrap_or_default().1)?;
             if let Some(kind) = choose(kinds.into_iter().map(|(kind, _)| kind), typed) {
                 return Ok(kind);

@@ -165,9 +165,10 @@ impl<'a> Reader<'a> {
         let namespace = query.namespace.as_deref().filter(|_| is_namespaced);
         let mut key = None;
         if let Some(kind) = &kind {
-            let (within, name) = (namespace.unwrap_or_default(), query.name.as_deref().unwrap_or_default());
-            let (Authorized { identity, cluster }, listing) =
-                (authorized, Attributes::object("list", kind, within, name));
+            let within = namespace.unwrap_or_default();
+            let name = query.name.as_deref().unwrap_or_default();
+            let Authorized { identity, cluster } = authorized;
+            let listing = Attributes::object("list", kind, within, name);
             authz::check(&request.api.writer.authorizer, view, cluster, identity, &listing)
                 .inspect_err(|_| request.credentials.audit_event().forbidden())?;
             if !name.is_empty() && is_namespaced == namespace.is_some() {
@@ -199,7 +200,8 @@ impl<'a> Reader<'a> {
         if upto <= since {
             return Ok((Vec::new(), since));
         }
-        let (view, cluster) = (self.view.at(upto)?, self.request.cluster.id.as_str());
+        let view = self.view.at(upto)?;
+        let cluster = self.request.cluster.id.as_str();
         if let Some(key) = &self.key {
             let last = view.last_change(key)?.filter(|(revision, _)| *revision > since);
             let rest = last.as_ref().map_or(since, |(revision, _)| previous(*revision));

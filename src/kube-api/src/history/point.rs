@@ -53,7 +53,8 @@ pub(super) fn find_revision(view: &View, cluster: &str, point: &str, now_ms: u64
 
 /// The first revision after which nothing was changed until `time_ms`, and its own time if that is known.
 fn search(view: &View, cluster: &str, floor: Revision, time_ms: u64) -> Result<(Revision, Option<u64>), ReadError> {
-    let (mut low, mut high) = (floor.get(), view.revision().get());
+    let mut low = floor.get();
+    let mut high = view.revision().get();
     let mut since_ms = if floor == Revision::ZERO { Some(0) } else { view.floor_time_ms(cluster)? };
     while low < high {
         let middle = low.midpoint(high);

@@ -40,7 +40,8 @@ pub(super) fn visit(
     mut each: impl FnMut(Write) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
     let floor_ms = view.floor_time_ms(cluster)?;
-    let (mut runs, mut after) = (HashMap::<String, Run>::new(), floor);
+    let mut runs = HashMap::<String, Run>::new();
+    let mut after = floor;
     loop {
         let rows = view.history(cluster, after, ROWS_PER_READ)?;
         let Some((last, newest)) = rows.last() else { return Ok(()) };
@@ -63,7 +64,8 @@ pub(super) fn visit(
                 *run = Run { first: Some(revision), is_cut, ..Run::default() };
             }
             run.add(step);
-            let (command, is_cut) = (run.first.unwrap_or(revision), run.is_cut);
+            let command = run.first.unwrap_or(revision);
+            let is_cut = run.is_cut;
             if each(Write { command, is_cut, revision, key, change }).is_break() {
                 return Ok(());
             }
@@ -121,7 +123,8 @@ impl Release {
             let object = record.and_then(|record| serde_json::from_slice::<HelmRecord>(&record.value).ok());
             Ok::<_, ReadError>(object.map(|object| object.metadata.labels.status).unwrap_or_default())
         };
-        let (old, new) = (read_status(revision.get() - 1)?, read_status(revision.get())?);
+        let old = read_status(revision.get() - 1)?;
+        let new = read_status(revision.get())?;
         let [was_open, is_open] = [&old, &new].map(|status| status.starts_with("pending-") || status == "uninstalling");
         let is_last = was_open && matches!(new.as_str(), "deployed" | "failed");
         let is_cut = is_last && change.previous_revision <= floor.get();

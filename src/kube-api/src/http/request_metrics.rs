@@ -61,8 +61,8 @@ impl RequestMetrics {
             registry.register(total, "Requests that have ended, by the code of their response", api.total.clone());
             registry.register(duration, "Time from a request to the end of its response", api.duration.clone());
         }
-        let (sli, help) =
-            ("apiserver_request_sli_duration_seconds", "The same durations, for the rules about availability");
+        let sli = "apiserver_request_sli_duration_seconds";
+        let help = "The same durations, for the rules about availability";
         registry.register(sli, help, self.kubernetes.duration.clone());
         let (major, minor) = quilt_values::well_known::KUBERNETES_VERSION;
         let build = [
@@ -260,7 +260,8 @@ impl Observer for MeasuredRequest {
 
 impl Drop for MeasuredRequest {
     fn drop(&mut self) {
-        let (took, metrics) = (self.stopwatch.stop(), &self.metrics);
+        let took = self.stopwatch.stop();
+        let metrics = &self.metrics;
         let labels = *self.labels.lock();
         let labels = if StatusCode::UNAUTHORIZED == self.code { labels.without_resource() } else { labels };
         let api = if labels.routes.is_some() { &metrics.quilt } else { &metrics.kubernetes };

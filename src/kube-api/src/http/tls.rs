@@ -92,11 +92,13 @@ mod tests {
     #[test]
     fn servers_are_accepted_as_in_go() {
         let authority = || {
-            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
+            let mut params = CertificateParams::default();
+            let key = KeyPair::generate().expect("a key");
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (params.self_signed(&key).expect("signed").der().to_vec(), Issuer::new(params, key))
         };
-        let ((ca, issuer), (other, _)) = (authority(), authority());
+        let (ca, issuer) = authority();
+        let (other, _) = authority();
         let issue = |change: fn(&mut CertificateParams)| {
             let mut params = CertificateParams::new(["hook".to_owned()]).expect("a name");
             change(&mut params);

@@ -64,7 +64,8 @@ pub(crate) fn address(request: &Parts) -> Option<Authority> {
 /// `cluster-info` with the address that the client has used, because `kubeadm join` passes that on to the kubelet. The CA
 /// in it is the same for every address, so nobody can direct a node to another server with it.
 pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authority>) -> Result<Response<Body>, Problem> {
-    let (api, (_, name)) = (&request.api, CLUSTER_INFO);
+    let api = &request.api;
+    let (_, name) = CLUSTER_INFO;
     let form = accept(&request.headers, Shapes::All)?;
     let include_object = include(request.query.get("includeObject"))?;
     let view = request.view(ReadAt::Latest).await?;
@@ -72,7 +73,8 @@ pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authorit
     let mut map = records::parse(&api.options.root_key, &request.kind, &record)?;
     let cluster = request.cluster.id.as_str();
     let address = address.as_ref().map_or(cluster_info::PROXY, Authority::as_str);
-    let (tokens, now) = (cluster_info::tokens(&api.writer, &view, cluster)?, Timestamp(api.replica.wall_ms()));
+    let tokens = cluster_info::tokens(&api.writer, &view, cluster)?;
+    let now = Timestamp(api.replica.wall_ms());
     cluster_info::renew(&mut map, cluster, address, &api.options.serving_ca.get(), &tokens, now);
     // A tenant's cluster shows that it exists only while a node could join it.
     if request.cluster.id != ClusterId::built_in() && !cluster_info::is_signed(&map) {

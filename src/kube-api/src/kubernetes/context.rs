@@ -197,7 +197,8 @@ impl Api {
     /// Completes when waiting clients should go to another replica: this one shuts down, or has lost contact with the
     /// majority and learns of no more changes.
     pub fn unavailable(&self) -> BoxFuture<'static, ()> {
-        let (mut draining, contact_lost) = (self.draining(), self.replica.contact_lost());
+        let mut draining = self.draining();
+        let contact_lost = self.replica.contact_lost();
         Box::pin(async move {
             tokio::select! {
                 true = async { draining.wait_for(|draining| *draining).await.is_ok() } => {}

@@ -108,7 +108,8 @@ impl Forward {
     /// Passes on the answer of a server, until the client loses its permission or has to use another replica.
     pub(crate) fn respond(self, mut answer: Response<Incoming>) -> Result<Response<Body>, Problem> {
         let Self { mut request, authorized, at, open, .. } = self;
-        let (client, unavailable) = (request.upgrade.take(), request.api.unavailable());
+        let client = request.upgrade.take();
+        let unavailable = request.api.unavailable();
         let is_watch = request.attributes.verb == "watch";
         let end = Box::pin(async move {
             let _open = open;

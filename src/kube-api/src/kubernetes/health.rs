@@ -70,7 +70,9 @@ async fn check(api: &Arc<Api>, endpoint: Endpoint) -> Vec<Check> {
         checks.push(Check { name: "shutdown", failure });
     }
     for check in &checks {
-        let (name, kind, passes) = (("name", check.name), ("type", name_of(endpoint)), check.failure.is_none());
+        let name = ("name", check.name);
+        let kind = ("type", name_of(endpoint));
+        let passes = check.failure.is_none();
         api.health.latest.get_or_create(&[name, kind]).set(passes.into());
         api.health.total.get_or_create(&[name, ("status", if passes { "success" } else { "error" }), kind]).inc();
     }

@@ -111,7 +111,8 @@ pub(crate) async fn admit(
 
 async fn count(request: &ClusterRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
     let is_by_administrator = Settings::is_ordinary(identity) && is_administrator(request, identity)?;
-    let (cluster, namespace) = (request.cluster.id.as_str(), request.namespace.as_str());
+    let cluster = request.cluster.id.as_str();
+    let namespace = request.namespace.as_str();
     request.api.limits.admit(identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
 }
 

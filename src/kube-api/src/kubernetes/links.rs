@@ -28,7 +28,8 @@ pub(super) async fn rewrite(response: Response<Body>, prefix: &str) -> Response<
     if !is_page || parts.status == StatusCode::PARTIAL_CONTENT || encoding.as_ref().is_some_and(|name| name != "gzip") {
         return Response::from_parts(parts, body);
     }
-    let (mut rest, mut sent) = (body.into_data_stream(), Vec::new());
+    let mut rest = body.into_data_stream();
+    let mut sent = Vec::new();
     while let Some(chunk) = rest.next().await {
         match chunk {
             Ok(chunk) if sent.len() + chunk.len() <= PAGE_BYTES_MAX => sent.extend_from_slice(&chunk),
@@ -54,7 +55,9 @@ pub(super) async fn rewrite(response: Response<Body>, prefix: &str) -> Response<
 }
 
 fn add_prefix(page: &[u8], prefix: &str) -> Option<Vec<u8>> {
-    let ([tags, attributes], mut rewritten, mut copied) = (&*PATTERNS, Vec::new(), 0);
+    let [tags, attributes] = &*PATTERNS;
+    let mut rewritten = Vec::new();
+    let mut copied = 0;
     let slashes = tags
         .find_iter(page)
         .flat_map(|tag| attributes.find_iter(tag.as_bytes()).map(move |it| tag.start() + it.end() - 1));

@@ -81,7 +81,8 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
     let renderer = Renderer::new(request, form, include(request.query.get("includeObject"))?);
     let selection = Selection::parse(&request.kind, &ListOptions::for_list(&request.query)?)?;
     let view = request.view(ReadAt::Latest).await?;
-    let (cluster, ResourceKind { group, resource, .. }) = (request.cluster.id.as_str(), source(&request.kind));
+    let cluster = request.cluster.id.as_str();
+    let ResourceKind { group, resource, .. } = source(&request.kind);
     let prefix = if request.namespace.is_empty() {
         KeyPrefix::resource(cluster, group, resource)
     } else {
@@ -89,7 +90,8 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
     };
     let prefix = prefix.map_err(|error| Problem::bad_request(error.to_string()))?;
     let mut candidates = selection.candidates(request, view, prefix);
-    let (mut subjects, mut after) = (Vec::new(), None);
+    let mut subjects = Vec::new();
+    let mut after = None;
     loop {
         let page = candidates.page(after.as_ref(), PAGE).await?;
         for (key, record) in &page.records {
@@ -114,7 +116,9 @@ fn source(kind: &Kind) -> ResourceKind {
 
 /// As metrics-server names it.
 fn not_found(request: &KubeRequest) -> Problem {
-    let (kind, namespace, name) = (&request.kind, &request.namespace, &request.name);
+    let kind = &request.kind;
+    let namespace = &request.namespace;
+    let name = &request.name;
     let (plural, name) = if kind.is_namespaced() {
         ("podmetrics", format!("{namespace}/{name}"))
     } else {
@@ -126,7 +130,8 @@ fn not_found(request: &KubeRequest) -> Problem {
 /// The metrics of those that have any.
 async fn metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Vec<Value>, Problem> {
     let now = Timestamp(request.api.replica.wall_ms()).rfc3339();
-    let (mut found, mut rest) = (Vec::new(), subjects);
+    let mut found = Vec::new();
+    let mut rest = subjects;
     while !rest.is_empty() {
         let asked = rest.get(..ASKED_MAX).unwrap_or(rest);
         let reply = ask(request, asked).await?;

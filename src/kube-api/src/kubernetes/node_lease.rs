@@ -14,7 +14,10 @@ use crate::store::{NODES, directory};
 
 /// `None` unless the request is for the Lease of an agent's node. A kubelet has to find out that its own is missing.
 pub(crate) async fn of_agent(request: &KubeRequest, view: &View) -> Result<Option<Value>, Problem> {
-    let (api, kind, namespace, name) = (&request.api, &request.kind, &request.namespace, &request.name);
+    let api = &request.api;
+    let kind = &request.kind;
+    let namespace = &request.namespace;
+    let name = &request.name;
     if namespace != LEASES || kind.group != "coordination.k8s.io" || kind.kind != "Lease" {
         return Ok(None);
     }

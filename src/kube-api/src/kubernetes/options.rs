@@ -9,7 +9,8 @@ use crate::http::problem::Problem;
 
 /// Checks `dryRun` and `fieldValidation`.
 pub(super) fn check(request: &ClusterRequest, verb: &str) -> Result<(), Problem> {
-    let (query, mut errors) = (&request.query, Vec::new());
+    let query = &request.query;
+    let mut errors = Vec::new();
     if query.dry_run().is_err() {
         errors.push(FieldError::not_supported(&Path::new("dryRun"), &query.all("dryRun").collect(), &["All"]));
     }

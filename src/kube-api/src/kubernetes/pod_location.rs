@@ -23,7 +23,8 @@ pub(crate) fn container(request: &KubeRequest, pod: &Value) -> Result<String, Pr
         let items = field::items(pod, &["spec", list]);
         items.iter().map(|container| field::text_or_empty(container, &["name"]).to_owned()).collect()
     };
-    let (main, init) = (names("containers"), names("initContainers"));
+    let main = names("containers");
+    let init = names("initContainers");
     let all: Vec<&String> = init.iter().chain(&main).collect();
     let ephemeral = names("ephemeralContainers");
     if let Some(asked) = request.query.get("container") {

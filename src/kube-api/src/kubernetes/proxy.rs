@@ -59,7 +59,9 @@ pub(crate) async fn serve(
     // The path up to `proxy`, as the client has written it.
     let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
     let prefix = whole.strip_suffix(&rest).unwrap_or_default();
-    let (kind, text, rest) = (&request.kind, text.as_str(), rest.as_str());
+    let kind = &request.kind;
+    let text = text.as_str();
+    let rest = rest.as_str();
     let answer = |forward: Forward| async move {
         let mut response = pass_on(forward, kind, text, prefix, rest, method).await?;
         let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());

@@ -57,9 +57,11 @@ pub(crate) fn include(text: Option<&str>) -> Result<IncludeObject, Problem> {
 
 impl Renderer {
     pub(crate) fn new(request: &KubeRequest, form: Form, include: IncludeObject) -> Self {
-        let (kind, api) = (Arc::clone(&request.kind), &request.api);
+        let kind = Arc::clone(&request.kind);
+        let api = &request.api;
         let prefix = kind.prefix();
-        let (root_key, now_ms) = (api.options.root_key.clone(), api.replica.wall_ms());
+        let root_key = api.options.root_key.clone();
+        let now_ms = api.replica.wall_ms();
         let schema_since = request.definition.as_ref().map_or(u64::MAX, |definition| definition.schema_since().get());
         let missing = Missing::of(&kind);
         let projection = (form.shape == Shape::Table).then(|| Projection::new(&kind, include, form.meta));

@@ -48,7 +48,8 @@ impl DerefMut for KubeRequest {
 impl KubeRequest {
     /// `None` if no webhook converts the objects of this kind.
     pub(crate) fn conversion_hook(&self) -> Option<Hook> {
-        let (cluster, timeout) = (self.cluster.id.as_str(), Hook::timeout_of(&self.query));
+        let cluster = self.cluster.id.as_str();
+        let timeout = Hook::timeout_of(&self.query);
         Hook::new(&self.api.writer, cluster, &self.kind, self.definition.as_ref()?, timeout)
     }
 
@@ -68,7 +69,9 @@ impl KubeRequest {
 
     /// The prefix of this request's collection.
     pub(crate) fn prefix(&self) -> Result<KeyPrefix, Problem> {
-        let (cluster, group, resource) = (self.cluster.id.as_str(), &self.kind.storage_group, &self.kind.plural);
+        let cluster = self.cluster.id.as_str();
+        let group = &self.kind.storage_group;
+        let resource = &self.kind.plural;
         if self.namespace.is_empty() {
             KeyPrefix::resource(cluster, group, resource)
         } else {

@@ -21,7 +21,8 @@ pub(crate) async fn serve(request: &ClusterRequest) -> Result<Response<Body>, Pr
 
 async fn ask_scheduler(request: &ClusterRequest) -> Result<RejectionsReply, Problem> {
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
-    let (kind, namespace) = (PODS.kind(), request.query.get("namespace").unwrap_or("default"));
+    let kind = PODS.kind();
+    let namespace = request.query.get("namespace").unwrap_or("default");
     let missing = || Problem::bad_request("query parameter pod is missing, expected the name of a Pod");
     let name = request.query.get("pod").ok_or_else(missing)?;
     let reading = Attributes::object("get", kind, namespace, name);

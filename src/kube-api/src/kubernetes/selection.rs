@@ -84,7 +84,8 @@ impl Selection {
         {
             return Ok(KeyPrefix::exact(&request.key(name)?));
         }
-        let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
+        let cluster = request.cluster.id.as_str();
+        let kind = &request.kind;
         let namespace = self.fields.required(NAMESPACE).filter(|_| request.namespace.is_empty());
         namespace
             .and_then(|namespace| KeyPrefix::namespace(cluster, &kind.storage_group, &kind.plural, namespace).ok())

@@ -156,7 +156,8 @@ struct Probed {
 /// Never returns.
 async fn follow(writer: Arc<Writer>, cluster: String) {
     let prefixes = [API_SERVICES, SERVICES, ENDPOINTS, ENDPOINT_SLICES].map(|kind| kind.prefix(&cluster));
-    let (mut probed, mut since) = (HashMap::<String, Probed>::new(), None);
+    let mut probed = HashMap::<String, Probed>::new();
+    let mut since = None;
     loop {
         let view = writer.store.replica.own_view();
         let is_due = has_changed(&view, &prefixes, since) || probed.values().any(|last| last.next <= Instant::now());

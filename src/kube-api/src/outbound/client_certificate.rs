@@ -25,7 +25,8 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     let (Some(own), Some(ca)) = (own, authorities.map(|both| both.serving)) else { return Ok(Arc::clone(serving)) };
     let (_, own) = parse_x509_certificate(own.end_entity_cert()?)?;
     // The CA is followed by those that it has replaced, and by the certificates that lead to them.
-    let (mut chain, mut is_issuer) = (Vec::new(), false);
+    let mut chain = Vec::new();
+    let mut is_issuer = false;
     for certificate in CertificateDer::pem_slice_iter(ca.certificate.as_bytes()) {
         let certificate = certificate?;
         let (_, parsed) = parse_x509_certificate(&certificate)?;

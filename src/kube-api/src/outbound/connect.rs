@@ -71,7 +71,9 @@ pub(super) async fn first<'r>(
     tls: Option<&Tls>,
 ) -> Result<(&'r Route, Sender), String> {
     let tls = tls.map(Tls::connector).transpose().map_err(|error| error.to_string())?;
-    let (mut attempts, mut started, mut why) = (FuturesUnordered::new(), 0, String::new());
+    let mut attempts = FuturesUnordered::new();
+    let mut started = 0;
+    let mut why = String::new();
     loop {
         if let Some(route) = routes.get(started) {
             attempts.push(open(outbound, started, route, tls.as_ref()));

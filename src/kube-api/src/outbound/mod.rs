@@ -163,7 +163,8 @@ mod tests {
             assert!(may(host, false), "{host}");
         }
         for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
-            assert!(may(local, true) && !may(local, false), "{local}");
+            assert!(may(local, true), "{local}");
+            assert!(!may(local, false), "{local}");
         }
         for never in [
             "0.0.0.0",

@@ -127,7 +127,9 @@ impl Finder<'_> {
         }
         let start = usize::try_from(uuid::Uuid::new_v4().as_fields().0)? % ready.len();
         ready.rotate_left(start);
-        let (mut routes, mut reached, mut refusal) = (Vec::new(), 0, String::new());
+        let mut routes = Vec::new();
+        let mut reached = 0;
+        let mut refusal = String::new();
         for endpoint in ready.iter().take(CANDIDATES_MAX) {
             match self.endpoint(namespace, endpoint) {
                 Ok(more) => {
@@ -148,7 +150,8 @@ impl Finder<'_> {
     }
 
     fn endpoint(&self, namespace: &str, endpoint: &Endpoint) -> Result<Vec<Route>, Box<dyn Error>> {
-        let (view, cluster) = (self.view, self.cluster.id.as_str());
+        let view = self.view;
+        let cluster = self.cluster.id.as_str();
         let Endpoint { ip, port, pod } = endpoint;
         let pod = if pod.is_empty() { None } else { PODS.get(view, cluster, namespace, pod)? };
         let pod = pod.filter(|pod| pod.text(&["status", "podIP"]) == ip);
@@ -298,9 +301,11 @@ mod tests {
 
     /// The routes to a Service, or the refusal, as text. `network` is the allowed Pod network; `--node-allow` has 10.1.0.0/24.
     async fn resolve(network: &str, name: &str, port: u16, ip: &str, pod: &Value) -> String {
-        let (pods, nodes) = (network.parse().expect("a network"), "10.1.0.0/24".parse().expect("a network"));
+        let pods = network.parse().expect("a network");
+        let nodes = "10.1.0.0/24".parse().expect("a network");
         let reach = Reach::new(vec![pods], vec![nodes], None, None);
-        let (view, cluster) = (view(ip, pod).await, cluster(network));
+        let view = view(ip, pod).await;
+        let cluster = cluster(network);
         let service = ServicePort { namespace: "n".into(), name: name.into(), port };
         match (Finder { reach: &reach, view: &view, cluster: &cluster }).service(&service) {
             Ok(routes) => routes.iter().map(Route::to_string).collect::<Vec<_>>().join(" "),
@@ -343,7 +348,8 @@ mod tests {
         ];
         for (network, ip, pod, why) in table {
             let refused = resolve(network, "hook", 443, ip, &pod).await;
-            assert!(refused.contains(why) && refused.contains("may call"), "{ip}: {refused}");
+            assert!(refused.contains(why), "{ip}: {refused}");
+            assert!(refused.contains("may call"), "{ip}: {refused}");
         }
     }
 }

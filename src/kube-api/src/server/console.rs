@@ -72,7 +72,8 @@ impl Api {
 
     /// While this replica leads, ends the tokens of users whose issuer was changed or removed. It never returns.
     pub async fn end_outdated_console_tokens(self: Arc<Self>) {
-        let (mut swept, mut next) = (Vec::new(), Instant::now());
+        let mut swept = Vec::new();
+        let mut next = Instant::now();
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let current =
@@ -214,7 +215,8 @@ impl Call<'_> {
     }
 
     async fn issue(&self, parent: &Parent, sender: &Authenticated) -> Result<Session, Problem> {
-        let (identity, replica) = (self.identify(sender), &self.api.replica);
+        let identity = self.identify(sender);
+        let replica = &self.api.replica;
         if !self.api.store.has_feature(Feature::ConsoleTokens).await {
             return Err(Problem::unavailable("this login needs feature level 2")
                 .hint("log in with a key; quiltd status shows what holds the level back"));

@@ -285,7 +285,8 @@ mod tests {
         let answered = exchange(ProposeError::NotApplied).await;
         assert!(answered.starts_with("HTTP/1.1 503 "), "{answered}");
         let busy = exchange(ProposeError::Overloaded { limit: "requests" }).await;
-        assert!(busy.starts_with("HTTP/1.1 429 ") && busy.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{busy}");
+        assert!(busy.starts_with("HTTP/1.1 429 "), "{busy}");
+        assert!(busy.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{busy}");
     }
 
     /// Ids of single requests are not remembered for the compression of headers.

@@ -72,7 +72,8 @@ async fn route_request(
     if credentials.is_empty() {
         let route = parsed.ok().filter(|route| anonymous::may_ask(api, &parts.method, &route.target));
         let route = route.ok_or_else(Problem::unauthorized)?;
-        let (address, named) = (anonymous::address(&parts), route.cluster.as_deref());
+        let address = anonymous::address(&parts);
+        let named = route.cluster.as_deref();
         let request = begin(api, &mut parts, query, named, credentials.anonymous_in(&ClusterPath::of(named, None).id))?;
         return Box::pin(kubernetes::serve_anonymous(request, route.target, address, labels)).await;
     }

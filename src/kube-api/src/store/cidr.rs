@@ -151,7 +151,8 @@ mod tests {
             "has host bits set; the network is 10.42.0.0/16"
         );
         assert_eq!((block.size(), block.address(257).to_string()), (65_536, "10.42.1.1".into()));
-        assert!(block.contains(block.address(65_535)) && !block.contains(block.address(65_536)));
+        assert!(block.contains(block.address(65_535)));
+        assert!(!block.contains(block.address(65_536)));
         for bad in ["", "10.0.0.0", "10.0.0.0/", "10.0.0.0/33", "::1/64", "10.0.0.0/+8", "10.0.0/8", "10.0.0.0/008"] {
             assert_eq!(Ipv4Block::parse(bad), Err(CidrError::Malformed), "{bad}");
         }

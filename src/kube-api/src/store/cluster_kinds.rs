@@ -178,7 +178,8 @@ impl ParsedDefinitions {
         let cell = self.cell(key, revision);
         let parse = async {
             let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
-            let (bytes, memory) = (record.value.len(), memory(&record.value));
+            let bytes = record.value.len();
+            let memory = memory(&record.value);
             let before = self.before(key, &cell);
             let parse = async move { Parsed::for_cache(&record, before) };
             let parsed = store.parsers.place(Some(key.cluster()), bytes).run(parse);

@@ -74,7 +74,8 @@ pub const SERVICE_RANGES_MAX: usize = 256;
 
 /// Takes pairs of a tenant and a range for Services, and returns the first ranges that are within the limits.
 pub fn limit_service_ranges<'a>(ranges: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<&'a str> {
-    let (mut all, mut by_tenant) = (BTreeSet::new(), BTreeMap::<_, BTreeSet<_>>::new());
+    let mut all = BTreeSet::new();
+    let mut by_tenant = BTreeMap::<_, BTreeSet<_>>::new();
     for (tenant, range) in ranges.filter(|(_, range)| *range != SERVICE_CIDR) {
         let own = by_tenant.entry(tenant).or_default();
         if own.len() < SERVICE_RANGES_EACH_MAX && all.len() < SERVICE_RANGES_MAX {

@@ -66,7 +66,9 @@ impl<I: Index + Send + 'static> Indexes<I> {
         let index = self.of(view, cluster);
         let _building = index.building.lock().await;
         if !self.is_built(cluster) {
-            let (own, view, cluster) = (Arc::clone(self), view.clone(), cluster.to_owned());
+            let own = Arc::clone(self);
+            let view = view.clone();
+            let cluster = cluster.to_owned();
             let build = async move { own.newest(&view, &cluster, |_| ()).is_ok() };
             place.run(build).await;
         }
@@ -212,12 +214,14 @@ mod tests {
     /// an older view in between do not affect it.
     #[tokio::test]
     async fn an_updated_index_equals_a_rebuilt_one() {
-        let (replica, cluster) = (Replica::memory(ReplicaId(1)).await, "c".to_owned());
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let cluster = "c".to_owned();
         let bound = Indexes::<PodsByNode>::default();
         let before = replica.read(Consistency::Linearizable, LONG).await.expect("a view");
         for step in 0..120_u64 {
             // Twelve Pods that are created, bound to one of three nodes, and deleted.
-            let (name, node) = (format!("p{}", step * 7 % 12), format!("n{}", step * 5 % 3));
+            let name = format!("p{}", step * 7 % 12);
+            let node = format!("n{}", step * 5 % 3);
             let key = PODS.key(&cluster, "default", &name).expect("a key");
             let owner = json!([{"apiVersion": "quilt.sh/v1", "kind": "Workload", "controller": true}]);
             let mut pod = json!({"metadata": {"name": name, "uid": format!("u{step}")}, "spec": {}});
@@ -258,7 +262,8 @@ mod tests {
     /// An index is built on other threads, and only once for all requests that wait for it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn an_index_is_built_on_other_threads() {
-        let (replica, cluster) = (Replica::memory(ReplicaId(1)).await, "c".to_owned());
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let cluster = "c".to_owned();
         let pod = |number: u32| {
             let key = PODS.key(&cluster, "default", &format!("p{number}")).expect("a key");
             put(&key, &json!({"metadata": {"name": format!("p{number}"), "uid": "u"}, "spec": {"nodeName": "n"}}))
@@ -266,7 +271,8 @@ mod tests {
         replica.propose(Txn::new(vec![], (0..30).map(pod).collect()), LONG).await.expect("proposed");
         let view = replica.read(Consistency::Linearizable, LONG).await.expect("a view");
         let bound = Arc::new(Indexes::<PodsByNode>::default());
-        assert!(!bound.is_built(&cluster) && bound.clusters.lock().is_empty());
+        assert!(!bound.is_built(&cluster));
+        assert!(bound.clusters.lock().is_empty());
         crate::store::parsed_objects::take();
         let parsers = Parsers::new(Gate::for_test(Some(Handle::current())), replica.clone());
         let place = || parsers.place(None, usize::MAX);

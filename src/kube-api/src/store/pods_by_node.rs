@@ -187,10 +187,13 @@ mod tests {
             index.put(PODS.key("c", "default", name).expect("a key"), record.as_ref()).expect("read");
         };
         for sequence in 0..6_usize.pow(4) {
-            let (mut index, mut pods, mut seen) = (PodsByNode::default(), BTreeMap::new(), Vec::new());
+            let mut index = PodsByNode::default();
+            let mut pods = BTreeMap::new();
+            let mut seen = Vec::new();
             for step in 0..4 {
                 let choice = sequence / 6_usize.pow(step) % 6;
-                let (name, node) = (["a", "b"][choice % 2], [Some("n"), Some("other"), None][choice / 2]);
+                let name = ["a", "b"][choice % 2];
+                let node = [Some("n"), Some("other"), None][choice / 2];
                 let pod = node.map(|node| (node, u64::from(step) + 1));
                 put(&mut index, name, pod);
                 pods.insert(name, pod);

@@ -165,7 +165,8 @@ impl RootKey {
     /// A new ring of these keys, and then those that only `other` has.
     #[must_use]
     pub fn followed_by(&self, other: &Self) -> Self {
-        let (own, mut more) = (self.keys(), other.keys());
+        let own = self.keys();
+        let mut more = other.keys();
         more.retain(|key| !own.contains(key));
         Self::of([own, more].concat())
     }
@@ -194,8 +195,11 @@ mod tests {
 
     #[test]
     fn a_ring_seals_with_its_first_key_and_opens_with_all() {
-        let (old, new, ring) = (RootKey::new([1; 32]), RootKey::new([2; 32]), RootKey::new([1; 32]));
-        let (shared, before) = (ring.clone(), seal(&ring, b"a", b"text").expect("sealed"));
+        let old = RootKey::new([1; 32]);
+        let new = RootKey::new([2; 32]);
+        let ring = RootKey::new([1; 32]);
+        let shared = ring.clone();
+        let before = seal(&ring, b"a", b"text").expect("sealed");
         assert_eq!(ring.text(), "01".repeat(32), "earlier releases read this form");
         ring.replace(&ring.followed_by(&new));
         assert_eq!(reseal(&shared, b"a", &before), Ok(None));

@@ -98,7 +98,8 @@ pub(super) fn remove_default_account(pod: &mut Value) {
 /// privileged containers without `--allow-privileged`.
 pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: &Value) -> Result<(), Problem> {
     let Some(own) = write.store().api_only.as_ref().filter(|_| write.kind.custom.is_none()) else { return Ok(()) };
-    let (namespace, name) = (write.namespace, field::text_or_empty(object, &["metadata", "name"]));
+    let namespace = write.namespace;
+    let name = field::text_or_empty(object, &["metadata", "name"]);
     let account = field::text_or_empty(object, &["spec", "serviceAccountName"]);
     if is_new
         && is_pod(write)

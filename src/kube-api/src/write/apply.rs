@@ -45,7 +45,8 @@ impl UnchangedApplies {
         if write.kind.custom.is_some() || reviews::is_reviewed(write, view)? {
             return Ok(None);
         }
-        let (Identity { user, groups, .. }, level) = (write.identity, write.store().replica.feature_level());
+        let Identity { user, groups, .. } = write.identity;
+        let level = write.store().replica.feature_level();
         let manager = write.field_manager.map(|manager| (manager.name, manager.subresource));
         let stored = (record.mod_revision, &record.value, &record.sealed, &write.kind.version);
         Ok(Some(self.hasher.hash_one((stored, wanted, force as u8, manager, user, groups, level))))

@@ -274,7 +274,8 @@ async fn create_missing(replica: &Replica, wanted: &[Wanted], until: Instant) ->
 }
 
 fn plan(view: &View, wanted: &[Wanted]) -> Result<WritePlan<()>, BootstrapError> {
-    let (mut compares, mut ops) = (Vec::new(), Vec::new());
+    let mut compares = Vec::new();
+    let mut ops = Vec::new();
     for Wanted { key, op, records } in wanted {
         if view.get(key)?.is_some() {
             continue;

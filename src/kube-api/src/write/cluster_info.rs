@@ -28,7 +28,8 @@ fn server(cluster: &str, address: &str) -> String {
 }
 
 pub(crate) fn kubeconfig(cluster: &str, address: &str, ca_pem: &str) -> String {
-    let (ca, server) = (STANDARD.encode(ca_pem), server(cluster, address));
+    let ca = STANDARD.encode(ca_pem);
+    let server = server(cluster, address);
     format!(
         "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    certificate-authority-data: {ca}\n{server}"
     )

@@ -108,7 +108,8 @@ struct NamespaceStatus {
 /// Refuses a new object where its namespace does not exist or is being deleted. The transaction requires that neither
 /// changes before it commits.
 fn check_namespace(write: &ObjectWrite<'_>, view: &View, name: &str) -> Result<Compare, Problem> {
-    let (kind, namespace) = (namespaces(), write.namespace);
+    let kind = namespaces();
+    let namespace = write.namespace;
     let key = object_key(&write.cluster.id, kind, "", namespace)?;
     let record = view.get_cached(&key)?.ok_or_else(|| Problem::not_found(kind, namespace))?;
     let state: NamespaceState = serde_json::from_slice(&record.value)

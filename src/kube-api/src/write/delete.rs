@@ -43,7 +43,8 @@ pub(crate) fn plan_with(
     options: &DeleteOptions,
     change: impl FnOnce(&mut Value),
 ) -> Result<WritePlan<Deleted>, Problem> {
-    let (kind, root_key) = (write.kind, &write.store().root_key);
+    let kind = write.kind;
+    let root_key = &write.store().root_key;
     let key = write.key(write.name)?;
     let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, write.name))?;
     let old = records::parse_any_version(root_key, kind, &record)?;
@@ -130,7 +131,8 @@ fn describe(options: &DeleteOptions) -> Value {
 }
 
 fn check_preconditions(write: &ObjectWrite<'_>, options: &DeleteOptions, old: &Value) -> Result<(), Problem> {
-    let (kind, name) = (write.kind.into(), write.name);
+    let kind = write.kind.into();
+    let name = write.name;
     let own = |field: &str| field::text_or_empty(old, &["metadata", field]);
     if let Some(uid) = options.uid.as_deref().filter(|uid| *uid != own("uid")) {
         return Err(Status::uid_precondition(kind, name, uid, own("uid")).into());

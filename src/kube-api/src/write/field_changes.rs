@@ -184,7 +184,8 @@ impl Walk {
         // The order matters in many lists, such as those of init containers and of variables.
         if !new.iter().filter_map(|item| in_list(old, item)).is_sorted() {
             let order = |list: &[Value]| cut(&list.iter().map(|item| label(identity, item)).collect());
-            let (old, new) = (order(old), order(new));
+            let old = order(old);
+            let new = order(new);
             self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
         }
         let removed = old.iter().filter(|item| in_list(new, item).is_none());
@@ -226,7 +227,8 @@ impl Walk {
         drop(texts);
 
         self.visit_places(&places, |walk, from, to| {
-            let (old, new) = (from.map(|at| &old[at]), to.map(|at| &new[at]));
+            let old = from.map(|at| &old[at]);
+            let new = to.map(|at| &new[at]);
             walk.below(&format!("[{}]", to.or(from).unwrap_or_default()), Versions { old, new, sent: new });
         });
     }
@@ -257,7 +259,8 @@ impl Walk {
     ) {
         places.iter().take(PLACES_MAX).for_each(|(from, to)| each(self, *from, *to));
         if let rest @ 1.. = places.len().saturating_sub(PLACES_MAX) {
-            let (old, new) = (Value::from("…"), Value::from(format!("… ({rest} more changes)")));
+            let old = Value::from("…");
+            let new = Value::from(format!("… ({rest} more changes)"));
             self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
         }
     }
@@ -487,7 +490,8 @@ mod tests {
     #[test]
     fn another_order_is_a_change() {
         let pod = |names: [&str; 2]| json!({"spec": {"initContainers": names.map(|name| json!({"name": name}))}});
-        let (old, new) = (pod(["a", "b"]), pod(["b", "a"]));
+        let old = pod(["a", "b"]);
+        let new = pod(["b", "a"]);
         let expected = ("spec.initContainers".to_owned(), json!(["a", "b"]), json!(["b", "a"]));
         assert_eq!(shown("", "Pod", &old, &new, &new), [expected]);
     }

@@ -42,7 +42,8 @@ pub(super) fn plan_stored(
 /// Checks the uid and the resourceVersion in the new version, if any, against the stored object.
 fn check_preconditions(write: &ObjectWrite<'_>, old: &Value, new: &Value) -> Result<(), Problem> {
     let text = |object: &Value, field: &str| field::text_or_empty(object, &["metadata", field]).to_owned();
-    let (uid, own_uid) = (text(new, "uid"), text(old, "uid"));
+    let uid = text(new, "uid");
+    let own_uid = text(old, "uid");
     if !uid.is_empty() && uid != own_uid {
         return Err(Status::uid_precondition(write.kind.into(), write.name, &uid, &own_uid).into());
     }

@@ -125,7 +125,8 @@ async fn webhooks_run_in_order() {
 
     let seen = world.seen().await;
     let [first, _, _, _, last] = &seen[..] else { panic!("{seen:?}") };
-    assert!(first["name"].is_null() && first["object"]["metadata"]["uid"].is_null(), "{first}");
+    assert!(first["name"].is_null(), "{first}");
+    assert!(first["object"]["metadata"]["uid"].is_null(), "{first}");
     assert_eq!((&last["name"], &last["object"]["spec"]), (&created["metadata"]["name"], &created["spec"]));
     assert_eq!((&last["uri"], &last["userInfo"]["username"]), (&json!("/allow?timeout=10s"), &json!("quilt:admin")));
     assert_eq!(
@@ -144,7 +145,8 @@ async fn every_operation_is_reviewed() {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     plane.post(accounts, &json!({"metadata": {"name": "a"}})).await.expect(201);
     world.configure("validating", "all", "deny", json!({"rules": rules("*", &["*/*"])})).await;
-    let (a, label) = (format!("{PODS}/a"), json!({"metadata": {"labels": {"b": "c"}}}));
+    let a = format!("{PODS}/a");
+    let label = json!({"metadata": {"labels": {"b": "c"}}});
     let debug = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "i"}]}});
     let applied = json!({"apiVersion": "v1", "kind": "ConfigMap"});
     let responses = [
@@ -215,7 +217,8 @@ async fn a_hanging_webhook_delays_only_what_it_matches() {
     let hanging = json!({"rules": rules("*", &["*"]), "namespaceSelector": selector, "timeoutSeconds": 30});
     world.configure("validating", "slow", "hang", hanging).await;
     world.configure("mutating", "other", "append-a", json!({"rules": rules("CREATE", &["secrets"])})).await;
-    let (stuck, secret) = (config_map("a"), json!({"metadata": {"name": "a"}}));
+    let stuck = config_map("a");
+    let secret = json!({"metadata": {"name": "a"}});
     let configuration = format!("{GROUP}/validatingwebhookconfigurations/slow");
     let meanwhile = async {
         for _ in 0..10 {
@@ -304,7 +307,8 @@ async fn parameters_need_the_permission_to_read_them() {
     let world = World::start().await;
     let allowed = json!([{"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["create"]},
         {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]}]);
-    let (rbac, metadata) = ("/apis/rbac.authorization.k8s.io/v1", json!({"name": "author"}));
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let metadata = json!({"name": "author"});
     world
         .plane
         .post(&format!("{rbac}/clusterroles"), &json!({"metadata": metadata, "rules": allowed}))

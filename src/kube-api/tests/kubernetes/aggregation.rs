@@ -26,7 +26,8 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 
 /// Answers discovery, a watch that never ends, a redirect and an upgrade. Anything else is described as it has arrived.
 async fn answer(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-    let (uri, response) = (request.uri().to_string(), Response::builder());
+    let uri = request.uri().to_string();
+    let response = Response::builder();
     let response = if request.headers().contains_key("upgrade") {
         let upgrade = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
@@ -75,8 +76,8 @@ impl Setup {
                 let accepted = acceptor.accept(stream);
                 tokio::spawn(async move {
                     let Ok(stream) = accepted.await else { return };
-                    let (server, service) =
-                        (hyper::server::conn::http1::Builder::new(), hyper::service::service_fn(answer));
+                    let server = hyper::server::conn::http1::Builder::new();
+                    let service = hyper::service::service_fn(answer);
                     let _ = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
                 });
             }
@@ -119,7 +120,8 @@ impl Setup {
 #[tokio::test]
 async fn an_api_service_gets_requests_while_it_is_available() {
     let setup = Setup::start().await;
-    let (plane, metrics) = (&setup.plane, "/apis/metrics.k8s.io/v1beta1");
+    let plane = &setup.plane;
+    let metrics = "/apis/metrics.k8s.io/v1beta1";
     setup.register("example.com", "v1").await;
     setup.register("metrics.k8s.io", "v1beta1").await;
     setup.wait_for("v1.example.com", "ServiceNotFound").await;
@@ -142,7 +144,8 @@ async fn an_api_service_gets_requests_while_it_is_available() {
     };
     let seen = ask(&format!("/clusters/default{THINGS}?limit=1"), ("x-remote-group", "forged")).await.expect(200);
     assert_eq!((&seen["uri"], &seen["user"]), (&json!(format!("{THINGS}?limit=1")), &json!(["quilt:admin"])));
-    assert!(seen["secret"] == json!([]) && !seen["groups"].to_string().contains("forged"), "{seen}");
+    assert!(seen["secret"] == json!([]), "{seen}");
+    assert!(!seen["groups"].to_string().contains("forged"), "{seen}");
     ask(THINGS, ("impersonate-user", "ann")).await.refusal(403, "Forbidden");
     let stranger =
         Request::get(format!("/clusters/default{THINGS}")).header("authorization", format!("Bearer {TENANT}"));
@@ -159,7 +162,8 @@ async fn an_api_service_gets_requests_while_it_is_available() {
 #[tokio::test]
 async fn the_proxy_reaches_pods() {
     let setup = Setup::start().await;
-    let (plane, port) = (&setup.plane, setup.port);
+    let plane = &setup.plane;
+    let port = setup.port;
     plane.post(PODS, &pod("p")).await.expect(201);
     let status = json!({"status": {"podIP": "127.0.0.1", "podIPs": [{"ip": "127.0.0.1"}]}});
     plane.patch(&format!("{PODS}/p/status"), MERGE, &status).await.expect(200);
@@ -178,7 +182,8 @@ async fn the_proxy_reaches_pods() {
         assert_eq!(plane.get(&format!("{path}/proxy/")).await.status, status, "{path}");
     }
 
-    let ((mut client, connection), server) = (tokio::io::duplex(1 << 16), plane.server.clone());
+    let (mut client, connection) = tokio::io::duplex(1 << 16);
+    let server = plane.server.clone();
     tokio::spawn(async move { server.serve_connection(connection, PeerCertificate::default()).await });
     let head = format!(
         "GET {proxy}/ HTTP/1.1\r\nHost: api\r\nAuthorization: Bearer {ADMIN}\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"

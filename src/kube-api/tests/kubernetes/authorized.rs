@@ -47,7 +47,8 @@ impl Permission {
             namespace: after(" in the namespace \"", '"'),
             name: refusal["details"]["name"].as_str().unwrap_or_default().to_owned(),
         };
-        assert!(!permission.verb.is_empty() && !permission.resource.is_empty(), "{message}");
+        assert!(!permission.verb.is_empty(), "{message}");
+        assert!(!permission.resource.is_empty(), "{message}");
         permission
     }
 
@@ -149,7 +150,8 @@ async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &st
             continue;
         }
         let is_own = (parts.group, parts.resource) == (&*kind.storage_group, &*kind.plural);
-        assert!(is_own && permission.covers(parts.namespace, parts.name), "{what} with {permission:?} changes {key:?}");
+        assert!(is_own, "{what} with {permission:?} changes {key:?}");
+        assert!(permission.covers(parts.namespace, parts.name), "{what} with {permission:?} changes {key:?}");
     }
 }
 

@@ -121,8 +121,8 @@ async fn custom_resources_outlive_their_definition() {
     assert_eq!(lines(&read(&plane, "resource=database").await), expected);
     let definition =
         Key::new("default", "apiextensions.k8s.io", "customresourcedefinitions", "", "databases.example.com");
-    let (path, finalizer) =
-        (format!("{DEFINITIONS}/databases.example.com"), quilt_objects::rules::custom::establish::FINALIZER);
+    let path = format!("{DEFINITIONS}/databases.example.com");
+    let finalizer = quilt_objects::rules::custom::establish::FINALIZER;
     plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": [finalizer]}})).await.expect(200);
     plane.delete(&path, &Value::Null).await.expect(200);
     let object = Key::new("default", "example.com", "databases", "default", "a").expect("a key");
@@ -148,7 +148,8 @@ async fn pages_have_every_change_once() {
         propose(&plane, "", vec![Op::delete(&key("c1", "absent")); gap]).await;
     }
     for limit in [1, 3, 100] {
-        let (mut found, mut before) = (Vec::new(), Some(1 << 40));
+        let mut found = Vec::new();
+        let mut before = Some(1 << 40);
         while let Some(revision) = before {
             let page = read(&plane, &format!("resource=cm&limit={limit}&before={revision}")).await;
             assert!(lines(&page).len() <= limit);

@@ -143,7 +143,8 @@ async fn unknown_fields() {
     let json = "application/json";
     let strict = plane.with_body(Method::POST, &format!("{CONFIG_MAPS}?fieldValidation=Strict"), json, body).await;
     let message = strict.refusal(400, "BadRequest")["message"].as_str().unwrap_or_default().to_owned();
-    assert!(message.contains("unknown field \"colour\"") && message.contains("duplicate field"), "{message}");
+    assert!(message.contains("unknown field \"colour\""), "{message}");
+    assert!(message.contains("duplicate field"), "{message}");
     let warned = plane.with_body(Method::POST, CONFIG_MAPS, json, body).await;
     assert_eq!(warned.headers.get_all("warning").iter().count(), 2);
     assert_eq!(warned.expect(201)["colour"], Value::Null);

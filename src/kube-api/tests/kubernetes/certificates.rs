@@ -59,7 +59,8 @@ async fn revoke(plane: &Plane, cluster: &str) {
     let found = view.scan(&prefix, None, Limit { records: 10, bytes: 1 << 20 }).expect("read").records;
     assert_eq!(found.len(), 1);
     let text = String::from_utf8_lossy(&found[0].1.value).into_owned();
-    assert!(text.contains("sealed_key") && !text.contains("PRIVATE"), "{text}");
+    assert!(text.contains("sealed_key"), "{text}");
+    assert!(!text.contains("PRIVATE"), "{text}");
     let roster = Roster::new(plane.replica.clone(), LONG);
     assert!(roster.revoke_clients(cluster).await.expect("revoked"));
     assert!(!roster.revoke_clients(cluster).await.expect("none are left"));

@@ -43,7 +43,8 @@ struct Hook {
 
 /// `v1` has a host and a port, `v2` one text for both. A field that the schema does not know is dropped.
 fn converted(object: &Value, to: &str) -> Value {
-    let (mut new, spec) = (object.clone(), &object["spec"]);
+    let mut new = object.clone();
+    let spec = &object["spec"];
     new["apiVersion"] = json!(to);
     new["spec"] = if to == "example.com/v2" {
         json!({"address": format!("{}:{}", spec["host"].as_str().unwrap_or_default(), spec["port"]), "unknown": 1})
@@ -58,7 +59,8 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
     assert_eq!(request.uri(), "/convert?timeout=30s");
     let body = request.into_body().collect().await.expect("a body").to_bytes();
     let review: Value = serde_json::from_slice(&body).expect("JSON");
-    let (asked, to) = (&review["request"], review["request"]["desiredAPIVersion"].as_str().expect("a version"));
+    let asked = &review["request"];
+    let to = review["request"]["desiredAPIVersion"].as_str().expect("a version");
     let mut objects: Vec<Value> =
         asked["objects"].as_array().expect("objects").iter().map(|object| converted(object, to)).collect();
     let mut uid = asked["uid"].clone();
@@ -91,7 +93,8 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
 
 impl Hook {
     async fn start() -> Self {
-        let (mode, calls) = (Arc::new(Mutex::new(Mode::Converts)), Arc::new(AtomicUsize::new(0)));
+        let mode = Arc::new(Mutex::new(Mode::Converts));
+        let calls = Arc::new(AtomicUsize::new(0));
         let state = (Arc::clone(&mode), Arc::clone(&calls));
         let server = HttpsServer::start(move |request| {
             let (mode, calls) = state.clone();
@@ -337,7 +340,8 @@ async fn objects_can_be_deleted_without_their_webhook() {
     let marked = plane.delete(&format!("{V2}/held"), &Value::Null).await.expect(200);
     assert_eq!((&marked["kind"], &marked["details"]["uid"]), (&json!("Status"), &held["metadata"]["uid"]));
     let marked = plane.get(&format!("{DATABASES}/held")).await.expect(200);
-    assert!(marked["metadata"]["deletionTimestamp"].is_string() && marked["spec"]["host"] == "a", "{marked}");
+    assert!(marked["metadata"]["deletionTimestamp"].is_string(), "{marked}");
+    assert!(marked["spec"]["host"] == "a", "{marked}");
     plane.delete_as(V2, "application/json").await.expect(200);
     let left = plane.get(DATABASES).await.expect(200);
     assert_eq!(left["items"].as_array().map(Vec::len), Some(1), "{left}");

@@ -190,8 +190,10 @@ async fn defaults_and_generation() {
 async fn names_and_dry_runs() {
     let plane = Plane::start().await;
     let generated = json!({"metadata": {"generateName": "web-"}, "data": {}});
-    let (first, second) = (plane.post(CONFIG_MAPS, &generated).await, plane.post(CONFIG_MAPS, &generated).await);
-    let (first, second) = (first.expect(201), second.expect(201));
+    let first = plane.post(CONFIG_MAPS, &generated).await;
+    let second = plane.post(CONFIG_MAPS, &generated).await;
+    let first = first.expect(201);
+    let second = second.expect(201);
     assert!(first["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("web-") && name.len() == 9));
     assert_ne!(first["metadata"]["name"], second["metadata"]["name"]);
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
@@ -318,7 +320,8 @@ async fn service_accounts_and_priorities_of_pods() {
     for (spec, why) in refused {
         let body = plane.post(PODS, &with("p", spec)).await.refusal(403, "Forbidden");
         let message = body["message"].as_str().expect("a message");
-        assert!(message.starts_with("pods \"p\" is forbidden: ") && message.contains(why), "{message}");
+        assert!(message.starts_with("pods \"p\" is forbidden: "), "{message}");
+        assert!(message.contains(why), "{message}");
     }
     let accepted = [
         ("a", json!({"priorityClassName": "high"}), json!(1000)),

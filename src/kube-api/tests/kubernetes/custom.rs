@@ -124,7 +124,8 @@ async fn documents_follow_the_definitions() {
     assert_eq!(v3["paths"][path]["patch"]["x-kubernetes-group-version-kind"]["kind"], "Database");
     let v2 = plane.get("/openapi/v2").await.expect(200);
     assert_eq!(engine(&v2["definitions"]), json!({"type": "string"}));
-    assert!(v2["paths"].get(path).is_some() && v2["definitions"].get("io.k8s.api.core.v1.Pod").is_some());
+    assert!(v2["paths"].get(path).is_some());
+    assert!(v2["definitions"].get("io.k8s.api.core.v1.Pod").is_some());
 
     let properties = json!({"engine": {"type": "string", "enum": ["postgres"]}});
     let versions = json!([{"name": "v1", "served": true, "storage": true, "schema": schema(&properties)}]);
@@ -328,7 +329,8 @@ async fn a_new_schema_applies_at_once() {
         let change = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
             "schema": schema(&properties)}]}});
         let writers = (0..4).map(|writer| {
-            let (plane, field) = (&plane, &field);
+            let plane = &plane;
+            let field = &field;
             async move {
                 let object = json!({"metadata": {"name": format!("w{round}-{writer}")}, "spec": {field: "x"}});
                 plane.post(DATABASES, &object).await.expect(201);
@@ -368,7 +370,8 @@ async fn large_defaults_are_sent_in_pieces() {
 
     let request = Plane::request(Method::GET, DATABASES).body(Body::empty()).expect("a request");
     let mut body = plane.send(request).await.into_body();
-    let (mut largest, mut all) = (0, Vec::new());
+    let mut largest = 0;
+    let mut all = Vec::new();
     while let Some(frame) = body.frame().await {
         let piece = frame.expect("no error").into_data().expect("data");
         largest = largest.max(piece.len());

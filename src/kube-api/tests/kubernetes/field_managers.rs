@@ -13,7 +13,8 @@ fn owners(object: &Value) -> Vec<(String, Value)> {
     let mut owners: Vec<_> = entries
         .into_iter()
         .map(|entry| {
-            assert!(entry["time"].is_string() && entry["apiVersion"].is_string(), "{entry}");
+            assert!(entry["time"].is_string(), "{entry}");
+            assert!(entry["apiVersion"].is_string(), "{entry}");
             let text = |field: &str| entry[field].as_str().unwrap_or_default().to_owned();
             (format!("{}/{} {}", text("manager"), text("subresource"), text("operation")), entry["fieldsV1"].clone())
         })
@@ -97,7 +98,9 @@ async fn options_of_an_apply() {
     assert_eq!(owners(&dry), [("me/ Apply".into(), json!({"f:data": {"f:k": {}}}))]);
     plane.get(&path).await.refusal(404, "NotFound");
     let refusal = |query: String, kind: &'static str| {
-        let (plane, path, body) = (&plane, &path, &body);
+        let plane = &plane;
+        let path = &path;
+        let body = &body;
         async move { plane.patch(&format!("{path}?{query}"), kind, body).await.refusal(422, "Invalid")["message"].clone() }
     };
     assert_eq!(
@@ -145,7 +148,8 @@ async fn generated_fields_have_no_owner() {
         ),
     ] {
         let created = plane.post(path, &json!({"metadata": {"name": "a"}, "spec": spec})).await.expect(201);
-        let (records, spec) = (created["metadata"]["managedFields"].to_string(), created["spec"].to_string());
+        let records = created["metadata"]["managedFields"].to_string();
+        let spec = created["spec"].to_string();
         assert!(records.contains(owned), "{records}");
         assert!(unowned.iter().all(|field| spec.contains(field) && !records.contains(field)), "{created}");
     }

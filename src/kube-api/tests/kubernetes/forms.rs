@@ -24,7 +24,8 @@ fn take_varint(bytes: &mut &[u8]) -> usize {
 fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while !message.is_empty() {
-        let (tag, length) = (take_varint(&mut message), take_varint(&mut message));
+        let tag = take_varint(&mut message);
+        let length = take_varint(&mut message);
         let (value, rest) = message.split_at(length);
         found.extend((tag >> 3 == number).then_some(value));
         message = rest;
@@ -87,7 +88,8 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
         let request = Plane::request(Method::GET, &path).header("accept", accept);
         let response = plane.send(request.body(Body::empty()).expect("a request")).await;
         assert_eq!(response.headers()["content-type"], format!("{PROTOBUF};stream=watch"));
-        let (mut body, mut events) = (response.into_body(), Vec::new());
+        let mut body = response.into_body();
+        let mut events = Vec::new();
         while events.len() < 2 {
             let chunk = body.frame().await.expect("a frame").expect("no error").into_data().expect("data");
             let mut frames = &*chunk;

@@ -29,7 +29,8 @@ async fn store(plane: &Plane, key: Option<Key>, value: &Value) {
 /// Binds a ClusterRole to a group, with `place` in the path.
 async fn bind(plane: &Plane, place: &str, role: &str, group: &str) {
     let of_rbac = |kind: &str, name: &str| json!({"kind": kind, "name": name, "apiGroup": "rbac.authorization.k8s.io"});
-    let (role_ref, subjects) = (of_rbac("ClusterRole", role), [of_rbac("Group", group)]);
+    let role_ref = of_rbac("ClusterRole", role);
+    let subjects = [of_rbac("Group", group)];
     let binding = json!({"metadata": {"generateName": "b-"}, "roleRef": role_ref, "subjects": subjects});
     plane.post(&format!("{RBAC}/{place}"), &binding).await.expect(201);
 }
@@ -135,7 +136,8 @@ async fn administrators_have_the_limit_of_controllers() {
 async fn dry_runs_count_as_reads() {
     let plane = limited(json!({"enabled": true})).await;
     plane.post(MAPS, &config_map("m")).await.expect(201);
-    let (one, options) = (format!("{MAPS}/m"), json!({"dryRun": ["All"]}));
+    let one = format!("{MAPS}/m");
+    let options = json!({"dryRun": ["All"]});
     let evict = "/clusters/c1/api/v1/namespaces/default/pods/none/eviction".to_owned();
     for (method, path, body, expected) in [
         (Method::POST, format!("{MAPS}?dryRun=All"), config_map("new"), (201, 1_000)),
@@ -157,7 +159,8 @@ async fn dry_runs_count_as_reads() {
 #[tokio::test]
 async fn only_small_leases_are_free() {
     let plane = limited(json!({"enabled": true})).await;
-    let (json, merge) = ("application/json", "application/merge-patch+json");
+    let json = "application/json";
+    let merge = "application/merge-patch+json";
     let renewal = json!({"spec": {"leaseTransitions": 1}});
     let copy = json!([{"op": "copy", "from": "/metadata/annotations/a", "path": "/metadata/annotations/b"}]);
     for (method, name, media_type, body, is_free) in [

@@ -77,14 +77,17 @@ impl Issuer {
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("an address");
-        let (keys, reads) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicUsize::new(0)));
+        let keys = Arc::new(Mutex::new(Vec::new()));
+        let reads = Arc::new(AtomicUsize::new(0));
         let state = (Arc::clone(&keys), Arc::clone(&reads));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, (keys, reads)) = (acceptor.clone(), state.clone());
+                let acceptor = acceptor.clone();
+                let (keys, reads) = state.clone();
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    let (keys, reads) = (&*keys, &*reads);
+                    let keys = &*keys;
+                    let reads = &*reads;
                     let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
                         let answer = answer(address, request.uri().path(), &keys.lock(), reads);
                         Ok::<_, std::convert::Infallible>(answer)
@@ -200,10 +203,12 @@ async fn logins_of_a_company() {
 #[tokio::test]
 async fn keys_are_renewed_and_cached() {
     let issuer = Issuer::start().await;
-    let (key, second) = (Key::new("k1"), Key::new("k2"));
+    let key = Key::new("k1");
+    let second = Key::new("k2");
     issuer.keys.lock().push(key.public());
     let plane = issuer.plane(&json!({"clusters": ["c1"]})).await;
-    let (token, next) = (key.sign(&issuer.claims(&json!({}))), second.sign(&issuer.claims(&json!({}))));
+    let token = key.sign(&issuer.claims(&json!({})));
+    let next = second.sign(&issuer.claims(&json!({})));
     get(&plane, &token, "/api").await.expect(200);
     issuer.keys.lock().push(second.public());
     get(&plane, &next, "/api").await.expect(200);

@@ -185,7 +185,8 @@ async fn plane_with(options: ApiOptions) -> Plane {
 /// text. A container that the node does not have is a 404.
 #[tokio::test]
 async fn logs_come_from_the_node() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let answer = plane.get(&format!("{PODS}/p/log")).await;
@@ -209,13 +210,16 @@ async fn logs_come_from_the_node() {
 /// control plane. Both are a 503 that names the node.
 #[tokio::test]
 async fn wrong_certificates_are_refused() {
-    let (node, control_plane, other) = (Pair::new(), Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
+    let other = Pair::new();
     let message = |refused: &Value| refused["message"].as_str().expect("a message").to_owned();
     let plane_of_ours = plane(Some(control_plane.credential())).await;
     let log = format!("{PODS}/p/log");
     announce(&plane_of_ours, endpoint(&other, &control_plane).await, &node.sha256()).await;
     let refused = message(&plane_of_ours.get(&log).await.refusal(503, "ServiceUnavailable"));
-    assert!(refused.contains("\"n1\"") && refused.contains("not the one that the node announced"), "{refused}");
+    assert!(refused.contains("\"n1\""), "{refused}");
+    assert!(refused.contains("not the one that the node announced"), "{refused}");
     announce(&plane_of_ours, endpoint(&node, &other).await, &node.sha256()).await;
     let refused = message(&plane_of_ours.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("\"n1\""), "{refused}");
@@ -228,7 +232,8 @@ async fn wrong_certificates_are_refused() {
 /// An operator can name the networks of nodes. Then no other address is connected to.
 #[tokio::test]
 async fn nodes_are_reached_only_in_allowed_networks() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let address = endpoint(&node, &control_plane).await;
     for (networks, status) in [(["192.0.2.0/24", "fd00::/8"], 503), (["192.0.2.0/24", "127.0.0.0/8"], 200)] {
         let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
@@ -246,7 +251,8 @@ async fn nodes_are_reached_only_in_allowed_networks() {
 /// one host. An upgraded one tries, and here refuses the loopback address. The built-in cluster is the operator's own.
 #[tokio::test]
 async fn nodes_of_tenants_need_allowed_networks() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let address = endpoint(&node, &control_plane).await;
     let pods = format!("/clusters/c1{PODS}");
     for (is_new, advertise, network, expected) in [
@@ -283,9 +289,11 @@ async fn nodes_of_tenants_need_allowed_networks() {
 #[tokio::test]
 async fn kubelets_have_certificates_of_their_cluster() {
     let control_plane = Pair::new();
-    let (elsewhere, plane) = (plane(None).await, plane(Some(control_plane.credential())).await);
+    let elsewhere = plane(None).await;
+    let plane = plane(Some(control_plane.credential())).await;
     let log = format!("{PODS}/p/log");
-    let (own, other) = (Pair::issued(&plane, "n1").await, Pair::issued(&plane, "n2").await);
+    let own = Pair::issued(&plane, "n1").await;
+    let other = Pair::issued(&plane, "n2").await;
     for sha256 in [String::new(), own.sha256()] {
         announce(&plane, endpoint(&own, &control_plane).await, &sha256).await;
         assert_eq!(plane.get(&log).await.status, 200, "{sha256}");
@@ -293,7 +301,8 @@ async fn kubelets_have_certificates_of_their_cluster() {
     // Whoever writes the Node can name any certificate there.
     let foreign = Pair::issued(&elsewhere, "n1").await;
     let unmanaged = Pair::of_own_authority();
-    let (named, named_unmanaged) = (foreign.sha256(), unmanaged.sha256());
+    let named = foreign.sha256();
+    let named_unmanaged = unmanaged.sha256();
     for (what, wrong, sha256) in [
         ("of another node", other, ""),
         ("of nobody", Pair::new(), ""),
@@ -311,7 +320,8 @@ async fn kubelets_have_certificates_of_their_cluster() {
 async fn errors_of_kubelets_name_their_remedy() {
     let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
-    let (own, self_signed) = (Pair::issued(&plane, "n1").await, Pair::of_own_authority());
+    let own = Pair::issued(&plane, "n1").await;
+    let self_signed = Pair::of_own_authority();
     let check = |answer: TestResponse, expected: &str| {
         assert_eq!(answer.headers.get("retry-after"), None, "{expected}");
         let refused = answer.refusal(503, "ServiceUnavailable");
@@ -345,7 +355,8 @@ const CONTROL_PLANE: &str = "quilt:control-plane";
 async fn the_certificate_for_nodes_names_their_cluster() {
     let mut params = CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let (ca_key, key) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
+    let ca_key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate().expect("a key");
     let ca = params.self_signed(&ca_key).expect("a CA");
     let serving = PemPair { certificate: ca.pem(), key: ca_key.serialize_pem() };
     let own = CertificateParams::default().signed_by(&key, &rcgen::Issuer::new(params, ca_key)).expect("a certificate");
@@ -370,8 +381,8 @@ async fn the_certificate_for_nodes_names_their_cluster() {
     plane.post(&format!("/clusters/c1{PODS}"), &bound).await.expect(201);
     for cluster in ["default", "c1"] {
         announce_in(&plane, (cluster, "n1"), address, &node.sha256()).await;
-        let (seen, user) =
-            (plane.get(&format!("/clusters/{cluster}{PODS}/p/log")).await, format!("quilt:cluster:{cluster}"));
+        let seen = plane.get(&format!("/clusters/{cluster}{PODS}/p/log")).await;
+        let user = format!("quilt:cluster:{cluster}");
         assert_eq!(String::from_utf8_lossy(&seen.bytes), format!("CN={user}, O={CONTROL_PLANE}"));
         for (asked, subresource) in [("default", "proxy"), ("default", "metrics"), ("c1", "proxy"), ("c1", "metrics")] {
             let attributes = json!({"verb": "get", "resource": "nodes", "subresource": subresource, "name": "n1"});

@@ -218,14 +218,16 @@ async fn kubelets_are_scraped() {
         assert_eq!(timeout(LONG, reports.recv()).await.expect("in time").as_ref(), Some(&expected));
     }
     let meanwhile: Vec<&str> = std::iter::from_fn(|| was_asked.try_recv().ok()).collect();
-    assert!(meanwhile.len() < 4 && !meanwhile.contains(&"agent"), "n1 has not waited for {meanwhile:?}");
+    assert!(meanwhile.len() < 4, "n1 has not waited for {meanwhile:?}");
+    assert!(!meanwhile.contains(&"agent"), "n1 has not waited for {meanwhile:?}");
 }
 
 /// Of two control planes that run side by side, only the one whose `--node-allow` has the kubelet asks it.
 #[tokio::test]
 async fn kubelets_are_scraped_only_in_allowed_networks() {
     let control_plane = Pair::new();
-    let (allowed, other) = (plane(None).await, plane(None).await);
+    let allowed = plane(None).await;
+    let other = plane(None).await;
     let requests_of_other = kubelet(&other, &control_plane).await;
     kubelet(&allowed, &control_plane).await;
     let reports_of_other = scrape(&other, &control_plane, "192.0.2.0/24");

@@ -97,8 +97,8 @@ async fn yaml_and_protobuf_bodies() {
 #[tokio::test]
 async fn put_follows_the_kind() {
     let plane = Plane::start().await;
-    let (lease, object) =
-        ("/apis/coordination.k8s.io/v1/namespaces/default/leases/a", json!({"metadata": {"name": "a"}}));
+    let lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/a";
+    let object = json!({"metadata": {"name": "a"}});
     plane.put(&format!("{CONFIG_MAPS}/a"), &object).await.refusal(404, "NotFound");
     let created = plane.put(lease, &object).await.expect(201);
     let refused = plane.put(lease, &object).await.refusal(422, "Invalid");

@@ -223,5 +223,6 @@ async fn old_watch_paths_are_authorized_by_name() {
     };
     let refused = plane.call(request("/api/v1/watch/namespaces/default/secrets/mine")).await.refusal(403, "Forbidden");
     let message = refused["message"].as_str().expect("a message");
-    assert!(message.starts_with("secrets \"mine\" is forbidden") && message.contains("cannot watch"), "{message}");
+    assert!(message.starts_with("secrets \"mine\" is forbidden"), "{message}");
+    assert!(message.contains("cannot watch"), "{message}");
 }

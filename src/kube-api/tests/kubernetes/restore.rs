@@ -75,7 +75,8 @@ impl Plane {
     }
 
     async fn plan(&self, request: &Value) -> Restore {
-        let (mut request, before) = (request.clone(), self.revision());
+        let mut request = request.clone();
+        let before = self.revision();
         request["dry_run"] = json!(true);
         let plan = report(self.post(RESTORE, &request).await.expect(200));
         assert_eq!((plan.state, self.revision()), (State::Planned, before));
@@ -154,7 +155,8 @@ async fn a_deleted_namespace_comes_back_in_one_transaction() {
         let plane = Plane::restoring().await;
         plane.fill_shop().await;
         plane.post(CONFIG_MAPS, &config_map("untouched")).await.expect(201);
-        let (at, before) = (plane.revision(), plane.objects("").await);
+        let at = plane.revision();
+        let before = plane.objects("").await;
         let mut watch = plane.watch(&format!("/api/v1/configmaps?watch=1&resourceVersion={at}")).await;
         plane.remove(SHOP).await;
         let mut request = json!({"at": at, "resource": "ns", "name": "shop"});
@@ -174,7 +176,8 @@ async fn a_deleted_namespace_comes_back_in_one_transaction() {
 
 #[tokio::test]
 async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
-    let (plane, secret) = (Plane::restoring().await, format!("{SHOP}/secrets/web"));
+    let plane = Plane::restoring().await;
+    let secret = format!("{SHOP}/secrets/web");
     plane.fill_shop().await;
     let request = json!({"at": plane.revision(), "namespace": "shop"});
     let set = async |value: &str| plane.patch(&secret, MERGE, &json!({"data": {"key": value}})).await.expect(200);
@@ -201,7 +204,8 @@ async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
 
 #[tokio::test]
 async fn fields_get_back_their_managers() {
-    let (plane, path) = (Plane::restoring().await, format!("{DEPLOYMENTS}/web?fieldManager=git"));
+    let plane = Plane::restoring().await;
+    let path = format!("{DEPLOYMENTS}/web?fieldManager=git");
     plane.patch(&path, APPLY, &deployment("web", 1)).await.expect(201);
     let at = plane.revision();
     plane.patch(&format!("{DEPLOYMENTS}/web"), MERGE, &json!({"spec": {"replicas": 0}})).await.expect(200);
@@ -214,7 +218,8 @@ async fn fields_get_back_their_managers() {
 async fn an_export_becomes_a_clone_or_a_copy() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;
-    let (before, export) = (plane.objects("").await, plane.get("/quilt/export").await.expect(200));
+    let before = plane.objects("").await;
+    let export = plane.get("/quilt/export").await.expect(200);
     assert_eq!(export["cluster"]["pod_cidr"], "10.244.0.0/16");
     plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
     assert_eq!(plane.objects("/clusters/c1").await, before);

@@ -84,7 +84,8 @@ async fn watches_end_with_keys() {
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
     let mut short = watch(&plane, "qk_short", path).await;
     is_refusal(short.next().await.as_ref(), 401);
-    assert!(plane.replica.cluster_time_ms() >= expires_at && short.ends().await);
+    assert!(plane.replica.cluster_time_ms() >= expires_at);
+    assert!(short.ends().await);
     assert!(own.is_silent().await);
     plane.disable_tenant("t1", true).await;
     is_refusal(own.next().await.as_ref(), 401);
@@ -93,7 +94,8 @@ async fn watches_end_with_keys() {
 /// A log that is followed ends with the account of its reader, even if the container writes nothing.
 #[tokio::test]
 async fn followed_logs_end_with_accounts() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let plane = logs::plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "pods/log"]}]);

@@ -126,8 +126,8 @@ async fn objects_by_name() {
 #[tokio::test]
 async fn grants_of_others_permissions() {
     let plane = Plane::start().await;
-    let (roles, bindings) =
-        (format!("{RBAC}/namespaces/default/roles"), format!("{RBAC}/namespaces/default/rolebindings"));
+    let roles = format!("{RBAC}/namespaces/default/roles");
+    let bindings = format!("{RBAC}/namespaces/default/rolebindings");
     let writer = rule(&["create", "update", "patch", "get"], "rbac.authorization.k8s.io", &["roles", "rolebindings"]);
     cluster_role(&plane, "writer", &json!([writer, rule(&["get", "list"], "", &["pods"])])).await;
     cluster_role(&plane, "secrets", &json!([rule(&["get"], "", &["secrets"])])).await;
@@ -197,7 +197,8 @@ async fn reviews_of_other_users() {
     let path = format!("{reviews}/selfsubjectrulesreviews");
     let rules = by(&plane, "jane", Method::POST, &path, &json!({"spec": {"namespace": "default"}})).await.expect(201);
     let listed = rules["status"]["resourceRules"].as_array().expect("rules");
-    assert!(listed.contains(&rule(&["get"], "", &["pods"])) && listed.len() == 3, "{rules}");
+    assert!(listed.contains(&rule(&["get"], "", &["pods"])), "{rules}");
+    assert!(listed.len() == 3, "{rules}");
     let me = by(&plane, "jane", Method::POST, "/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await;
     assert_eq!(
         me.expect(201)["status"]["userInfo"],

@@ -22,7 +22,9 @@ async fn data_is_encrypted_at_rest() {
     let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
     let record = view.get(&key).expect("read").expect("there");
     let text = String::from_utf8_lossy(&record.value).into_owned();
-    assert!(!text.contains("aHVudGVyMg") && !text.contains("hunter2") && !text.contains("\"data\""), "{text}");
+    assert!(!text.contains("aHVudGVyMg"), "{text}");
+    assert!(!text.contains("hunter2"), "{text}");
+    assert!(!text.contains("\"data\""), "{text}");
     assert!(!record.sealed.is_empty());
     assert!(!String::from_utf8_lossy(&record.sealed).contains("aHVudGVyMg"));
     let path = format!("{SECRETS}/s");
@@ -60,7 +62,9 @@ async fn the_last_applied_configuration_is_encrypted() {
         String::from_utf8_lossy(&view.get(&key).expect("read").expect("there").value).into_owned()
     };
     let text = stored().await;
-    assert!(text.contains("\"note\":\"plain\"") && !text.contains("hunter2") && !text.contains(applied), "{text}");
+    assert!(text.contains("\"note\":\"plain\""), "{text}");
+    assert!(!text.contains("hunter2"), "{text}");
+    assert!(!text.contains(applied), "{text}");
     assert!(!text.contains("password"), "field managers' records name the keys of the data: {text}");
     let path = format!("{SECRETS}/s");
     assert_eq!(plane.get(&path).await.expect(200), created);

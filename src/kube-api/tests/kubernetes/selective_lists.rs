@@ -45,7 +45,8 @@ fn query(labels: &str, fields: &str) -> String {
 
 /// The items of all pages. `between` is written after the first one, so that the others are read from the past.
 async fn list(plane: &Plane, path: &str, first: &str, mut between: Vec<Op>) -> Vec<Value> {
-    let (mut items, mut parameters) = (Vec::new(), first.to_owned());
+    let mut items = Vec::new();
+    let mut parameters = first.to_owned();
     loop {
         let mut page = plane.get(&format!("{path}{parameters}")).await.expect(200);
         items.append(page["items"].as_array_mut().expect("items"));
@@ -66,7 +67,8 @@ async fn cost(plane: &Plane, path: &str) -> (usize, usize) {
 fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<Op> {
     let mut ops = BTreeMap::new();
     for _ in 0..count {
-        let (namespace, name) = (*rng.one(&["a", "b", "b", "b", "b", "c"]), format!("p{}", rng.below(400)));
+        let namespace = *rng.one(&["a", "b", "b", "b", "b", "c"]);
+        let name = format!("p{}", rng.below(400));
         let id = (namespace.to_owned(), name.clone());
         if rng.percent(15) && model.remove(&id).is_some() {
             ops.insert(id, Op::delete(&Key::new(cluster, "", "pods", namespace, &name).expect("a key")));
@@ -89,7 +91,10 @@ fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<
 }
 
 fn selectors(rng: &mut Rng) -> (String, String) {
-    let (app, other, node, name) = (rng.below(31), rng.below(30), rng.below(21), rng.below(400));
+    let app = rng.below(31);
+    let other = rng.below(30);
+    let node = rng.below(21);
+    let name = rng.below(400);
     let labels = [
         format!("app={app}"),
         format!("app in ({app},{other})"),
@@ -113,7 +118,8 @@ fn selectors(rng: &mut Rng) -> (String, String) {
 #[tokio::test]
 async fn indexes_do_not_change_lists() {
     let mut plane = Plane::start().await;
-    let (mut rng, mut from_indexes) = (Rng::new(49), 0);
+    let mut rng = Rng::new(49);
+    let mut from_indexes = 0;
     for cluster in ["c1", "default"] {
         let mut model = Objects::new();
         let revision = commit(&plane, change(&mut rng, cluster, &mut model, 1200)).await;
@@ -155,8 +161,10 @@ async fn indexes_do_not_change_lists() {
         if cluster == "c1" {
             plane.replica.admin().drop_cluster(ClusterId(cluster.into())).await.expect("dropped");
             let of = |labels: &str| format!("/clusters/c1/api/v1/pods?labelSelector={labels}");
-            let (indexed, scanned) = (plane.get(&of("app=none")).await, plane.get(&of("app!=none")).await);
-            assert!(indexed.status >= 400 && indexed.status == scanned.status, "{}", indexed.body);
+            let indexed = plane.get(&of("app=none")).await;
+            let scanned = plane.get(&of("app!=none")).await;
+            assert!(indexed.status >= 400, "{}", indexed.body);
+            assert!(indexed.status == scanned.status, "{}", indexed.body);
         }
     }
     assert!(from_indexes >= 20, "only {from_indexes} lists came from an index");
@@ -191,7 +199,8 @@ async fn a_list_reads_what_it_selects() {
         assert_eq!(cost(&plane, &of(labels, fields)).await.0, selected, "{labels}{fields}");
         let (items, read) = cost(&plane, &of(labels, fields)).await;
         // A page that is rendered larger than it is stored is continued with a second read.
-        assert!(items == selected && read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
+        assert!(items == selected, "{labels}{fields}: {items} of {read}");
+        assert!(read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
     }
 
     let on_node = of("", "spec.nodeName=n7");

@@ -184,7 +184,8 @@ async fn reviews_respect_audiences() {
     {
         let seen = review(&plane, token, audiences).await;
         assert_eq!(seen["authenticated"], Value::Null, "{audiences:?}");
-        assert!(seen["error"].is_string() && seen["user"] == json!({}), "{seen}");
+        assert!(seen["error"].is_string(), "{seen}");
+        assert!(seen["user"] == json!({}), "{seen}");
     }
     assert_eq!(review(&plane, ADMIN, &[]).await["user"]["username"], "quilt:admin");
     assert_eq!(review(&plane, TENANT, &[]).await["authenticated"], Value::Null, "its tenant owns another cluster");

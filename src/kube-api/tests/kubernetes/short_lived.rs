@@ -81,7 +81,8 @@ async fn certificates_end_with_their_approver() {
         let wanted = signing_request(name, KUBELET, "system:node:n1", &["system:nodes"]);
         issued(&send(&plane, &headers, Method::POST, REQUESTS, &wanted).await.expect(201))
     };
-    let (own, joined) = (node("own", "somebody").await, node("joined", "system:bootstrap:abcdef").await);
+    let own = node("own", "somebody").await;
+    let joined = node("joined", "system:bootstrap:abcdef").await;
     for certificate in [&jane, &own] {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).expect("a certificate");
         assert_eq!(parsed.validity().not_after.timestamp().unsigned_abs(), expires_at);
@@ -106,7 +107,8 @@ async fn no_certificate_has_a_name_of_the_control_plane() {
 async fn tokens_of_service_accounts_end_with_their_requester() {
     let (plane, _) = start().await;
     plane.post(ACCOUNTS, &json!({"metadata": {"name": "ci"}})).await.expect(201);
-    let (group, role) = ("rbac.authorization.k8s.io", json!({"name": "tokens"}));
+    let group = "rbac.authorization.k8s.io";
+    let role = json!({"name": "tokens"});
     let rules = json!([{"verbs": ["create"], "apiGroups": [""], "resources": ["serviceaccounts/token"]}]);
     plane.post(&format!("/apis/{group}/v1/clusterroles"), &json!({"metadata": role, "rules": rules})).await.expect(201);
     let binding = json!({"metadata": role, "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "tokens"},
@@ -114,7 +116,8 @@ async fn tokens_of_service_accounts_end_with_their_requester() {
     plane.post(&format!("/apis/{group}/v1/clusterrolebindings"), &binding).await.expect(201);
     let mut tokens = vec![SHORT.to_owned()];
     for index in 0..2 {
-        let (bearer, wanted) = (format!("Bearer {}", tokens[index]), json!({"spec": {"expirationSeconds": 86_400}}));
+        let bearer = format!("Bearer {}", tokens[index]);
+        let wanted = json!({"spec": {"expirationSeconds": 86_400}});
         let made =
             send(&plane, &[("authorization", &bearer)], Method::POST, &format!("{ACCOUNTS}/ci/token"), &wanted).await;
         assert!(made.headers.contains_key("warning"));

@@ -67,7 +67,8 @@ async fn line(client: &mut DuplexStream) -> String {
 /// of the Pod, and no credential.
 #[tokio::test]
 async fn bytes_pass_between_client_and_node() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let uid = plane.get(&format!("{PODS}/p")).await.expect(200)["metadata"]["uid"].as_str().expect("a uid").to_owned();
@@ -83,7 +84,8 @@ async fn bytes_pass_between_client_and_node() {
         (Method::POST, format!("{PODS}/p/portforward"), format!("/portForward/default/p/{uid}")),
     ] {
         let (header, mut client) = ask(&plane, method.clone(), &path, ADMIN).await;
-        assert!(header.starts_with("HTTP/1.1 101 ") && header.contains("sec-websocket-protocol: one\r\n"), "{header}");
+        assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
+        assert!(header.contains("sec-websocket-protocol: one\r\n"), "{header}");
         let first = line(&mut client).await;
         assert!(first.starts_with(&format!("{method} {asked} ")), "{first}");
         assert!(!first.contains("x-api-key"), "{first}");
@@ -95,7 +97,8 @@ async fn bytes_pass_between_client_and_node() {
 /// A connection ends as soon as the credential of its client is revoked.
 #[tokio::test]
 async fn connections_end_with_credentials() {
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qa_second").as_str()).expect("a key");
@@ -125,7 +128,8 @@ async fn refusals() {
         let answer = plane.get(&format!("{PODS}/{path}")).await.expect(code);
         assert!(answer["message"].as_str().is_some_and(|text| text.contains(message)), "{answer}");
     }
-    let (node, control_plane) = (Pair::new(), Pair::new());
+    let node = Pair::new();
+    let control_plane = Pair::new();
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let plain = plane.post(&format!("{PODS}/p/exec?command=a"), &json!({})).await.refusal(400, "BadRequest");
     assert_eq!(plain["message"], "Upgrade request required");

@@ -197,7 +197,8 @@ async fn an_event_wakes_only_the_watchers_that_get_it() {
         ("labelSelector=app%3Dq", 0),
         ("labelSelector=app!%3Dp", 0),
     ] {
-        let (mut stream, wakeups) = (waiting(&plane, query, "application/json").await, Arc::new(Wakeups::default()));
+        let mut stream = waiting(&plane, query, "application/json").await;
+        let wakeups = Arc::new(Wakeups::default());
         let waker = Waker::from(Arc::clone(&wakeups));
         assert!(stream.poll_next_unpin(&mut Context::from_waker(&waker)).is_pending());
         watchers.push((query, stream, wakeups, expected));

@@ -62,7 +62,8 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         let code = if lookup == Lookup::Missing { RCODE::NameError } else { RCODE::NoError };
         return Step::Respond(refuse(query, code));
     };
-    let (wanted, mut owner) = (question.qtype, question.qname.clone());
+    let wanted = question.qtype;
+    let mut owner = question.qname.clone();
     let mut response = Response::new(query, question, edns_bytes, transport);
     for _ in 0..ALIASES_MAX {
         match lookup {
@@ -195,7 +196,8 @@ impl Response {
     fn encode(self) -> Vec<u8> {
         let Self { mut packet, bytes_max } = self;
         if packet.answers.is_empty() {
-            let (mname, rname) = (name_of(&format!("ns.dns.{DOMAIN}")), name_of(&format!("hostmaster.{DOMAIN}")));
+            let mname = name_of(&format!("ns.dns.{DOMAIN}"));
+            let rname = name_of(&format!("hostmaster.{DOMAIN}"));
             let soa = SOA { mname, rname, serial: 1, refresh: 7200, retry: 1800, expire: 86_400, minimum: TTL_SECS };
             let name = packet.questions.first().map(|it| it.qname.to_string().to_ascii_lowercase()).unwrap_or_default();
             let zone = ["in-addr.arpa", DOMAIN].into_iter().find(|zone| name.ends_with(zone)).unwrap_or(&name);

@@ -94,7 +94,9 @@ impl Tasks {
         let has_room = self.running.len() < TASKS_MAX * factor && *count < TASKS_EACH_MAX * factor;
         if has_room {
             *count += 1;
-            let (share, sockets, task) = (Arc::clone(share), Arc::clone(&self.sockets), Box::pin(task));
+            let share = Arc::clone(share);
+            let sockets = Arc::clone(&self.sockets);
+            let task = Box::pin(task);
             self.running.spawn(async move {
                 if let Ok(_turn) =
                     timeout(BACKLOG_TIMEOUT, async { (share.acquire().await, sockets.acquire().await) }).await
@@ -114,14 +116,16 @@ impl Server {
     /// # Errors
     /// The port is in use, or the host does not have the address.
     pub async fn bind(address: SocketAddr, resolv_conf: Option<PathBuf>) -> io::Result<Self> {
-        let (udp, tcp) = (UdpSocket::bind(address).await?, TcpListener::bind(address).await?);
+        let udp = UdpSocket::bind(address).await?;
+        let tcp = TcpListener::bind(address).await?;
         Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::new(address, resolv_conf) })
     }
 
     /// Serves until the future is dropped. `cluster` is whole, not a delta.
     pub async fn serve(self, cluster: watch::Receiver<Arc<ClusterNetwork>>) {
         let resolver = Arc::new(Resolver { cluster, upstream: self.upstream });
-        let (mut tasks, mut buffer) = (Tasks::default(), vec![0; DATAGRAM_BYTES_MAX.into()]);
+        let mut tasks = Tasks::default();
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX.into()];
         let mut signs_of_life = interval(SIGN_OF_LIFE_INTERVAL);
         signs_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -149,7 +153,9 @@ impl Resolver {
             Step::Ignore => return,
             Step::Respond(response) => response,
             step => {
-                let (resolver, socket, owned) = (Arc::clone(self), Arc::clone(socket), query.to_vec());
+                let resolver = Arc::clone(self);
+                let socket = Arc::clone(socket);
+                let owned = query.to_vec();
                 let forward = async move {
                     let response = resolver.finish(step, &owned, Transport::Udp).await?;
                     socket.send_to(&response, client).await.ok()

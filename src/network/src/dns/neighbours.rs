@@ -52,7 +52,8 @@ async fn ask(own: Ipv4Addr, candidates: &[SocketAddrV4], deadline: Instant) -> V
     for candidate in candidates {
         let _has_no_route = socket.send_to(QUERY, candidate).await;
     }
-    let (mut answered, mut buffer) = (Vec::new(), [0; 512]);
+    let mut answered = Vec::new();
+    let mut buffer = [0; 512];
     while answered.len() < SERVERS_MAX.min(candidates.len())
         && let Ok(Ok((length, SocketAddr::V4(from)))) = timeout_at(deadline, socket.recv_from(&mut buffer)).await
     {

@@ -132,23 +132,28 @@ fn a_name_that_points_to_itself_is_refused() {
 fn resolv_conf_is_read_as_the_c_library_does() {
     let text =
         "# made\nnameserver 127.0.0.53 # stub\r\nnameserver x\ndomain a\nsearch example.com. .\noptions edns0 ndots:2";
-    let (searches, options) = (vec!["example.com".into()], vec!["edns0".into(), "ndots:2".into()]);
+    let searches = vec!["example.com".into()];
+    let options = vec!["edns0".into(), "ndots:2".into()];
     assert_eq!(ResolvConf::parse(text), ResolvConf { servers: vec![[127, 0, 0, 53].into()], searches, options });
 }
 
 #[tokio::test]
 async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<()> {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let (silent, outside) = (UdpSocket::bind(any).await?, UdpSocket::bind(any).await?);
-    let (server, mut network) = (Server::bind(any, Some("/dev/null".into())).await?, cluster());
+    let silent = UdpSocket::bind(any).await?;
+    let outside = UdpSocket::bind(any).await?;
+    let server = Server::bind(any, Some("/dev/null".into())).await?;
+    let mut network = cluster();
     network
         .dns
         .get_or_insert_default()
         .stub_domains
         .insert("com".into(), vec![silent.local_addr()?, outside.local_addr()?]);
-    let (udp, tcp) = (server.udp.local_addr()?, server.tcp.local_addr()?);
+    let udp = server.udp.local_addr()?;
+    let tcp = server.tcp.local_addr()?;
     tokio::spawn(server.serve(watch::channel(Arc::new(network)).1));
-    let (client, mut buffer) = (UdpSocket::bind(any).await?, [0; 512]);
+    let client = UdpSocket::bind(any).await?;
+    let mut buffer = [0; 512];
     for (name, expected) in
         [("example.com", "192.0.2.1"), ("outside.shop.svc.cluster.local", "alias example.com, 192.0.2.1")]
     {
@@ -175,10 +180,13 @@ async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<(
 
 #[tokio::test]
 async fn a_burst_of_datagrams_waits_for_its_turn() {
-    let (mut tasks, (finished, mut count)) = (Tasks::default(), watch::channel(0));
-    let (running, burst) = (Arc::new(Semaphore::new(TASKS_EACH_MAX)), TASKS_EACH_MAX * BACKLOG);
+    let mut tasks = Tasks::default();
+    let (finished, mut count) = watch::channel(0);
+    let running = Arc::new(Semaphore::new(TASKS_EACH_MAX));
+    let burst = TASKS_EACH_MAX * BACKLOG;
     let spawn = |_: &usize| {
-        let (running, finished) = (Arc::clone(&running), finished.clone());
+        let running = Arc::clone(&running);
+        let finished = finished.clone();
         tasks.spawn([10, 0, 0, 2].into(), Transport::Udp, async move {
             let has_socket = running.try_acquire();
             tokio::task::yield_now().await;
@@ -233,7 +241,9 @@ proptest! {
         }
         query.truncate(cut);
         if let Some(response) = answer_datagram(&cluster(), &query) {
-            prop_assert!(response[..2] == query[..2] && message::is_response(&response) && response.len() <= 512);
+            prop_assert!(response[..2] == query[..2]);
+            prop_assert!(message::is_response(&response));
+            prop_assert!(response.len() <= 512);
         }
     }
 }

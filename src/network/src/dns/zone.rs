@@ -117,7 +117,8 @@ fn list_ports(service: &Service, domain: &str, is_wanted: impl Fn(&ServicePort) 
 
 fn look_up_address(network: &ClusterNetwork, address: Option<Ipv4Addr>) -> Lookup {
     let Some(address) = address else { return Lookup::Foreign };
-    let (mut names, mut invented) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut invented = Vec::new();
     for (key, service) in &network.services {
         let (Some(service), Some((namespace, name))) = (service, key.split_once('/')) else { continue };
         if service.cluster_ip == Some(address) {

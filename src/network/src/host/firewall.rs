@@ -43,7 +43,8 @@ pub async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
 }
 
 fn parse_nft(listing: &str) -> Chains<'_> {
-    let (mut chains, mut current) = (Chains::new(), None);
+    let mut chains = Chains::new();
+    let mut current = None;
     for line in listing.lines() {
         let words: Vec<&str> = line.split([' ', '\t', ',', ';']).filter(|word| !word.is_empty()).collect();
         match (&words[..], current) {
@@ -53,7 +54,8 @@ fn parse_nft(listing: &str) -> Chains<'_> {
             }
             (["}"], _) => current = None,
             (["type", _, "hook", hook, ..], Some(name)) => {
-                let (hook, drops_by_default) = ((*hook).to_owned(), words.last() == Some(&"drop"));
+                let hook = (*hook).to_owned();
+                let drops_by_default = words.last() == Some(&"drop");
                 chains.insert(name, Chain { hook, drops_by_default, rules: Vec::new() });
             }
             ([_, ..], Some(name)) => chains.entry(name).or_default().rules.push(words),
@@ -68,7 +70,8 @@ fn parse_iptables(listing: &str) -> Chains<'_> {
     for line in listing.lines() {
         match &line.split(' ').collect::<Vec<_>>()[..] {
             ["-P", name, policy] => {
-                let (hook, drops_by_default) = (name.to_lowercase(), *policy == "DROP");
+                let hook = name.to_lowercase();
+                let drops_by_default = *policy == "DROP";
                 chains.insert(name, Chain { hook, drops_by_default, rules: Vec::new() });
             }
             ["-N", name] => drop(chains.insert(name, Chain::default())),
@@ -194,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_last_rule_that_rejects_is_found() {
-        let (open, reject) =
-            ("type filter hook forward priority filter + 10; policy accept;", "reject with icmpx admin-prohibited");
+        let open = "type filter hook forward priority filter + 10; policy accept;";
+        let reject = "reject with icmpx admin-prohibited";
         assert!(nft("inet firewalld", &[("filter_FORWARD", &[open, reject])]).expect("found").contains("firewall-cmd"));
         assert!(nft("inet firewalld", &[("filter_FORWARD", &[open, reject, ACCEPT])]).is_some());
         assert_eq!(nft("inet firewalld", &[("filter_FORWARD", &[open, ACCEPT, reject])]), None);

@@ -118,7 +118,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         Missing::new(format!("cannot create the links of the node: {error}"), cure)
     };
     let netlink = Netlink::open().map_err(failed)?;
-    let (links, node) = (list(&netlink).await.map_err(failed)?, &layout.node);
+    let links = list(&netlink).await.map_err(failed)?;
+    let node = &layout.node;
     let bridge = node.bridge_name.as_str();
     if links.iter().any(|link| link.name == bridge && !link.is_ours) {
         let what = format!("the host has a link {bridge} that the agent has not made");
@@ -126,7 +127,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
     }
     let mut uplink = find_uplink(&links, node.address)?;
     uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
-    let (own, mac) = (Ipv4Net::from(layout.bridge_address()), mac_address(node.subnet));
+    let own = Ipv4Net::from(layout.bridge_address());
+    let mac = mac_address(node.subnet);
     let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
         let is_wanted = match link.name.as_str() {
             VXLAN_LINK => link.mac == mac && link.local == Some(node.address),
@@ -167,8 +169,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
 
     if node.egress_limit_mbit > 0 {
         // Room for the largest packet before segmentation, and for 10 ms.
-        let (rate, burst) =
-            (node.egress_limit_mbit, (u64::from(node.egress_limit_mbit) * 1250).clamp(1 << 17, 1 << 26));
+        let rate = node.egress_limit_mbit;
+        let burst = (u64::from(node.egress_limit_mbit) * 1250).clamp(1 << 17, 1 << 26);
         let queue = format!("qdisc replace dev {EGRESS_LINK} root tbf rate {rate}mbit burst {burst} latency 50ms");
         run_tc(&[queue]).await.map_err(failed)?;
     }

@@ -9,7 +9,8 @@ const LISTEN: &str = "0A";
 
 /// The TCP ports at which the other processes of this program listen.
 pub(crate) fn ports_of_other_processes() -> BTreeSet<u16> {
-    let (name, own) = (read("/proc/self/comm").ok(), read_link("/proc/self").ok());
+    let name = read("/proc/self/comm").ok();
+    let own = read_link("/proc/self").ok();
     let is_other = |pid: &Path| pid.to_string_lossy().parse::<u32>().is_ok() && Some(pid) != own.as_deref();
     let processes =
         read_dir("/proc").into_iter().flatten().flatten().filter(|entry| is_other(entry.file_name().as_ref()));

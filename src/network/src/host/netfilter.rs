@@ -72,7 +72,9 @@ pub(crate) async fn replace(mut transaction: String) -> Result<(), String> {
 /// Changes when another program replaces the table, as a firewall does. `None` if it is gone, or was flushed.
 pub(crate) fn table_handle() -> io::Result<Option<Vec<u8>>> {
     let name = |kind, name: &str| attribute(kind, format!("{name}\0").as_bytes());
-    let (mut socket, mut handle, mut has_rules) = (Socket::open()?, None, false);
+    let mut socket = Socket::open()?;
+    let mut handle = None;
+    let mut has_rules = false;
     socket.request(NFT_MSG_GETTABLE, NLM_F_ACK, &name(NFTA_TABLE_NAME, TABLE_NAME), |table| {
         handle = find(table, &[NFTA_TABLE_HANDLE]).map(<[u8]>::to_vec);
     })?;
@@ -93,7 +95,8 @@ pub(crate) struct Flow {
 
 pub(crate) fn list_udp_flows() -> io::Result<Vec<Flow>> {
     let parse = |entry: &[u8]| {
-        let (tuple, reply) = (find(entry, &[CTA_TUPLE_ORIG])?, find(entry, &[CTA_TUPLE_REPLY])?);
+        let tuple = find(entry, &[CTA_TUPLE_ORIG])?;
+        let reply = find(entry, &[CTA_TUPLE_REPLY])?;
         let address = |tuple, address, port| {
             let address: [u8; 4] = find(tuple, &[CTA_TUPLE_IP, address])?.try_into().ok()?;
             let port = u16::from_be_bytes(find(tuple, &[CTA_TUPLE_PROTO, port])?.try_into().ok()?);
@@ -125,7 +128,8 @@ struct Socket {
 
 impl Socket {
     fn open() -> io::Result<Self> {
-        let (family, protocol) = (AddressFamily::NETLINK, Some(netlink::NETFILTER));
+        let family = AddressFamily::NETLINK;
+        let protocol = Some(netlink::NETFILTER);
         let fd = rustix::net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
         Ok(Self { fd, buffer: vec![0; 32 * 1024] })
     }
@@ -133,7 +137,8 @@ impl Socket {
     /// Calls `each` with the attributes of every object in the response. That there is none is no error.
     fn request(&mut self, kind: u16, flags: u16, attributes: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
         let length = (HEADER_BYTES + IPV4_HEADER.len() + attributes.len()) as u32;
-        let (kind, flags) = (kind.to_ne_bytes(), (NLM_F_REQUEST | flags).to_ne_bytes());
+        let kind = kind.to_ne_bytes();
+        let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
         let request = [&length.to_ne_bytes()[..], &kind, &flags, &[0; 8], &IPV4_HEADER, attributes].concat();
         rustix::net::send(&self.fd, &request, SendFlags::empty())?;
         loop {

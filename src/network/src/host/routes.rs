@@ -40,7 +40,8 @@ async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
     let names: BTreeMap<u32, String> =
         links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
     let read = |RouteMessage { header, attributes, .. }: RouteMessage| {
-        let (mut to, mut link) = (Ipv4Addr::UNSPECIFIED, String::new());
+        let mut to = Ipv4Addr::UNSPECIFIED;
+        let mut link = String::new();
         let has_gateway = attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(_)));
         for attribute in attributes {
             match attribute {
@@ -164,7 +165,8 @@ async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> 
 
 /// The first address of a subnet stands for its node's VXLAN link, whose frames are sent to `peer`.
 async fn add_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net, peer: Ipv4Addr) -> Result<(), rtnetlink::Error> {
-    let (neighbours, mac) = (netlink.neighbours(), mac_address(subnet));
+    let neighbours = netlink.neighbours();
+    let mac = mac_address(subnet);
     neighbours.add_bridge(vxlan, &mac).flags(NeighbourFlags::Own).destination(peer.into()).replace().execute().await?;
     neighbours.add(vxlan, subnet.network().into()).link_layer_address(&mac).replace().execute().await
 }
@@ -285,7 +287,8 @@ mod tests {
 
     #[test]
     fn the_range_of_services_leads_to_the_bridge_only_without_another_route() {
-        let (layout, services) = (Layout::example(), cidr("10.96.0.0/12"));
+        let layout = Layout::example();
+        let services = cidr("10.96.0.0/12");
         let uplink = Uplink { name: "eth0".to_owned(), network: cidr("10.0.0.0/24"), pod_mtu: 1450 };
         let mut existing = vec![route("10.96.0.0/12", "quilt0", true)];
         for (added, expected) in [

@@ -40,8 +40,12 @@ macro_rules! rules {
 
 pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let Layout { node, pod_cidr, service_cidr, gateway_port } = layout;
-    let (address, subnet, bridge, dns_port) = (node.address, node.subnet, &node.bridge_name, node.dns_port);
-    let (bridge_address, dns_address) = (layout.bridge_address(), *layout.dns_address().ip());
+    let address = node.address;
+    let subnet = node.subnet;
+    let bridge = &node.bridge_name;
+    let dns_port = node.dns_port;
+    let bridge_address = layout.bridge_address();
+    let dns_address = *layout.dns_address().ip();
     let api_address = *layout.api_address().ip();
     let reserved_ports = any_of(layout.reserved_ports());
     let vxlan = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");

@@ -114,7 +114,8 @@ impl Rules {
     /// No two Pods may have the same address. A Pod whose policy is unknown is cut off.
     pub(crate) fn set_pod(&mut self, uid: &str, pod: Option<&LocalPod>, cluster: &ClusterNetwork) {
         let (old_claims, old_objects) = self.pods.remove(uid).unwrap_or_default();
-        let (mut claims, mut objects) = (Vec::new(), Vec::new());
+        let mut claims = Vec::new();
+        let mut objects = Vec::new();
         if let Some(pod) = pod {
             let closed = PodPolicy { ingress: Some(Vec::new()), egress: Some(Vec::new()) };
             let policy = cluster.pods.get(uid).and_then(Option::as_ref).or(pod.last_policy.as_ref()).unwrap_or(&closed);

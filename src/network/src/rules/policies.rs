@@ -67,7 +67,8 @@ fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
 /// No policy names the ports at which the agent, or what stands in for it, serves DNS and the API. They count as the addresses
 /// that they stand for.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
-    let (api, dns) = (layout.api_address(), layout.dns_address());
+    let api = layout.api_address();
+    let dns = layout.dns_address();
     let replicas = standby::list_replicas(cluster);
     // Replicas on loopback, as those of `quiltd dev`, are not listed.
     let local = replicas.is_empty().then(|| SocketAddrV4::new(Ipv4Addr::LOCALHOST, crate::layout::DEFAULT_API_PORT));
@@ -77,7 +78,8 @@ fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNet
     for (protocol, frontend, port, is_allowed) in
         [of_dns(Protocol::Udp), of_dns(Protocol::Tcp), (Protocol::Tcp, api, layout.gateway_port, allows_api)]
     {
-        let (protocol, verdict) = (protocol_name(protocol), if is_allowed { "return" } else { "drop" });
+        let protocol = protocol_name(protocol);
+        let verdict = if is_allowed { "return" } else { "drop" };
         rules.push(format!("ip daddr {} {protocol} dport {port} {verdict}", layout.bridge_address()));
         rules.extend(is_allowed.then(|| {
             format!("ct original ip daddr {} ip daddr . {protocol} dport @standby_servers return", frontend.ip())

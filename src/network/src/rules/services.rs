@@ -129,7 +129,8 @@ pub(super) fn push_random(
     endpoints: &[SocketAddrV4],
 ) -> String {
     let count = endpoints.len();
-    let (name, key) = (format!("{map}_with_{count}"), if frontend.address.is_some() { BY_ADDRESS } else { BY_PORT });
+    let name = format!("{map}_with_{count}");
+    let key = if frontend.address.is_some() { BY_ADDRESS } else { BY_PORT };
     let rule = format!("{HAS_PORTS} dnat ip to {key} . numgen random mod {count} map @{name}");
     objects.push(Object::set(&name, format!("typeof {key} . numgen random mod 1 : ip daddr . th dport")));
     objects.push(Object::chain(&name, vec![rule]));
@@ -147,7 +148,8 @@ fn push_affinity(
     endpoints: &[SocketAddrV4],
 ) -> String {
     let protocol = protocol_name(protocol);
-    let (mut known, mut new) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut new = Vec::new();
     for (index, endpoint) in endpoints.iter().enumerate() {
         let set = format!("{CLIENTS_PREFIX}{protocol}_{service}_{endpoint}_{secs}").replace(':', "_");
         let send = format!("update @{set} {{ ip saddr }} meta l4proto {protocol} dnat to {endpoint}");

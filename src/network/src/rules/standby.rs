@@ -42,6 +42,8 @@ pub(super) fn objects(servers: &[(Frontend, &[SocketAddrV4])]) -> Vec<Object> {
 
 /// A new table begins with these elements, so that no connection ends when it replaces another.
 pub(super) fn first_elements(layout: &Layout) -> String {
-    let (api, dns, own) = (*layout.api_address().ip(), *layout.dns_address().ip(), layout.bridge_address());
+    let api = *layout.api_address().ip();
+    let dns = *layout.dns_address().ip();
+    let own = layout.bridge_address();
     format!("add element ip quilt serving {{ {api}, {dns} }}\nadd element ip quilt running {{ {own} }}\n")
 }

@@ -68,7 +68,8 @@ impl Table {
 
     /// Empty if nothing has changed.
     pub(super) fn take_transaction(&mut self) -> String {
-        let (mut deleted, mut added) = (Vec::new(), Vec::new());
+        let mut deleted = Vec::new();
+        let mut added = Vec::new();
         for (object, change) in std::mem::take(&mut self.changes) {
             let (before, after) = if matches!(object, Object::Element { .. }) {
                 (-change.min(0), change.max(0))

@@ -458,7 +458,8 @@ fn validate(
     };
     let stripped = strip(object);
     let old = old.map(|old| if old == object { Cow::Borrowed(&*stripped) } else { strip(old) });
-    let (object, old) = (&*stripped, old.as_deref());
+    let object = &*stripped;
+    let old = old.as_deref();
     let mut findings = match (old, part) {
         (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
         (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),

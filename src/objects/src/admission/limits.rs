@@ -31,7 +31,8 @@ pub fn apply_to_changes(resource: Resource<'_>) -> bool {
 /// Gives the containers of a new Pod the defaults of all these limit ranges, and the Pod the status that follows from them.
 /// Returns whether any default was missing.
 pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut Value) -> bool {
-    let (mut completed, mut bytes) = (false, 0);
+    let mut completed = false;
+    let mut bytes = 0;
     for range in ranges {
         completed |= complete(range, pod, &mut bytes);
     }
@@ -44,7 +45,8 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
 
 /// Does that for one limit range, without the status. Stops once the added `bytes` make the Pod too large to be stored.
 fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
-    let (mut limits, mut requests) = (Amounts::default(), Amounts::default());
+    let mut limits = Amounts::default();
+    let mut requests = Amounts::default();
     for limit in items(range, "Container") {
         limits.add_missing(&Amounts::read(limit, &["default"]));
         requests.add_missing(&Amounts::read(limit, &["defaultRequest"]));
@@ -89,11 +91,13 @@ pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<()
         let containers = ["containers", "initContainers"].into_iter().flat_map(|list| field::items(spec, &[list]));
         for limit in items(range, "Container") {
             for container in containers.clone() {
-                let (requests, limits) = (List::Requests.of(container), List::Limits.of(container));
+                let requests = List::Requests.of(container);
+                let limits = List::Limits.of(container);
                 bounds(limit, "Container", &requests, &limits, &mut errors);
             }
         }
-        let (requests, limits) = (List::Requests.of_pod(spec), List::Limits.of_pod(spec));
+        let requests = List::Requests.of_pod(spec);
+        let limits = List::Limits.of_pod(spec);
         items(range, "Pod").for_each(|limit| bounds(limit, "Pod", &requests, &limits, &mut errors));
     } else {
         const KIND: &str = "PersistentVolumeClaim";

@@ -13,7 +13,8 @@ pub(super) fn check(account: &Value, spec: &Value, is_new: bool) -> Option<Strin
         return None;
     }
     let list = |name| field::items(account, &[name]).iter().map(name_of).collect::<HashSet<_>>();
-    let (secrets, pull_secrets) = (list("secrets"), list("imagePullSecrets"));
+    let secrets = list("secrets");
+    let pull_secrets = list("imagePullSecrets");
     let owner = name_of(&account["metadata"]);
     let refuse = |user: String, what: &str| {
         format!("{user} is not allowed because service account {owner} does not reference that {what}")

@@ -71,7 +71,8 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
 
 /// The default account is not required: a controller creates it, maybe later than the first Pod.
 fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<Option<Value>, H::Error> {
-    let (namespace, name) = (request.namespace, field::text_or_empty(pod, &["spec", "serviceAccountName"]));
+    let namespace = request.namespace;
+    let name = field::text_or_empty(pod, &["spec", "serviceAccountName"]);
     let account = host.get(Resource::new("", "serviceaccounts"), namespace, name)?;
     let is_checked = request.settings.pod_checks && request.settings.service_account_tokens;
     if account.is_some() || name.is_empty() || name == SERVICE_ACCOUNT || !is_checked {

@@ -135,7 +135,8 @@ fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Resul
 
 fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, new: &Value) -> Result<(), H::Error> {
     let read = |namespace: &Value| Policy::read(|label| field::text(namespace, &["metadata", "labels", label]));
-    let (policy, before) = (read(new), request.old.map(read).unwrap_or_default());
+    let policy = read(new);
+    let before = request.old.map(read).unwrap_or_default();
     let name = field::text_or_empty(new, &["metadata", "name"]);
     // Earlier releases have stored any value.
     if policy.errors.iter().any(|error| !before.errors.contains(error)) {
@@ -148,7 +149,8 @@ fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, ne
             format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"),
         );
     }
-    let (enforce, before) = (policy.enforce, before.enforce);
+    let enforce = policy.enforce;
+    let before = before.enforce;
     let is_relaxed =
         enforce.level == Level::Privileged || (enforce.minor == before.minor && enforce.level <= before.level);
     if request.old.is_some() && !is_relaxed {

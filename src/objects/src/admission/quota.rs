@@ -263,7 +263,8 @@ mod tests {
         }
         assert_eq!(charge(&mut quota, jobs, None, &json!({}), NOW), Ok(Effect::Write));
         let mut count = Count::new(&quota);
-        assert!(count.needs_objects(PODS) && !count.needs_objects(jobs));
+        assert!(count.needs_objects(PODS));
+        assert!(!count.needs_objects(jobs));
         pods.iter().for_each(|pod| count.add(PODS, pod, NOW));
         count.add_count(jobs, 1);
         assert_eq!(count.status(), quota["status"]);
@@ -271,6 +272,7 @@ mod tests {
         let before = quota["status"].clone();
         assert!(!frees(&before, &before));
         quota["status"]["used"]["memory"] = json!("5Gi");
-        assert!(frees(&before, &quota["status"]) && !frees(&quota["status"], &before));
+        assert!(frees(&before, &quota["status"]));
+        assert!(!frees(&quota["status"], &before));
     }
 }

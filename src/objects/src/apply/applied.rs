@@ -14,7 +14,8 @@ pub fn decode<'a>(
     document: impl Into<Parsed>,
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
-    let (target, document) = (target.into(), document.into());
+    let target = target.into();
+    let document = document.into();
     let sent = document.value.clone();
     let mut decoded = decode::parsed(target, document, validation)?;
     restore(Type::root(target.node), &mut decoded.object, &sent);

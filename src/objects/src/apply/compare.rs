@@ -82,7 +82,8 @@ impl Type<'_> {
         let added = new.into_iter().flat_map(Map::keys).filter(|key| old.is_none_or(|old| !old.contains_key(*key)));
         for key in old.into_iter().flat_map(Map::keys).chain(added) {
             let member = self.member(key);
-            let (mut before, mut after) = (old.and_then(|old| old.get(key)), new.and_then(|new| new.get(key)));
+            let mut before = old.and_then(|old| old.get(key));
+            let mut after = new.and_then(|new| new.get(key));
             let nothing = Value::Object(Map::new());
             if member.is_implied() {
                 before = before.or_else(|| old.map(|_| &nothing));

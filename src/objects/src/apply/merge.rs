@@ -46,7 +46,8 @@ impl Type<'_> {
         let steps = |items: &[Value]| -> Vec<Option<Step>> {
             items.iter().map(|item| self.step(topology, item).ok()).collect()
         };
-        let (live_steps, applied_steps) = (steps(live), steps(applied));
+        let live_steps = steps(live);
+        let applied_steps = steps(applied);
         let wanted: BTreeSet<&Step> = applied_steps.iter().flatten().collect();
         // If several live items have the same key, the applied item replaces them instead of being merged with one of
         // them.

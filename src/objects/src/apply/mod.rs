@@ -154,7 +154,8 @@ pub fn apply(
     }
     if let Err(problem) = check::check(Type::root(kind.node()), applied) {
         let text = |field| field::text_or_empty(applied, &["metadata", field]);
-        let (namespace, name) = (text("namespace"), text("name"));
+        let namespace = text("namespace");
+        let name = text("name");
         return malformed(format!(
             "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {problem}",
             kind.group, kind.version, kind.kind
@@ -164,7 +165,8 @@ pub fn apply(
     let nothing = json!({"apiVersion": api_version, "kind": kind.kind, "metadata": {}});
     let live = current.unwrap_or(&nothing);
     let mut managers = current.and_then(|current| Managers::read(current).ok()).unwrap_or_default();
-    let (of_kind, reset) = (versions::OfKind(kind), reset_fields(kind, writer.subresource));
+    let of_kind = versions::OfKind(kind);
+    let reset = reset_fields(kind, writer.subresource);
     let manager = |name: &str, operation| Manager {
         name: name.to_owned(),
         operation,
@@ -258,7 +260,8 @@ pub fn track(kind: &Kind, old: Option<&Value>, new: &mut Value, writer: Writer<'
             api_version: kind.api_version(),
             subresource: writer.subresource.to_owned(),
         };
-        let (of_kind, reset) = (versions::OfKind(kind), reset_fields(kind, writer.subresource));
+        let of_kind = versions::OfKind(kind);
+        let reset = reset_fields(kind, writer.subresource);
         let nothing = json!({"metadata": {}});
         let change = Change { versions: &of_kind, writer: &me, reset: &reset };
         change.update(old.unwrap_or(&nothing), new, &mut managers, writer.now);

@@ -183,7 +183,8 @@ impl<'a> Change<'a> {
         for (version, owned) in first.into_iter().chain(owned) {
             let restored = || {
                 let ty = self.ty(version)?;
-                let (whole, pruned) = (self.convert(whole, at, version)?, self.convert(&pruned, at, version)?);
+                let whole = self.convert(whole, at, version)?;
+                let pruned = self.convert(&pruned, at, version)?;
                 let mut gone = ty.with_parents(&ty.owned(&whole));
                 gone.subtract(&ty.with_parents(&ty.owned(&pruned)));
                 gone.subtract(&ty.with_parents(&owned));

@@ -93,7 +93,8 @@ fn add_leftovers(kind: &Kind, applied: &Value, last: &mut FieldSet) {
 fn release(ty: Type<'_>, others: &mut FieldSet, last: &FieldSet, kept: Option<&FieldSet>) {
     others.children.retain(|step, theirs| {
         let Some(last) = last.children.get(step) else { return true };
-        let (ty, kept) = (ty.at(step), kept.and_then(|kept| kept.children.get(step)));
+        let ty = ty.at(step);
+        let kept = kept.and_then(|kept| kept.children.get(step));
         // A probe or a container goes with its defaults. Of a map or a list, the entries of others stay.
         let is_struct = matches!(ty, Type::Declared { node, .. } if matches!(node.shape(), Shape::Object(_)));
         if kept.is_none() && is_struct && !ty.is_implied() {

@@ -196,7 +196,8 @@ fn records_are_bounded() {
     for n in 0..40 {
         let mut next = live.clone();
         next["metadata"]["labels"][format!("l{n}")] = json!("x");
-        let (manager, now) = (format!("m{n}"), format!("2026-01-02T03:04:{n:02}Z"));
+        let manager = format!("m{n}");
+        let now = format!("2026-01-02T03:04:{n:02}Z");
         track(pods(), Some(&live), &mut next, Writer { now: &now, ..by(&manager) });
         live = next;
     }

@@ -53,7 +53,8 @@ impl Versions for OfKind<'_> {
         if self.0.custom.is_some() {
             return convert::for_comparison(self.0, object, to).map(Cow::Owned);
         }
-        let (from, to) = (self.kind(from)?, self.kind(to)?);
+        let from = self.kind(from)?;
+        let to = self.kind(to)?;
         if std::ptr::eq(from, to) || from.api_version() == to.api_version() {
             return Some(Cow::Borrowed(object));
         }

@@ -75,7 +75,8 @@ fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
 /// How two definitions of the same container port conflict.
 fn clash(one: &Value, other: &Value) -> Option<&'static str> {
     let host = |port| (field::text_or_empty(port, &["hostIP"]), field::int(port, &["hostPort"]).unwrap_or(0));
-    let ((ip, port), (other_ip, other_port)) = (host(one), host(other));
+    let (ip, port) = host(one);
+    let (other_ip, other_port) = host(other);
     if (ip, port) == (other_ip, other_port) {
         Some("duplicate")
     } else if port == 0 || other_port == 0 {

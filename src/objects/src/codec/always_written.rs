@@ -58,7 +58,8 @@ impl Section {
 fn fields(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
     let Some(object) = node.object() else { return };
     object.complete(map, |field, value| {
-        let (inner, node) = (part.of(field)?, node.at(field.ty));
+        let inner = part.of(field)?;
+        let node = node.at(field.ty);
         match value.filter(|value| !value.is_null()) {
             Some(value) => {
                 values(node, value, inner);

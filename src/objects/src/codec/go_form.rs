@@ -108,7 +108,8 @@ mod tests {
         let with =
             |image: &str| json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "image": image}]}}}});
         for (image, is_kept) in [("old", true), ("new", false)] {
-            let (mut new, mut old) = (with(image), with("old"));
+            let mut new = with(image);
+            let mut old = with("old");
             [&mut new, &mut old].into_iter().for_each(|object| fill(kind, object));
             keep_template(kind, &mut new, &mut old, &with("old"));
             assert_eq!(new["spec"]["template"] == with(image)["spec"]["template"], is_kept);

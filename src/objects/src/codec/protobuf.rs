@@ -37,7 +37,8 @@ pub fn target<'a>(api_version: &'a str, kind: &'a str) -> Option<Target<'a>> {
 #[must_use]
 pub fn encode(json: &[u8]) -> Option<Vec<u8>> {
     let text = |name| scan::member(json, name).and_then(scan::text);
-    let (api_version, kind) = (text("apiVersion")?, text("kind")?);
+    let api_version = text("apiVersion")?;
+    let kind = text("kind")?;
     let node = target(&api_version, &kind)?.node;
     let mut writer = Writer::new(json);
     writer.begin_envelope(&api_version, &kind);
@@ -68,7 +69,8 @@ pub fn encode_list_head(api_version: &str, kind: &str, metadata: &[u8], items_by
 /// What comes before the object of a watch event, which has `object_bytes` with its envelope.
 #[must_use]
 pub fn encode_event_head(event_type: &str, object_bytes: usize) -> Vec<u8> {
-    let (mut raw, mut event) = (Writer::new(&[]), Writer::new(&[]));
+    let mut raw = Writer::new(&[]);
+    let mut event = Writer::new(&[]);
     raw.header(1, object_bytes as u64);
     event.bytes(1, event_type.as_bytes());
     event.header(2, (raw.out.len() + object_bytes) as u64);

@@ -116,6 +116,7 @@ mod tests {
         let schema = Structural::parse(&serde_json::json!({"items": {"properties": {&name: {"default": 1}}}}));
         let mut list = Value::from(vec![serde_json::json!({}); 10]);
         fill(&schema, &mut list);
-        assert!(list[3].get(&name).is_some() && list[4].get(&name).is_none());
+        assert!(list[3].get(&name).is_some());
+        assert!(list[4].get(&name).is_none());
     }
 }

@@ -215,7 +215,9 @@ impl Kind {
     /// One of its objects, as the subject of an Event.
     #[must_use]
     pub fn refer_to(&self, namespace: &str, name: &str, uid: &str) -> ObjectReference {
-        let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
+        let uid = uid.to_owned();
         ObjectReference {
             api_version: self.api_version().into(),
             kind: self.kind.clone(),

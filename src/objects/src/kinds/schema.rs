@@ -242,7 +242,8 @@ impl Object {
         if self.fields.len() > SEARCHED_MAX {
             return self.fields.get(self.fields.binary_search_by(|field| (*field.name).cmp(name)).ok()?);
         }
-        let (mark, mut fields) = (abbreviate(name.as_bytes()), self.marks.iter().zip(&self.fields));
+        let mark = abbreviate(name.as_bytes());
+        let mut fields = self.marks.iter().zip(&self.fields);
         fields.find(|(own, field)| **own == mark && field.name == name).map(|(_, field)| field)
     }
 
@@ -253,7 +254,8 @@ impl Object {
         map: &mut Map<String, Value>,
         mut each: impl FnMut(&Field, Option<&mut Value>) -> Option<Value>,
     ) {
-        let (mut entries, mut added) = (map.iter_mut().peekable(), Vec::new());
+        let mut entries = map.iter_mut().peekable();
+        let mut added = Vec::new();
         for field in &self.fields {
             let value = loop {
                 match entries.peek().map(|(name, _)| compare_names(name, &field.name)) {

@@ -27,7 +27,8 @@ impl Alphabet {
         let Some(hir) = has_classes.then(|| regex_syntax::parse(&pattern).ok()).flatten() else {
             return (pattern, Self::default());
         };
-        let (mut classes, mut bytes) = (Vec::new(), 0);
+        let mut classes = Vec::new();
+        let mut bytes = 0;
         collect_classes(&hir, &mut classes, &mut bytes);
         if classes.len() > CLASSES_MAX {
             return (pattern, Self::default());

@@ -151,7 +151,8 @@ fn group(from: &str) -> Result<(String, &str), String> {
     }
     let mut rest = inner.chars();
     let mut flags: Vec<(char, bool)> = Vec::new();
-    let (mut on, mut is_complete) = (true, true);
+    let mut on = true;
+    let mut is_complete = true;
     while let Some(c) = rest.next() {
         match c {
             'i' | 'm' | 's' | 'U' => {
@@ -272,7 +273,8 @@ fn character(from: &str) -> Result<(char, &str), String> {
             if braced {
                 rest.next();
             }
-            let (mut code, mut digits) = (0_u32, 0);
+            let mut code = 0_u32;
+            let mut digits = 0;
             loop {
                 match rest.next() {
                     Some('}') if braced && digits > 0 => break,

@@ -225,7 +225,8 @@ fn identify(mut object: Value, own: &Value, namespace: &str) -> Value {
 /// Whether one rule of a role grants all that `wanted` grants.
 fn covers(rule: &Value, wanted: &Value) -> bool {
     let has = |field: &str| {
-        let (own, wanted) = (field::items(rule, &[field]), field::items(wanted, &[field]));
+        let own = field::items(rule, &[field]);
+        let wanted = field::items(wanted, &[field]);
         own.iter().any(|item| item == "*") || wanted.iter().all(|item| own.contains(item))
     };
     let names = |rule: &Value| field::items(rule, &["resourceNames"]).len();

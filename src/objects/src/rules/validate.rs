@@ -194,7 +194,8 @@ pub(crate) fn annotations(object: &Value, at: &Path, errors: &mut Vec<FieldError
 
 /// Adds an error if `key` differs between the two specs.
 pub(crate) fn immutable(new: &Value, old: &Value, key: &str, at: &Path, errors: &mut Vec<FieldError>) {
-    let (new, old) = (field::get(new, &[key]), field::get(old, &[key]));
+    let new = field::get(new, &[key]);
+    let old = field::get(old, &[key]);
     if new != old {
         errors.push(FieldError::invalid(&at.child(key), new.unwrap_or(&Value::Null), IMMUTABLE));
     }

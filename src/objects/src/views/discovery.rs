@@ -323,7 +323,8 @@ mod tests {
         assert_eq!(names.last(), Some(&"metrics.k8s.io"));
         let autoscaling = group(&built_in(), "autoscaling").expect("served");
         assert_eq!(autoscaling["preferredVersion"]["version"], json!("v2"));
-        assert!(group(&built_in(), "").is_none() && group(&built_in(), "no.such").is_none());
+        assert!(group(&built_in(), "").is_none());
+        assert!(group(&built_in(), "no.such").is_none());
         assert!(resources(&built_in(), "apps", "v1beta1").is_none());
         let served =
             Catalogue::from(registry()).only(|kind| kind.group != "metrics.k8s.io", |_, sub| sub.name != "exec");
@@ -331,7 +332,8 @@ mod tests {
         let core = resources(&served, "", "v1").expect("served");
         let names: Vec<&str> =
             core["resources"].as_array().expect("list").iter().filter_map(|one| one["name"].as_str()).collect();
-        assert!(names.contains(&"pods/log") && !names.contains(&"pods/exec"), "{names:?}");
+        assert!(names.contains(&"pods/log"), "{names:?}");
+        assert!(!names.contains(&"pods/exec"), "{names:?}");
     }
 
     /// The hashes equal those of kube-apiserver.

@@ -124,8 +124,10 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
     if is_limited {
         call.api.store.wait_for_first_level().await;
     }
-    let (key_id, secret) = (fresh_id(), Secret::generate(SecretKind::ApiKey));
-    let (created_at, now_ms) = (replica.wall_ms() / 1000, replica.cluster_time_ms());
+    let key_id = fresh_id();
+    let secret = Secret::generate(SecretKind::ApiKey);
+    let created_at = replica.wall_ms() / 1000;
+    let now_ms = replica.cluster_time_ms();
     let written = call
         .write(|view| {
             let (tenant, mut compares) = keys.tenant(call, view)?;

@@ -21,13 +21,15 @@ use crate::refuse;
 use crate::reply::Reply;
 
 pub(super) fn render(call: &Call<'_>, view: &View, record: TenantRecord) -> Result<Tenant, Problem> {
-    let (policy, usage) = (TenantPolicy::read(view, &record.id)?, call.api.budgets.usage(&record.id));
+    let policy = TenantPolicy::read(view, &record.id)?;
+    let usage = call.api.budgets.usage(&record.id);
     Ok(render_with(record, &policy, usage))
 }
 
 pub(crate) fn render_with(record: TenantRecord, policy: &TenantPolicy, usage: Option<Usage>) -> Tenant {
     let TenantRecord { id, name, disabled, created_at, .. } = record;
-    let (budget, pod_security_floor) = (policy.budget_of(&id), policy.pod_security_floor.to_string());
+    let budget = policy.budget_of(&id);
+    let pod_security_floor = policy.pod_security_floor.to_string();
     Tenant { tenant_id: id, name, disabled, created_at, budget, usage, pod_security_floor }
 }
 
@@ -83,7 +85,9 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     call.check(|view| call.operator(view)).await?;
     let NewTenant { name } = fields::read(body)?;
     of_length("name", &name, 128)?;
-    let (id, key_id, secret) = (fresh_id(), fresh_id(), Secret::generate(SecretKind::ApiKey));
+    let id = fresh_id();
+    let key_id = fresh_id();
+    let secret = Secret::generate(SecretKind::ApiKey);
     let created_at = call.replica().wall_ms() / 1000;
     let written = call
         .write(|view| {
@@ -91,7 +95,8 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
             let key =
                 |resource: &str, name: &str| tenant_range(resource, "", name).ok_or_else(|| refuse::internal("a key"));
             let name_key = name_is_free(view, &name, "choose another name")?;
-            let (tenant_key, credential_key) = (key("tenants", &id)?, key("credentials", secret.digest().as_str())?);
+            let tenant_key = key("tenants", &id)?;
+            let credential_key = key("credentials", secret.digest().as_str())?;
             compares.extend([&name_key, &tenant_key, &credential_key].map(Compare::absent));
             let tenant = TenantRecord { id: id.clone(), name: name.clone(), created_at, ..TenantRecord::default() };
             let ops = vec![

@@ -28,7 +28,9 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             let (sender, mut compares) = call.admin_key(view)?;
             let (record, tenant_key, revision) = find(view, tenant)?;
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, TTL_SECS_MAX.cast_signed())?.unsigned_abs();
-            let (wall_ms, cluster_ms, bound) = (replica.wall_ms(), replica.cluster_time_ms(), sender.bound.as_deref());
+            let wall_ms = replica.wall_ms();
+            let cluster_ms = replica.cluster_time_ms();
+            let bound = sender.bound.as_deref();
             let signer = TENANT_TOKENS.signer(view, &call.api.options.root_key, &issuer, wall_ms / 1000)?;
             let new = NewTenantToken {
                 tenant,

@@ -66,7 +66,8 @@ impl BoundPod {
 
 /// Those of `pods` that the agent of `node` sees, and the deleted ones that it no longer sees.
 fn bound_pods(view: &View, node: &StoredObject, pods: OnNode) -> Result<(Vec<BoundPod>, Vec<StoredObject>), Problem> {
-    let (mut by_placement, mut ended) = (BTreeMap::<String, BoundPod>::new(), Vec::new());
+    let mut by_placement = BTreeMap::<String, BoundPod>::new();
+    let mut ended = Vec::new();
     let mut owners = BTreeMap::new();
     for (key, placement) in pods {
         let Some(record) = view.get(&key)? else { continue };
@@ -146,11 +147,13 @@ impl Assignments {
         });
         let mut materials = Materials::new(view, cluster, root);
         let typed = Prefix::new(PODS.api_version, PODS.kind);
-        let (mut document, mut tag) = (Document::default(), Tag::default());
+        let mut document = Document::default();
+        let mut tag = Tag::default();
         document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
             // Fields are sorted, so that replicas of all releases have the same tag.
-            let (materials, placement) = (materials.of(&bound.pod)?, json!(placement).to_string());
+            let materials = materials.of(&bound.pod)?;
+            let placement = json!(placement).to_string();
             let terminating = if bound.terminating { "true" } else { "false" };
             tag.add(placement.as_bytes());
             tag.add(workload.relevant.as_bytes());

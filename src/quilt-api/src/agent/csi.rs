@@ -70,7 +70,8 @@ fn describe(
             "volume mode \"{mode}\" not supported by driver {name}: see its CSIDriver's volumeLifecycleModes"
         ));
     }
-    let (driver, uid) = (driver.unwrap_or(&Value::Null), text_or_empty(pod, &["metadata", "uid"]));
+    let driver = driver.unwrap_or(&Value::Null);
+    let uid = text_or_empty(pod, &["metadata", "uid"]);
     let access_modes = field::items(spec, &["accessModes"]);
     let is_of_one_node = access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
     let of_pod = [
@@ -153,9 +154,11 @@ fn add_tokens(
     let account = SERVICE_ACCOUNTS.get(view, cluster, pod.namespace(), name)?;
     let account = account.ok_or_else(|| conflict(format!("the service account {name} does not exist")))?;
     let issuer = TokenIssuer::new(&call.api.store, view, cluster)?;
-    let (binding, mut tokens) = (Binding::to_account(&account).and_pod(view, cluster, pod)?, Map::new());
+    let binding = Binding::to_account(&account).and_pod(view, cluster, pod)?;
+    let mut tokens = Map::new();
     for request in requests.iter().take(TOKENS_MAX) {
-        let (audience, ttl_secs) = (text_or_empty(request, &["audience"]).to_owned(), read_ttl_secs(request));
+        let audience = text_or_empty(request, &["audience"]).to_owned();
+        let ttl_secs = read_ttl_secs(request);
         let audiences = Vec::from_iter((!audience.is_empty()).then(|| audience.clone()));
         let token = issuer.issue(&audiences, ttl_secs, binding.clone())?;
         let expiry = call.attempts.now().plus_secs(ttl_secs).rfc3339();

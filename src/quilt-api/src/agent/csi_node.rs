@@ -77,7 +77,9 @@ pub(crate) async fn report(
 /// Gives the Node the labels and ids of the valid drivers. Returns their entries for the CSINode, and why the others are
 /// refused. As with a kubelet, the labels of a driver stay when it is gone.
 fn add_drivers(node: &mut Value, drivers: &[CsiDriver], known: &[Value]) -> (Vec<Value>, Strings) {
-    let (mut entries, mut ids, mut refused) = (Vec::new(), Strings::new(), Strings::new());
+    let mut entries = Vec::new();
+    let mut ids = Strings::new();
+    let mut refused = Strings::new();
     for driver in drivers {
         let topology = driver.topology.clone().unwrap_or_default();
         let mut entry = json!({"name": driver.name, "nodeID": driver.node_id});

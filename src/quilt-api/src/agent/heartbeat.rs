@@ -179,7 +179,10 @@ fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
     let [name, uid] = ["name", "uid"].map(|field| field::text_or_empty(after, &["metadata", field]));
     let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
     let event = |(reason, message): (&str, Option<&str>)| {
-        let (name, uid, reason, message) = (name.into(), uid.into(), reason.into(), message?.into());
+        let name = name.into();
+        let uid = uid.into();
+        let reason = reason.into();
+        let message = message?.into();
         Some(PodEvent {
             name,
             uid,

@@ -74,7 +74,9 @@ impl KnownLists {
             return Ok(list);
         }
         let place = call.api.store.parsers.place(Some(node.key.cluster()), usize::MAX);
-        let (lists, bound, api) = (Arc::clone(self), Arc::clone(bound), Arc::clone(call.api));
+        let lists = Arc::clone(self);
+        let bound = Arc::clone(bound);
+        let api = Arc::clone(call.api);
         let built = place.run(async move { lists.build(&bound, &view, &api.options.root_key, &node) }).await;
         built.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
     }
@@ -116,7 +118,8 @@ impl KnownLists {
         root: &RootKey,
         node: &StoredObject,
     ) -> Result<Assignments, Problem> {
-        let (cluster, name) = (node.key.cluster(), node.name());
+        let cluster = node.key.cluster();
+        let name = node.name();
         let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
         let list = Assignments::of(&view, cluster, root, node, pods)?;
         // Deleted Pods have to be found again until they are removed.

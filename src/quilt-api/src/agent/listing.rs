@@ -73,8 +73,8 @@ pub(super) struct Listing {
 impl Listing {
     fn build(view: &View, cluster: &str, (pods, version): (OnNode, PodsVersion), last: &Self) -> Result<Self, Problem> {
         let mut listing = Self { revision: view.revision(), pods: version, ..Self::default() };
-        let (mut owners, mut by_placement) =
-            (BTreeMap::new(), BTreeMap::<String, (u64, Key, Arc<Parsed>, bool)>::new());
+        let mut owners = BTreeMap::new();
+        let mut by_placement = BTreeMap::<String, (u64, Key, Arc<Parsed>, bool)>::new();
         for (key, placement) in pods {
             let Some(parsed) = listing.parse(view, &key, last)? else { continue };
             let terminating = parsed.is_terminating || is_orphan(view, parsed.workload.as_ref(), &mut owners)?;
@@ -169,9 +169,11 @@ impl Listings {
         {
             return Ok((view, Arc::clone(last)));
         }
-        let (bound, key) = (Arc::clone(bound), node.clone());
+        let bound = Arc::clone(bound);
+        let key = node.clone();
         let build = async move {
-            let (cluster, name) = (key.cluster(), key.parts().name);
+            let cluster = key.cluster();
+            let name = key.parts().name;
             let (view, pods) = bound.read(&view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
             Listing::build(&view, cluster, pods, &last.unwrap_or_default()).map(|listing| (view, Arc::new(listing)))
         };

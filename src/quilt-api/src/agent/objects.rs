@@ -97,7 +97,8 @@ pub(crate) async fn get(
     }
     let max_bytes = read_max_bytes(query)?;
 
-    let (mut document, mut bytes) = (Document::default(), 0);
+    let mut document = Document::default();
+    let mut bytes = 0;
     document.write(r#"{"objects":["#);
     for (index, id) in ids.into_iter().enumerate() {
         // Only what the Pods of this node refer to.
@@ -109,8 +110,8 @@ pub(crate) async fn get(
             break;
         }
 
-        let (separator, revision) =
-            (if index == 0 { "" } else { "," }, found.as_ref().map_or(0, |(it, _)| it.mod_revision));
+        let separator = if index == 0 { "" } else { "," };
+        let revision = found.as_ref().map_or(0, |(it, _)| it.mod_revision);
         document.write(format!(r#"{separator}{{"id":{},"revision":{revision},"object":"#, json!(id)));
         match &found {
             None => document.write("null"),

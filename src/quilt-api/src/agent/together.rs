@@ -90,8 +90,10 @@ impl Registrations {
     fn batch(&self, cluster: &str, first: &Arc<Registration>, previous: Option<Committed>) -> Batch {
         let waiting: Waiting = Arc::new(Mutex::new(Some(vec![Arc::clone(first)])));
         // The map has this future, which must not keep the map.
-        let (own, newest) = (Arc::clone(&waiting), Arc::downgrade(&self.newest));
-        let (subnets, cluster) = (Arc::clone(&self.subnets), cluster.to_owned());
+        let own = Arc::clone(&waiting);
+        let newest = Arc::downgrade(&self.newest);
+        let subnets = Arc::clone(&self.subnets);
+        let cluster = cluster.to_owned();
         let committed = async move {
             if let Some(previous) = previous {
                 // Its own requests return the error.
@@ -158,7 +160,9 @@ fn plan(
     let free: Vec<u64> = subnets.newest(view, cluster, |subnets| subnets.free().take(registrations.len()).collect())?;
     let mut free = free.into_iter().peekable();
     let mut view = view.clone();
-    let (mut compares, mut ops, mut bytes) = (Compares::default(), Vec::new(), 0);
+    let mut compares = Compares::default();
+    let mut ops = Vec::new();
+    let mut bytes = 0;
     let mut replies = Vec::with_capacity(registrations.len());
     for registration in registrations {
         let subnet = free.peek().copied().filter(|_| bytes < BYTES_MAX);

@@ -50,7 +50,8 @@ impl<T> Kept<T> {
 
 /// The records under `prefix` that have not expired, the last deleted first.
 pub(super) fn read<T: DeserializeOwned>(api: &Api, view: &View, prefix: &KeyPrefix) -> Result<Vec<Kept<T>>, Problem> {
-    let (now_ms, wall_ms) = (api.replica.cluster_time_ms(), api.replica.wall_ms());
+    let now_ms = api.replica.cluster_time_ms();
+    let wall_ms = api.replica.wall_ms();
     let mut found = Vec::new();
     for (key, record) in read_oldest_first(view, prefix)?.into_iter().rev() {
         if let Some(left_ms) = record.expires_at_ms.checked_sub(now_ms) {

@@ -112,7 +112,8 @@ pub(crate) async fn shrink_kept(api: &Api, bytes_max: i64) -> Result<(), Problem
         excess.delete_for_good(&mut deletion);
         let decision = api.replica.propose(Txn::new(deletion.compares, deletion.ops), DEADLINE).await?;
         if matches!(decision, Decision::Applied { .. }) {
-            let (cluster, tenant) = (excess.id(), &excess.value.cluster.tenant_id);
+            let cluster = excess.id();
+            let tenant = &excess.value.cluster.tenant_id;
             tracing::warn!(cluster, tenant, "a disk is nearly full: a deleted cluster can no longer be undeleted");
         }
     }

@@ -81,7 +81,8 @@ impl AddOn {
     }
 
     async fn commit(&self, api: &Arc<Api>) -> Result<Option<Vec<String>>, Problem> {
-        let (documents, cluster) = (read(&self.manifest)?, ClusterId::built_in().0);
+        let documents = read(&self.manifest)?;
+        let cluster = ClusterId::built_in().0;
         let application = self.application.clone();
         let key = internal(&cluster, "addons", &self.name).ok_or_else(|| refuse::internal("add-on key"))?;
         let settings = Settings { application, namespace: DEFAULT.into(), strict: false, prune: false, dry_run: false };
@@ -100,7 +101,8 @@ impl AddOn {
             let Some(is_due) = versions.note(api.replica.id().0, &self.version, self.is_edited) else {
                 return Ok(WritePlan::Unchanged(None));
             };
-            let (compares, ops) = (vec![unchanged], vec![put_record(&key, &json!(versions))]);
+            let compares = vec![unchanged];
+            let ops = vec![put_record(&key, &json!(versions))];
             if !is_due {
                 return Ok(WritePlan::commit(compares, ops, None));
             }

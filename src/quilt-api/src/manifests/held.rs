@@ -63,7 +63,8 @@ struct Owner {
 
 /// The objects of a cluster, without Events and those that are being deleted.
 pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<Key, Member>, Problem> {
-    let (mut members, mut labelled) = (BTreeMap::new(), Vec::new());
+    let mut members = BTreeMap::new();
+    let mut labelled = Vec::new();
     let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(members) };
     let may_be_applied = |record: &Record| {
         let has = |text: &str| contains(&record.value, text.as_bytes());

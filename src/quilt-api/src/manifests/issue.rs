@@ -172,7 +172,8 @@ mod tests {
     fn the_middle_of_a_long_message_is_cut() {
         let value = "ä".repeat(1_000);
         let shown = cut(&format!("Invalid value: \"{value}\": field is immutable"));
-        assert!(shown.starts_with("Invalid value: \"ä") && shown.ends_with("ä\": field is immutable"), "{shown}");
+        assert!(shown.starts_with("Invalid value: \"ä"), "{shown}");
+        assert!(shown.ends_with("ä\": field is immutable"), "{shown}");
         assert_eq!(shown.chars().count(), CHARS_MAX + 1);
         assert_eq!(cut(&value[..2 * CHARS_MAX]), value[..2 * CHARS_MAX]);
     }

@@ -83,7 +83,8 @@ async fn parse(call: &Call<'_>, query: &str) -> Result<Query, Problem> {
 const WEIGHT: usize = usize::MAX;
 
 pub(crate) async fn serve(call: &Call<'_>, request: Request) -> Result<Reply, Problem> {
-    let (owned, api) = (call.owned(), Arc::clone(call.api));
+    let owned = call.owned();
+    let api = Arc::clone(call.api);
     let run = async move {
         let call = owned.call();
         Box::pin(request.run(&call)).await

@@ -423,7 +423,8 @@ impl Planner<'_> {
             stored::application(&object.value) == Some(self.settings.application.as_str())
                 && !self.lines.contains_key(&object.key)
         };
-        let (mut surplus, mut kinds) = (Vec::new(), stored::Kinds::default());
+        let mut surplus = Vec::new();
+        let mut kinds = stored::Kinds::default();
         for object in stored::find(&self.view, &self.authorized.cluster.id, is_surplus)? {
             let loaded = kinds.load(self.api, &self.view, &object.key)?;
             let Some((kind, _)) = loaded.filter(|(_, whole)| stored::is_applied(whole)) else { continue };

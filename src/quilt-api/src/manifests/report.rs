@@ -44,7 +44,8 @@ impl Report {
             self.entries.clear();
         } else if self.changes_bytes > CHANGES_BYTES_MAX {
             let message = "the diff is too long: the changes of some objects are not shown".to_owned();
-            let (field_path, hint) = (String::new(), None);
+            let field_path = String::new();
+            let hint = None;
             self.warnings.insert(0, Issue { code: DIFF_SHORTENED, field_path, message, hint });
         }
         self.entries.sort_by_key(|(index, _)| *index);
@@ -65,7 +66,8 @@ impl Report {
             deleted: count(Action::Delete),
             unchanged: count(Action::Unchanged),
         };
-        let (warnings, errors) = (render(&self.warnings), render(&self.errors));
+        let warnings = render(&self.warnings);
+        let errors = render(&self.errors);
         Differences { cluster_id: cluster.into(), application: application.into(), summary, diff, warnings, errors }
     }
 }

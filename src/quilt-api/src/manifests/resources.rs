@@ -49,7 +49,8 @@ impl Resource {
         let times = written.filter_map(|record| Timestamp::parse(field::text_or_empty(record, &["time"])));
         let created_at = self.stored.created_at();
         let updated_at = times.map(Timestamp::unix_secs).max().unwrap_or(created_at).max(created_at);
-        let (api_version, kind) = (self.kind.api_version(), self.kind.kind.to_string());
+        let api_version = self.kind.api_version();
+        let kind = self.kind.kind.to_string();
         manifests::Resource {
             id: self.stored.uid().to_owned(),
             object: ManifestObject { api_version, kind, name: self.stored.name().to_owned(), namespace },

@@ -30,7 +30,8 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
         let expected = format!("1 to {ID_BYTES_MAX} letters and digits");
         return Err(refuse::invalid("host.id", format!("host.id must have {expected}"), &[&expected], clip(id)));
     }
-    let (mut hosts, mut refused) = (read_ids(node, HOSTS), read_ids(node, REFUSED_HOSTS));
+    let mut hosts = read_ids(node, HOSTS);
+    let mut refused = read_ids(node, REFUSED_HOSTS);
     match hosts.iter().position(|known| *known == id) {
         Some(at) if at + 1 == hosts.len() => return Ok(()),
         Some(at) if host.is_alive == Some(true) => refused.extend(hosts.drain(at + 1..)),
@@ -68,7 +69,8 @@ mod tests {
         ] {
             let mut node = serde_json::json!({});
             let answer = |word: &str| {
-                let (id, is_alive) = (word.trim_end_matches('!').to_owned(), Some(word.ends_with('!')));
+                let id = word.trim_end_matches('!').to_owned();
+                let is_alive = Some(word.ends_with('!'));
                 match claim_node(&mut node, &HostClaim { id, is_alive, is_waiting: None }) {
                     Ok(()) => "ok",
                     Err(problem) if problem.to_string().contains("did so first") => "no",

@@ -147,7 +147,8 @@ mod tests {
     /// A restricted label that an earlier release has accepted stays until its owner removes it. No new one is set.
     #[test]
     fn restricted_labels_are_not_set() {
-        let (sent, other) = (strings(json!({PCI: "true", "zone": "a"})), strings(json!({PCI: "yes"})));
+        let sent = strings(json!({PCI: "true", "zone": "a"}));
+        let other = strings(json!({PCI: "yes"}));
         let mut node = json!({});
         assert_eq!(restricted(&sent, &node), Some(PCI));
         apply_labels(&sent, &mut node, Reach::Own);

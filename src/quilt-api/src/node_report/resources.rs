@@ -75,8 +75,8 @@ impl ResourceReport {
             set(node, GPU, (count > 0).then(|| [count.to_string(), count.to_string()]));
         }
         if is_whole || self.devices.is_some() {
-            let (before, now) =
-                (field::text_or_empty(node, &OF_DEVICES).to_owned(), self.devices.clone().unwrap_or_default());
+            let before = field::text_or_empty(node, &OF_DEVICES).to_owned();
+            let now = self.devices.clone().unwrap_or_default();
             before.split_terminator(',').for_each(|name| set(node, name, None));
             now.iter().for_each(|(name, count)| {
                 set(node, name, Some([count.capacity, count.healthy].map(|it| it.to_string())));

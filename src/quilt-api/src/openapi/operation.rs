@@ -93,7 +93,8 @@ impl Path {
         }
         let mut ids = [""; 3];
         let mut count = 0;
-        let (mut expected, mut segments) = (self.template.split('/'), path.split('/'));
+        let mut expected = self.template.split('/');
+        let mut segments = path.split('/');
         loop {
             match (expected.next(), segments.next()) {
                 (None, None) => return Some((self.route)(ids)),

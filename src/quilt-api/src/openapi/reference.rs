@@ -136,7 +136,8 @@ fn answer(operation: &Operation) -> String {
     if let Some(media_type) = operation.media_type {
         return format!("`{media_type}`");
     }
-    let (status, body) = (operation.answer.0, reference(operation.answer.1));
+    let status = operation.answer.0;
+    let body = reference(operation.answer.1);
     let mut text = if referenced(&body) == Some("Success") { String::new() } else { format!("`{}`", kind(&body)) };
     if status != 200 {
         text = format!("{status} {text}");

@@ -59,7 +59,8 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        let (mut plane, reviewer) = (Plane::start().await, Arc::<Stamper>::default());
+        let mut plane = Plane::start().await;
+        let reviewer = Arc::<Stamper>::default();
         let mut options = ApiOptions::new("0.1.0", RootKey::new([7; 32]));
         options.reviewer = Some(Arc::clone(&reviewer) as _);
         let api = Api::new(options, plane.replica.clone());

@@ -160,10 +160,8 @@ async fn events_name_objects_and_decisions() {
     let (missing, event) = send(&viewer, "GET", "/default/pods/none", "").await;
     assert_eq!(event["responseObject"], missing.body);
     let reason = event["annotations"]["authorization.k8s.io/reason"].as_str().expect("a reason");
-    assert!(
-        reason.starts_with("RBAC: allowed by ClusterRoleBinding") && reason.ends_with("\"quilt:keys:view\""),
-        "{reason}"
-    );
+    assert!(reason.starts_with("RBAC: allowed by ClusterRoleBinding"), "{reason}");
+    assert!(reason.ends_with("\"quilt:keys:view\""), "{reason}");
 
     let (_, deleted) = send(&key, "DELETE", "/shop/secrets/db", "").await;
     let status = &deleted["responseStatus"];

@@ -12,11 +12,9 @@ use super::{Plane, registration};
 async fn errors_name_the_invalid_field() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.0.0.0/16", 24).await;
-    let (clusters, tokens, workloads) = (
-        "/api/clusters".to_owned(),
-        format!("/api/clusters/{id}/join-tokens"),
-        format!("/api/clusters/{id}/workloads"),
-    );
+    let clusters = "/api/clusters".to_owned();
+    let tokens = format!("/api/clusters/{id}/join-tokens");
+    let workloads = format!("/api/clusters/{id}/workloads");
     let spec = |field: &str, value: Value| {
         let mut spec = json!({"name": "w", "replicas": 1, "command": ["x"]});
         spec[field] = value;

@@ -105,7 +105,8 @@ async fn every_cluster_has_the_floor_of_its_tenant() {
     let mut floors: Vec<_> =
         clusters.iter().map(|cluster| (cluster.name.as_str(), cluster.pod_security_floor)).collect();
     floors.sort_unstable();
-    let (baseline, privileged) = (PodSecurityLevel::Baseline, PodSecurityLevel::Privileged);
+    let baseline = PodSecurityLevel::Baseline;
+    let privileged = PodSecurityLevel::Privileged;
     assert_eq!(floors, [("after", baseline), ("before", baseline), ("default", privileged)]);
     plane.operator("DELETE", &format!("/api/admin/tenants/{id}"), Value::Null).await.expect(200);
     assert_eq!(TenantPolicy::read(&plane.view().await, id), Ok(TenantPolicy::default()));

@@ -166,7 +166,8 @@ async fn clusters_and_tenants_are_deleted() {
 
     let acme = plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
     plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.refused(409, "NAME_TAKEN");
-    let (tenant, first) = (acme["tenant_id"].as_str().expect("id"), acme["api_key"].as_str().expect("key"));
+    let tenant = acme["tenant_id"].as_str().expect("id");
+    let first = acme["api_key"].as_str().expect("key");
     let second = plane.operator("POST", &format!("/api/admin/tenants/{tenant}/keys"), Value::Null).await.expect(201);
     let second_key = second["api_key"].as_str().expect("key");
     let as_key = async |key: &str| plane.send("GET", "/api/clusters", &[("X-Api-Key", key)], "").await.status;

@@ -60,10 +60,12 @@ async fn every_post_can_be_repeated() {
     let operator = ("X-Quilt-Admin-Key", plane.admin.as_str());
     let twice = async |post: Post, key: &str| {
         let first = post.send(&plane, key).await;
-        assert!((200..300).contains(&first.status) && !is_replayed(&first), "{}: {}", post.path, first.body);
+        assert!((200..300).contains(&first.status), "{}: {}", post.path, first.body);
+        assert!(!is_replayed(&first), "{}: {}", post.path, first.body);
         let before = plane.view().await.revision();
         let again = post.send(&plane, key).await;
-        assert!(same(&first, &again) && is_replayed(&again), "{}: {} and {}", post.path, first.body, again.body);
+        assert!(same(&first, &again), "{}: {} and {}", post.path, first.body, again.body);
+        assert!(is_replayed(&again), "{}: {} and {}", post.path, first.body, again.body);
         let other = Post { body: json!({"name": "other", "state": "failed"}), ..post };
         let reused = other.send(&plane, key).await;
         reused.refused(409, "IDEMPOTENCY_KEY_REUSED");
@@ -144,16 +146,14 @@ async fn errors_are_repeated() {
     let missing = report.send(&plane, "k").await;
     missing.refused(404, "NOT_FOUND");
     let again = report.send(&plane, "k").await;
-    assert!(same(&missing, &again) && is_replayed(&again));
+    assert!(same(&missing, &again));
+    assert!(is_replayed(&again));
     assert_eq!(again.headers["x-request-id"].to_str().ok(), again.body["request_id"].as_str(), "the new request id");
 
     plane.tenant("DELETE", &format!("/api/clusters/{id}"), Value::Null).await.expect(200);
     let again = make.send(&plane, "k").await;
-    assert!(
-        same(&first, &again) && is_replayed(&again),
-        "the name is free now, but the reply stays the same: {}",
-        again.body
-    );
+    assert!(same(&first, &again), "the name is free now, but the reply stays the same: {}", again.body);
+    assert!(is_replayed(&again), "the name is free now, but the reply stays the same: {}", again.body);
     let gone = tokens.send(&plane, "k").await;
     gone.refused(404, "NOT_FOUND");
     assert!(is_replayed(&tokens.send(&plane, "k").await));
@@ -189,9 +189,13 @@ async fn keys_belong_to_principals() {
     let post = |key: &str| Post::new("/api/clusters", ("X-Api-Key", key), body.clone());
     let first = post(acme).send(&plane, "k").await;
     let by_second = post(second).send(&plane, "k").await;
-    assert!(first.status == 201 && same(&first, &by_second) && is_replayed(&by_second));
+    assert!(first.status == 201);
+    assert!(same(&first, &by_second));
+    assert!(is_replayed(&by_second));
     let of_other = post(&plane.key).send(&plane, "k").await;
-    assert!(of_other.status == 201 && !is_replayed(&of_other) && !same(&first, &of_other));
+    assert!(of_other.status == 201);
+    assert!(!is_replayed(&of_other));
+    assert!(!same(&first, &of_other));
 
     let own = of_other.body["id"].as_str().expect("id");
     let foreign = Post::new(format!("/api/clusters/{own}/join-tokens"), ("X-Api-Key", acme), json!({}));
@@ -230,7 +234,8 @@ async fn a_key_can_be_used_again_after_a_day() {
     // What the leader does with expired records.
     plane.replica.propose(Txn::new(vec![], vec![Op::delete(record)]), LONG).await.expect("proposed");
     let again = post.send(&plane, "k").await;
-    assert!(!is_replayed(&again) && !same(&first, &again), "{}", again.body);
+    assert!(!is_replayed(&again), "{}", again.body);
+    assert!(!same(&first, &again), "{}", again.body);
     assert_eq!((first.status, again.status), (201, 201));
 }
 

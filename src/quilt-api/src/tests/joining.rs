@@ -47,7 +47,8 @@ impl World {
     }
 
     async fn on(plane: Plane) -> Self {
-        let (server, cluster) = (plane.kubernetes(), plane.cluster("c", "10.42.0.0/22", 24).await);
+        let server = plane.kubernetes();
+        let cluster = plane.cluster("c", "10.42.0.0/22", 24).await;
         server.api().options.serving_ca.replace("the CA");
         Self { plane, server, cluster }
     }

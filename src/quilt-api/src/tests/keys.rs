@@ -92,7 +92,8 @@ async fn a_manifest_with_a_role_and_its_binding() {
     let group = "rbac.authorization.k8s.io";
     let object =
         |kind: &str| json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "readers"}});
-    let (mut role, mut binding) = (object("Role"), object("RoleBinding"));
+    let mut role = object("Role");
+    let mut binding = object("RoleBinding");
     role["rules"] = json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]);
     binding["roleRef"] = json!({"apiGroup": group, "kind": "Role", "name": "readers"});
     binding["subjects"] = json!([{"apiGroup": group, "kind": "User", "name": "jane"}]);

@@ -35,7 +35,8 @@ async fn make_key(plane: &Plane, role: &str) -> String {
 #[tokio::test]
 async fn each_key_has_budgets() {
     let plane = limited(Settings { get: 3, ..Settings::of_new_control_plane() }).await;
-    let (key, other) = (make_key(&plane, "edit").await, make_key(&plane, "edit").await);
+    let key = make_key(&plane, "edit").await;
+    let other = make_key(&plane, "edit").await;
     let get = async |path: &str| plane.send("GET", path, &[("X-Api-Key", &key)], "").await;
     for (path, status, left) in
         [("/api/clusters/default", 200, "2"), ("/api/clusters/nothing", 404, "1"), ("/api/clusters/default", 200, "0")]
@@ -81,15 +82,16 @@ async fn the_dry_run_of_an_apply_counts_as_a_read() {
 #[tokio::test]
 async fn heartbeats_that_write_much_are_counted() {
     let plane = limited(Settings { nodes: 2, ..Settings::of_new_control_plane() }).await;
-    let (node, quiet) =
-        (plane.register("default", "n1", json!({})).await, plane.register("default", "n2", json!({})).await);
+    let node = plane.register("default", "n1", json!({})).await;
+    let quiet = plane.register("default", "n2", json!({})).await;
     let mut statuses = Vec::new();
     for number in 0..20 {
         let beat = json!({"state": "ready", "gpu_runtime": {"text": "x".repeat(40_000), "number": number}});
         statuses.push(plane.agent(&node, "POST", "heartbeat", beat).await.status);
         plane.ready(&quiet).await;
     }
-    assert!(statuses.starts_with(&[200; 12]) && statuses.ends_with(&[429; 4]), "{statuses:?}");
+    assert!(statuses.starts_with(&[200; 12]), "{statuses:?}");
+    assert!(statuses.ends_with(&[429; 4]), "{statuses:?}");
 }
 
 /// Nodes have the budget of kubelets, and heartbeats do not count.

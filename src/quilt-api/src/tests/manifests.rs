@@ -338,7 +338,9 @@ async fn addresses_are_given_once() {
     for service in services {
         let port = service["spec"]["ports"][0]["nodePort"].to_string();
         let balancer = service["status"]["loadBalancer"]["ingress"][0]["ip"].to_string();
-        assert!(taken.insert(service["spec"]["clusterIP"].to_string()) && taken.insert(port) && taken.insert(balancer));
+        assert!(taken.insert(service["spec"]["clusterIP"].to_string()));
+        assert!(taken.insert(port));
+        assert!(taken.insert(balancer));
     }
     assert_eq!(taken.len(), 600);
     // A port of an object that goes can be taken by one that comes.
@@ -582,7 +584,8 @@ async fn resources_of_an_application() {
     assert_eq!(names("?kind=configmaps").await, ["ConfigMap/files", "ConfigMap/other"]);
     let list = world.get("resources?kind=Deployment").await.expect(200);
     let row = &list["resources"][0];
-    let (id, created) = (row["id"].as_str().expect("id"), row["created_at"].as_u64().expect("a time"));
+    let id = row["id"].as_str().expect("id");
+    let created = row["created_at"].as_u64().expect("a time");
     assert_eq!(
         row,
         &json!({"id": id, "api_version": "apps/v1", "kind": "Deployment", "name": "web", "namespace": "shop",

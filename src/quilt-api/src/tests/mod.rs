@@ -120,7 +120,8 @@ impl Plane {
         replica.serve_requests(|_: ReconcileRequest| async { Ok(Done {}) });
         // Every workload has two Pods too many on some node.
         replica.serve_requests(|_: SpreadRequest| async { Ok(SpreadReply { moves: 2 }) });
-        let (admin, tenant) = (Secret::generate(SecretKind::AdminKey), Secret::generate(SecretKind::ApiKey));
+        let admin = Secret::generate(SecretKind::AdminKey);
+        let tenant = Secret::generate(SecretKind::ApiKey);
         let first = ControlPlane {
             admin_key: admin.digest(),
             tenant_key: Some(tenant.digest()),
@@ -235,7 +236,8 @@ impl Plane {
         for mut workload in WORKLOADS.list(&view, cluster, |_| true).expect("read") {
             let replicas = workload.value["spec"]["replicas"].as_u64().expect("replicas");
             let old = workload.value["status"]["slots"].as_array().cloned().unwrap_or_default();
-            let (mut slots, mut ops) = (Vec::new(), Vec::new());
+            let mut slots = Vec::new();
+            let mut ops = Vec::new();
             for index in 0..replicas {
                 if let Some(slot) = old.iter().find(|slot| slot["index"] == index) {
                     slots.push(slot.clone());

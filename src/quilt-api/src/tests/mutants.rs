@@ -30,7 +30,8 @@ async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
 
 /// The planted bug: a use of the token is checked before the transaction that admits, and counted after it.
 async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
-    let (view, now_ms) = (plane.view().await, plane.replica.cluster_time_ms());
+    let view = plane.view().await;
+    let now_ms = plane.replica.cluster_time_ms();
     let Some(found) = token::join_token(&view, cluster, &Digest::of(token), now_ms).expect("read") else {
         return false;
     };
@@ -52,7 +53,8 @@ async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -
 async fn admits(seed: u64, join: impl AsyncFn(&Plane, &str, &str, Value) -> bool) -> (u64, u64) {
     let plane = Plane::start().await;
     let other = plane.other();
-    let (uses, nodes) = (1 + seed % 3, 4 + seed % 5);
+    let uses = 1 + seed % 3;
+    let nodes = 4 + seed % 5;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let token = plane.join_token(&id, u32::try_from(uses).expect("small")).await;
     let joining = (0..nodes).map(|number| {

@@ -20,10 +20,13 @@ async fn a_token_for_seven_uses_registers_seven_nodes() {
     let token = plane.join_token(&id, 7).await;
     let mut attempts = tokio::task::JoinSet::new();
     for attempt in 0..50 {
-        let (plane, id, token) = (Arc::clone(&plane), id.clone(), token.clone());
+        let plane = Arc::clone(&plane);
+        let id = id.clone();
+        let token = token.clone();
         attempts.spawn(async move { plane.try_register(&id, &token, registration(&format!("n{attempt}"))).await });
     }
-    let (mut subnets, mut refused) = (BTreeSet::new(), 0);
+    let mut subnets = BTreeSet::new();
+    let mut refused = 0;
     while let Some(answer) = attempts.join_next().await {
         let answer = answer.expect("no panic");
         match answer.status {
@@ -55,7 +58,9 @@ async fn nodes_that_join_together_share_a_transaction() {
     let mut joining = tokio::task::JoinSet::new();
     for number in 0..40 {
         // Two nodes have each name.
-        let (plane, id, token) = (Arc::clone(&plane), id.clone(), token.clone());
+        let plane = Arc::clone(&plane);
+        let id = id.clone();
+        let token = token.clone();
         joining.spawn(async move { plane.try_register(&id, &token, registration(&format!("n{}", number / 2))).await });
     }
     while plane.quilt.registrations.waiting(&id) < 40 {
@@ -134,8 +139,8 @@ async fn capital_letters_make_another_name() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     for (first, second, object) in [("web", "Web", "web"), ("Db", "db", "db")] {
-        let (first, other) =
-            (plane.register(&id, first, json!({})).await, plane.register(&id, second, json!({})).await);
+        let first = plane.register(&id, first, json!({})).await;
+        let other = plane.register(&id, second, json!({})).await;
         assert_eq!(other.answer["node"]["name"], second);
         let view = plane.view().await;
         let stored = |node: &super::Joined| NODES.by_uid(&view, &id, &node.id).expect("read").expect("node");
@@ -170,7 +175,8 @@ async fn agents_report_their_ca() {
     }
     ca.replace("second");
     let second = beat(&first).await;
-    assert!(second != first && *second == *ca.sha256());
+    assert!(second != first);
+    assert!(*second == *ca.sha256());
     assert_eq!(without(&second).await, itself);
     beat(&second).await;
     assert!(without(&second).await.is_empty());
@@ -236,7 +242,8 @@ async fn heartbeats_and_drain() {
     let uncordoned = NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node");
     let spec = &uncordoned.value["spec"];
     // The controller of nodes would taint it as not ready, but does not run here.
-    assert!(spec["unschedulable"].is_null() && spec["taints"].is_null(), "{spec}");
+    assert!(spec["unschedulable"].is_null(), "{spec}");
+    assert!(spec["taints"].is_null(), "{spec}");
     plane.tenant("POST", &format!("/api/clusters/{id}/nodes/none/drain"), Value::Null).await.refused(404, "NOT_FOUND");
 }
 
@@ -289,7 +296,8 @@ async fn agents_report_events_of_their_pods() {
         }),
     );
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
-    let (here, there) = (plane.register(&id, "a", json!({})).await, plane.register(&id, "b", json!({})).await);
+    let here = plane.register(&id, "a", json!({})).await;
+    let there = plane.register(&id, "b", json!({})).await;
     plane.ready(&here).await;
     plane.workload(&id, json!({"name": "web", "command": ["x"], "replicas": 1}), Some(&here)).await;
     let pods = PODS.list(&plane.view().await, &id, |_| true).expect("read");
@@ -475,10 +483,8 @@ async fn a_node_cannot_label_itself_into_pods() {
     assert_eq!((&own["tier"], &own["rack"]), (&json!("untrusted"), &json!("7")));
     assert!(!own.to_string().contains("pci"), "{own}");
     let shown = plane.tenant("GET", &format!("/api/clusters/default/nodes/{}", node.id), Value::Null).await.expect(200);
-    assert!(
-        shown.to_string().contains(r#""state":"ready""#) && !shown.to_string().contains(r#""last_heartbeat_at":null"#),
-        "{shown}"
-    );
+    assert!(shown.to_string().contains(r#""state":"ready""#), "{shown}");
+    assert!(!shown.to_string().contains(r#""last_heartbeat_at":null"#), "{shown}");
 }
 
 #[tokio::test]
@@ -490,7 +496,8 @@ async fn a_copied_host_changes_nothing_and_is_refused() {
         let body = json!({"state": "ready", "host": host, "private_ip": address});
         plane.agent(&node, "POST", "heartbeat", body).await
     };
-    let (original, copy) = (json!({"id": "a"}), json!({"id": "b", "is_waiting": true}));
+    let original = json!({"id": "a"});
+    let copy = json!({"id": "b", "is_waiting": true});
     // The second one is remembered as one that changes nothing.
     for _ in 0..2 {
         beat(original.clone(), "10.0.0.4").await.expect(200);

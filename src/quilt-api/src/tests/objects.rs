@@ -97,7 +97,9 @@ async fn a_pod_that_expands_too_far_fails_alone() {
         &all.find(|entry| entry["pod"]["metadata"]["name"] == name).expect(name)["materials"]
     };
     for name in ["greedy", "escaped"] {
-        assert!(materials(name)["error"].is_string() && materials(name).to_string().len() < 1_000, "{name}");
+        assert!(materials(name)["error"].is_string(), "{name}");
+        assert!(materials(name).to_string().len() < 1_000, "{name}");
     }
-    assert!(materials("modest")["error"].is_null() && materials("modest").to_string().len() > 1_000_000);
+    assert!(materials("modest")["error"].is_null());
+    assert!(materials("modest").to_string().len() > 1_000_000);
 }

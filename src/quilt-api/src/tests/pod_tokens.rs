@@ -116,7 +116,8 @@ async fn keys_are_rotated_and_retired() {
     assert!(is_valid(&before).await);
     let first = first.as_str().expect("an id");
     plane.operator("DELETE", &format!("{path}/{first}"), Value::Null).await.expect(200);
-    assert!(!is_valid(&before).await && is_valid(&token(&secret().await)).await);
+    assert!(!is_valid(&before).await);
+    assert!(is_valid(&token(&secret().await)).await);
     plane.operator("DELETE", &format!("{path}/{first}"), Value::Null).await.refused(404, "NOT_FOUND");
     // The key in use is replaced before it is retired.
     plane.operator("DELETE", &format!("{path}/{}", second.as_str().expect("an id")), Value::Null).await.expect(200);

@@ -479,7 +479,8 @@ async fn values_out_of_range_are_refused() {
 #[tokio::test]
 async fn state_is_checked_last() {
     let world = World::start().await;
-    let (plane, cluster) = (&world.plane, &world.node.cluster);
+    let plane = &world.plane;
+    let cluster = &world.node.cluster;
     let before = plane.view().await.revision();
     let taken = plane.tenant("POST", "/api/clusters", json!({"name": "c", "pod_cidr": "10.0.0.0/16"})).await;
     taken.refused(409, "NAME_TAKEN");

@@ -102,13 +102,15 @@ async fn tenants_and_clusters() {
     let body = json!({"name": "prod", "pod_cidr": "10.42.0.0/16", "node_cidr_prefix": null});
     let made = plane.tenant("POST", "/api/clusters", and_unknown(body)).await.expect(201);
     assert_eq!(shape(&made), cluster());
-    let (id, path) = (made["id"].as_str().expect("id"), format!("/api/clusters/{}", made["id"].as_str().expect("id")));
+    let id = made["id"].as_str().expect("id");
+    let path = format!("/api/clusters/{}", made["id"].as_str().expect("id"));
     assert_eq!(plane.tenant("GET", &path, Value::Null).await.expect(200), made);
     let list = plane.tenant("GET", "/api/clusters", Value::Null).await.expect(200);
     assert_eq!(shape(&list), json!({"clusters": [cluster()]}));
     let clusters = list["clusters"].as_array().expect("a list");
     let place = |cluster: &Value| (Reverse(cluster["created_at"].as_u64()), cluster["id"].to_string());
-    assert!(clusters.contains(&made) && clusters.is_sorted_by_key(place), "newest first, ties by id: {clusters:?}");
+    assert!(clusters.contains(&made), "newest first, ties by id: {clusters:?}");
+    assert!(clusters.is_sorted_by_key(place), "newest first, ties by id: {clusters:?}");
     let timeouts = and_unknown(json!({"node_timeout_secs": 5, "placement_grace_secs": 0, "pod_toleration_secs": 0}));
     let set = plane.operator("PATCH", &format!("/api/admin/clusters/{id}"), timeouts).await.expect(200);
     assert_eq!(shape(&set), cluster());

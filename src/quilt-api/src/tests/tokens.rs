@@ -70,7 +70,8 @@ async fn a_token_opens_the_clusters_of_its_tenant() {
 #[tokio::test]
 async fn a_token_expires() {
     let plane = Plane::start().await;
-    let (now, wall) = (plane.replica.cluster_time_ms(), plane.replica.wall_ms() / 1000);
+    let now = plane.replica.cluster_time_ms();
+    let wall = plane.replica.wall_ms() / 1000;
     let issued = plane.operator("POST", TOKENS, json!({"ttl_secs": 60})).await.expect(201);
     let expires_at = issued["expires_at"].as_u64().expect("a time");
     assert!((wall + 60..wall + 70).contains(&expires_at), "{wall}: {issued}");
@@ -80,8 +81,10 @@ async fn a_token_expires() {
         let found = presented(token, now_ms).authenticate(&view, |_| true).expect("read");
         found.is_some_and(|found| matches!(found.principal, Principal::Tenant { id, .. } if id == "default"))
     };
-    assert!(is_valid(now) && is_valid(now + 59_000));
-    assert!(!is_valid(now + 60_000 + 30_000) && !is_valid(u64::MAX));
+    assert!(is_valid(now));
+    assert!(is_valid(now + 59_000));
+    assert!(!is_valid(now + 60_000 + 30_000));
+    assert!(!is_valid(u64::MAX));
     for (ttl, status, code) in [
         (json!(59), 400, "VALIDATION_FAILED"),
         (json!(86_401), 400, "VALIDATION_FAILED"),
@@ -135,9 +138,11 @@ async fn a_repeated_request_gets_the_same_token() {
     let headers = [("X-Quilt-Admin-Key", plane.admin.as_str()), ("Idempotency-Key", "t-1")];
     let (one, two) =
         tokio::join!(plane.send("POST", TOKENS, &headers, "{}"), plane.send("POST", TOKENS, &headers, "{}"));
-    let (one, two) = (one.expect(201), two.expect(201));
+    let one = one.expect(201);
+    let two = two.expect(201);
     assert_eq!(one, two);
     let stored = all::<Value>(&plane.view().await, "idempotency").expect("read");
     let token = one["token"].as_str().expect("a token");
-    assert!(!stored.is_empty() && stored.iter().all(|(_, record, _)| !record.to_string().contains(token)));
+    assert!(!stored.is_empty());
+    assert!(stored.iter().all(|(_, record, _)| !record.to_string().contains(token)));
 }

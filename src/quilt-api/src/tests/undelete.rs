@@ -76,14 +76,16 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
     for query in ["?now=true", ""] {
         let plane = &Plane::start().await;
         let id = &create(plane, "c", None).await;
-        let (node, join) = (plane.register(id, "n", json!({})).await, plane.join_token(id, 5).await);
+        let node = plane.register(id, "n", json!({})).await;
+        let join = plane.join_token(id, 5).await;
         let limited = plane.tenant("POST", "/api/keys", json!({"role": "view", "cluster_id": id})).await.expect(201);
         let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
         let account = read_body(kubernetes(plane, id, &plane.key, path, json!({"spec": {}})).await).await;
         let secret = json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
             "stringData": {"token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true"}});
         read_body(kubernetes(plane, id, &plane.key, SECRETS, secret).await).await;
-        let (limited, account) = (field(&limited, "api_key"), field(&account["status"], "token"));
+        let limited = field(&limited, "api_key");
+        let account = field(&account["status"], "token");
         let tokens = [plane.admin.as_str(), &plane.key, &limited, &account, "abcdef.0123456789abcdef"];
         let register = format!("/api/agent/clusters/{id}/nodes/register");
         let try_all = async || {
@@ -100,8 +102,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
         let watch = kubernetes(plane, id, &plane.key, "/api/v1/pods?watch=true", Value::Null).await;
         let network = plane.agent(&node, "GET", "network", Value::Null).await;
         let tag = network.headers["etag"].to_str().expect("a tag");
-        let (known, path) =
-            ([("X-Quilt-Node-Token", &*node.token), ("If-None-Match", tag)], node.path("network?wait_secs=30"));
+        let known = [("X-Quilt-Node-Token", &*node.token), ("If-None-Match", tag)];
+        let path = node.path("network?wait_secs=30");
 
         let ends = async {
             tokio::join!(watch.into_body().collect(), plane.send("GET", &path, &known, ""), delete(plane, id, query))
@@ -135,7 +137,8 @@ async fn a_cluster_comes_back_under_the_present_rules() {
     plane.operator("PATCH", BUDGET, json!({"clusters": 2})).await.expect(200);
     create(plane, "c", None).await;
     plane.operator("PATCH", "/api/admin/tenants/default/pod-security", json!({"floor": "baseline"})).await.expect(200);
-    let (ring, new) = (&plane.quilt.api.options.root_key, RootKey::new([8; 32]));
+    let ring = &plane.quilt.api.options.root_key;
+    let new = RootKey::new([8; 32]);
     Roster::new(plane.replica.clone(), LONG).reseal_all(&new.followed_by(ring)).await.expect("sealed again");
     ring.replace(&new);
     publish_ca(&plane.replica, "the new CA", LONG).await.expect("published");
@@ -144,8 +147,8 @@ async fn a_cluster_comes_back_under_the_present_rules() {
     undelete(plane, id, Some("")).await.refused(400, "VALIDATION_FAILED");
     undelete(plane, id, Some("old")).await.refused(403, "BUDGET_EXCEEDED");
     plane.operator("DELETE", BUDGET, Value::Null).await.expect(200);
-    let (path, headers) =
-        (format!("/api/clusters/{id}/undelete"), [("X-Api-Key", &*plane.key), ("Idempotency-Key", "k")]);
+    let path = format!("/api/clusters/{id}/undelete");
+    let headers = [("X-Api-Key", &*plane.key), ("Idempotency-Key", "k")];
     for _ in 0..2 {
         assert_eq!(plane.send("POST", &path, &headers, r#"{"name": "old"}"#).await.expect(200)["name"], "old");
     }
@@ -166,7 +169,8 @@ async fn a_tenant_comes_back_without_what_it_had_lost_before() {
         plane.operator(method, &format!("/api/admin/tenants/{}{rest}", field(&made, "tenant_id")), body).await
     };
     let acme = &Plane { key: field(&made, "api_key"), ..plane.other() };
-    let (key, token) = (operator("POST", "/keys", json!({})).await, operator("POST", "/tokens", json!({})).await);
+    let key = operator("POST", "/keys", json!({})).await;
+    let token = operator("POST", "/tokens", json!({})).await;
     operator("DELETE", &format!("/keys/{}", field(&key.body, "key_id")), Value::Null).await.expect(200);
     operator("DELETE", "/tokens", Value::Null).await.expect(200);
     let earlier = create_deleted(acme, "earlier", None).await;
@@ -203,21 +207,25 @@ async fn a_tenant_comes_back_without_what_it_had_lost_before() {
     for (query, status) in [("", 200), ("", 404), ("?now=true", 200), ("?now=true", 404)] {
         operator("DELETE", query, Value::Null).await.expect(status);
     }
-    assert!(is_dropped(plane, &ids[0]).await && is_dropped(plane, &earlier).await);
+    assert!(is_dropped(plane, &ids[0]).await);
+    assert!(is_dropped(plane, &earlier).await);
     operator("POST", "/undelete", json!({})).await.refused(404, "NOT_FOUND");
 }
 
 #[tokio::test]
 async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
     let plane = &Plane::start().await;
-    let (prod, first) = (create_deleted(plane, "prod", None).await, create_deleted(plane, "first", Some(600)).await);
+    let prod = create_deleted(plane, "prod", None).await;
+    let first = create_deleted(plane, "first", Some(600)).await;
     for _ in 0..KEPT_MAX {
         create_deleted(plane, "test", Some(600)).await;
     }
     assert_eq!(list_deleted(plane).await.len(), KEPT_MAX);
-    assert!(is_dropped(plane, &first).await && !is_dropped(plane, &prod).await);
+    assert!(is_dropped(plane, &first).await);
+    assert!(!is_dropped(plane, &prod).await);
 
-    let (last, api) = (create(plane, "last", None).await, &plane.quilt.api);
+    let last = create(plane, "last", None).await;
+    let api = &plane.quilt.api;
     let bytes = api.budgets.cluster_bytes(&prod);
     plane.make(CONFIG_MAPS, &last, json!({"metadata": {"namespace": "default", "name": "more"}})).await;
     plane.operator("PATCH", BUDGET, json!({"bytes": bytes * 5 / 2})).await.expect(200);
@@ -237,8 +245,8 @@ async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
     let plane = &Plane::start().await;
     for round in 0..12_u64 {
         let id = &create_deleted(plane, &round.to_string(), None).await;
-        let (key, view) =
-            (tenant_range(directory::DELETED_CLUSTERS, "default", id).expect("a key"), plane.view().await);
+        let key = tenant_range(directory::DELETED_CLUSTERS, "default", id).expect("a key");
+        let view = plane.view().await;
         let left_ms = view.get(&key).expect("read").expect("kept").expires_at_ms - plane.replica.cluster_time_ms();
         assert_eq!((left_ms + 1_800_000) / 3_600_000, 24);
         let (kept, _) = record(&view, &key).expect("read").expect("kept");
@@ -263,7 +271,8 @@ async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
 
 #[tokio::test]
 async fn a_cluster_is_deleted_when_its_time_to_live_ends() {
-    let (plane, mut expiring) = (&Plane::start().await, Expiring::default());
+    let plane = &Plane::start().await;
+    let mut expiring = Expiring::default();
     let mut delete_after = async |hours: u64| {
         let now_ms = plane.replica.cluster_time_ms() + hours * 3_600_000;
         expiring.delete_due(&plane.quilt.api, now_ms).await.expect("deleted");

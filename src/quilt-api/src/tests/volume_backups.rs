@@ -40,7 +40,9 @@ async fn start() -> (Plane, Joined) {
 
 /// Stores the claim `name` and its volume `pvc-NAME` on the node `n1`, with these annotations.
 async fn bind(plane: &Plane, node: &Joined, name: &str, [of_claim, of_volume]: [Value; 2]) {
-    let (volume, modes, size) = (format!("pvc-{name}"), json!(["ReadWriteOnce"]), json!({"storage": "1Gi"}));
+    let volume = format!("pvc-{name}");
+    let modes = json!(["ReadWriteOnce"]);
+    let size = json!({"storage": "1Gi"});
     let claim = json!({"metadata": {"namespace": "default", "name": name, "uid": name, "annotations": of_claim},
         "spec": {"volumeName": volume, "accessModes": modes, "resources": {"requests": size}, "volumeMode": "Filesystem"}});
     let key = PERSISTENT_VOLUME_CLAIMS.key(&node.cluster, "default", name).expect("a key");

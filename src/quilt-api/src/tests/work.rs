@@ -195,7 +195,9 @@ async fn the_status_of_an_owner_builds_no_list() {
         object[part] = value;
         object
     };
-    let (top, set, daemons) = (named("top", None), named("set", Some(("Deployment", "top"))), named("daemons", None));
+    let top = named("top", None);
+    let set = named("set", Some(("Deployment", "top")));
+    let daemons = named("daemons", None);
     store(DEPLOYMENTS, top.clone()).await;
     store(REPLICA_SETS, set.clone()).await;
     store(DAEMON_SETS, daemons.clone()).await;
@@ -239,7 +241,8 @@ async fn owners_are_read_once() {
         plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         parsed_objects::take()
     };
-    let (one, eleven) = (costs(1).await, costs(10).await);
+    let one = costs(1).await;
+    let eleven = costs(10).await;
     assert_eq!(eleven - one, 11, "ten Pods and their Workload");
 }
 

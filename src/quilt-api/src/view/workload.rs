@@ -150,7 +150,9 @@ impl Source {
                 (spec, source([api_version, kind, namespace, name]), (1, pod.created_at(), pod.created_at()))
             }
         };
-        let (id, cluster_id, name) = (self.id().to_owned(), cluster.to_owned(), spec.name.clone());
+        let id = self.id().to_owned();
+        let cluster_id = cluster.to_owned();
+        let name = spec.name.clone();
         Workload { id, cluster_id, name, spec, generation, status, source, created_at, updated_at }
     }
 }

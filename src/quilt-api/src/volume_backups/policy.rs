@@ -146,7 +146,8 @@ mod tests {
         {
             let (at, task) =
                 read(&json!({name: text}), &json!({BACKUP_EVERY: "1h"})).plan(&status, 0, NOW).expect("a task");
-            assert!(at == 0 && task.error.as_ref().is_some_and(|error| error.contains(name)), "{task:?}");
+            assert!(at == 0, "{task:?}");
+            assert!(task.error.as_ref().is_some_and(|error| error.contains(name)), "{task:?}");
         }
     }
 

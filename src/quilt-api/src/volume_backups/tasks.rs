@@ -57,7 +57,9 @@ struct Planned {
 
 fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<Planned, Problem> {
     let mut unknown = Vec::new();
-    let (cluster, mut tasks, mut dependencies) = (agent.node.key.cluster(), Vec::new(), BTreeSet::new());
+    let cluster = agent.node.key.cluster();
+    let mut tasks = Vec::new();
+    let mut dependencies = BTreeSet::new();
     for name in names {
         dependencies.extend(PERSISTENT_VOLUMES.key(cluster, "", name));
         let volume = PERSISTENT_VOLUMES.get(view, cluster, "", name)?;

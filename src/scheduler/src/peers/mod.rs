@@ -208,7 +208,8 @@ impl PeerIndex {
 
     /// Counts a Pod on the node `name`. Its rules are registered.
     pub(crate) fn add(&mut self, pod: &Pod, name: &Arc<str>, node: &Node) {
-        let (namespace, labels) = (pod.namespace(), &pod.labels);
+        let namespace = pod.namespace();
+        let labels = &pod.labels;
         if !self.classes.contains_key(namespace) {
             self.classes.insert(namespace.to_owned(), HashMap::default());
         }
@@ -223,7 +224,8 @@ impl PeerIndex {
 
     /// Undoes [`PeerIndex::add`].
     pub(crate) fn remove(&mut self, pod: &Pod, name: &str, node: &Node) {
-        let (namespace, labels) = (pod.namespace(), &pod.labels);
+        let namespace = pod.namespace();
+        let labels = &pod.labels;
         if let Some(classes) = self.classes.get_mut(namespace)
             && let Some(class) = classes.get_mut(labels)
             && let Some((all, terminating)) = class.nodes.get_mut(name)

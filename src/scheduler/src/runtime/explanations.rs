@@ -51,7 +51,8 @@ mod tests {
     /// Every Pod gets its first reason at once. Only so many get another one in a second.
     #[test]
     fn reasons_are_not_replaced_all_at_once() {
-        let (mut explanations, now) = (Explanations::default(), Instant::now());
+        let mut explanations = Explanations::default();
+        let now = Instant::now();
         let keys: Vec<Key> =
             (0..500).map(|name| Key::new("c", "", "pods", "n", &format!("p{name}")).expect("valid")).collect();
         let mut due = |reason: &str, at: Instant| {

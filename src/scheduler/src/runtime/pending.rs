@@ -55,7 +55,10 @@ impl Runner {
     /// Writes into each refused Pod why it is pending, unless it says so already.
     pub(super) async fn write_refusals(&mut self, refusals: Vec<Refused>, view: &View) -> Result<(), RunnerError> {
         let read = |key: &Key| view.get(key).ok().flatten();
-        let (mut compares, mut ops, mut reasons, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut compares = Vec::new();
+        let mut ops = Vec::new();
+        let mut reasons = Vec::new();
+        let mut bytes = 0;
         for refused in refusals {
             let Some(key) = refused.pod.key.clone() else { continue };
             let is_due = self.explanations.is_due(&key, &refused.message, Instant::now()) || refused.is_stranded;

@@ -176,7 +176,8 @@ mod tests {
     #[test]
     fn pods_come_by_priority_and_sleeping_ones_wake() {
         let key = |name: &str| Key::new("c", "", "pods", "default", name).expect("valid");
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.push(&key("late"), 0, Revision::new(9));
         queue.push(&key("early"), 0, Revision::new(3));
         queue.push(&key("vip"), 10, Revision::new(20));
@@ -198,7 +199,8 @@ mod tests {
     /// Thousands of Pods that no node takes are not decided again after each change, but soon.
     #[test]
     fn many_pods_wake_together() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         let keys: Vec<Key> = (0..1_500)
             .map(|name| Key::new("c", "", "pods", "default", &format!("p{name:04}")).expect("valid"))
             .collect();

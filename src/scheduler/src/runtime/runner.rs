@@ -239,7 +239,8 @@ impl Runner {
 
     /// Proposes a transaction under the present leadership.
     pub(super) fn propose_local(&self, txn: Txn) -> impl Future<Output = Result<Decision, ProposeError>> + use<> {
-        let (replica, leader) = (self.shared.replica.clone(), self.leader);
+        let replica = self.shared.replica.clone();
+        let leader = self.leader;
         async move { replica.propose_local(leader.ok_or(ProposeError::NotLeader)?, txn.by(USER)).await }
     }
 
@@ -303,7 +304,8 @@ impl Runner {
     fn put_pod(&mut self, key: &Key, pod: Pod) {
         match self.held.remove(key) {
             Some(held) if pod.is_waiting() && pod.uid == held.pod.uid => {
-                let (priority, created) = (pod.priority, pod.created);
+                let priority = pod.priority;
+                let created = pod.created;
                 self.hold(key, Binding { pod, ..held });
                 return self.queue.push(key, priority, created);
             }
@@ -413,7 +415,8 @@ impl Runner {
         };
         let replica = self.shared.replica.clone();
         let mut draw = || uuid::Uuid::new_v4().as_u128();
-        let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
+        let now = replica.cluster_time_ms();
+        let wall = replica.wall_ms();
         let txn =
             self.budget_recorder.batch(now, wall, &mut draw).or_else(|| self.recorder.batch(now, wall, &mut draw));
         self.writing_events = txn.map(|txn| {

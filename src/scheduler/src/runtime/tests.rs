@@ -52,7 +52,8 @@ async fn a_kept_snapshot_equals_a_listed_one() {
     let metrics = Arc::new(Metrics::default());
     let write = |key: &Key, value: &Value| AuditStep::Write(put_built_in(key, value, Bytes::new()).into());
     for seed in 0..20 {
-        let (mut rng, replica) = (Rng::new(seed), Replica::memory(ReplicaId(1)).await);
+        let mut rng = Rng::new(seed);
+        let replica = Replica::memory(ReplicaId(1)).await;
         let class = json!({"metadata": {"name": "late"}, "provisioner": "example", "volumeBindingMode": "WaitForFirstConsumer"});
         let mut steps =
             vec![write(&Key::new("default", "storage.k8s.io", "storageclasses", "", "late").expect("valid"), &class)];

@@ -38,7 +38,8 @@ fn place(snapshot: &mut Snapshot, name: &str, pod: Pod) -> String {
 #[test]
 fn web_servers_are_placed_with_their_caches() {
     let mut snapshot = cluster([placed("a", 1, "z"), placed("b", 2, "z"), placed("c", 3, "z")]);
-    let (store, web) = (json!({"app": "store"}), json!({"app": "web-store"}));
+    let store = json!({"app": "store"});
+    let web = json!({"app": "web-store"});
     let cache = |name: &str| with(name, &store, &[], &[term(HOST, &store)]);
     let server = |name: &str| with(name, &web, &[term(HOST, &store)], &[term(HOST, &web)]);
     let refused = chosen(decide(&snapshot, &server("early")));

@@ -42,7 +42,8 @@ fn the_best_of_all_nodes_is_chosen() {
         node(&format!("n{}", number * 7 % 40), number + 1, &extra)
     });
     let mut snapshot = cluster(nodes);
-    let (mut rng, mut live) = (Rng::new(1), Vec::<String>::new());
+    let mut rng = Rng::new(1);
+    let mut live = Vec::<String>::new();
     for step in 0..600 {
         let name = format!("p{step}");
         let mut pod = owned(&name, &format!("w{}", rng.index(5)));

@@ -23,7 +23,8 @@ fn by_domain<'a>(snapshot: &Snapshot, topology: &Topology, pods: impl Iterator<I
 /// Checks everything that the rules of known Pods refer to. Returns how many numbers were not zero.
 fn check(snapshot: &Snapshot, step: usize) -> usize {
     let mut counted = 0;
-    let (index, nodes) = (snapshot.peers(), snapshot.nodes_by_name());
+    let index = snapshot.peers();
+    let nodes = snapshot.nodes_by_name();
     for pod in snapshot.pods() {
         for (term, terminating) in pod.rules.counted() {
             let peers = snapshot.pods().filter(|other| terminating || !other.terminating);

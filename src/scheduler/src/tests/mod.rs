@@ -411,7 +411,8 @@ fn a_pod_is_replaced_in_one_transaction() {
     // A Pod that has changed since the decision is not bound.
     let mut stale = Batch::default();
     let moved = Binding { pod: Pod { revision: Revision::new(99), ..binding.pod }, ..binding };
-    assert!(!stale.add(&moved, &snapshot, &read, NOW) && stale.is_empty());
+    assert!(!stale.add(&moved, &snapshot, &read, NOW));
+    assert!(stale.is_empty());
 }
 
 /// The condition of a Pod that no node takes is written only when it changes.

@@ -86,7 +86,8 @@ async fn broken(replica: &Replica, places: &mut Vec<(String, String)>) -> Option
     // A node that has shrunk since keeps its Pods, but must get no more.
     let grown: Vec<&String> = now.iter().filter(|one| !places.contains(one)).map(|(_, node)| node).collect();
     let full = grown.into_iter().find_map(|name| {
-        let (has, used) = (snapshot.node(name)?.allocatable.get("cpu")?, snapshot.ledger(name).requested.get("cpu")?);
+        let has = snapshot.node(name)?.allocatable.get("cpu")?;
+        let used = snapshot.ledger(name).requested.get("cpu")?;
         (used > has).then(|| format!("Capacity: {name} was given {used} of {has} thousandths of a CPU"))
     });
     *places = now;

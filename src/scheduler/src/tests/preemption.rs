@@ -152,7 +152,9 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
         let value = quilt_values::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
         serde_json::from_slice(&value.splice(101)).expect("json")
     };
-    let (nominated, victim, budget) = (written(0), written(1), written(2));
+    let nominated = written(0);
+    let victim = written(1);
+    let budget = written(2);
     assert_eq!(nominated["status"]["nominatedNodeName"], "a");
     assert_eq!(nominated["status"]["conditions"][0]["reason"], "Unschedulable");
     assert_eq!(victim["metadata"]["deletionTimestamp"], "2026-01-08T10:00:30Z");

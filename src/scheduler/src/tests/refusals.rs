@@ -13,7 +13,8 @@ fn a_remembered_refusal_is_as_a_new_one() {
     let mut snapshot = cluster([]);
     let mut refusals = Refusals::default();
     let mut rng = Rng::new(7);
-    let (mut placed, mut refused) = (0, 0);
+    let mut placed = 0;
+    let mut refused = 0;
     for step in 0..4_000 {
         let name = format!("n{}", rng.below(5));
         match rng.below(12) {
@@ -47,7 +48,8 @@ fn a_remembered_refusal_is_as_a_new_one() {
             }
         }
     }
-    assert!(placed > 500 && refused > 500, "{placed} {refused}");
+    assert!(placed > 500, "{placed} {refused}");
+    assert!(refused > 500, "{placed} {refused}");
 }
 
 /// After a change only the changed node is checked.

@@ -114,7 +114,8 @@ async fn a_backlog_fills_the_nodes_exactly() {
     propose(&replica, nodes()).await;
     propose(&replica, (0..PODS).map(|index| put(&key("pods", &format!("p{index}")), pod("web"))).collect()).await;
     let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
-    let (running, metrics) = (Running::start(&scheduler), scheduler.metrics());
+    let running = Running::start(&scheduler);
+    let metrics = scheduler.metrics();
     while metrics.rejected.get() == 0 && metrics.bound.get() < PODS as u64 {
         propose(&replica, nodes()).await;
     }

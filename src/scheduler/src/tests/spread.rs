@@ -30,7 +30,8 @@ fn nodes_that_join_later_get_their_share() {
     snapshot.put_node(node("c", 3, &json!({})));
     assert_eq!((moves(&snapshot, "w"), moves(&snapshot, "nothing")), (2, 0));
     for (slot, left) in [(5, 1), (4, 0)] {
-        let (old, new) = (format!("w-{slot}"), format!("moved-{slot}"));
+        let old = format!("w-{slot}");
+        let new = format!("moved-{slot}");
         let moved = replacement(&new, &old);
         put(&mut snapshot, &new, moved.clone(), "");
         assert_eq!(moves(&snapshot, "w"), left, "without the one that is under way");

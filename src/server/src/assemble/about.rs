@@ -28,7 +28,8 @@ pub(super) async fn run(
 ) {
     let read_files =
         || (Instant::now(), certificates::of(&data_dir), origins::of_api(api.options.advertise, &data_dir));
-    let (started, mut read) = (Instant::now(), read_files());
+    let started = Instant::now();
+    let mut read = read_files();
     let mut restart = workers.restarts.watch_report();
     loop {
         // A disk that hangs must not take a thread of the API with it.

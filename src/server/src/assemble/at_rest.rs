@@ -111,7 +111,8 @@ impl Fixture {
 async fn no_file_contains_a_secret() {
     let dir = std::env::temp_dir().join(format!("quiltd-at-rest-{}", uuid::Uuid::new_v4()));
     let plane = Fixture::open(&dir).await;
-    let (open, secrets) = (marker(), [marker(), marker(), marker(), marker()]);
+    let open = marker();
+    let secrets = [marker(), marker(), marker(), marker()];
     let check = |when: &str| {
         for secret in &secrets {
             for form in [secret.clone(), STANDARD.encode(secret)] {

@@ -73,6 +73,7 @@ mod tests {
             assert_eq!(limit_below(&root), Some(expected), "{text}");
         }
         std::fs::remove_dir_all(root).expect("removed");
-        assert!(used_bytes().is_some_and(|used| used > 0) && used_bytes() < limit_below(Path::new("/")));
+        assert!(used_bytes().is_some_and(|used| used > 0));
+        assert!(used_bytes() < limit_below(Path::new("/")));
     }
 }

@@ -29,7 +29,8 @@ fn find_other(peer: &PeerAddress, known: &str) -> Option<String> {
 pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &str) {
     let mut ready = replica.ready();
     let is_ready = matches!(tokio::time::timeout(READY_TIMEOUT, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)));
-    let (id, members) = (replica.id(), replica.status().members);
+    let id = replica.id();
+    let members = replica.status().members;
     let known = members.iter().find(|member| member.id == id).map_or(configured, |member| &member.address);
     let remedy = format!(
         "run quiltd operator raft remove {id}, and let this replica join again with an empty directory and the \
@@ -84,7 +85,8 @@ mod tests {
             ("cp-1:7443", "10.0.0.2:7443", None, true, Some("10.0.0.2:7443")),
             ("cp-1:7443", "10.0.0.2:0", None, true, None),
         ] {
-            let (listen, advertise) = (listen.parse().expect("an address"), advertise.map(str::to_owned));
+            let listen = listen.parse().expect("an address");
+            let advertise = advertise.map(str::to_owned);
             let flags = PeerAddress { listen, advertise, is_provisional };
             assert_eq!(find_other(&flags, known).as_deref(), other, "{known} {flags:?}");
         }

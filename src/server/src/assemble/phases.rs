@@ -204,14 +204,16 @@ fn start_controllers(
     has_own_certificate: bool,
     history_window: Duration,
 ) {
-    let (writer, ca) = (Arc::clone(&api.writer), api.options.serving_ca.clone());
+    let writer = Arc::clone(&api.writer);
+    let ca = api.options.serving_ca.clone();
     let budgets = Arc::clone(&api.budgets);
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
         .keeping_data_for(history_window)
         .limiting_finished_pods(move |cluster| budgets.finished_pods_share(cluster))
         .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
-    let (reader, runtime) = (Arc::clone(api), Handle::current());
+    let reader = Arc::clone(api);
+    let runtime = Handle::current();
     let controllers = controllers.reading_metrics(Arc::new(move |cluster: &str, group, path| {
         let request = runtime.spawn(Arc::clone(&reader).read_metrics(cluster.to_owned(), group, path));
         Box::pin(async move { request.await.map_err(|error| error.to_string())? })
@@ -269,11 +271,13 @@ fn start_database_monitor(
 
 /// Starts what the API needs done in the background.
 fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
-    let (replica, data_dir) = (&api.replica, &options.data_dir);
+    let replica = &api.replica;
+    let data_dir = &options.data_dir;
     replica.serve(operator::status::SERVICE, operator::status::service(replica));
     let observed = replica.clone();
     api.add_metrics(move |registry| operator::metrics::register(registry, &observed.status(), observed.wall_ms()));
-    let (mut first, root_key) = (identity.first_objects.clone(), identity.root_key.key.clone());
+    let mut first = identity.first_objects.clone();
+    let root_key = identity.root_key.key.clone();
     first.ranges = options.ranges;
     tasks.spawn_until_stop(options.ranges.warn_of_ignored(replica.clone()));
     tasks.spawn_until_stop(first_start::bootstrap(
@@ -353,7 +357,8 @@ fn start_listeners(
         tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));
     }
     if let Some((socket, ui)) = listeners.ui {
-        let (tls, services) = (Some(ui.acceptor.clone()), services.on(Port::Ui));
+        let tls = Some(ui.acceptor.clone());
+        let services = services.on(Port::Ui);
         tasks.spawn_watching(|stopping| listener::serve(socket, tls, services, Arc::clone(&connections), stopping));
         tasks.spawn_until_stop(ui.follow_certificate());
     }

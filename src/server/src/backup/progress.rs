@@ -102,7 +102,8 @@ impl Progress {
 
     /// Each period of wall time gets one backup. Followers take theirs one after the other, so that a majority stays fast.
     pub(super) fn is_due(&self, step: Step, now: Now) -> bool {
-        let (track, period) = (&self.tracks[step as usize], self.schedule.every_seconds);
+        let track = &self.tracks[step as usize];
+        let period = self.schedule.every_seconds;
         if !self.is_expected(step) || now.uptime < track.not_before {
             return false;
         }
@@ -121,7 +122,8 @@ impl Progress {
             Step::Upload => "uploaded",
             Step::ReadBack => return Some(format!("a backup cannot be read back: {}", outcome.error.as_ref()?)),
         };
-        let (limit, waited) = (2 * self.schedule.every_seconds, now.uptime.saturating_sub(*since));
+        let limit = 2 * self.schedule.every_seconds;
+        let waited = now.uptime.saturating_sub(*since);
         let age = outcome.taken_at.map_or(waited, |newest| now.wall.saturating_sub(newest));
         // After a start, an old backup is no alarm before the first attempt.
         let why = outcome.error.as_deref().or_else(|| (waited > limit).then_some("the next one is not finished"))?;
@@ -205,7 +207,8 @@ mod tests {
         run(&mut progress, Step::Local, 126..127, true);
         assert_eq!(progress.status(at(127)).alarm, None);
         progress.change_schedule(&Schedule { every_seconds: 0, ..Schedule::default() }, at(127));
-        assert!(progress.status(at(999)).alarm.is_none() && !progress.is_due(Step::Local, at(999)));
+        assert!(progress.status(at(999)).alarm.is_none());
+        assert!(!progress.is_due(Step::Local, at(999)));
     }
 
     #[test]

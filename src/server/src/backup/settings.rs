@@ -72,7 +72,8 @@ impl Settings {
         let target = change.target.take().or_else(|| self.find_target().cloned());
         let mut target = target.context("the credentials need a target")?;
         target.endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
-        let (plain, tried) = (serde_json::to_vec(&credentials)?, target.clone());
+        let plain = serde_json::to_vec(&credentials)?;
+        let tried = target.clone();
         let is_read_only = change.read_only;
         let check = move |pace: &Pace| {
             let bucket = Bucket::open(&tried, &credentials, pace.cancelled.clone())?;

@@ -62,7 +62,8 @@ impl Job<'_> {
 
     /// Returns the decrypted file.
     fn download(&self, url: &str, dir: &Path) -> anyhow::Result<PathBuf> {
-        let (bucket, file) = (self.open_bucket()?, dir.join("downloaded"));
+        let bucket = self.open_bucket()?;
+        let file = dir.join("downloaded");
         let object = self.pace.limit(bucket.download(url)?);
         let encrypted = Encrypted::open(object)?.context("it is not an encrypted backup")?;
         encrypted.decrypt(&self.of.api.options.root_key, File::create(&file)?)?;

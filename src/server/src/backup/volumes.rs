@@ -72,7 +72,8 @@ impl VolumeStore {
     /// The first one is derived from the root key. So a control plane that is restored from a backup without the record
     /// comes to the same passwords. The record keeps it when the root key is replaced.
     async fn read_secret(&self) -> anyhow::Result<Vec<u8>> {
-        let (replica, root) = (&self.api.replica, &self.api.options.root_key);
+        let replica = &self.api.replica;
+        let root = &self.api.options.root_key;
         let known = Roster::setting(&replica.own_view(), RESOURCE)?;
         let stored: Stored = if let Some(stored) = known {
             stored
@@ -135,7 +136,8 @@ impl UnfinishedFile for FileInBucket {
 
 /// The prefix of the repositories, as restic's client for S3 takes it.
 fn format_location(target: &Target) -> String {
-    let (path, amazon) = (target.url.trim_start_matches(SCHEME), "https://s3.amazonaws.com");
+    let path = target.url.trim_start_matches(SCHEME);
+    let amazon = "https://s3.amazonaws.com";
     let mut endpoint = target.endpoint.clone().unwrap_or_else(|| amazon.to_owned());
     if target.virtual_hosted {
         endpoint = endpoint.replacen(&format!("//{}.", path.split('/').next().unwrap_or_default()), "//", 1);
@@ -221,7 +223,8 @@ mod tests {
             (Some("http://b.example:9000"), false, "s3:http://b.example:9000/b/p/volumes"),
             (Some("https://b.s3.example"), true, "s3:https://s3.example/b/p/volumes"),
         ] {
-            let (url, endpoint) = ("s3://b/p".to_owned(), endpoint.map(str::to_owned));
+            let url = "s3://b/p".to_owned();
+            let endpoint = endpoint.map(str::to_owned);
             assert_eq!(format_location(&Target { url, endpoint, virtual_hosted, region: None, ca: None }), expected);
         }
     }

@@ -69,7 +69,8 @@ pub(crate) struct Console {
 impl Console {
     /// Answers a request for the console itself, and passes others to `server`.
     pub(crate) async fn handle(&self, server: &Server, request: Request) -> Result<Response, Abandoned> {
-        let (headers, api) = (request.headers(), server.api());
+        let headers = request.headers();
+        let api = server.api();
         let is_browser = headers.contains_key(header::ORIGIN)
             || headers.contains_key("sec-fetch-mode")
             || headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
@@ -202,8 +203,7 @@ mod tests {
         set(&mut headers, header::SET_COOKIE, "a=b");
         confine(&mut headers, true);
         assert!(headers.get_all(header::CONTENT_SECURITY_POLICY).iter().any(|policy| policy == "sandbox"));
-        assert!(
-            !headers.contains_key(header::SET_COOKIE) && !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN)
-        );
+        assert!(!headers.contains_key(header::SET_COOKIE));
+        assert!(!headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN));
     }
 }

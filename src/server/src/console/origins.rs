@@ -34,7 +34,8 @@ impl KnownOrigins {
             let known = self.learn(&replica);
             // A replica that starts may know no members yet.
             if !known.is_empty() && known != *self.by_replica.read() {
-                let (file, text) = (self.file.clone(), serde_json::json!(known).to_string());
+                let file = self.file.clone();
+                let text = serde_json::json!(known).to_string();
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(move || std::fs::write(file, text)).await {
                     tracing::warn!(file = %self.file.display(), %error, "cannot store the origins of the replicas");
                 }
@@ -70,7 +71,8 @@ impl KnownOrigins {
 /// The advertised address, and then the names in the serving certificate, except those that only Pods use.
 pub(crate) fn of_api(advertise: Option<SocketAddr>, data_dir: &Path) -> Vec<String> {
     let Some(advertise) = advertise else { return Vec::new() };
-    let (own, common) = (advertise.ip().to_string(), names::complete(&Vec::new()));
+    let own = advertise.ip().to_string();
+    let common = names::complete(&Vec::new());
     let mut names = api_addresses::read_other_names(&ReplicaFiles::new(data_dir)).unwrap_or_default();
     names.retain(|name| !common.contains(name) || [own.as_str(), "localhost", "127.0.0.1"].contains(&name.as_str()));
     names.sort_by_key(|name| (*name != own, common.contains(name)));

@@ -39,7 +39,9 @@ impl Arp {
         let find_answer = move || {
             let mut frame = [0; 42];
             while rustix::io::read(&socket, &mut frame).is_ok() {
-                let (header, sender_mac, sender_ip) = (&frame[12..20], &frame[22..28], &frame[28..32]);
+                let header = &frame[12..20];
+                let sender_mac = &frame[22..28];
+                let sender_ip = &frame[28..32];
                 if header == HEADER && sender_ip == ip.octets() {
                     return Some(sender_mac.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":"));
                 }

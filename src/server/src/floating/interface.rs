@@ -111,7 +111,8 @@ async fn find_link(netlink: &Handle, ip: Ipv4Addr) -> anyhow::Result<Link> {
 
 /// An IPv4 address of the host with the index of its interface, unless it is a floating one.
 fn own_network(message: &AddressMessage) -> Option<(Ipv4Net, u32)> {
-    let (length, mut network) = (message.header.prefix_len, None);
+    let length = message.header.prefix_len;
+    let mut network = None;
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(IpAddr::V4(own)) => network = Ipv4Net::new(*own, length).ok(),

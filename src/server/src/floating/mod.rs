@@ -78,7 +78,8 @@ impl FloatingAddress {
         let mut stop = std::pin::pin!(stop);
         let mut is_stopping = false;
         while !is_stopping {
-            let (address, end) = (self.stored_address(), CancellationToken::new());
+            let address = self.stored_address();
+            let end = CancellationToken::new();
             let wait_for_end = async {
                 while !is_stopping && self.stored_address() == address {
                     is_stopping = tokio::time::timeout(CHECK_INTERVAL, &mut stop).await.is_ok();

@@ -36,7 +36,8 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let replica = Replica::memory(ReplicaId(1)).await;
-        let (admin, tenant) = (Secret::generate(SecretKind::AdminKey), Secret::generate(SecretKind::ApiKey));
+        let admin = Secret::generate(SecretKind::AdminKey);
+        let tenant = Secret::generate(SecretKind::ApiKey);
         let first = ControlPlane {
             admin_key: admin.digest(),
             tenant_key: Some(tenant.digest()),
@@ -107,7 +108,9 @@ async fn ranges_are_paged() {
     for key in ["p", "p/1", "p/2", "p/3", "q", "o"] {
         kv.put(key, None).await.expect("put");
     }
-    let (mut keys, mut after, mut revision) = (Vec::new(), String::new(), 0);
+    let mut keys = Vec::new();
+    let mut after = String::new();
+    let mut revision = 0;
     loop {
         let range = RangeRequest { prefix: "p".into(), after: after.clone(), limit: 2, revision, consistency: 0 };
         let page = kv.service.range(Request::new(range)).await.expect("read").into_inner();
@@ -178,7 +181,8 @@ async fn watches_are_limited_to_their_prefix() {
 #[tokio::test]
 async fn an_admin_key_needs_all_rights() {
     let kv = Fixture::new().await;
-    let (roster, sender) = (Roster::new(kv.replica.clone(), DEADLINE), PresentedKeys::of_text(kv.admin.plain(), 0));
+    let roster = Roster::new(kv.replica.clone(), DEADLINE);
+    let sender = PresentedKeys::of_text(kv.admin.plain(), 0);
     for (role, code) in [(AdminRole::View, Code::PermissionDenied), (AdminRole::Admin, Code::Ok)] {
         let new = NewAdminKey { name: "a".into(), role: Some(role), ttl_secs: Some(3600) };
         let created = roster.create_admin_key(&sender, &new).await.expect("created");

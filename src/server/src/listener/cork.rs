@@ -191,7 +191,8 @@ mod tests {
     async fn a_slow_reader_gets_everything_in_order() {
         let (mut client, server) = tokio::io::duplex(1_000);
         let frames: Vec<_> = (0..100_u8).map(|number| vec![number; 1 + usize::from(number % 10) * 2_500]).collect();
-        let (cork, expected) = (Cork::new(server, true), frames.concat());
+        let cork = Cork::new(server, true);
+        let expected = frames.concat();
         let mut connection = Box::pin(send(cork.clone(), frames));
         let mut received = vec![0; expected.len()];
         tokio::select! {

@@ -81,7 +81,8 @@ impl Services {
         }
         request.extensions_mut().insert(ConnectInfo(peer));
         request.extensions_mut().insert(certificate.clone());
-        let (server, request) = (self.server.clone(), request.map(Body::new));
+        let server = self.server.clone();
+        let request = request.map(Body::new);
         Either::Right(match self.console.clone() {
             Some(console) => async move { console.handle(&server, request).await }.boxed(),
             None => async move { server.handle(request).await }.boxed(),
@@ -121,7 +122,10 @@ pub(crate) async fn serve(
         // If all other connections are busy, this one is closed: the client can try another replica.
         let Some(connection) = connections.admit().await else { continue };
         let _ = stream.set_nodelay(true);
-        let (tls, services, builder, mut stop) = (tls.clone(), services.clone(), Arc::clone(&builder), stop.clone());
+        let tls = tls.clone();
+        let services = services.clone();
+        let builder = Arc::clone(&builder);
+        let mut stop = stop.clone();
         tasks.spawn(async move {
             let Some(acceptor) = tls else {
                 let client = Client { address: peer, certificate: PeerCertificate::default(), http2: false };

@@ -61,7 +61,8 @@ impl Fixture {
     async fn connect_with_task(&self) -> Option<(DuplexStream, JoinHandle<()>)> {
         let connection = self.connections.admit().await?;
         let (client, stream) = tokio::io::duplex(64 << 10);
-        let (services, stop) = (self.services.clone(), self.stop.subscribe());
+        let services = self.services.clone();
+        let stop = self.stop.subscribe();
         let builder = builder(&self.connections.limits);
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let peer = Client { address, certificate: PeerCertificate::default(), http2: false };
@@ -210,7 +211,8 @@ async fn goaway(mut client: DuplexStream) -> Option<u32> {
     let mut received = Vec::new();
     let all = client.read_to_end(&mut received);
     tokio::time::timeout(Duration::from_secs(20), all).await.expect("an end in time").expect("an end");
-    let (mut rest, mut code) = (received.as_slice(), None);
+    let mut rest = received.as_slice();
+    let mut code = None;
     while rest.len() >= 9 {
         let length = u32::from_be_bytes([0, rest[0], rest[1], rest[2]]) as usize;
         if rest[3] == 7 {

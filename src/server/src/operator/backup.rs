@@ -36,7 +36,8 @@ pub(super) async fn snapshot(
     headers: HeaderMap,
 ) -> Result<Response, Refusal> {
     let view = operator.admin(&headers).await?;
-    let (replica, key) = (&operator.api.replica, &operator.api.options.root_key);
+    let replica = &operator.api.replica;
+    let key = &operator.api.options.root_key;
     let encrypts = match query.iter().flat_map(|query| query.split('&')).find(|pair| pair.starts_with("encrypt")) {
         None | Some("encrypt=false") => false,
         Some("encrypt=true") => replica.is_active(Feature::BackupSettings),
@@ -48,7 +49,8 @@ pub(super) async fn snapshot(
         .snapshots
         .newest()
         .ok_or_else(|| Refusal::unavailable(&"the state is empty: there is nothing to back up"))?;
-    let (revision, content) = (snapshot.manifest().revision, Content { snapshot, root_key });
+    let revision = snapshot.manifest().revision;
+    let content = Content { snapshot, root_key };
     let body =
         if encrypts { content.encrypt(key).map_err(|error| Refusal::unavailable(&error))? } else { content.read() };
     Ok(stream_backup(revision, body))

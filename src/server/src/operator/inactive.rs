@@ -40,7 +40,8 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     let kinds: Vec<_> =
         KINDS.iter().filter(|(_, _, feature)| !feature.is_some_and(|feature| replica.is_active(feature))).collect();
     let mut counts = vec![0; kinds.len()];
-    let (mut objects, mut ranges) = (0, 0);
+    let mut objects = 0;
+    let mut ranges = 0;
     let clusters =
         KeyPrefix::resource("", "quilt.sh", "clusters").map_err(|error| ReadError::Storage(error.to_string()))?;
     let complete = each(view, &clusters, |cluster, _| {

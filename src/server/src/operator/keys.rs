@@ -67,7 +67,8 @@ pub(super) async fn create_login_token(
     check_ttl("ttl_secs", ttl_secs, LOGIN_TTL_SECS_MAX)?;
     check_ttl("key_ttl_secs", key_ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
     require_feature(&operator, Feature::AdminKeys).await?;
-    let (sender, ttl_secs) = (operator.presented_keys(&headers), ttl_secs.unwrap_or(LOGIN_TTL_SECS));
+    let sender = operator.presented_keys(&headers);
+    let ttl_secs = ttl_secs.unwrap_or(LOGIN_TTL_SECS);
     Ok((StatusCode::CREATED, Json(operator.roster.create_login_token(&sender, ttl_secs, role, key_ttl_secs).await?)))
 }
 
@@ -145,7 +146,8 @@ pub(super) async fn rotate_root_key(
     operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
     let requested_at = operator.api.replica.wall_ms() / 1000;
     let begin = |record: &mut RootKeyRecord| {
-        let (replaces, progress) = (record.fingerprint.clone(), "creating a new key".to_owned());
+        let replaces = record.fingerprint.clone();
+        let progress = "creating a new key".to_owned();
         record.rotation.get_or_insert(Rotation { replaces, requested_at, progress });
     };
     let record = operator.roster.change_root_key(begin).await?.ok_or_else(Refusal::no_authorities)?;

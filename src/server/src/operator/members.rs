@@ -85,7 +85,8 @@ pub(super) async fn transfer_leadership(
     State(operator): State<Operator>,
     AdminBody(Transfer { to, force }): AdminBody<Transfer>,
 ) -> Result<Json<Transferred>, Refusal> {
-    let (admin, to) = (operator.api.replica.admin(), to.map(ReplicaId));
+    let admin = operator.api.replica.admin();
+    let to = to.map(ReplicaId);
     let leader =
         if force { admin.transfer_leadership_anyway(to).await? } else { admin.transfer_leadership(to).await? };
     Ok(Json(Transferred { leader: leader.0 }))

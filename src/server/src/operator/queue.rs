@@ -56,7 +56,8 @@ async fn work(replica: &Replica) {
 }
 
 async fn admit(replica: &Replica, roster: &Roster, entry: &Entry) -> Result<(), AdminError> {
-    let (admin, id) = (replica.admin(), ReplicaId(entry.id));
+    let admin = replica.admin();
+    let id = ReplicaId(entry.id);
     admin.add_learner(id, entry.address.clone()).await?;
     wait_for_answer(replica, id).await?;
     admin.promote(id, CATCH_UP_TIMEOUT).await?;

@@ -127,7 +127,8 @@ pub(super) fn find_claim_backups(document: &status::Status) -> Option<&ClaimBack
 
 /// The alarms that Raft does not raise itself, by their kind. An election is none: a replica keeps its contact through it.
 pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'static str, Vec<String>)> {
-    let (id, contact) = (status.id, status.contact);
+    let id = status.id;
+    let contact = status.contact;
     let own = |is_raised: bool, text: String| Vec::from_iter((is_raised && !status.removed).then_some(text));
     let of_members = |reported: fn(&About) -> &[String]| {
         let members = document.members.iter().filter_map(|member| Some((member.id, member.about.as_deref()?)));
@@ -171,7 +172,8 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
 
 fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
     let voters = counted(status.members.iter().map(|member| u64::from(member.voter)).sum(), "voter", "voters");
-    let (id, term) = (status.id, status.term);
+    let id = status.id;
+    let term = status.term;
     match (status.leader, status.role) {
         _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
         (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
@@ -225,7 +227,8 @@ mod tests {
         let mut status = Status { scanned: Some(scanned), ..replica.status() };
         status.history.floor = 6;
         status.feature_level = FeatureLevels { in_force: 7, highest_supported: 8, held_back_by: vec![ReplicaId(9)] };
-        let (document, mut expected) = (document(&status), json!(status));
+        let document = document(&status);
+        let mut expected = json!(status);
         expected["summary"] = json!(summary(&status, None));
         assert_eq!(json!(document), expected);
         let nested = (document.history.as_deref(), document.feature_level.as_deref(), document.scanned.as_deref());
@@ -282,7 +285,8 @@ mod tests {
         status.members[0].about = Some(json!({"claim_backups": {"at_risk": 7, "examples": [example]}}).to_string());
 
         let status::Status { summary, alarms, .. } = document(&status);
-        assert!(summary.starts_with("at risk: ") && summary.ends_with("; 7 claims lack a good backup"), "{summary}");
+        assert!(summary.starts_with("at risk: "), "{summary}");
+        assert!(summary.ends_with("; 7 claims lack a good backup"), "{summary}");
         assert!(alarms[0].starts_with("7 claims lack a good backup: check "), "{alarms:?}");
         let named = r"claim db/data of cluster shop (id) has had no good backup for 3h: no bucket\u{1b}[2J";
         assert_eq!(alarms[1..], [named]);

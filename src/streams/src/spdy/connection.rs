@@ -246,7 +246,8 @@ async fn read(
         streams.unanswered.insert(id, stream);
         streams.reply(Sent::Open { stream: id, headers }).await;
     }
-    let (mut decoder, mut silence) = (Decoder::new(), Duration::ZERO);
+    let mut decoder = Decoder::new();
+    let mut silence = Duration::ZERO;
     while silence < LINGER {
         while let Some(frame) = decoder.next()? {
             streams.receive(frame).await;

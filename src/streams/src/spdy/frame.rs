@@ -133,7 +133,8 @@ impl Decoder {
                 return Ok(None);
             };
             let length = length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-            let (first, second) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+            let first = u16::from_be_bytes([a, b]);
+            let second = u16::from_be_bytes([c, d]);
             if first & CONTROL_BIT == 0 {
                 let stream = u32::from_be_bytes([a, b, c, d]);
                 if stream == 0 {
@@ -183,7 +184,8 @@ impl Decoder {
         let mut number = || content.try_get_u32().map_err(|_short| invalid());
         match kind {
             SYN_STREAM => {
-                let (stream, _associated) = (number()? & !(1 << 31), number()?);
+                let stream = number()? & !(1 << 31);
+                let _associated = number()?;
                 // Priority and slot.
                 content.try_get_u16().map_err(|_short| invalid())?;
                 let headers = self.headers.read(content)?;

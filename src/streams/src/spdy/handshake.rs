@@ -25,7 +25,8 @@ pub fn handshake<'a>(headers: &HeaderMap, known: &[&'a str]) -> Result<(Answer, 
     let lists = headers.get_all(PROTOCOL_HEADER).iter().filter_map(|value| value.to_str().ok());
     let asked: Vec<&str> = lists.flat_map(|list| list.split(',')).map(str::trim).collect();
     let Some(protocol) = choose(&asked, known) else {
-        let (asked, known) = (asked.join(" "), known.join(" "));
+        let asked = asked.join(" ");
+        let known = known.join(" ");
         let text = format!(
             "unable to upgrade: unable to negotiate protocol: client supports [{asked}], server accepts [{known}]"
         );

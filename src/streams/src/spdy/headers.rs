@@ -100,7 +100,8 @@ impl HeaderReader {
         let mut block = Vec::new();
         let mut chunk = [0; 4096];
         loop {
-            let (read, written) = (self.inflate.total_in(), self.inflate.total_out());
+            let read = self.inflate.total_in();
+            let written = self.inflate.total_out();
             let result = self.inflate.decompress(compressed, &mut chunk, InflateFlush::NoFlush);
             let read = usize::try_from(self.inflate.total_in() - read).map_err(|_never| FrameError::Headers)?;
             let written = usize::try_from(self.inflate.total_out() - written).map_err(|_never| FrameError::Headers)?;
@@ -146,7 +147,8 @@ mod tests {
             [&length(name)[..], name.as_bytes(), &length(value), value.as_bytes()].concat()
         };
         let block = |count: u32, fields: &[Vec<u8>]| [&count.to_be_bytes()[..], &fields.concat()].concat();
-        let (port, upper) = (field("port", "80\x0081"), field("Port", "80"));
+        let port = field("port", "80\x0081");
+        let upper = field("Port", "80");
         let headers = Headers::parse(&block(1, std::slice::from_ref(&port))).expect("headers");
         assert_eq!((headers.get("port"), headers.get("streamtype")), (Some("80"), None));
         for malformed in [

@@ -16,7 +16,8 @@ use crate::spdy::frame::{PIECE_BYTES_MAX, Sent};
 /// Connects a pair of streams to a port. `errors` ends with the port's output: clients wait for that.
 pub async fn forward(port: impl AsyncRead + AsyncWrite, data: Stream, errors: &StreamWriter) {
     let Stream { reader, writer, gone, .. } = data;
-    let (input, output) = (StreamInput::new(reader), StreamOutput::new(writer.clone()));
+    let input = StreamInput::new(reader);
+    let output = StreamOutput::new(writer.clone());
     let finish = async {
         let _gone = (writer.finish().await, errors.finish().await);
     };

@@ -65,8 +65,10 @@ fn data(stream: u32, content: &[u8], fin: bool) -> Vec<u8> {
 
 /// Decodes bytes that arrive in pieces of these sizes, again and again. Joins the pieces of data.
 fn decode(bytes: &[u8], sizes: &[usize]) -> Result<Vec<Received>, FrameError> {
-    let (mut decoder, mut frames) = (Decoder::new(), Vec::<Received>::new());
-    let (mut rest, mut sizes) = (bytes, sizes.iter().cycle());
+    let mut decoder = Decoder::new();
+    let mut frames = Vec::<Received>::new();
+    let mut rest = bytes;
+    let mut sizes = sizes.iter().cycle();
     loop {
         while let Some(frame) = decoder.next()? {
             let joined = match (frames.last_mut(), &frame) {
@@ -132,7 +134,8 @@ fn frames_of_a_client_are_read() {
 /// The library of clients was seen to read exactly these bytes.
 #[test]
 fn frames_to_a_client_are_written() {
-    let (mut replied, mut written) = (false, BytesMut::new());
+    let mut replied = false;
+    let mut written = BytesMut::new();
     for frame in [
         Sent::Reply { stream: 1 },
         Sent::Reply { stream: 3 },
@@ -160,7 +163,8 @@ fn frames_to_a_client_are_written() {
 #[test]
 fn own_frames_are_read() {
     let headers = |name: &str| Headers(vec![("streamtype".to_owned(), name.to_owned())]);
-    let (mut has_begun, mut written) = (false, BytesMut::new());
+    let mut has_begun = false;
+    let mut written = BytesMut::new();
     for frame in [
         Sent::Open { stream: 1, headers: headers("error") },
         Sent::Open { stream: 3, headers: headers("stdin") },
@@ -334,7 +338,8 @@ async fn unread_data_is_bounded() {
     let (mut client, mut connection) = Client::connect();
     client.open(1).await;
     let mut stream = connection.next().await.expect("a stream");
-    let (frame, mut sent) = (data(1, &[7; 16 * 1024], false), 0);
+    let frame = data(1, &[7; 16 * 1024], false);
+    let mut sent = 0;
     while timeout(Duration::from_millis(200), client.pipe.write_all(&frame)).await.is_ok() {
         sent += frame.len();
         assert!(sent < 2 * 1024 * 1024, "no limit");
@@ -349,7 +354,8 @@ async fn unread_data_is_bounded() {
 #[tokio::test]
 async fn output_outlasts_the_connection_of_a_node() {
     let output: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).collect();
-    let (mut has_begun, mut sent) = (false, BytesMut::new());
+    let mut has_begun = false;
+    let mut sent = BytesMut::new();
     let replies = [1, 3, 5].map(|stream| Sent::Reply { stream });
     let data = [(5, output.clone()), (1, br#"{"status":"Success"}"#.to_vec())];
     let data = data.map(|(stream, data)| Sent::Data { stream, data: data.into(), fin: false });
@@ -370,6 +376,7 @@ async fn output_outlasts_the_connection_of_a_node() {
     let mut received = Vec::new();
     let ((), read) =
         tokio::join!(super::run(connection, wanted, streams, finish), from_stdout.read_to_end(&mut received));
-    assert!(read.is_ok() && received == output, "{} of {} bytes", received.len(), output.len());
+    assert!(read.is_ok(), "{} of {} bytes", received.len(), output.len());
+    assert!(received == output, "{} of {} bytes", received.len(), output.len());
     assert_eq!(status.await.expect("a status")["status"], "Success");
 }

@@ -70,7 +70,8 @@ mod tests {
             let (mut client, server) = duplex(1024);
             let parts = stream::iter([Bytes::from_static(b"hi")]).chain(stream::pending());
             let talk = async {
-                let (mut first, mut rest) = (vec![0; frame.len()], Vec::new());
+                let mut first = vec![0; frame.len()];
+                let mut rest = Vec::new();
                 client.read_exact(&mut first).await.expect("a message");
                 client.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.expect("sent");
                 client.read_to_end(&mut rest).await.expect("closed");

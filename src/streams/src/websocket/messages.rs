@@ -157,7 +157,8 @@ mod tests {
             ("an unknown control frame", masked(0x8b, b"")),
         ] {
             let (messages, _, error) = read(&[sent, masked(0x82, b"later")].concat()).await;
-            assert!(messages.is_empty() && matches!(error, Some(Error::Protocol(_))), "{what}: {error:?}");
+            assert!(messages.is_empty(), "{what}: {error:?}");
+            assert!(matches!(error, Some(Error::Protocol(_))), "{what}: {error:?}");
         }
     }
 
@@ -169,7 +170,8 @@ mod tests {
             ("only a header", [&[0x82, 0xff][..], &u64::MAX.to_be_bytes(), &[0; 4]].concat()),
         ] {
             let (messages, _, error) = read(&sent).await;
-            assert!(messages.is_empty() && matches!(error, Some(Error::Capacity(_))), "{what}: {error:?}");
+            assert!(messages.is_empty(), "{what}: {error:?}");
+            assert!(matches!(error, Some(Error::Capacity(_))), "{what}: {error:?}");
         }
     }
 }

@@ -257,7 +257,8 @@ async fn send(
     let first = if stdout.is_some() { STDOUT } else { ERROR };
     to.send(dialect.encode(first, &[])).await?;
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
-    let (mut from_stdout, mut from_stderr) = (Vec::with_capacity(READ_BYTES), Vec::with_capacity(READ_BYTES));
+    let mut from_stdout = Vec::with_capacity(READ_BYTES);
+    let mut from_stderr = Vec::with_capacity(READ_BYTES);
     let mut ended = None;
     while ended.is_none() || stdout.is_some() || stderr.is_some() {
         tokio::select! {

@@ -26,8 +26,10 @@ pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T,
     dial: impl Fn(u16) -> F,
 ) {
     let (mut from_client, to_client) = messages::open(io, COMMAND_MESSAGE_MAX).await;
-    let ((sender, unsent), (is_present, present)) = (mpsc::channel(1), watch::channel(()));
-    let (mut inputs, mut forwards) = (Vec::new(), Vec::new());
+    let (sender, unsent) = mpsc::channel(1);
+    let (is_present, present) = watch::channel(());
+    let mut inputs = Vec::new();
+    let mut forwards = Vec::new();
     for (channel, &port) in (0..=u8::MAX).step_by(2).zip(ports) {
         let (to_port, input) = duplex(BUFFER_BYTES);
         inputs.push(to_port);

@@ -65,7 +65,8 @@ mod tests {
     fn encodings() {
         let text = "{\"a\": \"ä\u{1F600}\"}\r\n";
         let units = |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();
-        let (little, big) = (units(u16::to_le_bytes), units(u16::to_be_bytes));
+        let little = units(u16::to_le_bytes);
+        let big = units(u16::to_be_bytes);
         let bodies = [
             text.as_bytes().to_vec(),
             [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
@@ -80,7 +81,8 @@ mod tests {
         assert_eq!(utf8(b"").as_deref(), Ok(&b""[..]));
         for broken in [&b"\xFF\xFE{"[..], b"\xFF\xFE\x00\xD8", b"\xFF\xFE\0\0{\0\0\0"] {
             let error = utf8(broken).expect_err("refused").to_string();
-            assert!(error.contains("UTF-8") && error.contains("UTF-"), "{error}");
+            assert!(error.contains("UTF-8"), "{error}");
+            assert!(error.contains("UTF-"), "{error}");
         }
     }
 }

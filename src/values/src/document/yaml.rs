@@ -239,7 +239,8 @@ impl<'a> Tree<'a> {
                 let path = place.reported();
                 if !self.found.duplicates.contains(&path) {
                     self.found.duplicates.push(path);
-                    let (line, key) = (marker.line(), crate::shorten::shortened(&key, KEY_BYTES_SHOWN));
+                    let line = marker.line();
+                    let key = crate::shorten::shortened(&key, KEY_BYTES_SHOWN);
                     self.found.lines.push(format!("line {line}: key {key:?} already set in map"));
                 }
             }

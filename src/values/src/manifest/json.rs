@@ -11,9 +11,12 @@ type Piece<'a> = (usize, &'a str);
 /// Parses a text with JSON documents. `None` if it has none: then it is YAML as a whole.
 pub(super) fn documents(text: &str) -> Result<Option<Vec<YamlDocument>>, ManifestError> {
     let Some(pieces) = pieces(text) else { return Ok(None) };
-    let (mut documents, mut values, mut bytes) = (Vec::new(), 0, 0);
+    let mut documents = Vec::new();
+    let mut values = 0;
+    let mut bytes = 0;
     // Lines before `counted`. A text may have hundreds of thousands of pieces, so each line is only counted once.
-    let (mut lines, mut counted) = (0, 0);
+    let mut lines = 0;
+    let mut counted = 0;
     for (at, piece) in &pieces {
         lines += text.get(counted..*at).unwrap_or_default().matches('\n').count();
         counted = *at;
@@ -60,8 +63,10 @@ fn count(value: &Value) -> usize {
 
 /// Splits a text into its JSON documents and the YAML between them. `None` without JSON.
 fn pieces(text: &str) -> Option<Vec<Piece<'_>>> {
-    let (mut pieces, mut has_json) = (Vec::new(), false);
-    let (mut begin, mut at) = (0, 0);
+    let mut pieces = Vec::new();
+    let mut has_json = false;
+    let mut begin = 0;
+    let mut at = 0;
     for line in text.split_inclusive('\n').chain(["---"]) {
         // Directives and explicit ends belong to YAML documents, which are parsed together.
         if line.starts_with('%') || line.starts_with("...") {
@@ -104,7 +109,9 @@ fn length(text: &str) -> Option<usize> {
     if !text.starts_with(['{', '[']) {
         return None;
     }
-    let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut quoted = false;
+    let mut escaped = false;
     for (at, byte) in text.bytes().enumerate() {
         match byte {
             _ if escaped => escaped = false,

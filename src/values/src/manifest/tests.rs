@@ -21,7 +21,8 @@ fn both() -> Vec<Value> {
 #[test]
 fn forms() {
     let [a, b] = both().try_into().expect("two");
-    let (a_tabs, b_tabs) = (tabbed(&a), tabbed(&b));
+    let a_tabs = tabbed(&a);
+    let b_tabs = tabbed(&b);
     let items = A.replace('\n', "\n  ");
     let forms = [
         format!("{A}---\n{B}"),

@@ -249,7 +249,8 @@ impl Resolver<'_> {
         let mut files = None;
         for source in [volume].into_iter().chain(items(volume, &["projected", "sources"])) {
             let Some((reference, contents)) = self.follow(source, ["configMap", "secret"]) else { continue };
-            let (files, wanted) = (files.get_or_insert_default(), items(reference, &["items"]));
+            let files = files.get_or_insert_default();
+            let wanted = items(reference, &["items"]);
             if wanted.is_empty() {
                 contents.iter().try_for_each(|(key, content)| self.put(files, key.clone(), content))?;
             }
@@ -299,7 +300,8 @@ mod tests {
     #[test]
     fn references_are_counted_and_not_copied() {
         let large = Source::new("configmaps", json!({"data": {"k": "x".repeat(1 << 20)}}));
-        let (name, key) = (json!({"name": "c"}), json!({"name": "c", "key": "k"}));
+        let name = json!({"name": "c"});
+        let key = json!({"name": "c", "key": "k"});
         let specs = |count: usize| {
             let many = |make: &dyn Fn(String) -> Value| (0..count).map(|at| make(format!("n{at}"))).collect::<Vec<_>>();
             let paths = many(&|path| json!({"key": "k", "path": path}));

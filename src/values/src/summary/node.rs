@@ -79,11 +79,13 @@ impl Facts for NodeFacts {
         let raw: Raw<RawSpec, RawStatus<'_>> = serde_json::from_slice(bytes)?;
         let meta = Meta::new(key, revision, raw.metadata.unwrap_or_default());
         let has_network = raw.status.is_some() && meta.annotation(POD_NETWORK) == Some("true");
-        let (spec, status) = (raw.spec.unwrap_or_default(), raw.status.unwrap_or_default());
+        let spec = raw.spec.unwrap_or_default();
+        let status = raw.status.unwrap_or_default();
         let ready = status.conditions.iter().flatten().find(|condition| condition.r#type.as_deref() == Some("Ready"));
         let all: Vec<Taint> = spec.taints.into_iter().flatten().map(Taint::from).collect();
         let has = |key: &str| all.iter().any(|taint| taint.key == key);
-        let (draining, out_of_service) = (has(TAINT_DRAINING), has(TAINT_OUT_OF_SERVICE));
+        let draining = has(TAINT_DRAINING);
+        let out_of_service = has(TAINT_OUT_OF_SERVICE);
         let (taints, soft_taints): (Vec<Taint>, Vec<Taint>) =
             all.into_iter().partition(|taint| ["NoSchedule", "NoExecute"].contains(&taint.effect.as_str()));
         let unavailable = taints.iter().find(|taint| {

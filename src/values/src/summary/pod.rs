@@ -136,7 +136,8 @@ impl Deref for PodFacts {
 impl Facts for PodFacts {
     fn parse(key: &Key, revision: Revision, bytes: &[u8]) -> Result<(Meta, Self), serde_json::Error> {
         let raw: Raw<RawSpec<'_>, RawStatus<'_>> = serde_json::from_slice(bytes)?;
-        let (meta, mut spec) = (raw.metadata.unwrap_or_default(), raw.spec.unwrap_or_default());
+        let meta = raw.metadata.unwrap_or_default();
+        let mut spec = raw.spec.unwrap_or_default();
         let status = raw.status.unwrap_or_default();
         let conditions = status.conditions.unwrap_or_default();
         let is_a = |condition: &RawCondition, kind: &str| condition.r#type.as_deref() == Some(kind);

@@ -66,7 +66,8 @@ pub(super) fn read<F: Facts>(
     revision: Revision,
     bytes: &[u8],
 ) -> Result<Arc<Summary<F>>, serde_json::Error> {
-    let (id, digest) = (HASHER.hash_one(key), digest(bytes));
+    let id = HASHER.hash_one(key);
+    let digest = digest(bytes);
     let is_wanted = |known: &&Arc<Summary<F>>| known.is_of(key, revision, || digest);
     let known = get::<F>(id);
     if let Some(known) = known.as_ref().filter(is_wanted) {
@@ -144,7 +145,8 @@ mod tests {
         let held = [version(2, "b").expect("read"), version(2, "b").expect("read"), found(2, "b").expect("held")];
         assert!(held.iter().all(|one| Arc::ptr_eq(one, &held[0])));
         assert_eq!(PARSED.take(), 1);
-        assert!(found(2, "other").is_none() && found(3, "b").is_none());
+        assert!(found(2, "other").is_none());
+        assert!(found(3, "b").is_none());
 
         // A reader that is behind does not displace what it will want next.
         assert_eq!(version(1, "a").expect("read").meta.revision, Revision::new(1));
@@ -169,10 +171,15 @@ mod tests {
             });
             PodFacts::read(&key, Revision::new(revision), value.to_string().as_bytes()).expect("a pod")
         };
-        let (a, b, resized) = (pod("a", 1, "1"), pod("b", 2, "1"), pod("a", 3, "2"));
-        assert!(Arc::ptr_eq(&a.spec, &b.spec) && Arc::ptr_eq(&a.meta.labels, &b.meta.labels));
+        let a = pod("a", 1, "1");
+        let b = pod("b", 2, "1");
+        let resized = pod("a", 3, "2");
+        assert!(Arc::ptr_eq(&a.spec, &b.spec));
+        assert!(Arc::ptr_eq(&a.meta.labels, &b.meta.labels));
         assert!(Arc::ptr_eq(&a.meta.owners, &b.meta.owners));
-        assert!(a.spec != resized.spec && Arc::ptr_eq(&a.tolerations, &resized.tolerations));
-        assert!(Arc::ptr_eq(&a.meta.handle, &resized.meta.handle) && Arc::ptr_eq(&a.node.0, &resized.node.0));
+        assert!(a.spec != resized.spec);
+        assert!(Arc::ptr_eq(&a.tolerations, &resized.tolerations));
+        assert!(Arc::ptr_eq(&a.meta.handle, &resized.meta.handle));
+        assert!(Arc::ptr_eq(&a.node.0, &resized.node.0));
     }
 }

@@ -31,7 +31,8 @@ pub(super) fn apply<S: Store + ?Sized>(
     let from = row::change(cluster, Revision::new(floor + 1));
     let to = row::change(cluster, Revision::new(target + 1));
     let (rows, more) = pending.rows(Family::Changes, &from, &to, limit)?;
-    let (mut reached, mut wall_ms) = (target, 0);
+    let mut reached = target;
+    let mut wall_ms = 0;
     for (key, value) in rows {
         let (_, revision) = row::split_change(&key).ok_or(ApplyError::Broken("a change row has a malformed key"))?;
         let change = Change::decode(value)?;

@@ -72,7 +72,8 @@ impl SweepCursors {
         dropped: &BTreeSet<String>,
         bytes_max: usize,
     ) -> Result<u32, StoreError> {
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         for cluster in dropped {
             let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
             // A cluster is unreadable before its mark is written, and the same batch may have its last rows.
@@ -81,8 +82,10 @@ impl SweepCursors {
                 continue;
             }
             for family in FAMILIES {
-                let (cursor, end) = (self.of(family, &prefix), prefix.end());
-                let (mut first, mut is_full) = (None, false);
+                let cursor = self.of(family, &prefix);
+                let end = prefix.end();
+                let mut first = None;
+                let mut is_full = false;
                 store.scan_uncached(family, cursor, &end, &mut |key, value| {
                     first.get_or_insert_with(|| Bytes::copy_from_slice(key));
                     (rows, bytes) = (rows + 1, bytes + value.len());

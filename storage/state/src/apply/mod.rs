@@ -85,7 +85,8 @@ pub(crate) fn change<S: Store + ?Sized>(
     previous: Option<Head>,
     record: Option<&Record>,
 ) -> Result<(), ApplyError> {
-    let (revision, txn_end) = (facts.revision, origin.last);
+    let revision = facts.revision;
+    let txn_end = origin.last;
     let (kind, stored) = match (&previous, &record) {
         (None, _) => (EventKind::Create, ChangeKind::Create),
         (Some(_), Some(_)) => (EventKind::Update, ChangeKind::Update),

@@ -35,7 +35,9 @@ pub(super) fn find<S: Store + ?Sized>(
     let Some(op::Kind::DeleteRange(DeleteRange { from, to, limit })) = &op.kind else { return Ok(None) };
     let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
     let mut heads = Vec::new();
-    let (mut seen, mut bytes, mut next) = (0, 0, None);
+    let mut seen = 0;
+    let mut bytes = 0;
+    let mut next = None;
     let mut failure = None;
     pending.newest_versions(from, to, &mut |key, value| {
         if heads.len() >= limit || seen >= RANGE_KEYS_SEEN_MAX || bytes > RANGE_BYTES_MAX {

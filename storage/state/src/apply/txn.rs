@@ -69,7 +69,8 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
     let last = Revision::new(facts.revision.get() + u64::try_from(changes).unwrap_or(u64::MAX));
     let origin = Origin { first, last, user: &txn.user };
     let ranges = deletions.iter().map(Deletions::outcome).collect();
-    let (mut keys, mut deletions) = (keys.iter(), deletions.into_iter());
+    let mut keys = keys.iter();
+    let mut deletions = deletions.into_iter();
     for op in &txn.ops {
         match &op.kind {
             Some(op::Kind::Put(put)) => {

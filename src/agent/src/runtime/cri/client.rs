@@ -47,7 +47,8 @@ impl Client {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let (mut grpc, mut request) = (Grpc::new(self.channel.clone()), Request::new(message));
+        let mut grpc = Grpc::new(self.channel.clone());
+        let mut request = Request::new(message);
         request.metadata_mut().insert("containerd-namespace", MetadataValue::from_static("k8s.io"));
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         once(grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default())).await

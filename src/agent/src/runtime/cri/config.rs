@@ -74,7 +74,8 @@ pub(super) fn of_container(
     config: &ContainerConfig,
     image: &api::Image,
 ) -> Result<api::ContainerConfig, StartError> {
-    let (pod, container) = (&*attempt.pod, attempt.container);
+    let pod = &*attempt.pod;
+    let container = attempt.container;
     let target = config.target.as_deref().map(bare_id);
     let mut security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
     if let (Ok(context), false) = (&mut security, node.has_default_seccomp) {

@@ -95,7 +95,8 @@ async fn find_or_create_holder(
         linux: Some(api::LinuxContainerConfig { resources: None, security_context }),
         ..api::ContainerConfig::default()
     };
-    let (pod_sandbox_id, sandbox_config) = (sandbox_id.to_owned(), Some(sandbox.clone()));
+    let pod_sandbox_id = sandbox_id.to_owned();
+    let sandbox_config = Some(sandbox.clone());
     let request = api::CreateContainerRequest { pod_sandbox_id, config: Some(config), sandbox_config };
     Ok(client::once(Box::pin(client.runtime().create_container(request))).await?.id)
 }

@@ -50,7 +50,8 @@ pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u
 
 /// Renames the file and lets the runtime open a new one. Returns when the old one is complete, or has its name again.
 async fn replace(client: &Client, id: &str, log: &ContainerLog, run: u32) -> io::Result<()> {
-    let (file, rotated) = (log.file(run), log.rotated_file(run));
+    let file = log.file(run);
+    let rotated = log.rotated_file(run);
     if file.exists() {
         std::fs::rename(&file, &rotated)?;
     }

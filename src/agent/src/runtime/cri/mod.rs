@@ -221,7 +221,8 @@ pub(crate) async fn remove_all(data_dir: &Path, socket: Option<&Path>) -> Result
     let mut removed = 0;
     let socket = socket.map_or_else(|| containerd::socket(data_dir), Path::to_owned);
     if socket.exists() {
-        let (client, none) = (Client::new(&socket), BTreeSet::new());
+        let client = Client::new(&socket);
+        let none = BTreeSet::new();
         let result = client::settle(|| sweep::remove_sandboxes(&client, &canonical, &none)).await;
         removed = result.map_err(|status| runtime_error(&socket, &status))?;
     }

@@ -34,7 +34,8 @@ fn short_name(pod: &Pod) -> &str {
 }
 
 fn full_name(pod: &Pod) -> Option<String> {
-    let (subdomain, namespace) = (&pod.spec.subdomain, &pod.namespace);
+    let subdomain = &pod.spec.subdomain;
+    let namespace = &pod.namespace;
     let has_domain = !subdomain.is_empty() && pod.spec.hostname_override.is_none();
     has_domain.then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
 }

@@ -71,12 +71,16 @@ impl CriRun {
         found: Inspection,
         oom: OomWatch,
     ) -> Box<dyn ContainerRun> {
-        let (own_node, own_id) = (Arc::clone(node), id.to_owned());
-        let (log, number, watch) = (Arc::clone(&attempt.log), attempt.number, ExitWatch::new(found.pid));
+        let own_node = Arc::clone(node);
+        let own_id = id.to_owned();
+        let log = Arc::clone(&attempt.log);
+        let number = attempt.number;
+        let watch = ExitWatch::new(found.pid);
         let (sender, exit) = oneshot::channel();
         let mut tasks = JoinSet::new();
         let work = async move {
-            let (client, bytes_max) = (&own_node.client, own_node.log_bytes_max);
+            let client = &own_node.client;
+            let bytes_max = own_node.log_bytes_max;
             let was_killed = || own_node.settings.cgroups.has_oom_kill(&oom, &own_id);
             let rotate = logs::rotate(client, &own_id, &log, number, bytes_max).then(|_| pending());
             let exit = tokio::select! {
@@ -157,7 +161,8 @@ impl ContainerRun for CriRun {
 
     fn resize<'a>(&'a self, pod: &'a Pod) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let (settings, name) = (&self.node.settings, &self.container.name);
+            let settings = &self.node.settings;
+            let name = &self.container.name;
             let resources = settings.compute_resources(pod, name);
             let limit = resources.memory_limit_in_bytes.unsigned_abs();
             let counters = [Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit];
@@ -189,7 +194,8 @@ impl ContainerRun for CriRun {
     }
 
     fn signal(&self, signal: Signal) {
-        let (client, id) = (self.node.client.clone(), self.id.clone());
+        let client = self.node.client.clone();
+        let id = self.id.clone();
         let timeout = if signal == Signal::Kill { 0 } else { NEVER_SECS };
         let work = async move {
             while let Err(status) = stop(&client, &id, timeout).await {

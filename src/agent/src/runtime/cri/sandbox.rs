@@ -145,7 +145,8 @@ impl CriSandbox {
     }
 
     async fn find_or_create(&self) -> Result<ReadySandbox, Status> {
-        let (client, label) = (&self.node.client, Some((UID_LABEL, self.pod.uid.as_str())));
+        let client = &self.node.client;
+        let label = Some((UID_LABEL, self.pod.uid.as_str()));
         let attempt_of = |sandbox: &api::PodSandbox| sandbox.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
         let existing = client.sandboxes(label).await?;
         let newest = existing.iter().max_by_key(|sandbox| attempt_of(sandbox));
@@ -203,7 +204,8 @@ impl CriSandbox {
 
     /// In place, since containers have it mounted.
     fn write_hosts_file(&self, address: IpAddr) -> io::Result<()> {
-        let (file, content) = (self.directory.join(HOSTS_FILE), names::hosts_file(&self.pod, address));
+        let file = self.directory.join(HOSTS_FILE);
+        let content = names::hosts_file(&self.pod, address);
         // A container can make it as long as it likes.
         let has_length = file.metadata().is_ok_and(|file| file.len() == content.len() as u64);
         let read_start =
@@ -235,7 +237,8 @@ impl CriSandbox {
     }
 
     async fn try_end(&self, removes: bool) -> Result<(), Status> {
-        let (client, uid) = (&self.node.client, &self.pod.uid);
+        let client = &self.node.client;
+        let uid = &self.pod.uid;
         for sandbox in client.sandboxes(Some((UID_LABEL, uid))).await? {
             if removes { client.remove_sandbox(&sandbox.id).await? } else { client.stop_sandbox(&sandbox.id).await? }
         }
@@ -318,7 +321,9 @@ impl Sandbox for CriSandbox {
             if is_mounted().await? {
                 return Ok(Ok(()));
             }
-            let (client, config, target) = (self.node.client.clone(), self.config(sandbox.attempt), target.to_owned());
+            let client = self.node.client.clone();
+            let config = self.config(sandbox.attempt);
+            let target = target.to_owned();
             // Like the creation of a sandbox, it is never dropped half way.
             let work = async move {
                 let _held = changing;
@@ -346,7 +351,8 @@ impl Sandbox for CriSandbox {
     }
 
     fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {
-        let (network, pod) = (&self.node.network, &self.pod);
+        let network = &self.node.network;
+        let pod = &self.pod;
         let cluster = Arc::clone(&network.cluster().borrow());
         links::variables(&cluster, network.api_address(), &pod.namespace, pod.spec.enable_service_links)
     }
@@ -376,7 +382,8 @@ impl Sandbox for CriSandbox {
                 sandbox_config: Some(sandbox_config),
             };
             let changing = Arc::clone(&self.changing).lock_owned().await;
-            let (client, uid) = (node.client.clone(), pod.uid.clone());
+            let client = node.client.clone();
+            let uid = pod.uid.clone();
             let oom = node.settings.cgroups.watch_oom_kills(&uid);
             // Like the creation of a sandbox, it is never dropped half way.
             let work = async move {

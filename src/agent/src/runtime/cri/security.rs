@@ -110,7 +110,8 @@ pub(super) fn of_container(
     target: Option<&str>,
     profiles: &Path,
 ) -> Result<api::LinuxContainerSecurityContext, String> {
-    let (own, process) = (&container.security_context, effective(pod, container));
+    let own = &container.security_context;
+    let process = effective(pod, container);
     if process.run_as_non_root == Some(true)
         && let Some(problem) = may_be_root(process.run_as_user, image)
     {

@@ -117,7 +117,8 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
     let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
     let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        let (status, text) = (response.status(), response.text().await.unwrap_or_default());
+        let status = response.status();
+        let text = response.text().await.unwrap_or_default();
         return Err(io::Error::other(format!("the container runtime has answered {status}: {}", text.trim())));
     }
     response.upgrade().await.map_err(failed)

@@ -40,8 +40,10 @@ pub(super) async fn remove_sandboxes(
 ) -> Result<usize, Status> {
     let agent = config::text(data_dir);
     let label = Some((AGENT_LABEL, agent.as_str()));
-    let (containers, sandboxes) = (client.containers(label).await?, client.sandboxes(label).await?);
-    let (mut removed, mut failure) = (0, None);
+    let containers = client.containers(label).await?;
+    let sandboxes = client.sandboxes(label).await?;
+    let mut removed = 0;
+    let mut failure = None;
     for sandbox in sandboxes.iter().filter(|sandbox| !kept.contains(sandbox.uid())) {
         info!(uid = %sandbox.uid(), "removing the sandbox of a pod that is gone");
         failure = client.remove_sandbox(&sandbox.id).await.err().or(failure);

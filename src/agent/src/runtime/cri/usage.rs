@@ -18,14 +18,16 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The runtime is asked only about containers without a cgroup on the host, such as those in a virtual machine.
 pub(super) async fn measure(node: &Arc<Node>, running: Vec<RunId>) -> BTreeMap<String, Usage> {
-    let (own, runs) = (Arc::clone(node), running.clone());
+    let own = Arc::clone(node);
+    let runs = running.clone();
     let read = move || {
-        let (cgroups, found) = (&own.settings.cgroups, own.settings.cgroups.find_containers());
+        let cgroups = &own.settings.cgroups;
+        let found = own.settings.cgroups.find_containers();
         let read = |RunId { container_id, .. }| {
             let used = cgroups
                 .read(found.get(bare_id(&container_id))?, &[Counter::CpuTime, Counter::Memory, Counter::InactiveFiles]);
-            let (cpu_time, memory) =
-                (Duration::from_nanos(used.get(Counter::CpuTime)?), used.get(Counter::WorkingSet)?);
+            let cpu_time = Duration::from_nanos(used.get(Counter::CpuTime)?);
+            let memory = used.get(Counter::WorkingSet)?;
             Some((container_id, Usage { cpu_time, memory_kib: memory / 1024 }))
         };
         runs.into_iter().filter_map(read).collect()

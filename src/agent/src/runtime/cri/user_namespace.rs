@@ -70,7 +70,8 @@ mod tests {
             durable::private_directory(&pods.path().join(name)).expect("a directory");
             reserve(&pods.path().join(name)).expect("a range").host_id
         };
-        let (a, b) = (first_of("a"), first_of("b"));
+        let a = first_of("a");
+        let b = first_of("b");
         assert_eq!((b - a, first_of("a")), (LENGTH, a));
         std::fs::remove_dir_all(pods.path().join("a")).expect("removed");
         assert_eq!((first_of("c"), first_of("b")), (a, b));

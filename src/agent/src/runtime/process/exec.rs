@@ -97,7 +97,9 @@ fn start(launch: &Launch<'_>, streams: Streams, running: Running) -> io::Result<
     let Streams { stdin, stdout, stderr, .. } = streams;
     command.stdin(pipe(stdin.is_some())).stdout(pipe(stdout.is_some())).stderr(pipe(stderr.is_some()));
     let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
-    let (input, output, errors) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let input = child.stdin.take();
+    let output = child.stdout.take();
+    let errors = child.stderr.take();
     let copying = async move {
         let feed = async {
             tokio::select! {
@@ -125,7 +127,8 @@ async fn deliver(from: Option<impl AsyncRead + Unpin>, to: Option<Output>, runni
         }
         if to.write_all(&buffer).await.is_err() {
             // The client has left. The command must not fail for that.
-            let (mut rest, mut nowhere) = (from.take(DISCARDED_BYTES_MAX), sink());
+            let mut rest = from.take(DISCARDED_BYTES_MAX);
+            let mut nowhere = sink();
             return tokio::select! {
                 _ = copy(&mut rest, &mut nowhere) => {}
                 () = closed(running.clone()) => {}

@@ -223,8 +223,10 @@ mod tests {
         let none = not_runnable(Some("/bin/web"), NO_IMAGE);
         assert_eq!(none, "\"/bin/web\" is not an executable on this host");
         let both = not_runnable(Some("/bin/web"), "web:1");
-        assert!(both.contains("\"/bin/web\"") && both.contains("\"web:1\""), "{both}");
+        assert!(both.contains("\"/bin/web\""), "{both}");
+        assert!(both.contains("\"web:1\""), "{both}");
         let image = not_runnable(None, "nginx");
-        assert!(image.contains("\"nginx\"") && image.contains("set a command"), "{image}");
+        assert!(image.contains("\"nginx\""), "{image}");
+        assert!(image.contains("set a command"), "{image}");
     }
 }

@@ -92,7 +92,8 @@ impl Runtime for ProcessRuntime {
     }
 
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox> {
-        let (name, uid) = (pod.name.clone(), pod.uid.clone());
+        let name = pod.name.clone();
+        let uid = pod.uid.clone();
         Box::new(ProcessSandbox { runtime: self.clone(), name, uid, directory: directory.to_owned() })
     }
 

@@ -72,7 +72,8 @@ pub(crate) fn listening_sockets(process: &str) -> impl Iterator<Item = (u64, Soc
 
 /// Where to connect to sockets that listen on `own` addresses, without reaching one of the `others`.
 fn reachable(own: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
-    let (v4, v6) = (IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST));
+    let v4 = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    let v6 = IpAddr::V6(Ipv6Addr::LOCALHOST);
     let is_others = |address: &IpAddr| {
         others.iter().any(|other| other == address || other.is_unspecified() && other.is_ipv4() == address.is_ipv4())
     };

@@ -112,8 +112,10 @@ pub(super) fn describe_dial(address: &str, error: &dyn Error) -> String {
 async fn execute(arguments: &[String], running: &RunningContainer, limit: Duration) -> Result<(), Failure> {
     let profile = running.state.profile();
     let config = running.config().map_err(|error| Failure::Failed(error.message))?;
-    let ((stdout, output), (stderr, errors)) = (duplex(OUTPUT_BYTES_MAX), duplex(OUTPUT_BYTES_MAX));
-    let (stdout, stderr): (Output, Output) = (Box::new(stdout), Box::new(stderr));
+    let (stdout, output) = duplex(OUTPUT_BYTES_MAX);
+    let (stderr, errors) = duplex(OUTPUT_BYTES_MAX);
+    let stdout: Output = Box::new(stdout);
+    let stderr: Output = Box::new(stderr);
     let size = watch::channel(TerminalSize::default()).1;
     let streams = Streams { stdin: None, stdout: Some(stdout), stderr: Some(stderr), size };
     let command = Exec { arguments, environment: &config.environment, terminal: false, timeout: Some(limit) };

@@ -17,7 +17,8 @@ const STATES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN
 
 /// An empty `service` means the whole server.
 pub(super) async fn check(address: &str, service: &str, limit: Duration) -> Result<(), String> {
-    let (deadline, seconds) = (Instant::now() + limit, limit.as_secs());
+    let deadline = Instant::now() + limit;
+    let seconds = limit.as_secs();
     let (major, minor) = KUBERNETES_VERSION;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .and_then(|endpoint| endpoint.user_agent(format!("kube-probe/{major}.{minor}")))

@@ -160,7 +160,8 @@ impl<'a> Prober<'a> {
             sleep_until(self.due).await;
             self.due = Instant::now() + Duration::from_secs(self.probe.period_seconds.unwrap_or(10).max(1));
             let limit = Duration::from_secs(self.probe.timeout_seconds.unwrap_or(1).max(1));
-            let (age, warm_up) = (self.begun.elapsed(), self.running.state.profile().warm_up);
+            let age = self.begun.elapsed();
+            let warm_up = self.running.state.profile().warm_up;
             let result = match action::run(&self.probe.action, self.running, Purpose::Probe, limit).await {
                 Ok(warning) => {
                     warning

@@ -103,7 +103,8 @@ pub(super) fn check_complete(volume: &Volume, references: &References) -> Result
 
 /// The mode and the owner of each file, by its path, for real containers.
 pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Option<u32>) + use<> {
-    let (group, user) = (pod.spec.security_context.fs_group, common_user(pod));
+    let group = pod.spec.security_context.fs_group;
+    let user = common_user(pod);
     let default = (volume.projected.as_ref().and_then(|projected| projected.default_mode))
         .or_else(|| volume.downward_api.as_ref()?.default_mode)
         .or_else(|| object_of(volume)?.1.default_mode)
@@ -262,7 +263,8 @@ mod tests {
         assert_eq!(version(&[("a", "1"), ("deep/b", "2")]), first);
         let second = version(&[("a", "1")]);
         let last = version(&[("a", "3")]);
-        assert!(first != second && second != last);
+        assert!(first != second);
+        assert!(second != last);
         assert_eq!(fs::read(volume.join("a")).unwrap(), b"3");
         let names: BTreeSet<PathBuf> =
             volume.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into()).collect();

@@ -105,7 +105,8 @@ impl Volumes {
         inputs: files::Inputs<'_>,
         node: NodeFields<'_>,
     ) -> Result<PathBuf, String> {
-        let (name, references) = (&volume.name, inputs.0);
+        let name = &volume.name;
+        let references = inputs.0;
         let failed = |error: io::Error| format!("cannot create volume \"{name}\": {error}");
         if let Some(host) = &volume.host_path {
             return on_host(host);
@@ -200,7 +201,8 @@ impl Volumes {
         if binds.exists() {
             delete(&binds).map_err(|error| format!("cannot remove the subPaths of the last run: {error}"))?;
         }
-        let (mut mounts, mut with_files) = (Vec::new(), Vec::new());
+        let mut mounts = Vec::new();
+        let mut with_files = Vec::new();
         for (index, wanted) in container.volume_mounts.iter().enumerate() {
             let name = &wanted.name;
             let (volume, root) = (pod.spec.volumes.iter().find(|volume| volume.name == *name).zip(volumes.get(name)))
@@ -540,7 +542,8 @@ mod tests {
         ] {
             let spec = json!({"containers": [{"name": "a", "volumeMounts": [mount]}], "volumes": [{"name": "data"}]});
             let pod = Pod::parse(&json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec}));
-            let (pod, node) = (pod.expect("a pod"), NodeFields::example());
+            let pod = pod.expect("a pod");
+            let node = NodeFields::example();
             let mounts =
                 Volumes::new(directory.path()).mounts(&pod, &pod.spec.containers[0], &volumes, &environment, node);
             let path = mounts.ok().map(|mounts| mounts[0].host_path.clone());
@@ -552,10 +555,8 @@ mod tests {
     #[test]
     fn a_volume_outlives_its_config_map() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (volumes, node) = (
-            Volumes::new(directory.path()),
-            NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() },
-        );
+        let volumes = Volumes::new(directory.path());
+        let node = NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() };
         let create = |files: &serde_json::Value| {
             let container = json!({"name": "a", "volumeMounts": [{"name": "v"}]});
             let spec = json!({"containers": [container], "volumes": [{"name": "v", "configMap": {"name": "c"}}]});
@@ -580,7 +581,9 @@ mod tests {
     #[test]
     fn the_type_of_a_host_path_is_checked() {
         let check = |path: &str, kind: &str| on_host(&HostPath { path: path.into(), kind: kind.into() }).is_ok();
-        assert!(check("/dev/null", "CharDevice") && check("/dev", "Directory") && check("/dev/null/none", ""));
+        assert!(check("/dev/null", "CharDevice"));
+        assert!(check("/dev", "Directory"));
+        assert!(check("/dev/null/none", ""));
         for kind in ["Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket", "BlockDevice"] {
             assert!(!check("/dev/null", kind), "{kind}");
         }
@@ -604,7 +607,8 @@ mod tests {
         .expect("an assignment");
         let pod = &assignment.pod;
         let references = assignment.references.as_ref().expect("known");
-        let (tokens, barrier) = (Tokens::new(), Barrier::new(2));
+        let tokens = Tokens::new();
+        let barrier = Barrier::new(2);
         let node = NodeFields::example();
         for _ in 0..20 {
             let directory = tempfile::tempdir().expect("a directory");

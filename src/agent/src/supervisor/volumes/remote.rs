@@ -96,7 +96,8 @@ fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> W
 
 /// Mounts what is not mounted, as after a restart of the host.
 pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &References) -> Result<(), String> {
-    let (pod, remote) = (state.pod(), &state.volumes.remote);
+    let pod = state.pod();
+    let remote = &state.volumes.remote;
     let (_only_one, mut result) = (remote.mounting.lock().await, Ok(()));
     for (volume, source) in list(&pod, references) {
         let (name, mounted) = match source {
@@ -164,7 +165,9 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
     if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(may_be_remote) {
         return std::future::pending().await;
     }
-    let (mut interval, mut due, mut last) = (INTERVALS[0], Instant::now(), None);
+    let mut interval = INTERVALS[0];
+    let mut due = Instant::now();
+    let mut last = None;
     loop {
         let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
         let pod = state.pod();
@@ -195,7 +198,8 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
 }
 
 async fn maintain_volume(state: &PodState, volume: &Volume, source: Source<'_>) {
-    let (csi, remote) = (&state.pods.csi, &state.volumes.remote);
+    let csi = &state.pods.csi;
+    let remote = &state.volumes.remote;
     let Ok(path) = remote.find(&volume.name) else { return };
     let figures = match source {
         // While its server is down, this holds up only this pod's next measurement.
@@ -230,7 +234,8 @@ fn describe_outcome(step: &str, volume: &str, error: Option<String>) -> String {
 pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
     state.volumes.remote.mounted().clear();
     let unmount = async {
-        let (uid, mut retry) = (state.pod().uid.clone(), Retry::from(state.profile().retry));
+        let uid = state.pod().uid.clone();
+        let mut retry = Retry::from(state.profile().retry);
         while let Err(message) = state.pods.csi.unmount_all(&uid, || false).await {
             state.report_event(EventType::Warning, "FailedUnMount", &message);
             sleep(retry.next_delay()).await;

@@ -101,7 +101,8 @@ pub(super) fn walk(
 
 /// What is below a directory, as far as it can be read.
 pub(crate) fn measure(directory: &Path) -> DiskUsage {
-    let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
+    let mut usage = DiskUsage::default();
+    let mut linked = HashSet::new();
     let _incomplete = walk(directory, false, |_, _, stat| {
         if stat.st_nlink == 1 || file_type(stat) == FileType::Directory || linked.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
@@ -195,18 +196,21 @@ mod tests {
         let mode = |path: PathBuf| path.metadata().unwrap().mode() & 0o7777;
 
         let usage = measure(&volume);
-        assert!(usage.inodes == 4 && (1..200_000).contains(&usage.bytes), "{usage:?}");
+        assert!(usage.inodes == 4, "{usage:?}");
+        assert!((1..200_000).contains(&usage.bytes), "{usage:?}");
 
         let group = rustix::process::getegid().as_raw();
         assert!(!belongs_to_group(&volume, group));
         give_to_group(&volume, group).unwrap();
-        assert!(belongs_to_group(&volume, group) && belongs_to_group(&volume.join("inner"), group));
+        assert!(belongs_to_group(&volume, group));
+        assert!(belongs_to_group(&volume.join("inner"), group));
         assert_eq!((mode(volume.join("inner/file")), mode(outside.join("file"))), (0o660, 0o400));
         assert!(!belongs_to_group(&outside, group));
 
         delete(&volume).unwrap();
         delete(&volume).expect("a second time");
-        assert!(!volume.exists() && outside.join("file").exists());
+        assert!(!volume.exists());
+        assert!(outside.join("file").exists());
     }
 
     /// Deeper than a path can be long, and than most processes can have open files.

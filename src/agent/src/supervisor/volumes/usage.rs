@@ -101,7 +101,8 @@ pub(crate) async fn watch_sizes(pods: Arc<Pods>, session: Session) {
         }
         pods.sizes.all().retain(|handle, _| users.contains_key(handle));
         for (handle, (state, volume)) in users {
-            let (start, last) = (Instant::now(), pods.sizes.all().get(&handle).copied());
+            let start = Instant::now();
+            let last = pods.sizes.all().get(&handle).copied();
             let Ok(path) = persistent(&handle, pods.volumes.root()) else { continue };
             let known = last.filter(|last| start < last.due);
             let walk = move || measure_disk(&path, None).zip(Some(known.map_or_else(|| measure(&path), |it| it.usage)));

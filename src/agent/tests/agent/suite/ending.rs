@@ -97,7 +97,8 @@ async fn a_succeeded_pod_is_not_started_again(plane: &Plane) {
 /// SIGKILL.
 async fn a_slow_hook_leaves_time_to_exit(plane: &Plane) {
     let agent = plane.start_agent();
-    let (up, clean) = (plane.directory.path().join("up"), plane.directory.path().join("clean"));
+    let up = plane.directory.path().join("up");
+    let clean = plane.directory.path().join("clean");
     let script = format!(
         "trap 'touch {}; exit 0' TERM; echo up > {}; while :; do sleep 0.05; done",
         clean.display(),

@@ -31,7 +31,8 @@ async fn ephemeral_containers_join_a_running_pod(plane: &Plane) {
     place(json!([long, short]));
     let runs = |report: &Value| status(report, "long")["state"]["running"].is_object();
     let report = plane.report("p", "the long one runs", runs).await;
-    assert!(has_exited(&report) && status(&report, "long")["ready"] == false, "{report}");
+    assert!(has_exited(&report), "{report}");
+    assert!(status(&report, "long")["ready"] == false, "{report}");
     assert_eq!((&report["state"], &status(&report, "short")["restartCount"]), (&json!("running"), &json!(0)));
     let client = plane.log_client(Some(&plane.authority));
     let log = client.get(plane.log_url("/containerLogs/default/p/short").await).send().await.expect("a response");
@@ -41,7 +42,8 @@ async fn ephemeral_containers_join_a_running_pod(plane: &Plane) {
     let agent = plane.start_agent();
     plane.terminate("p");
     let ended = plane.report("p", "ended", |report| report["state"] == "failed").await;
-    let (before, after) = (status(&report, "long"), status(&ended, "long"));
+    let before = status(&report, "long");
+    let after = status(&ended, "long");
     assert!(after["state"]["terminated"].is_object(), "{ended}");
     assert_eq!((&after["containerID"], &after["restartCount"]), (&before["containerID"], &json!(0)));
     agent.stop().await.expect("stops");

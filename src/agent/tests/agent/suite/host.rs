@@ -58,7 +58,8 @@ pub(super) fn run(module: &str) {
     let removed = host.wait().expect("it has run");
     assert!(!pid.is_empty(), "a test host does not boot: it needs namespaces, overlayfs and writable cgroups");
     let ran = ran.expect("bash");
-    let (output, errors) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
+    let output = String::from_utf8_lossy(&ran.stdout);
+    let errors = String::from_utf8_lossy(&ran.stderr);
     assert!(output.contains("test result: ok. 1 passed"), "{output}{errors}");
     assert!(!output.contains(" panicked at "), "{output}");
     assert!(removed.success(), "the host was not removed");

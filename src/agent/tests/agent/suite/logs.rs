@@ -49,7 +49,8 @@ async fn followers_get_every_line_of_a_rotated_log(plane: &Plane) {
     let (time, text) = last.split_once(' ').expect("a time");
     assert_eq!((time.len(), text), ("2026-01-08T10:00:00.000000000Z".len(), "6500\n"));
     let since = log(&format!("sinceTime={time}")).await;
-    assert!(since.ends_with("6500\n") && !since.contains("5500"), "{since}");
+    assert!(since.ends_with("6500\n"), "{since}");
+    assert!(!since.contains("5500"), "{since}");
     agent.stop().await.expect("stops");
 }
 

@@ -64,7 +64,8 @@ impl Plane {
         let mut control = FakeControlPlane::start(1).await;
         if runtime == RuntimeKind::Cri {
             tracing_subscriber::fmt().with_ansi(false).init();
-            let (image, directory) = (host::serve_image().await, control.directory.path().to_owned());
+            let image = host::serve_image().await;
+            let directory = control.directory.path().to_owned();
             control.node_address = host::ADDRESS.parse().expect("an address");
             control.adapt = Box::new(move |spec| host::adapt(spec, &image, &directory));
         }

@@ -47,9 +47,12 @@ impl Web {
     async fn start(plane: &Plane, status: u16) -> Self {
         let listener = TcpListener::bind((plane.node_address, 0)).await.expect("binds");
         let address = listener.local_addr().expect("an address");
-        let (status, requests) = (Arc::new(AtomicU16::new(status)), Arc::new(AtomicUsize::new(0)));
+        let status = Arc::new(AtomicU16::new(status));
+        let requests = Arc::new(AtomicUsize::new(0));
         let last_request: Arc<std::sync::Mutex<String>> = Arc::default();
-        let (now, count, last) = (status.clone(), requests.clone(), last_request.clone());
+        let now = status.clone();
+        let count = requests.clone();
+        let last = last_request.clone();
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = vec![0; 4096];
@@ -202,7 +205,8 @@ async fn an_unhealthy_container_does_not_succeed(plane: &Plane) {
 /// restarted.
 async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     let agent = plane.start_agent();
-    let (gate, other) = (Web::start(plane, 500).await, Web::start(plane, 200).await);
+    let gate = Web::start(plane, 500).await;
+    let other = Web::start(plane, 200).await;
     let by_http = |port: u16, failures: u16| json!({"httpGet": {"port": port}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": failures});
     let probes = json!({
         "startupProbe": by_http(gate.address.port(), 60),

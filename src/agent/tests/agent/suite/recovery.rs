@@ -53,7 +53,8 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
 
     plane.servers[0].set(Fault::Status(503));
     std::fs::write(&go, "").expect("writes");
-    let (directory, agent) = (plane.agent_options().data_dir.join("pods/uid-p"), plane.start_agent());
+    let directory = plane.agent_options().data_dir.join("pods/uid-p");
+    let agent = plane.start_agent();
     wait_until("the pod is deleted", || !directory.exists()).await;
     assert_eq!(content(&signals).await.matches("up").count(), 1);
     plane.change(|state| state.reports.clear());

@@ -70,7 +70,8 @@ impl Client {
         let mut received: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         let receive = async {
             while streams > 0 {
-                let (first, second) = (self.connection.read_u32().await?, self.connection.read_u32().await?);
+                let first = self.connection.read_u32().await?;
+                let second = self.connection.read_u32().await?;
                 let mut content = vec![0; usize::try_from(second & 0xff_ffff).expect("fits")];
                 self.connection.read_exact(&mut content).await?;
                 if first >> 31 == 0 {

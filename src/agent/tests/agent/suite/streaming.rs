@@ -131,7 +131,8 @@ async fn a_command_has_a_terminal(plane: &Plane) {
     client.send(RESIZE, br#"{"Width":100,"Height":40}"#).await;
     client.send(STDIN, b"typed\n").await;
     let received = client.finish().await;
-    assert!(received.stdout.contains("/dev/pts/") && received.stdout.ends_with("<typed>\r\n"), "{:?}", received.stdout);
+    assert!(received.stdout.contains("/dev/pts/"), "{:?}", received.stdout);
+    assert!(received.stdout.ends_with("<typed>\r\n"), "{:?}", received.stdout);
     assert_eq!(received.status["status"], "Success");
     agent.stop().await.expect("stops");
 }
@@ -139,7 +140,8 @@ async fn a_command_has_a_terminal(plane: &Plane) {
 /// The command reads only after its client has left, and writes more than a pipe holds before it is done.
 async fn a_command_outlives_its_client(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
-    let (left, result) = (plane.directory.path().join("left"), plane.directory.path().join("result"));
+    let left = plane.directory.path().join("left");
+    let result = plane.directory.path().join("result");
     let script = format!(
         "until [ -e {} ]; do sleep 0.02; done; head -c 1000000 /dev/zero && wc -c > {}",
         left.display(),

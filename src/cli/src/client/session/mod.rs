@@ -116,7 +116,8 @@ impl Session {
         };
         let discovery = discovery.discovery(address, ca_pem.as_deref().unwrap_or_default());
         let replicas = Replicas::new(address.clone(), http, discovery, *timeout);
-        let (persists, pause) = (Cell::new(false), Cell::new(Duration::ZERO));
+        let persists = Cell::new(false);
+        let pause = Cell::new(Duration::ZERO);
         Ok(Self {
             connection: connection.clone(),
             ca_pem,
@@ -224,7 +225,8 @@ impl Session {
         if !is_quilt_route(path) || !key.as_deref().is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)) {
             return Ok(key);
         }
-        let (now, ttl) = (Instant::now(), if method == Method::GET { READ_TOKEN_TTL } else { WRITE_TOKEN_TTL });
+        let now = Instant::now();
+        let ttl = if method == Method::GET { READ_TOKEN_TTL } else { WRITE_TOKEN_TTL };
         if let Some((token, _)) = self.tenant_token.borrow().as_ref().filter(|(_, expiry)| *expiry > now + ttl / 2) {
             return Ok(Some(token.clone()));
         }
@@ -244,7 +246,8 @@ impl Session {
             *method == Method::GET || id.is_some() || path == self.tokens_path() || path.ends_with(RESTORE);
         let mut tried = Vec::new();
         // The outcome if no other replica does better. A response says more than the lack of one.
-        let (mut refusal, mut failure) = (None, None);
+        let mut refusal = None;
+        let mut failure = None;
         loop {
             let replica = match Box::pin(self.choose(path, &tried)).await {
                 Ok(replica) => replica,

@@ -19,12 +19,14 @@ const DIES: &str = "dies";
 /// A server with one answer for probes and one for requests, and the number of requests that it has received.
 async fn server(probe: &'static str, request: &'static str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let (url, requests) = (format!("http://{}", listener.local_addr().expect("bound")), Arc::<AtomicUsize>::default());
+    let url = format!("http://{}", listener.local_addr().expect("bound"));
+    let requests = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&requests);
     tokio::spawn(async move {
         let mut hanging = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let (mut stream, mut head) = (BufReader::new(stream), String::new());
+            let mut stream = BufReader::new(stream);
+            let mut head = String::new();
             while stream.read_line(&mut head).await.is_ok_and(|bytes| bytes > 2) {}
             let is_request = !head.is_empty() && !head.starts_with("GET /readyz ");
             count.fetch_add(usize::from(is_request), Ordering::SeqCst);
@@ -55,7 +57,8 @@ fn session(addresses: &[&str]) -> Session {
 /// A write without an idempotency key goes to the next replica only if the first has certainly not applied it.
 #[tokio::test]
 async fn a_request_is_repeated_only_if_that_is_safe() {
-    let (plain, keyed) = ("/api/admin/replicas", "/api/clusters");
+    let plain = "/api/admin/replicas";
+    let keyed = "/api/clusters";
     for (probe, answer, method, path, expected) in [
         (HANGS, OK, Method::POST, plain, [0, 1]),
         (DIES, OK, Method::POST, plain, [0, 1]),
@@ -70,7 +73,8 @@ async fn a_request_is_repeated_only_if_that_is_safe() {
         (OK, HANGS, Method::POST, keyed, [1, 1]),
         ("404 Not Found", OK, Method::GET, plain, [1, 0]),
     ] {
-        let ((first, at_first), (second, at_second)) = (server(probe, answer).await, server(OK, OK).await);
+        let (first, at_first) = server(probe, answer).await;
+        let (second, at_second) = server(OK, OK).await;
         let session = session(&[&first, &second]);
         if expected[0] == 1 {
             // On a busy host the second one might otherwise answer its probe first.
@@ -106,7 +110,8 @@ fn requests_are_spread_over_the_rest_of_the_window() {
 
 #[tokio::test]
 async fn each_warning_is_shown_once() {
-    let (session, mut headers) = (session(&["http://127.0.0.1:1"]), header::HeaderMap::new());
+    let session = session(&["http://127.0.0.1:1"]);
+    let mut headers = header::HeaderMap::new();
     headers.append(header::WARNING, header::HeaderValue::from_static(r#"299 - "a \"limit\"""#));
     assert_eq!(session.new_warnings(&headers), [r#"a "limit""#]);
     assert!(session.new_warnings(&headers).is_empty());

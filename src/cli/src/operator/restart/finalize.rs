@@ -57,7 +57,8 @@ impl Finalize {
             return Err(hinted(Failure::Refused(laggard), hint));
         }
         let mut levels = levels_of(&status);
-        let (from, to) = (levels.in_force, levels.highest_supported);
+        let from = levels.in_force;
+        let to = levels.highest_supported;
         let change = match (from < to, hold.is_held) {
             (true, _) => format!("take a backup, and raise the feature level from {from} to {to}"),
             (false, true) => format!("end the hold; no replica supports more than feature level {from}"),

@@ -34,7 +34,9 @@ struct Progress<'a> {
 /// Returns when the roll is complete.
 pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::Result<RestartState> {
     let announced = roll.replicas.iter().filter(|step| step.is_done).map(|step| step.id).collect();
-    let (gate, printed, last_step) = (Gate::default(), BTreeSet::new(), Instant::now());
+    let gate = Gate::default();
+    let printed = BTreeSet::new();
+    let last_step = Instant::now();
     let mut progress = Progress { command, roll, hold, gate, announced, handled: None, printed, last_step };
     let mut noted = String::new();
     loop {
@@ -146,7 +148,8 @@ impl Progress<'_> {
             self.last_step = Instant::now();
             return Ok(());
         }
-        let (id, host) = (member.id, host_of(&member.address)?);
+        let id = member.id;
+        let host = host_of(&member.address)?;
         if self.handled.replace(id) == Some(id) {
             return Ok(());
         }

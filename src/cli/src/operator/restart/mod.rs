@@ -140,7 +140,8 @@ impl Restart {
                 (None, Some(_)) => " with --restart-command",
                 (None, None) => " by hand",
             };
-            let (role, version) = (role(status, member), version(member));
+            let role = role(status, member);
+            let version = version(member);
             steps.push(format!("restart replica {} ({role}, {}, {version}){how}", step.id, member.address));
         }
         let left = self.list_agents_left(roll, status)?;

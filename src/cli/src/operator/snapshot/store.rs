@@ -36,7 +36,8 @@ impl Store {
         let Some(url) = location.to_str().filter(|text| text.starts_with(bucket::SCHEME)) else {
             return self.require_unused().map(|()| None);
         };
-        let (target, credentials) = (self.read_target(url)?, self.read_credentials()?);
+        let target = self.read_target(url)?;
+        let credentials = self.read_credentials()?;
         let credentials =
             credentials.ok_or_else(|| Failure::Usage(format!("'{url}' needs --credentials-file FILE")))?;
         Bucket::open(&target, &credentials, CancellationToken::new()).map(Some)
@@ -85,7 +86,9 @@ fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
         return Ok((credentials, Vec::new()));
     }
     let has_default = text.lines().any(|line| line.trim() == "[default]");
-    let (mut values, mut ignored, mut is_skipped) = ([None, None, None], Vec::new(), false);
+    let mut values = [None, None, None];
+    let mut ignored = Vec::new();
+    let mut is_skipped = false;
     for (line, number) in text.lines().map(str::trim).zip(1..) {
         if line.starts_with('[') {
             is_skipped = has_default && line != "[default]";
@@ -143,7 +146,8 @@ mod tests {
                 (*rng.one(&["", "[only]\n", "# mine\n[a]\naws_access_key_id=a\n\n[default]\r\n"])).to_owned();
             for (name, value) in KEYS.into_iter().zip(["id", "HIDDEN/+:=="]) {
                 let name = if rng.percent(50) { format!("export {}", name.to_uppercase()) } else { name.to_owned() };
-                let (equals, quote) = (rng.one(&["=", " = ", ": "]), rng.one(&["", "'", "\""]));
+                let equals = rng.one(&["=", " = ", ": "]);
+                let quote = rng.one(&["", "'", "\""]);
                 text += &format!("{name}{equals}{quote}{value}{quote}{}", rng.one(&["\n", " \r\n", " # prod\n"]));
             }
             let (read, ignored) = parse_credentials(&format!("{text}region = x")).expect("valid");

@@ -226,7 +226,8 @@ impl Volume {
         let request = format!("{} {}", verb.name(), uuid::Uuid::new_v4());
         cluster.patch_object(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
         cluster.session.persist();
-        let (mut notes, start) = (Notes::default(), Instant::now());
+        let mut notes = Notes::default();
+        let start = Instant::now();
         notes.show(&format!("waiting for node '{node}'"));
         loop {
             // The request is removed after its answer is there.

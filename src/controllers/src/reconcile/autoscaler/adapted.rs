@@ -44,7 +44,8 @@ pub(super) struct Adapted<'a, 'v> {
 
 impl Adapted<'_, '_> {
     pub(super) fn pods(&self) -> Proposed {
-        let (Subject { view, namespace, selector, replicas, .. }, name) = (self.subject, self.name());
+        let Subject { view, namespace, selector, replicas, .. } = self.subject;
+        let name = self.name();
         let failed = |why: String| format!("unable to get metric {name}: {why}");
         let query = [("labelSelector", selector.to_string()), ("metricLabelSelector", self.selector()?)];
         let values = self.read(CUSTOM, &["pods", "*", name], &query, failed)?;
@@ -67,12 +68,11 @@ impl Adapted<'_, '_> {
     }
 
     pub(super) fn object(&self) -> Proposed {
-        let (Subject { view, namespace, .. }, name) = (self.subject, self.name());
-        let (kind, object, (group, _)) = (
-            typed::ObjectMetricSource(self.source).described_object_kind(),
-            typed::ObjectMetricSource(self.source).described_object_name(),
-            split_api_version(typed::ObjectMetricSource(self.source).described_object_api_version()),
-        );
+        let Subject { view, namespace, .. } = self.subject;
+        let name = self.name();
+        let kind = typed::ObjectMetricSource(self.source).described_object_kind();
+        let object = typed::ObjectMetricSource(self.source).described_object_name();
+        let (group, _) = split_api_version(typed::ObjectMetricSource(self.source).described_object_api_version());
         let failed = |why: String| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
         let built_in = registry().kinds().iter().find(|known| known.group == group && known.kind == kind);
         let plural = built_in.map(|known| known.plural.to_string()).or_else(|| {
@@ -96,7 +96,8 @@ impl Adapted<'_, '_> {
     }
 
     pub(super) fn external(&self) -> Proposed {
-        let (name, selector) = (self.name(), self.selector()?);
+        let name = self.name();
+        let selector = self.selector()?;
         let shown = if selector.is_empty() { "nil" } else { selector.as_str() };
         let failed =
             |why: String| format!("unable to get external metric {}/{name}/{shown}: {why}", self.subject.namespace);

@@ -81,7 +81,8 @@ pub(super) fn recommend(
         own.and_then(|own| Quantity::from_value(own).ok()).map_or(TOLERANCE, Quantity::nano)
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
-    let (mut all, mut is_waiting) = (Recommendation::default(), false);
+    let mut all = Recommendation::default();
+    let mut is_waiting = false;
     let metrics = typed::AutoscalerSpec(spec).metrics();
     for metric in metrics.iter().take(METRICS_MAX) {
         let evaluated = match typed::MetricSpec(metric).r#type() {
@@ -209,7 +210,8 @@ fn measure(
     context: &ReconcileContext,
 ) -> Result<Result<Vec<Measurement>, String>, LoadError> {
     let Subject { view, namespace, selector, .. } = subject;
-    let (mut pods, mut has_values) = (Vec::new(), false);
+    let mut pods = Vec::new();
+    let mut has_values = false;
     for pod in view.cluster.pods_matching(namespace, selector) {
         let (Some(facts), Some(loaded)) = (pod.pod(), view.load(&pod.key)?) else { continue };
         let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
@@ -254,7 +256,8 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
 /// What a Pod requests, or `only` one of its containers, in thousandths. Without requests at the Pod level, init containers
 /// and overhead do not count, and every container needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
-    let (spec, pod) = (&pod["spec"], typed::Metadata(pod).name());
+    let spec = &pod["spec"];
+    let pod = typed::Metadata(pod).name();
     let milli = |amounts: Amounts| amounts.get(resource).map(|amount| i128::from(amount.milli_value()));
     if only.is_none() && !List::Requests.at_pod_level(spec).is_empty() {
         let missing = || format!("missing pod-level request for {resource} in Pod {pod}");

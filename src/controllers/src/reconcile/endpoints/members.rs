@@ -263,7 +263,8 @@ impl<'a> Reader<'a> {
         let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| typed::Pod(&pod.value).hostname());
         let hostname = hostname.filter(|hostname| !hostname.is_empty()).map(Into::into);
         let node = view.cluster.node(&facts.node);
-        let (serving, terminating) = (view.is_ready(pod), pod.deletion.is_some());
+        let serving = view.is_ready(pod);
+        let terminating = pod.deletion.is_some();
         Ok(Some(Member {
             ports: Arc::clone(&self.resolved),
             ip: ip.into(),

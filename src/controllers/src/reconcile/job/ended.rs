@@ -66,7 +66,8 @@ impl Ended {
     /// Failures of its index with this one: those that count, and those that are ignored.
     pub(super) fn failures_of_index(&self) -> (i64, i64) {
         let before = |name| self.pod.annotation(name).and_then(|count| count.parse().ok()).unwrap_or(0_i64).max(0);
-        let (counted, ignored) = (before(FAILURES), before(IGNORED_FAILURES));
+        let counted = before(FAILURES);
+        let ignored = before(IGNORED_FAILURES);
         match self.end {
             End::Success | End::Stopped | End::Dismissed => (counted, ignored),
             End::Failure(Action::Ignore) => (counted, ignored.saturating_add(1)),

@@ -12,7 +12,8 @@ impl Indexes {
     pub(super) fn parse(text: &str, end: i64) -> Self {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (first.parse::<i64>().ok()?, last.parse::<i64>().ok()?.min(end.saturating_sub(1)));
+            let first = first.parse::<i64>().ok()?;
+            let last = last.parse::<i64>().ok()?.min(end.saturating_sub(1));
             (0 <= first && first <= last).then_some((first, last))
         };
         let mut ranges: Vec<(i64, i64)> = text.split(',').filter_map(range).collect();
@@ -57,7 +58,8 @@ impl Indexes {
 
     /// How many indexes are in both sets.
     pub(super) fn common(&self, other: &Self) -> i64 {
-        let (mut own, mut others) = (self.0.iter().peekable(), other.0.iter().peekable());
+        let mut own = self.0.iter().peekable();
+        let mut others = other.0.iter().peekable();
         let mut common = 0;
         while let (Some(a), Some(b)) = (own.peek(), others.peek()) {
             common += (a.1.min(b.1) - a.0.max(b.0) + 1).max(0);
@@ -124,8 +126,8 @@ mod tests {
     /// Missing indexes are found without a walk over those that are present.
     #[test]
     fn the_first_missing_indexes_are_found() {
-        let (done, failed) =
-            (Indexes::parse("0-999999999,1000000002", i64::MAX), Indexes::parse("1000000000", i64::MAX));
+        let done = Indexes::parse("0-999999999,1000000002", i64::MAX);
+        let failed = Indexes::parse("1000000000", i64::MAX);
         let taken = BTreeSet::from([1_000_000_003]);
         let end = 1_000_000_006;
         assert_eq!(Indexes::missing(&[&done, &failed], &taken, end, 2), [1_000_000_001, 1_000_000_004]);

@@ -367,7 +367,8 @@ impl<'a> JobSync<'a> {
             let progress = (!facts.node.is_empty(), facts.phase, view.is_ready(pod));
             (progress, Reverse(ready_since), Reverse(facts.most_restarts), Reverse(pod.created), pod.key.clone())
         });
-        let (mut surplus, mut kept) = (Vec::new(), Vec::new());
+        let mut surplus = Vec::new();
+        let mut kept = Vec::new();
         let mut taken = BTreeSet::new();
         // The Pod that has done the most keeps its index.
         for pod in std::mem::take(&mut self.active).into_iter().rev() {

@@ -69,7 +69,8 @@ pub(super) fn count(
     }
     // It also saves reading the Pods that are out of scope.
     let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
-    let (sum, pods) = (tally.sum(), tally.pods.len().max(some));
+    let sum = tally.sum();
+    let pods = tally.pods.len().max(some);
     view.cluster.tallies.keep(key, tally, pods);
     Ok(sum)
 }

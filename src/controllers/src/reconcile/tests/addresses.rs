@@ -33,7 +33,8 @@ fn missing_addresses_and_the_default_range_are_created() {
     world.settings.upstream_objects = false;
     world.put(&World::key("", "namespaces", "", "default"), json!({}));
     create_service(&mut world, "10.96.0.5");
-    let (address, range) = (key(IP_ADDRESSES, "10.96.0.5"), key(SERVICE_CIDRS, "kubernetes"));
+    let address = key(IP_ADDRESSES, "10.96.0.5");
+    let range = key(SERVICE_CIDRS, "kubernetes");
     assert_eq!((world.get(&address), world.get(&range)), (None, None));
     world.settings.upstream_objects = true;
     world.restart();
@@ -84,7 +85,8 @@ fn endpoints_have_the_zone_of_their_node_and_hints() {
     let pod = World::key("", "pods", "default", "web-1");
     world.put(&pod, json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "main"}]}}));
     world.run_pod(&pod, "n1");
-    let (zones, nodes) = (json!([{"name": "a"}]), json!([{"name": "n1"}]));
+    let zones = json!([{"name": "a"}]);
+    let nodes = json!([{"name": "n1"}]);
     for (zone, distribution, hints) in [
         (None, Some("PreferClose"), Value::Null),
         (None, Some("PreferSameNode"), json!({"forNodes": nodes})),

@@ -12,7 +12,8 @@ use crate::world::World;
 fn the_controller_owns_the_rules() {
     let group = "rbac.authorization.k8s.io";
     let kind = registry().stored(group, "clusterroles").expect("a kind");
-    let (all, part) = (World::key(group, "clusterroles", "", "all"), World::key(group, "clusterroles", "", "part"));
+    let all = World::key(group, "clusterroles", "", "all");
+    let part = World::key(group, "clusterroles", "", "part");
     let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]);
     let without_rules = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "all"},

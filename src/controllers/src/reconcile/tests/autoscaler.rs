@@ -88,7 +88,8 @@ fn a_deployment_follows_its_cpu_usage() {
     let key = scaler(&mut world, &web(), &json!({}));
     pass(&mut world, SECOND);
     assert_eq!(replicas(&world, &web_key), 4);
-    let (seen, conditions) = (status(&world, &key), ["AbleToScale", "ScalingActive", "ScalingLimited"]);
+    let seen = status(&world, &key);
+    let conditions = ["AbleToScale", "ScalingActive", "ScalingLimited"];
     assert_eq!((&seen["currentReplicas"], &seen["desiredReplicas"]), (&json!(2), &json!(4)));
     let current = json!({"averageUtilization": 100, "averageValue": "1"});
     assert_eq!(seen["currentMetrics"][0]["resource"], json!({"name": "cpu", "current": current}));
@@ -187,8 +188,8 @@ fn custom_resources_are_scaled() {
 fn adapters_provide_metrics() {
     let metric = json!({"name": "rps", "selector": {"matchLabels": {"verb": "GET"}}});
     let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "front"});
-    let (average, value) =
-        (json!({"type": "AverageValue", "averageValue": "20"}), json!({"type": "Value", "value": "40"}));
+    let average = json!({"type": "AverageValue", "averageValue": "20"});
+    let value = json!({"type": "Value", "value": "40"});
     for (kind, target, path, current, expected) in [
         ("Pods", &average, "custom/pods/*/rps?labelSelector=app", json!({"averageValue": "30"}), 3),
         ("Object", &value, "custom/ingresses.networking.k8s.io/front/rps?metricLabel", json!({"value": "30"}), 2),

@@ -76,7 +76,8 @@ fn a_claim_gets_a_directory_of_a_node() {
     assert_eq!(world.get(&cleaner).expect("present")["spec"]["nodeName"], "n1");
     world.change(&cleaner, |pod| pod["status"]["phase"] = json!("Succeeded"));
     world.settle();
-    assert!(world.get(&key).is_none() && world.all("", "pods").is_empty());
+    assert!(world.get(&key).is_none());
+    assert!(world.all("", "pods").is_empty());
 }
 
 /// The volume goes with its node, and a directory is never shared between nodes.
@@ -115,7 +116,8 @@ fn a_data_source_or_a_selector_is_refused() {
         world.change(&key, |claim| claim["spec"][field] = value.clone());
         select_node(&mut world, &key, "n1");
         assert_eq!(reasons(&world, &key), ["ProvisioningFailed"], "{field}");
-        assert!(phase(&world, &key) == "Pending" && world.all("", "persistentvolumes").is_empty(), "{field}");
+        assert!(phase(&world, &key) == "Pending", "{field}");
+        assert!(world.all("", "persistentvolumes").is_empty(), "{field}");
     }
 }
 
@@ -294,7 +296,8 @@ fn another_provisioner_makes_the_volume() {
     assert_eq!(reasons(&world, &key), ["ExternalProvisioning"]);
     let annotations = &world.get(&key).expect("present")["metadata"]["annotations"];
     assert_eq!(annotations["volume.kubernetes.io/storage-provisioner"], "disks");
-    let (made, spare) = (reserved_volume(&mut world, "made"), reserved_volume(&mut world, "spare"));
+    let made = reserved_volume(&mut world, "made");
+    let spare = reserved_volume(&mut world, "spare");
     world.settle();
     assert_eq!([&key, &made, &spare].map(|key| phase(&world, key)), ["Bound", "Bound", "Available"]);
 }
@@ -303,8 +306,8 @@ fn another_provisioner_makes_the_volume() {
 fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     let mut world = World::new();
     add_default_class(&mut world);
-    let (pod, claim) =
-        (World::key("", "pods", "default", "p"), World::key("", "persistentvolumeclaims", "default", "p-tmp"));
+    let pod = World::key("", "pods", "default", "p");
+    let claim = World::key("", "persistentvolumeclaims", "default", "p-tmp");
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
     world.settings.storage_protocol = false;
@@ -410,7 +413,8 @@ fn a_claim_among_kubelets_says_what_to_install() {
     let key = claim(&mut world, "ReadWriteOnce", "1Gi");
 
     let plan = world.plan(Controller::Claim, &key).to_string();
-    assert!(plan.contains("ProvisioningFailed") && plan.contains("install a CSI driver"), "{plan}");
+    assert!(plan.contains("ProvisioningFailed"), "{plan}");
+    assert!(plan.contains("install a CSI driver"), "{plan}");
 }
 
 #[test]

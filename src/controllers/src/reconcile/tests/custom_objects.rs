@@ -52,17 +52,20 @@ fn custom_objects_are_owners_and_dependents() {
     for foreground in [false, true] {
         let mut world = with_widgets();
         let deployment = deployment(&mut world, 0, "web:1", &json!({}));
-        let (custom, child) = (widget("w"), config_map("child"));
+        let custom = widget("w");
+        let child = config_map("child");
         let reference = owner("apps/v1", "Deployment", "web", "uid-deployments-web");
         world.put(&custom, json!({"metadata": {"ownerReferences": [reference]}}));
         world.put(&child, owned_by_widget("w"));
         world.settle();
-        assert!(world.get(&custom).is_some() && world.get(&child).is_some());
+        assert!(world.get(&custom).is_some());
+        assert!(world.get(&child).is_some());
         if foreground {
             world.change(&child, |child| child["metadata"]["finalizers"] = json!(["example.com/hold"]));
             delete(&mut world, &deployment, &["foregroundDeletion"]);
             world.settle();
-            assert!(world.get(&custom).is_some() && world.get(&deployment).is_some(), "they wait for the last one");
+            assert!(world.get(&custom).is_some(), "they wait for the last one");
+            assert!(world.get(&deployment).is_some(), "they wait for the last one");
             world.delete(&child);
         } else {
             world.delete(&deployment);
@@ -77,7 +80,8 @@ fn custom_objects_are_owners_and_dependents() {
 #[test]
 fn owners_that_are_not_served_do_not_count_as_deleted() {
     let mut world = World::new();
-    let (child, old) = (config_map("child"), config_map("old"));
+    let child = config_map("child");
+    let old = config_map("old");
     world.put(&child, owned_by_widget("missing"));
     world.settle();
     assert!(world.get(&child).is_some(), "there is no definition");
@@ -220,8 +224,8 @@ fn only_established_definitions_delete_objects() {
 /// A restore brings an owner, a namespace or a definition back with its uid. Deletions that were planned before then fail.
 #[test]
 fn a_restore_stops_planned_deletions() {
-    let (namespace, definition) =
-        (World::key("", "namespaces", "", "default"), definition_key("widgets", "example.com"));
+    let namespace = World::key("", "namespaces", "", "default");
+    let definition = definition_key("widgets", "example.com");
     let cases = [
         (Controller::Garbage, widget("a"), config_map("owned"), None),
         (Controller::Garbage, widget("a"), config_map("owned"), Some("foregroundDeletion")),

@@ -182,8 +182,10 @@ fn a_claim_and_its_new_volume_fall_together() {
         select_node(&mut world, &key, "n1");
 
         assert_eq!(phase(&world, &key), "Pending", "{resource}");
-        assert!(world.all("", "persistentvolumes").is_empty() && world.get(&order).is_some(), "{resource}");
-        assert!(has_event(&world, "ProvisioningFailed") && !has_event(&world, "ProvisioningSucceeded"), "{resource}");
+        assert!(world.all("", "persistentvolumes").is_empty(), "{resource}");
+        assert!(world.get(&order).is_some(), "{resource}");
+        assert!(has_event(&world, "ProvisioningFailed"), "{resource}");
+        assert!(!has_event(&world, "ProvisioningSucceeded"), "{resource}");
 
         allow_and_retry(&mut world);
         assert_eq!(phase(&world, &key), "Bound", "{resource}");
@@ -228,7 +230,8 @@ fn a_volume_is_not_detached_while_its_node_lists_it() {
         assert_eq!(is_listed(&world), resource == "nodes");
 
         allow_and_retry(&mut world);
-        assert!(world.get(&attachment).is_none() && !is_listed(&world), "{resource}");
+        assert!(world.get(&attachment).is_none(), "{resource}");
+        assert!(!is_listed(&world), "{resource}");
     }
 }
 

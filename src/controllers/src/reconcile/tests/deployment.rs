@@ -372,7 +372,8 @@ fn surplus_pods_leave_crowded_nodes_first() {
                 "spec": {"replicas": replicas, "selector": {"matchLabels": {"set": name}},
                     "template": {"metadata": {"labels": {"set": name}}, "spec": {"containers": []}}}})
         };
-        let (old, new) = ("old", "new");
+        let old = "old";
+        let new = "new";
         for (name, replicas) in [(old, 1), (new, 2)] {
             world.put(&World::key("apps", "replicasets", "default", name), set(name, replicas));
         }
@@ -478,7 +479,8 @@ fn the_largest_scale_is_shared_in_proportion() {
 fn large_sets_are_adopted_in_several_plans_and_stay_whole() {
     let mut world = World::new();
     let key = deployment(&mut world, 0, "a", &json!({"maxUnavailable": 0, "maxSurge": 1}));
-    let (labels, image) = (json!({"app": "web"}), "x".repeat(600_000));
+    let labels = json!({"app": "web"});
+    let image = "x".repeat(600_000);
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": image}]}});
     let set = json!({"metadata": {"labels": labels}, "spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}});
     let keys = ["a", "b", "c", "d"].map(|name| World::key("apps", "replicasets", "default", name));

@@ -113,7 +113,9 @@ fn an_object_is_deleted_only_when_all_its_owners_are_known_to_be_missing() {
 #[test]
 fn a_shared_dependent_does_not_block_its_owner() {
     let mut world = World::new();
-    let (first, second, child) = (config_map("a", "first"), config_map("a", "second"), config_map("a", "child"));
+    let first = config_map("a", "first");
+    let second = config_map("a", "second");
+    let child = config_map("a", "child");
     world.put(&first, json!({"metadata": {"uid": "1"}}));
     world.put(&second, json!({"metadata": {"uid": "2"}}));
     world.put(&child, owned(&[owner("v1", "ConfigMap", "first", "1"), owner("v1", "ConfigMap", "second", "2")]));
@@ -129,7 +131,8 @@ fn a_shared_dependent_does_not_block_its_owner() {
 #[test]
 fn objects_that_own_each_other_are_deleted() {
     let mut world = World::new();
-    let (one, two) = (config_map("a", "one"), config_map("a", "two"));
+    let one = config_map("a", "one");
+    let two = config_map("a", "two");
     world.put(&one, json!({"metadata": {"uid": "1"}}));
     let mut second = owned(&[owner("v1", "ConfigMap", "one", "1")]);
     second["metadata"]["uid"] = json!("2");
@@ -178,7 +181,8 @@ fn a_namespace_is_never_deleted_before_its_content() {
 #[test]
 fn references_to_one_name_are_told_apart_by_uid() {
     let mut world = World::new();
-    let (large, dependent) = (config_map("default", "large"), config_map("default", "dependent"));
+    let large = config_map("default", "large");
+    let dependent = config_map("default", "dependent");
     world.put(&large, json!({"metadata": {}}));
     let uid = world.get(&large).expect("present")["metadata"]["uid"].as_str().expect("text").to_owned();
     world.put(&dependent, owned(&["a", &uid, "b"].map(|uid| owner("v1", "ConfigMap", "large", uid))));

@@ -129,7 +129,8 @@ fn a_cron_job_runs_although_its_old_jobs_cannot_be_deleted() {
         world.settle();
     }
     assert_eq!(world.all("batch", "jobs").len(), 3);
-    assert!(has_event(&world, "FailedDelete") && !has_event(&world, "SuccessfulDelete"));
+    assert!(has_event(&world, "FailedDelete"));
+    assert!(!has_event(&world, "SuccessfulDelete"));
 }
 
 #[test]

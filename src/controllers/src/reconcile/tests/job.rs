@@ -86,7 +86,8 @@ fn a_job_completes_after_enough_successes() {
     end_all(&mut world, 0);
     let status = status(&world, &key);
     assert_eq!((&status["succeeded"], &status["active"], &status["failed"]), (&json!(3), &Value::Null, &Value::Null));
-    assert!(status["completionTime"].is_string() && status["startTime"].is_string(), "{status}");
+    assert!(status["completionTime"].is_string(), "{status}");
+    assert!(status["startTime"].is_string(), "{status}");
     for kind in ["SuccessCriteriaMet", "Complete"] {
         assert_eq!(reason(&world, &key, kind), "CompletionsReached");
     }

@@ -24,7 +24,8 @@ fn every_pod_is_counted_once() {
         let mut draw = |below: u64| u64::from_str_radix(&entropy.hex(), 16).expect("a number") % below;
         let mut world = World::new();
         world.node("n1");
-        let (parallelism, completions) = (1 + draw(4), 1 + draw(8));
+        let parallelism = 1 + draw(4);
+        let completions = 1 + draw(8);
         let is_indexed = draw(2) == 0;
         let mut spec = json!({"parallelism": parallelism, "completions": completions, "backoffLimit": draw(12)});
         if is_indexed {

@@ -304,8 +304,11 @@ fn every_cluster_has_the_objects_that_tools_look_up() {
     // The aggregated roles: each has all rules of the one below.
     let [view, edit, admin] =
         ["view", "edit", "admin"].map(|name| rules(&world, name).as_array().expect("rules").clone());
-    assert!(!view.is_empty() && view.len() < edit.len() && edit.len() < admin.len());
-    assert!(view.iter().all(|rule| edit.contains(rule)) && edit.iter().all(|rule| admin.contains(rule)));
+    assert!(!view.is_empty());
+    assert!(view.len() < edit.len());
+    assert!(edit.len() < admin.len());
+    assert!(view.iter().all(|rule| edit.contains(rule)));
+    assert!(edit.iter().all(|rule| admin.contains(rule)));
     assert!(
         world.get(&World::key(RBAC, "roles", "kube-system", "extension-apiserver-authentication-reader")).is_some()
     );

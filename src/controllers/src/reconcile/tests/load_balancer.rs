@@ -148,7 +148,8 @@ fn ports_of_hosts_are_not_taken() {
 #[test]
 fn other_controllers_keep_their_addresses() {
     let (mut world, _) = world_with_two_nodes();
-    let (web, classed) = (balancer(&mut world, "web", 80), balancer(&mut world, "classed", 81));
+    let web = balancer(&mut world, "web", 80);
+    let classed = balancer(&mut world, "classed", 81);
     world.change(&classed, |service| service["spec"]["loadBalancerClass"] = json!("example.com/lb"));
     assert_eq!(addresses(&mut world, &classed), NONE);
     world.change(&web, |service| service["status"]["loadBalancer"]["ingress"] = json!([{"ip": "192.0.2.7"}]));
@@ -163,8 +164,8 @@ fn other_controllers_keep_their_addresses() {
 fn an_address_of_the_pool_is_released() {
     let mut world = World::new();
     world.node("processes");
-    let (web, record) =
-        (balancer(&mut world, "web", 80), World::key(INTERNAL_GROUP, "loadbalancerips", "", "203.0.113.5"));
+    let web = balancer(&mut world, "web", 80);
+    let record = World::key(INTERNAL_GROUP, "loadbalancerips", "", "203.0.113.5");
     let holder = json!({"namespace": "default", "name": "web"}).to_string();
     world.write(&quilt_proto::Txn::new(vec![], vec![quilt_proto::Op::put(&record, holder)]));
     world.change(&web, |service| service["status"]["loadBalancer"]["ingress"] = json!([{"ip": "203.0.113.5"}]));

@@ -99,7 +99,8 @@ fn an_outage_ends_evictions_that_have_begun() {
     world.pass_time(1, &[]);
     assert!(!world.plan(Controller::Node, &node).to_string().contains("EvictionHeldBack"));
     pass(&mut world, 600, &[]);
-    assert!(effects(&world).contains("NoSchedule") && !effects(&world).contains("NoExecute"));
+    assert!(effects(&world).contains("NoSchedule"));
+    assert!(!effects(&world).contains("NoExecute"));
     assert_eq!(evicted(&world, &names), 0);
 }
 
@@ -227,7 +228,8 @@ fn nothing_is_forced_on_a_kubelet() {
     let (mut world, names) = cluster(2, 30);
     world.change(&World::key("", "nodes", "", "n0"), |node| node["metadata"]["labels"] = json!({}));
     pass(&mut world, 100, &names[1..]);
-    let (of_kubelet, of_agent) = (World::key("", "pods", "default", "n0"), World::key("", "pods", "default", "n1"));
+    let of_kubelet = World::key("", "pods", "default", "n0");
+    let of_agent = World::key("", "pods", "default", "n1");
     world.change(&World::key("", "nodes", "", "n1"), |node| {
         node["metadata"]["annotations"] = json!({(quilt_values::well_known::POD_AGENT): "true"});
     });

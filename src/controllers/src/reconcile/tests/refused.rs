@@ -18,7 +18,8 @@ pub(super) fn message(world: &World, key: &Key, kind: &str) -> Option<String> {
 }
 
 pub(super) fn replica_set(world: &mut World, replicas: i64) -> Key {
-    let (key, labels) = (World::key("apps", "replicasets", "default", "web"), json!({"app": "web"}));
+    let key = World::key("apps", "replicasets", "default", "web");
+    let labels = json!({"app": "web"});
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "i"}]}});
     world.put(&key, json!({"spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}}));
     key
@@ -89,7 +90,9 @@ fn many_orphans_are_adopted_in_steps() {
     }
     let key = replica_set(&mut world, 400);
     let plan = world.plan(Controller::ReplicaSet, &key);
-    assert!(plan.more && !plan.creates_objects() && plan.writes.len() <= WRITES_MAX + 1);
+    assert!(plan.more);
+    assert!(!plan.creates_objects());
+    assert!(plan.writes.len() <= WRITES_MAX + 1);
     world.settle();
     assert_eq!((world.cluster.pods_of("uid-replicasets-web").count(), active(&world)), (400, 400));
 }

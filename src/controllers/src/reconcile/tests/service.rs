@@ -114,7 +114,8 @@ fn the_service_of_the_api_is_created_again() {
     world.delete(&claim);
     world.delete(&other);
     world.settle();
-    assert!(world.get(&service).is_some() && world.get(&claim).is_some());
+    assert!(world.get(&service).is_some());
+    assert!(world.get(&claim).is_some());
 }
 
 /// The Endpoints of a Service without a selector are mirrored to one slice for each type of address and list of ports. The

@@ -68,8 +68,11 @@ fn change_any(world: &mut World, rng: &mut Rng, (group, resource): (&str, &str),
 }
 
 fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
-    let (pod, node, coin) = (pod_key(rng.below(pods)), *rng.one(&NODES), rng.percent(50));
-    let (node_key, later) = (World::key("", "nodes", "", node), world.now.plus_secs(2).rfc3339());
+    let pod = pod_key(rng.below(pods));
+    let node = *rng.one(&NODES);
+    let coin = rng.percent(50);
+    let node_key = World::key("", "nodes", "", node);
+    let later = world.now.plus_secs(2).rfc3339();
     let change = |world: &mut World, key: &Key, path: &[&str], value: Value| {
         if world.get(key).is_some() {
             world.change(key, |object| field::set_or_remove(object, path, Some(value).filter(|it| !it.is_null())));
@@ -118,7 +121,8 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
 #[test]
 fn tallies_change_no_plan() {
     for (seed, pods, rounds) in [(1, 6, 60), (2, 6, 60), (3, 12, 60), (4, 215, 25)] {
-        let (mut rng, (mut world, set)) = (Rng::new(seed), application(pods));
+        let mut rng = Rng::new(seed);
+        let (mut world, set) = application(pods);
         let memory = json!({"hard": {"pods": "9999", "requests.memory": "9Ti"}});
         world.put(&World::key("", "resourcequotas", "default", "memory"), json!({"spec": memory}));
         let works = [
@@ -142,7 +146,8 @@ fn tallies_change_no_plan() {
                 let plan = world.plan(*controller, key);
                 let expected = fresh.plan(*controller, key);
                 let context = format!("seed {seed}, round {round}, {controller:?}:\n{plan}instead of\n{expected}");
-                assert!(plan.txn() == expected.txn() && plan.requeue_at == expected.requeue_at, "{context}");
+                assert!(plan.txn() == expected.txn(), "{context}");
+                assert!(plan.requeue_at == expected.requeue_at, "{context}");
                 plans.push(plan);
             }
             for plan in &plans {

@@ -246,7 +246,8 @@ impl Environment {
             state.run_pod(&pod.key, &facts.node);
         } else {
             self.processes.remove(pod.uid.as_str());
-            let (succeeds, now) = (pod.deletion.is_none() && random.below(5) > 0, state.now);
+            let succeeds = pod.deletion.is_none() && random.below(5) > 0;
+            let now = state.now;
             let terminated = json!({"exitCode": u8::from(!succeeds), "finishedAt": now});
             let status = json!({"phase": if succeeds { "Succeeded" } else { "Failed" },
                 "containerStatuses": [{"name": "main", "state": {"terminated": terminated}}]});

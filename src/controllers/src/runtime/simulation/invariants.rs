@@ -105,7 +105,8 @@ impl Invariants {
     }
 
     fn surge(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
-        let (pods, bound) = (active(state, "web").count(), environment.web_replicas + environment.surge);
+        let pods = active(state, "web").count();
+        let bound = environment.web_replicas + environment.surge;
         if self.web_pods_max > bound && pods <= bound {
             let sets = state.all("apps", "replicasets");
             let sets = sets.iter().filter(|(_, set)| set["metadata"]["labels"]["app"] == "web");
@@ -211,7 +212,8 @@ fn quota(state: &World, environment: &Environment) -> Result<(), Violation> {
     let counts = |pod: &&Arc<Object>| {
         pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded) && pod.deletion.is_none_or(|end| end > state.now)
     };
-    let (used, most) = (pods(state).filter(counts).count(), environment.pods_max);
+    let used = pods(state).filter(counts).count();
+    let most = environment.pods_max;
     require(used <= most, "a quota is kept", || format!("{used} Pods, at most {most}"))
 }
 

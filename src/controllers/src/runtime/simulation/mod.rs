@@ -97,7 +97,8 @@ impl<'a> Simulation<'a> {
         let log = Vec::from([Range { start: 0, end: state.history.len() }]);
         let leader = Leader::new(&state, log.len());
         let invariants = Invariants::default();
-        let (late, outages) = (Vec::new(), Outages::default());
+        let late = Vec::new();
+        let outages = Outages::default();
         Self {
             random,
             state,
@@ -122,7 +123,8 @@ impl<'a> Simulation<'a> {
 
     fn run(mut self) -> Result<(), Violation> {
         for _ in 0..PHASES {
-            let (is_paused, is_lagging) = (self.random.below(8) == 0, self.random.below(4) == 0);
+            let is_paused = self.random.below(8) == 0;
+            let is_lagging = self.random.below(4) == 0;
             if self.outages.is_over() && self.random.below(10) == 0 {
                 self.begin_outage();
             }
@@ -166,7 +168,8 @@ impl<'a> Simulation<'a> {
     /// The control plane runs but no node reaches it, or it is suspended, or it is down and has another leader afterwards.
     fn begin_outage(&mut self) {
         let seconds = 1 + self.random.below(300) as u64;
-        let (runs, is_replaced) = (self.random.below(2) == 0, self.random.below(2) == 0);
+        let runs = self.random.below(2) == 0;
+        let is_replaced = self.random.below(2) == 0;
         if !runs {
             self.state.suspend(seconds);
             self.leader.cache.suspend(seconds);

@@ -26,7 +26,8 @@ fn accepts(roots: &str, chain: &str, name: &str, now: u64) -> Result<(), rustls:
     for root in certificates(roots).expect("certificates") {
         store.add(root)?;
     }
-    let (store, provider) = (Arc::new(store), Arc::new(quilt_tls::crypto_provider()));
+    let store = Arc::new(store);
+    let provider = Arc::new(quilt_tls::crypto_provider());
     let chain = certificates(chain).expect("certificates");
     let (leaf, rest) = chain.split_first().expect("a leaf");
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
@@ -57,10 +58,12 @@ fn no_connection_is_refused_for_decades() {
     let dir = std::env::temp_dir().join(format!("quiltd-rotation-{}", uuid::Uuid::new_v4()));
     let start = validity::now();
     let create = |name| Authority::create(name).expect("creates");
-    let (serving, peer) = (create("quiltd serving CA"), create("quiltd peer CA"));
+    let serving = create("quiltd serving CA");
+    let peer = create("quiltd peer CA");
     let hosts: Vec<Host> = [(1, 0), (2, 9), (3, 30)]
         .map(|(id, late)| {
-            let (paths, id) = (ReplicaFiles::new(&dir.join(id.to_string())), ReplicaId(id));
+            let paths = ReplicaFiles::new(&dir.join(id.to_string()));
+            let id = ReplicaId(id);
             identity::issue(&paths, id, &serving, &peer, &[]).expect("issues");
             identity::write_authorities(&paths, &serving, &peer).expect("writes");
             Host { paths, id, late }
@@ -128,8 +131,10 @@ fn no_connection_is_refused_for_decades() {
 #[test]
 fn a_retired_authority_is_not_trusted() {
     let dir = std::env::temp_dir().join(format!("quiltd-retired-{}", uuid::Uuid::new_v4()));
-    let (paths, now) = (ReplicaFiles::new(&dir), validity::now());
-    let (serving, peer) = (Authority::create("serving").expect("creates"), Authority::create("peer").expect("creates"));
+    let paths = ReplicaFiles::new(&dir);
+    let now = validity::now();
+    let serving = Authority::create("serving").expect("creates");
+    let peer = Authority::create("peer").expect("creates");
     identity::issue(&paths, ReplicaId(1), &serving, &peer, &[]).expect("issues");
     identity::write_authorities(&paths, &serving, &peer).expect("writes");
     let first = Authorities { serving: serving.pair().clone(), peer: peer.pair().clone() };

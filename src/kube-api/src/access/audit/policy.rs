@@ -227,7 +227,8 @@ impl GroupResources {
         if group.contains('/') {
             return Err(entry.at("group").refuse("expected a group without a version"));
         }
-        let (resources, resource_names) = (texts(entry, "resources")?, texts(entry, "resourceNames")?);
+        let resources = texts(entry, "resources")?;
+        let resource_names = texts(entry, "resourceNames")?;
         if resources.is_empty() && !resource_names.is_empty() {
             return Err(entry.at("resourceNames").refuse("names need resources"));
         }
@@ -275,7 +276,11 @@ rules:
     fn object(text: &str) -> Option<ObjectReference> {
         let mut parts = text.split(' ').map(|part| if part == "-" { String::new() } else { part.to_owned() });
         let mut next = || parts.next().unwrap_or_default();
-        let (group, resource, subresource, namespace, name) = (next(), next(), next(), next(), next());
+        let group = next();
+        let resource = next();
+        let subresource = next();
+        let namespace = next();
+        let name = next();
         Some(ObjectReference { group, version: "v1".into(), resource, subresource, namespace, name })
     }
 
@@ -329,7 +334,8 @@ rules:
         );
         assert!(!leader.omit_managed_fields);
         let prod = policy.decide(None, &action("- pods - prod web"));
-        assert!(prod.records(Stage::ResponseStarted) && prod.omit_managed_fields);
+        assert!(prod.records(Stage::ResponseStarted));
+        assert!(prod.omit_managed_fields);
         assert!(!policy.decide(None, &action("- pods - default web")).records(Stage::ResponseComplete));
     }
 

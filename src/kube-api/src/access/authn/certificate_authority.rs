@@ -110,7 +110,8 @@ pub(crate) fn certificates(view: &View, cluster: &str) -> Result<Vec<Certificate
 /// The preconditions and operations that delete all client authorities of a cluster. Their certificates end with that; the
 /// next request makes a new authority.
 pub(crate) fn retired(view: &View, cluster: &str) -> Result<(Vec<Compare>, Vec<Op>), ReadError> {
-    let (mut compares, mut ops) = (Vec::new(), Vec::new());
+    let mut compares = Vec::new();
+    let mut ops = Vec::new();
     // A newer authority changes this record.
     if let Some(in_use) = internal(cluster, IN_USE.0, IN_USE.1)
         && let Some((_, revision)) = record(view, &in_use)?

@@ -153,7 +153,9 @@ pub(crate) fn plan(
     let place = record_key(&text).zip(KeyPrefix::namespace("", TENANT_RANGE_GROUP, CONSOLE_TOKENS, group).ok());
     let (key, prefix) = place.ok_or_else(|| ReadError::Storage("a digest cannot be in a key".into()))?;
 
-    let (mut ops, mut of_parent, mut of_group) = (Vec::new(), 1, 1);
+    let mut ops = Vec::new();
+    let mut of_parent = 1;
+    let mut of_group = 1;
     for (key, other) in list(view, &prefix)?.into_iter().rev() {
         let is_own = other == *parent || matches!(parent, Parent::Oidc { .. });
         if of_group == OF_GROUP_MAX || is_own && of_parent == OF_PARENT_MAX {
@@ -167,7 +169,8 @@ pub(crate) fn plan(
 
     let now_ms = replica.cluster_time_ms();
     let ttl_secs = bound.as_ref().map_or(TTL_SECS, |bound| bound.limit_ttl(TTL_SECS, replica));
-    let (expires_at, ttl_ms) = (replica.wall_ms() / 1000 + ttl_secs, ttl_secs * 1000);
+    let expires_at = replica.wall_ms() / 1000 + ttl_secs;
+    let ttl_ms = ttl_secs * 1000;
     let record = TokenRecord { parent: parent.clone(), expires_at, expires_at_cluster_ms: now_ms + ttl_ms };
     ops.push(put_expiring_record(&key, &json!(record), ttl_ms.max(1)));
     Ok((ops, text, expires_at))

@@ -335,7 +335,8 @@ pub(super) fn active_tenant_of(view: &View, cluster: &str) -> Result<Option<Acti
 /// A key that grants everything of its tenant, and never expires.
 #[must_use]
 pub fn api_key_record(tenant_id: &str, key_id: &str, created_at: u64) -> Value {
-    let (key_id, tenant_id) = (key_id.into(), Some(tenant_id.into()));
+    let key_id = key_id.into();
+    let tenant_id = Some(tenant_id.into());
     KeyRecord { kind: KeyKind::Tenant, key_id, tenant_id, created_at, ..KeyRecord::default() }.to_json()
 }
 

@@ -237,7 +237,8 @@ impl<'a> Issuer<'a> {
         let private_key = SigningKey::generate()?;
         let key = SigningKey::from_pkcs8(&id, &private_key)?;
         let sealed = seal::seal(root, id.as_bytes(), &private_key)?;
-        let (public_key, sealed_key) = (Base64(key.public_key().to_vec()), Base64(sealed));
+        let public_key = Base64(key.public_key().to_vec());
+        let sealed_key = Base64(sealed);
         let stored = json!(SigningKeyRecord { issuer: issuer.to_owned(), public_key, sealed_key, created_at });
         Ok(Signer {
             issuer: issuer.to_owned(),
@@ -279,14 +280,17 @@ mod tests {
     #[tokio::test]
     async fn keys_are_made_once_and_can_be_replaced() {
         let replica = Replica::memory(ReplicaId(1)).await;
-        let (root, before) = (RootKey::new([7; 32]), view(&replica).await);
+        let root = RootKey::new([7; 32]);
+        let before = view(&replica).await;
         let store = async |signer: &Signer| {
             let txn = Txn::new(signer.compares.clone(), signer.ops.clone());
             matches!(replica.propose(txn, LONG).await.expect("proposed"), Decision::Applied { .. })
         };
         let made = || TENANT_TOKENS.signer(&before, &root, "plane", 1).expect("made");
-        let (one, two) = (made(), made());
-        assert!(store(&one).await && !store(&two).await);
+        let one = made();
+        let two = made();
+        assert!(store(&one).await);
+        assert!(!store(&two).await);
         let after = view(&replica).await;
         let used = TENANT_TOKENS.signer(&after, &root, "another", 2).expect("stored");
         assert!(used.ops.is_empty());
@@ -303,7 +307,8 @@ mod tests {
         let current = TENANT_TOKENS.key(ISSUERS, "tenants").expect("a key");
         replica.propose(Txn::new(vec![], vec![Op::delete(&current)]), LONG).await.expect("proposed");
         let next = TENANT_TOKENS.signer(&view(&replica).await, &root, "plane", 3).expect("made");
-        assert!(store(&next).await && accepted().await, "its tokens outlive it");
+        assert!(store(&next).await, "its tokens outlive it");
+        assert!(accepted().await, "its tokens outlive it");
         let old = TENANT_TOKENS.key(SIGNING_KEYS, token.key_id()).expect("a key");
         let (stored, _) = record(&view(&replica).await, &old).expect("readable").expect("stored");
         let sealed = STANDARD.decode(stored["sealed_key"].as_str().expect("text")).expect("base64");

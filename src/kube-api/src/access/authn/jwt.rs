@@ -120,7 +120,8 @@ impl UnverifiedToken {
     /// Whether the private key of `public_key` signed the token.
     #[must_use]
     pub(crate) fn is_signed_by(&self, public_key: &[u8]) -> bool {
-        let (signed, signature) = (self.signed.as_bytes(), self.signature.as_slice());
+        let signed = self.signed.as_bytes();
+        let signature = self.signature.as_slice();
         VERIFIED.check(public_key, signed, signature, || {
             UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public_key).verify(signed, signature).is_ok()
         })
@@ -158,7 +159,8 @@ mod tests {
     /// Only the key that signed a token verifies it, and no character of it can be changed.
     #[test]
     fn a_token_is_verified_as_signed() {
-        let (own, other) = (key("k1"), key("k1"));
+        let own = key("k1");
+        let other = key("k1");
         let claims = json!({"sub": "t", "exp": 7});
         let token = own.sign(&claims).expect("signed");
         let parsed = UnverifiedToken::parse(&token).expect("a token");

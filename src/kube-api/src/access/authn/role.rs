@@ -143,7 +143,9 @@ impl KeyRecord {
         let role = match self.kind {
             _ if self.has_expired(now_ms) => return None,
             KeyKind::Admin | KeyKind::LimitedAdmin => {
-                let (id, name, bound) = (self.key_id.clone(), self.name.clone(), self.own_bound(digest));
+                let id = self.key_id.clone();
+                let name = self.name.clone();
+                let bound = self.own_bound(digest);
                 return Some(Principal::Admin(AdminKey { id, name, role: self.admin_role()?, bound }));
             }
             KeyKind::Tenant => Role::Owner,
@@ -151,8 +153,9 @@ impl KeyRecord {
             KeyKind::Revoked | KeyKind::Unknown => return None,
         };
         let tenant = self.tenant_id.clone()?;
-        let (key_id, name, bound) =
-            (self.key_id.clone(), self.name.clone().unwrap_or_default(), self.own_bound(digest));
+        let key_id = self.key_id.clone();
+        let name = self.name.clone().unwrap_or_default();
+        let bound = self.own_bound(digest);
         Some(match (role, &self.cluster_id) {
             (Role::Owner, None) => Principal::Tenant { id: tenant, key_id, extra: name_as_extra(name), bound },
             _ => Principal::Limited(Box::new(LimitedKey {

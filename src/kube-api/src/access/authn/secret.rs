@@ -134,9 +134,11 @@ mod tests {
     /// of its text.
     #[test]
     fn secrets() {
-        let (one, two) = (Secret::generate(SecretKind::JoinToken), Secret::generate(SecretKind::JoinToken));
+        let one = Secret::generate(SecretKind::JoinToken);
+        let two = Secret::generate(SecretKind::JoinToken);
         assert_ne!(one.plain(), two.plain());
-        assert!(one.plain().starts_with("qj_") && one.plain().len() == 46);
+        assert!(one.plain().starts_with("qj_"));
+        assert!(one.plain().len() == 46);
         assert_eq!(format!("{one:?}"), "Secret(***)");
         assert_eq!(Digest::of("abc").as_str(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
         assert!(Digest::from_hex("AB").is_none());

@@ -163,6 +163,7 @@ mod tests {
         assert!(is_one(&new.sign(&signer).expect("signed")));
         let other = json!({"iss": "https://idp", "aud": "quilt", "sub": "ada", "iat": 1, "exp": 61});
         assert!(!is_one(&signer.key.sign(&other).expect("signed")));
-        assert!(!is_one("qk_x") && !is_one("a.b.c"));
+        assert!(!is_one("qk_x"));
+        assert!(!is_one("a.b.c"));
     }
 }

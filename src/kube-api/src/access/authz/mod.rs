@@ -86,7 +86,8 @@ impl Attributes {
     /// A request for a resource. They do not depend on whether it exists.
     pub fn of(method: &Method, path: &ResourcePath, query: &Query) -> Self {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
-        let (mut name, mut node) = (text(&path.name), String::new());
+        let mut name = text(&path.name);
+        let mut node = String::new();
         // An invalid parameter is refused once the request is authorized.
         let watches = watches(method, path, query).unwrap_or(false);
         let verb = verb(method, !name.is_empty(), watches).unwrap_or_default();

@@ -100,7 +100,8 @@ impl Grant {
     /// As upstream's reviews explain it. Empty for users whom no role limits.
     pub fn reason(&self, identity: &Identity) -> String {
         let Some(binding) = &self.binding else { return String::new() };
-        let (parts, role) = (binding.key.parts(), binding.role.as_ref().map(Key::parts));
+        let parts = binding.key.parts();
+        let role = binding.role.as_ref().map(Key::parts);
         let role = role.map_or_else(String::new, |role| {
             let kind = if role.resource == "roles" { "Role" } else { "ClusterRole" };
             format!("{kind} {:?}", role.name)

@@ -204,7 +204,8 @@ mod tests {
         }
         assert!(!all.allows(&on("get", "", "pods", "")));
         let [resources, urls] = Rule::everything();
-        assert!(resources.allows(&on("get", "a", "b/c", "d")) && urls.allows(&Attributes::path("get", "/x")));
+        assert!(resources.allows(&on("get", "a", "b/c", "d")));
+        assert!(urls.allows(&Attributes::path("get", "/x")));
     }
 
     /// The parts of a rule are covered by the rule itself, and what it does not grant is not.

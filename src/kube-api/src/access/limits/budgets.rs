@@ -197,7 +197,8 @@ impl Budgets {
     /// Reports of the budgets with news, and whether any budget is in use. Forgets ended windows.
     fn news(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
         let now_ms = self.replica.cluster_time_ms();
-        let (mut reports, mut is_counting) = (Vec::new(), false);
+        let mut reports = Vec::new();
+        let mut is_counting = false;
         for shard in &self.shards {
             shard.lock().retain(|budget, entry| {
                 // A request that asks for tokens reports as well.

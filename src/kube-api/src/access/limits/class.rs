@@ -58,7 +58,9 @@ mod tests {
     #[test]
     fn resources_have_classes() {
         let class = |verb: &str, group: &str, resource: &str| {
-            let (verb, group, resource) = (verb.into(), group.into(), resource.into());
+            let verb = verb.into();
+            let group = group.into();
+            let resource = resource.into();
             of_resource(&Attributes { verb, group, resource, ..Attributes::default() })
         };
         assert_eq!(class("list", "", "pods"), Some(Class::List));

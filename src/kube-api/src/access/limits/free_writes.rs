@@ -46,7 +46,9 @@ mod tests {
     fn each_user_has_a_megabyte_a_minute() {
         let free = FreeWrites::default();
         assert_eq!((0..2_000).filter(|_| free.take("ann".into(), 1, 0)).count(), 1_024);
-        assert!(!free.take("bob".into(), BYTES_MAX + 1, 0) && free.take("bob".into(), BYTES_MAX, 0));
-        assert!(!free.take("ann".into(), 1, WINDOW_MS - 1) && free.take("ann".into(), 1, WINDOW_MS));
+        assert!(!free.take("bob".into(), BYTES_MAX + 1, 0));
+        assert!(free.take("bob".into(), BYTES_MAX, 0));
+        assert!(!free.take("ann".into(), 1, WINDOW_MS - 1));
+        assert!(free.take("ann".into(), 1, WINDOW_MS));
     }
 }

@@ -154,13 +154,15 @@ mod tests {
         let low = ledger.report(2, &ask(37, 0, 2, first.ends_ms), start);
         assert_eq!((low.granted, low.left), (1, 6));
         let none = ledger.report(2, &ask(44, 0, 3, first.ends_ms), start);
-        assert!(none.granted == 0 && none.wait, "{none:?}");
+        assert!(none.granted == 0, "{none:?}");
+        assert!(none.wait, "{none:?}");
         let holder = BudgetReport { wants: false, ..ask(2, 4, 2, first.ends_ms) };
         assert!(ledger.report(1, &holder, start).give_back);
         ledger.report(1, &BudgetReport { wants: false, ..ask(2, 0, 3, first.ends_ms) }, start);
         assert_eq!(ledger.report(2, &ask(44, 0, 4, first.ends_ms), start).granted, 1);
         let last = ledger.report(2, &ask(48, 0, 5, first.ends_ms), start);
-        assert!(last.granted == 0 && !last.wait, "{last:?}");
+        assert!(last.granted == 0, "{last:?}");
+        assert!(!last.wait, "{last:?}");
         let next = ledger.report(2, &ask(48, 0, 6, first.ends_ms), first.ends_ms);
         assert_eq!((next.granted, next.spent), (6, 0), "a new window");
     }

@@ -105,7 +105,9 @@ impl Limits {
         if matches!(identity.kind, IdentityKind::Admin | IdentityKind::ControlPlane) {
             return Ok(Permit::default());
         }
-        let (settings, user, tenant) = (self.in_force(), user(identity), self.tenant(identity, demand.cluster));
+        let settings = self.in_force();
+        let user = user(identity);
+        let tenant = self.tenant(identity, demand.cluster);
         let standing = self.count(settings.as_deref(), identity, &user, tenant.as_ref(), &demand).await?;
         let mut permit = Permit { standing, ..Permit::default() };
         let Some(settings) = settings else { return Ok(permit) };

@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_floods_are_delayed() {
-        let (refusals, now) = (Refusals::new(), Instant::now());
+        let refusals = Refusals::new();
+        let now = Instant::now();
         let delays: Vec<Duration> = (0..1_000).map(|_| refusals.reserve(now) - now).collect();
         assert_eq!(delays[..3], [Duration::ZERO, INTERVAL, 2 * INTERVAL]);
         assert_eq!(delays.last(), Some(&DELAY_MAX));

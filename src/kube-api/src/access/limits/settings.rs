@@ -284,7 +284,8 @@ mod tests {
                 .budget(identity, &Demand { namespace, ..Demand::new("c", class) })
                 .map(|budget| (budget.name, budget.limit.requests))
         };
-        let (ann, node) = (user("ann", "dev"), user("system:node:n1", NODES));
+        let ann = user("ann", "dev");
+        let node = user("system:node:n1", NODES);
         assert_eq!(limit(&ann, "ci", Class::List), Some(("list", 100)));
         assert_eq!(limit(&ann, "ci", Class::Write), Some(("write", 50)));
         assert_eq!(limit(&ann, "free", Class::Write), None);
@@ -292,7 +293,8 @@ mod tests {
         let account = user("system:serviceaccount:a:b", SERVICE_ACCOUNTS_GROUP);
         assert_eq!(limit(&account, "", Class::Get), Some(("controllers", 5_000)));
         assert_eq!(limit(&user("system:kube-scheduler", "x"), "", Class::Get), Some(("controllers", 5_000)));
-        let (proxy, joining) = (user("system:kube-proxy", "x"), user("system:bootstrap:abcdef", JOINING_NODES));
+        let proxy = user("system:kube-proxy", "x");
+        let joining = user("system:bootstrap:abcdef", JOINING_NODES);
         assert_eq!(limit(&proxy, "", Class::List), Some(("controllers", 5_000)));
         assert_eq!(limit(&joining, "", Class::Write), Some(("controllers", 5_000)));
         assert_eq!((settings.watches_of(&proxy), settings.watches_of(&ann)), (20_000, 1_000));
@@ -300,7 +302,8 @@ mod tests {
         let robot = user("r2", "robots");
         assert_eq!(limit(&robot, "ci", Class::Delete), Some(("robots-in-ci", 7)));
         assert_eq!(limit(&robot, "other", Class::Delete), Some(("delete", 50)));
-        assert!(Settings::exempts(&user("root", MASTERS)) && !Settings::exempts(&ann));
+        assert!(Settings::exempts(&user("root", MASTERS)));
+        assert!(!Settings::exempts(&ann));
         assert!(!Settings::exempts(&user("system:apiserver", "dev")), "a tenant can issue a certificate for any user");
     }
 

@@ -54,7 +54,8 @@ impl LimitOwner<'_> {
             Self::Tenant(tenant) => (format!("tenant {tenant} as a whole has"), "requests", budget(tenant)),
             Self::NodesOf(tenant) => (format!("the nodes of tenant {tenant} have"), "requests", budget(tenant)),
         };
-        let (requests, seconds) = (limit.requests, limit.window_ms / 1_000);
+        let requests = limit.requests;
+        let seconds = limit.window_ms / 1_000;
         format!(
             "{subject} {done} the limit '{name}' of {requests} requests in {seconds} s; {effect}. \
              An operator can raise it: quiltd {command}"

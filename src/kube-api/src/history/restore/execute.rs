@@ -135,7 +135,8 @@ fn find_origin(
     body: &mut RestoreRequest,
     shown: Option<u64>,
 ) -> Result<Origin, Problem> {
-    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    let api = &request.api;
+    let cluster = request.cluster.id.as_str();
     if body.force && body.undo.is_none() {
         return Err(Problem::bad_request("force is only for undo: other restores have no conflicts"));
     }
@@ -200,7 +201,8 @@ fn read_scope(
     if is_empty(&body.resource) || is_empty(&body.name) || is_empty(&body.namespace) && body.name.is_none() {
         return Err(Problem::bad_request("resource, namespace or name is empty: give it a value, or leave it out"));
     }
-    let (namespace, name) = (body.namespace.clone().filter(|name| !name.is_empty()), body.name.clone());
+    let namespace = body.namespace.clone().filter(|name| !name.is_empty());
+    let name = body.name.clone();
     let only = body.only.iter().cloned().collect();
     let Some(typed) = &body.resource else {
         if name.is_some() {
@@ -238,7 +240,8 @@ async fn attempt(
         return Err(conflict("another restore is running in this cluster: wait until it is done"));
     }
     let mut plan = plan(task, &view, &authorized)?;
-    let (source, digest) = (source.map(Revision::get), hex::encode(&plan.digest.clone().sign().as_ref()[..16]));
+    let source = source.map(Revision::get);
+    let digest = hex::encode(&plan.digest.clone().sign().as_ref()[..16]);
     plan.report.source_revision = source;
     plan.report.id =
         shown.map_or_else(|| format!("{}-{}-{digest}", view.revision(), source.unwrap_or(0)), str::to_owned);
@@ -298,9 +301,11 @@ async fn commit(
     plan: Plan,
     is_large: bool,
 ) -> Result<Option<Restore>, Problem> {
-    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    let api = &request.api;
+    let cluster = request.cluster.id.as_str();
     let Plan { mut report, draft, steps, grants, .. } = plan;
-    let (changes, conflicts) = (std::mem::take(&mut report.changes), std::mem::take(&mut report.conflicts));
+    let changes = std::mem::take(&mut report.changes);
+    let conflicts = std::mem::take(&mut report.conflicts);
     if is_large {
         report.state = State::Running;
     }

@@ -148,7 +148,8 @@ async fn write_batch(writer: &Arc<Writer>, cluster: Cluster, now_ms: u64) -> Res
 }
 
 async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
-    let (replica, deadline) = (&writer.store.replica, writer.store.deadline);
+    let replica = &writer.store.replica;
+    let deadline = writer.store.deadline;
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     let txn = match Running::read(&view, &cluster.id)? {
         Some(running) => plan_batch(&writer, &view, &cluster, running).await?,
@@ -176,7 +177,9 @@ async fn plan_batch(
     mut running: Running,
 ) -> Result<Txn, Problem> {
     let (steps, pieces) = running.read_batch(view, &writer.store.root_key, &cluster.id)?;
-    let (attempts, mut draft, count) = (Attempts::new(writer), Draft::new(&writer.store, view), steps.len());
+    let attempts = Attempts::new(writer);
+    let mut draft = Draft::new(&writer.store, view);
+    let count = steps.len();
     draft.rely_on(&Running::key(&cluster.id)?)?;
     let report = &mut running.receipt.report;
     let mut slice_began = Instant::now();
@@ -186,7 +189,9 @@ async fn plan_batch(
             slice_began = Instant::now();
         }
 
-        let (key, action, mut notes) = (step.key(&cluster.id)?, step.action, Vec::new());
+        let key = step.key(&cluster.id)?;
+        let action = step.action;
+        let mut notes = Vec::new();
         if let Err(problem) = plan_step(&mut draft, &attempts, cluster, step, &mut notes) {
             // Only what is wrong with this object lets the others go on without it.
             view.get(&key)?;

@@ -81,7 +81,8 @@ fn respond(report: &Restore) -> Result<Response<Body>, Problem> {
 
 async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Result<Response<Body>, Problem> {
     let (view, caller) = request.authorized_view(ReadAt::Latest).await?;
-    let (api, audit_event) = (Arc::clone(&request.api), request.credentials.audit_event().clone());
+    let api = Arc::clone(&request.api);
+    let audit_event = request.credentials.audit_event().clone();
     if !api.store.has_feature(Feature::Restores).await {
         return Err(conflict("a restore needs feature level 2: upgrade all replicas first"));
     }

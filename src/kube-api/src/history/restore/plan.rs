@@ -109,7 +109,8 @@ fn plan_without<'a>(
     authorized: &'a Authorized,
     waiting: Waiting,
 ) -> Result<Planner<'a>, Problem> {
-    let (store, cluster) = (&task.writer.store, &authorized.cluster.id);
+    let store = &task.writer.store;
+    let cluster = &authorized.cluster.id;
     let reader = Reader { authorizer: &task.writer.authorizer, view, authorized, slot: &task.slot };
     let present = Source::stored(view, &store.root_key, cluster)?;
     let (selection, mut findings) = match &task.undo {
@@ -216,7 +217,8 @@ type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Proble
 
 impl Planner<'_> {
     fn complete_report(&mut self) -> Result<(), Problem> {
-        let (report, findings) = (&mut self.plan.report, std::mem::take(&mut self.findings));
+        let report = &mut self.plan.report;
+        let findings = std::mem::take(&mut self.findings);
         let keeps_data = |change: &PlannedChange| {
             change.notes.iter().any(|note| {
                 [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
@@ -296,7 +298,9 @@ impl Planner<'_> {
                 self.report(action, &kind, key, None);
                 return Ok(());
             }
-            let (namespace, name, dry_run) = (key.parts().namespace, key.parts().name, *dry_run);
+            let namespace = key.parts().namespace;
+            let name = key.parts().name;
+            let dry_run = *dry_run;
             // The fields get back the managers that they had, so the next apply has no conflict.
             let field_manager = None;
             let write = ObjectWrite {
@@ -567,7 +571,9 @@ impl Planner<'_> {
 
     /// Refers to the owners that have the same names now. Returns one of them if all are gone.
     fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
-        let (view, mut missing, mut has_owner) = (&self.plan.draft.view, None, false);
+        let view = &self.plan.draft.view;
+        let mut missing = None;
+        let mut has_owner = false;
         for reference in field::items_mut(object, &OWNERS) {
             if let Some(owner) = self.task.source.owner_key(key, reference) {
                 if is_gone(view, &owner)? {

@@ -68,7 +68,8 @@ impl Step<'_> {
 
 /// The changes of `key` after a revision, the oldest first.
 pub(super) fn read_changes(view: &View, key: &Key, after: Revision) -> Result<Vec<(Revision, Change)>, Problem> {
-    let (mut changes, mut upto) = (Vec::new(), view.revision());
+    let mut changes = Vec::new();
+    let mut upto = view.revision();
     while upto > after
         && let Some((revision, change)) = view.at(upto)?.last_change(key)?.filter(|(revision, _)| *revision > after)
     {
@@ -203,7 +204,8 @@ fn find_culprit<'a>(
     }
 
     let mut old = versions.read_version(Revision::new(step.first.get() - 1))?;
-    let (mut exact, mut any) = (None, None);
+    let mut exact = None;
+    let mut any = None;
     for write in step.writes {
         let new = versions.read_version(write.0)?;
         if let Some(found) = replay_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())? {

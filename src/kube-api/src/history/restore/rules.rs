@@ -100,7 +100,8 @@ pub(super) fn belongs_to_pod(object: &Value) -> bool {
 
 /// Whether it is a credential, or the cluster makes it by itself.
 pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
-    let (namespace, name) = (key.parts().namespace, key.parts().name);
+    let namespace = key.parts().namespace;
+    let name = key.parts().name;
     let label = |name| field::text_or_empty(object, &["metadata", "labels", name]);
     match resource_of(key) {
         PODS => controller(object).is_some() || field::get(object, &["metadata", "annotations", MIRROR]).is_some(),

@@ -66,13 +66,15 @@ impl Scope {
     /// What a caller needs to learn anything about it.
     pub(super) fn permission(&self) -> Attributes {
         let (group, resource) = self.resource.clone().unwrap_or_else(|| (String::new(), NAMESPACES.1.to_owned()));
-        let (mut namespace, mut name) = (self.namespace.clone(), self.name.clone());
+        let mut namespace = self.namespace.clone();
+        let mut name = self.name.clone();
         if (group.as_str(), resource.as_str()) == NAMESPACES {
             name = name.or_else(|| namespace.take());
             namespace.clone_from(&name);
         }
         let verb = if name.is_some() { "get" } else { "list" }.to_owned();
-        let (namespace, name) = (namespace.unwrap_or_default(), name.unwrap_or_default());
+        let namespace = namespace.unwrap_or_default();
+        let name = name.unwrap_or_default();
         Attributes { verb, group, resource, namespace, name, ..Attributes::default() }
     }
 }
@@ -94,7 +96,8 @@ impl Reader<'_> {
 
     /// Whether the caller may read an object as it was `at` a revision. `get` is enough if the caller knows its name.
     pub(super) fn may_read(&self, key: &Key, is_known: bool, at: Option<Revision>) -> Result<bool, Problem> {
-        let (parts, own) = (key.parts(), namespace_of(key));
+        let parts = key.parts();
+        let own = namespace_of(key);
         let attributes = |verb: &str, namespace: &str, name: &str| Attributes {
             verb: verb.into(),
             group: parts.group.into(),
@@ -191,7 +194,9 @@ pub(super) struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     pub(super) fn new(source: &'a Source, scope: &'a Scope, reader: Option<Reader<'a>>) -> Self {
-        let (objects, ending, unreadable) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
+        let objects = BTreeMap::new();
+        let ending = HashMap::new();
+        let unreadable = BTreeSet::new();
         Self { source, scope, reader, objects, ending, unreadable, size: Size::default() }
     }
 
@@ -326,7 +331,8 @@ impl<'a> Selection<'a> {
 
     /// The objects of `target` in the scope that the source does not have, in the order of their deletion.
     pub(super) fn surplus(&mut self, target: &Source) -> Result<Vec<Key>, Problem> {
-        let (needed, mut surplus) = (self.needed(), Vec::new());
+        let needed = self.needed();
+        let mut surplus = Vec::new();
         for key in self.scope.keys(target)? {
             if !self.objects.contains_key(&key)
                 && self.scope.is_among_only(&key)
@@ -355,7 +361,8 @@ impl<'a> Selection<'a> {
         let mut objects: Vec<(Key, Selected)> = self.objects.into_iter().collect();
         objects.sort_by_cached_key(|(key, _)| rules::rank(key));
         let positions: HashMap<&Key, usize> = objects.iter().map(|(key, _)| key).zip(0..).collect();
-        let (mut waits, mut followers) = (vec![0_usize; objects.len()], vec![Vec::new(); objects.len()]);
+        let mut waits = vec![0_usize; objects.len()];
+        let mut followers = vec![Vec::new(); objects.len()];
         for (at, (key, object)) in objects.iter().enumerate() {
             let earlier = object.needs.earlier.iter().cloned().chain(rules::parents(key));
             for before in earlier.filter_map(|key| positions.get(&key).copied()) {
@@ -405,7 +412,8 @@ pub(super) fn list_contents(
     (dependents, surplus): (&HashMap<Key, Vec<Key>>, &HashSet<Key>),
     root: &Key,
 ) -> Result<Vec<Key>, Problem> {
-    let (mut reached, mut open) = (BTreeSet::from([root]), vec![root]);
+    let mut reached = BTreeSet::from([root]);
+    let mut open = vec![root];
     while let Some(owner) = open.pop() {
         allowance::charge_step()?;
         open.extend(dependents.get(owner).into_iter().flatten().filter(|key| reached.insert(key)));

@@ -179,9 +179,13 @@ impl Running {
         let sealed_key =
             STANDARD.encode(seal::seal(&store.root_key, RUNNING.as_bytes(), &secret.bytes()).map_err(broken)?);
         let staging = format!("{}-{}", store.replica.cluster_time_ms(), Uuid::new_v4().simple());
-        let (mut steps, mut keys, mut batches) = (steps.into_iter().peekable(), Vec::new(), 0);
+        let mut steps = steps.into_iter().peekable();
+        let mut keys = Vec::new();
+        let mut batches = 0;
         while steps.peek().is_some() {
-            let (mut text, mut count, mut packed) = (Vec::new(), 0, Vec::new());
+            let mut text = Vec::new();
+            let mut count = 0;
+            let mut packed = Vec::new();
             while let Some(step) = steps.next_if(|step| {
                 count < BATCH_STEPS && text.len() < BATCH_BYTES || step.follows_at_once && text.len() < TXN_BYTES_MAX
             }) {
@@ -222,7 +226,9 @@ impl Running {
         };
         let secret = RootKey::new(open(root, RUNNING.as_bytes(), &self.sealed_key)?[..].try_into().map_err(broken)?);
         let prefix = KeyPrefix::namespace(cluster, INTERNAL_GROUP, PIECES, &format!("{}-{}", self.staging, self.batch));
-        let (mut packed, mut text, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+        let mut packed = Vec::new();
+        let mut text = Vec::new();
+        let mut keys = Vec::new();
         for (key, record) in store::read_oldest_first(view, &prefix.map_err(broken)?)? {
             let (Piece { sealed }, _) = store::parse_record(&key, &record)?;
             packed.extend(open(&secret, key.bytes(), &sealed)?);

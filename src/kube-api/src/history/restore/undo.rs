@@ -72,7 +72,8 @@ impl Undo {
         scope: &'a Scope,
         reader: Reader<'a>,
     ) -> Result<(Selection<'a>, Findings), Problem> {
-        let (mut selection, mut findings) = (Selection::new(source, scope, Some(reader)), Findings::default());
+        let mut selection = Selection::new(source, scope, Some(reader));
+        let mut findings = Findings::default();
         let mut objects = BTreeMap::new();
         for key in self.found.writes.keys().filter(|key| scope.contains(key)) {
             objects.extend(self.replay(&mut selection, reader.view, key, None)?.map(|it| (key.clone(), it)));

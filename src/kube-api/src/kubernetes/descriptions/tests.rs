@@ -25,7 +25,8 @@ fn types_are_described() {
 #[test]
 fn every_served_definition_has_a_description() {
     let all = Catalogue::from(registry());
-    let (mut paths, mut definitions) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut definitions = Vec::new();
     let mut part = PartWriters { paths: &mut paths, definitions: &mut definitions };
     write_built_in(&all, all.kinds(), Format::V2, &describe, &mut part).expect("written");
     let definitions = format!("{{{}}}", String::from_utf8(definitions).expect("text"));

@@ -78,7 +78,8 @@ async fn bare_kinds(
     key: &Key,
     revision: Revision,
 ) -> Result<Arc<[Arc<Kind>]>, Problem> {
-    let (name, read) = (key.parts().name.to_owned(), (view.clone(), key.clone()));
+    let name = key.parts().name.to_owned();
+    let read = (view.clone(), key.clone());
     let make = move || {
         let definition: Bare = read_definition(&read.0, &read.1)?;
         let definition = serde_json::to_value(definition).map_err(|error| Problem::internal(&error.to_string()))?;
@@ -159,7 +160,8 @@ mod tests {
             bare["spec"]["versions"],
             json!([{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}])
         );
-        let (bare, whole) = (served(&bare), served(&definition));
+        let bare = served(&bare);
+        let whole = served(&definition);
         let shown = |kinds: &[Arc<Kind>]| {
             let catalogue = Catalogue::from(registry()).with(kinds.iter().map(|kind| &**kind));
             quilt_objects::views::discovery::resources(&catalogue, "example.com", "v1").expect("served")

@@ -27,7 +27,9 @@ fn extensions(services: &[ApiService]) -> Vec<Extension> {
 
 /// `/apis`. `None` for a cluster without such groups.
 pub(super) async fn groups(subject: &Subject<'_>) -> Result<Option<Response<Body>>, Problem> {
-    let (request, services, kinds) = (subject.request, services(subject)?, subject.kinds.clone());
+    let request = subject.request;
+    let services = services(subject)?;
+    let kinds = subject.kinds.clone();
     if services.is_empty() {
         return Ok(None);
     }
@@ -45,7 +47,8 @@ pub(super) async fn groups(subject: &Subject<'_>) -> Result<Option<Response<Body
             add_to_groups(&mut list, &extensions(&services));
             return pack(&list);
         }
-        let (mut list, mut resources) = (discovery::aggregated_groups(&catalogue), Vec::new());
+        let mut list = discovery::aggregated_groups(&catalogue);
+        let mut resources = Vec::new();
         for service in &services {
             resources.push(Some(service.discovery(&kinds.view)?["resources"].take()).filter(Value::is_array));
         }

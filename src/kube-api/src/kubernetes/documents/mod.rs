@@ -157,7 +157,9 @@ impl<'r> Subject<'r> {
         only: Option<&str>,
     ) -> Result<OpenApiPart, Problem> {
         let name = format!("{format:?} {} {}", definition.key.parts().name, only.unwrap_or_default());
-        let (view, key, only) = (self.kinds.view.clone(), definition.key.clone(), only.map(str::to_owned));
+        let view = self.kinds.view.clone();
+        let key = definition.key.clone();
+        let only = only.map(str::to_owned);
         let write = move || {
             let mut kinds = whole_kinds(&view, &key)?;
             kinds.retain(|kind| only.as_ref().is_none_or(|only| *kind.version == **only));

@@ -238,7 +238,8 @@ mod tests {
     /// The digest depends on the content of every part.
     #[test]
     fn digests() {
-        let (a, b) = (pack("a"), pack("b"));
+        let a = pack("a");
+        let b = pack("b");
         assert_eq!(&**pack("a").digest(), "CA978112CA1BBDCAFAC231B39A23DC4DA786EFF8147C4E72B9807785AFEE48BB");
         assert_ne!(Document::join([&a, &b]).digest(), Document::join([&b, &a]).digest());
         assert_eq!(Document::join([&a, &b]).digest(), Document::join([&pack("a"), &pack("b")]).digest());

@@ -80,7 +80,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 }
 
 fn bind(write: &ObjectWrite<'_>, pod: &Value, binding: &Value, node: &str, now: &str) -> Result<Value, Problem> {
-    let (kind, name) = (write.kind, write.name);
+    let kind = write.kind;
+    let name = write.name;
     let uid = field::text_or_empty(binding, &["metadata", "uid"]);
     let own = field::text_or_empty(pod, &["metadata", "uid"]);
     if !uid.is_empty() && uid != own {

@@ -58,7 +58,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let bound_to = field::get(&review, &["spec", "boundObjectRef"]).cloned();
     request.api.store.wait_for_first_level().await;
     let plan = |view: &View, bound: Option<&Bound>| {
-        let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
+        let cluster = request.cluster.id.as_str();
+        let kind = &request.kind;
         let account = SERVICE_ACCOUNTS.get(view, cluster, &request.namespace, &request.name)?;
         let account = account.ok_or_else(|| Problem::not_found(kind, &request.name))?;
         let binding = match &bound_to {
@@ -122,7 +123,8 @@ fn check(ttl_secs: i64, audiences: &[String]) -> Vec<FieldError> {
 /// Binds a token of `account` to an object.
 fn bind(view: &View, cluster: &str, account: &StoredObject, reference: &Value) -> Result<Binding, Problem> {
     let text = |field: &str| field::text_or_empty(reference, &[field]);
-    let (api_version, name) = (text("apiVersion"), text("name"));
+    let api_version = text("apiVersion");
+    let name = text("name");
     let (resource, namespace) = match text("kind") {
         "Pod" if api_version == "v1" => (PODS, account.namespace()),
         "Secret" if api_version == "v1" => (SECRETS, account.namespace()),

@@ -76,7 +76,8 @@ impl Api {
             return Ok(AccessDecision::default());
         };
         let allows = |subresource: &str| {
-            let (verb, resource) = ("get".into(), "nodes".into());
+            let verb = "get".into();
+            let resource = "nodes".into();
             let attributes = Attributes {
                 verb,
                 resource,

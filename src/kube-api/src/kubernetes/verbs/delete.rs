@@ -96,7 +96,8 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
             if left > 0 && selection.matches(key, record)? {
                 left -= 1;
                 let parts = key.parts();
-                let (namespace, name) = (parts.namespace.to_owned(), parts.name.to_owned());
+                let namespace = parts.namespace.to_owned();
+                let name = parts.name.to_owned();
                 matching.push(
                     ClusterRequest { namespace, name, ..request.common.clone() }.with_kind(Arc::clone(&request.kind)),
                 );

@@ -136,7 +136,9 @@ pub(super) async fn respond_with_list(
     let renderer = renderer.streaming(request);
     let encoding = renderer.form().encoding;
     let left = (limit > 0).then_some(limit);
-    let (hook, begun, state) = (request.conversion_hook(), false, Reading::More);
+    let hook = request.conversion_hook();
+    let begun = false;
+    let state = Reading::More;
     let candidates = selection.candidates(request, view.clone(), prefix.clone());
     let until = request.api.replica.cluster_time_ms() + TOKEN_MS;
     let mut pages =
@@ -288,7 +290,8 @@ impl Pages {
             Remaining::Unknown => return Ok(None),
             Remaining::Uncounted => {}
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let mut after = self.after.clone();
         loop {
             let page = self.view.scan(&self.prefix, after.as_ref(), PAGE)?;

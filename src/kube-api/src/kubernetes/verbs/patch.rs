@@ -112,7 +112,8 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
 }
 
 fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Problem> {
-    let (document, validation) = (document::yaml(bytes)?, request.query.field_validation()?);
+    let document = document::yaml(bytes)?;
+    let validation = request.query.field_validation()?;
     // A body without unknown or duplicate fields is decoded only once.
     if let Ok(decoded) = apply::decode(&*request.kind, document, FieldValidation::Strict) {
         return Ok(decoded);
@@ -132,7 +133,9 @@ fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Prob
         return Ok(());
     };
     let field = problems.first().and_then(|problem| problem.split('"').nth(1)).unwrap_or_default();
-    let (kind, namespace, name) = (&request.kind, &request.namespace, &request.name);
+    let kind = &request.kind;
+    let namespace = &request.namespace;
+    let name = &request.name;
     Err(Problem::bad_request(format!(
         "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): .{field}: field not declared in schema",
         kind.group, kind.version, kind.kind

@@ -77,8 +77,8 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         // Clients that resume a watch look for it there, and some of them retry for ever on any other error.
         WatchStart::After(version) => match request.authorized_view(ReadAt::Exact(version)).await {
             Err(expired) if expired.code() == 410 => {
-                let (renderer, mut event) =
-                    (Renderer::new(request, form, include_object).streaming(request), BytesMut::new());
+                let renderer = Renderer::new(request, form, include_object).streaming(request);
+                let mut event = BytesMut::new();
                 renderer.frame_json("ERROR", expired.to_json().as_bytes(), &mut event);
                 let mut response = Response::new(Body::from(event.freeze()));
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(renderer.watch_media_type()));
@@ -103,7 +103,8 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         source.leave_feed();
     }
     let renderer = Renderer::new(request, form, include_object).streaming(request);
-    let (form, media_type) = (renderer.form(), renderer.watch_media_type());
+    let form = renderer.form();
+    let media_type = renderer.watch_media_type();
     let watcher = Watcher {
         source,
         ready: VecDeque::new(),

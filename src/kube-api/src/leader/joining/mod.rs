@@ -162,7 +162,8 @@ fn plan_config_maps(
     ca_pem: &str,
     now: Timestamp,
 ) -> Result<WritePlan<()>, Problem> {
-    let (mut compares, mut ops) = (Vec::new(), Vec::new());
+    let mut compares = Vec::new();
+    let mut ops = Vec::new();
     for ((namespace, name), data) in kubeadm::initial(cluster, ca_pem) {
         let Some(key) = CONFIG_MAPS.key(&cluster.id, namespace, name) else { continue };
         let stored = CONFIG_MAPS.get(view, &cluster.id, namespace, name)?;

@@ -68,7 +68,8 @@ impl Scrape {
         let at_ms = numbers.next().map_or(Some(now_ms), |time| time.parse().ok())?;
         let values = if is_container {
             let label = |name| labels.iter().find(|(found, _)| *found == name).map(|(_, value)| (*value).to_owned());
-            let (pod, container) = ((label("namespace")?, label("pod")?), label("container")?);
+            let pod = (label("namespace")?, label("pod")?);
+            let container = label("container")?;
             if self.pods.len() >= PODS_MAX && !self.pods.contains_key(&pod) {
                 return None;
             }

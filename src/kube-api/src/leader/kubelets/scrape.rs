@@ -48,7 +48,8 @@ impl Api {
 
 /// Starts a task for each new kubelet. Never returns, and the tasks end when it is dropped.
 async fn follow_nodes(api: &Arc<Api>, interval: Duration) {
-    let (mut tasks, mut followed) = (JoinSet::new(), HashSet::new());
+    let mut tasks = JoinSet::new();
+    let mut followed = HashSet::new();
     sleep(FIRST_ROUND_AFTER.min(interval)).await;
     loop {
         while let Some(Ok(ended)) = tasks.try_join_next() {
@@ -71,7 +72,8 @@ async fn follow_nodes(api: &Arc<Api>, interval: Duration) {
 
 /// The names of the Nodes that seem to be those of kubelets. None of them is parsed.
 async fn kubelets(api: &Api, cluster: &str) -> Result<Vec<String>, ReadError> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     // Requests of this thread get their turn too.
     tokio::task::yield_now().await;
     let view = api.replica.own_view();
@@ -106,7 +108,9 @@ struct Kubelet {
 impl Kubelet {
     /// Scrapes until the Node is gone or announces no endpoint. Returns its cluster and name.
     async fn follow(self, interval: Duration) -> (String, String) {
-        let (mut meter, mut is_slow, mut has_failed) = (Meter::default(), false, false);
+        let mut meter = Meter::default();
+        let mut is_slow = false;
+        let mut has_failed = false;
         while let Some(endpoint) = self.endpoint() {
             let pools = &self.api.writer.outbound.pools;
             let pool = if is_slow { &pools.slow_scrapes } else { &pools.quick_scrapes };

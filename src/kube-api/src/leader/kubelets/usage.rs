@@ -123,7 +123,8 @@ mod tests {
         let pod = |uid: &str, names: &[&str], now: Values| {
             (uid.to_owned(), names.iter().map(|name| ((*name).to_owned(), now)).collect::<BTreeMap<_, _>>())
         };
-        let (first, second) = (values(1.0, 100, None), values(2.0, 110, None));
+        let first = values(1.0, 100, None);
+        let second = values(2.0, 110, None);
         assert_eq!(meter.record(&first, vec![pod("a", &["x"], first), pod("b", &["x"], first)]), None);
         let usage = meter.record(&second, vec![pod("a", &["x"], second), pod("b", &["x", "y"], second)]);
         let containers = vec![ContainerUsage { name: "x".into(), cpu_nano: 100_000_000, memory_kib: 4 }];

@@ -54,7 +54,8 @@ impl FrontProxy {
         let (root, _) = root_keys(store, &store.replica.own_view());
         self.0.get_or_insert_with(&(cluster.to_owned(), fingerprint(&root), now_secs / USED_SECS), || {
             let (authority, authority_key) = authority(&root, cluster)?;
-            let (mut params, key) = (valid(now_secs, VALID_SECS), KeyPair::generate()?);
+            let mut params = valid(now_secs, VALID_SECS);
+            let key = KeyPair::generate()?;
             params.distinguished_name.push(DnType::CommonName, CLIENT);
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -129,7 +130,8 @@ mod tests {
         let pem = |root, cluster| authority_pem(&RootKey::new([root; 32]), cluster).expect("a certificate");
         let key = |root, cluster| authority(&RootKey::new([root; 32]), cluster).expect("a key").1.serialize_der();
         assert_eq!(pem(1, "a"), pem(1, "a"));
-        assert!(key(1, "a") != key(1, "b") && key(1, "a") != key(2, "a"));
+        assert!(key(1, "a") != key(1, "b"));
+        assert!(key(1, "a") != key(2, "a"));
     }
 
     #[test]

@@ -127,7 +127,8 @@ impl ApiService {
         let host = HeaderValue::try_from(format!("{}:{}", tls.name, self.service.port));
         request.headers_mut().insert(HOST, host.map_err(|error| error.to_string())?);
         front_proxy::name_user(request.headers_mut(), identity)?;
-        let (place, delivery) = (Place::Service(self.service.clone()), Delivery::of(&request));
+        let place = Place::Service(self.service.clone());
+        let delivery = Delivery::of(&request);
         Destination { cluster: &self.cluster, place: &place, tls: Some(&tls) }.send(outbound, request, delivery).await
     }
 

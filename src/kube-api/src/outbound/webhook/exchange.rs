@@ -38,7 +38,8 @@ pub(super) async fn post(outbound: &Outbound, cluster: &str, target: &Target, bo
     let tls = Tls { name: target.host(), authorities: Some(target.authorities.clone()), identity: None };
     let destination = Destination { cluster, place: &target.place, tls: Some(&tls) };
     let response = destination.send(outbound, request, Delivery::Repeatable).await?;
-    let (status, retry_after) = (response.status(), retry_after(&response));
+    let status = response.status();
+    let retry_after = retry_after(&response);
     let bytes_max = ANSWER_BYTES + GROWTH * body.len();
     if status.is_success() {
         let body = Limited::new(response.into_body(), bytes_max).collect().await;

@@ -110,9 +110,11 @@ mod tests {
     #[test]
     fn calls_are_limited_by_cluster() {
         let calls = Webhooks::default();
-        let (a, b) = (calls.of("a", 8), calls.of("b", 8));
+        let a = calls.of("a", 8);
+        let b = calls.of("b", 8);
         let _all = Arc::clone(&a).try_acquire_many_owned(8).expect("free");
-        assert!(calls.of("a", 8).try_acquire().is_err() && b.try_acquire().is_ok());
+        assert!(calls.of("a", 8).try_acquire().is_err());
+        assert!(b.try_acquire().is_ok());
         drop((a, b));
         assert!(calls.of("a", 8).try_acquire().is_err(), "a call is under way");
         drop(calls.of("c", 8));

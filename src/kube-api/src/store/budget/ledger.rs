@@ -235,7 +235,8 @@ impl Ledger {
     /// Moves the usage of a cluster to another tenant, or to none.
     fn assign_cluster(&mut self, id: &str, tenant: Option<Arc<str>>) {
         let cluster = account(&mut self.clusters, id);
-        let (used, before) = (cluster.used, std::mem::replace(&mut cluster.tenant, tenant.clone()));
+        let used = cluster.used;
+        let before = std::mem::replace(&mut cluster.tenant, tenant.clone());
         if let Some(before) = before {
             self.tenant(&before).used -= used;
         }

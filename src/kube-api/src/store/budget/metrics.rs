@@ -23,7 +23,8 @@ const TENANTS_MAX: usize = 100;
 static RESOURCES: LazyLock<HashMap<&str, HashMap<&str, String>>> = LazyLock::new(|| {
     let mut groups: HashMap<_, HashMap<_, _>> = HashMap::new();
     for kind in registry().kinds() {
-        let (group, plural) = (&*kind.storage_group, &*kind.plural);
+        let group = &*kind.storage_group;
+        let plural = &*kind.plural;
         let label = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
         groups.entry(group).or_default().insert(plural, label);
     }
@@ -102,7 +103,8 @@ impl Budgets {
             (Reverse(percents.max()), Arc::clone(id))
         });
 
-        let (usage, budgets) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
+        let usage = Family::<_, Gauge>::default();
+        let budgets = Family::<_, Gauge>::default();
         let refusals = Family::<_, Counter>::default();
         for (id, limits) in rows.into_iter().take(TENANTS_MAX) {
             for (name, used, allowed, refused) in limits {

@@ -133,7 +133,8 @@ impl BudgetRefusal {
     pub(super) fn explain(&self, tenant_id: &str, tenant_name: &str) -> OverBudget {
         let Self { limit, cause, requested, used, allowed } = *self;
         let show = |amount: i64| if limit == Limit::Bytes { format_size(amount) } else { amount.to_string() };
-        let (name, used_amount) = (limit.name(), limit.amount(used));
+        let name = limit.name();
+        let used_amount = limit.amount(used);
         let history =
             if limit == Limit::Bytes { format!(" ({} of history)", show(used.history)) } else { String::new() };
         let (advice, retry_after_secs) = match cause {

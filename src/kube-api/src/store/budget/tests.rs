@@ -43,7 +43,8 @@ fn terminating(bytes: usize) -> Value {
 impl Model {
     /// The tenant `acme` has this budget and the cluster `a`; the tenant `quiet` has the cluster `b`.
     fn new(budget: &Value) -> Self {
-        let (latest, history) = (BTreeMap::new(), Vec::new());
+        let latest = BTreeMap::new();
+        let history = Vec::new();
         let mut model =
             Self { budgets: Budgets::default(), latest, history, revision: Revision::ZERO, now: Instant::now() };
         model.budgets.finish_count();
@@ -70,7 +71,8 @@ impl Model {
         self.revision = self.revision.next();
         self.latest.extend(record.clone().map(|record| (key.clone(), record)));
         self.history.extend(previous.clone().map(|previous| (key.clone(), previous, self.revision)));
-        let (revision, kind) = (self.revision, EventKind::Update);
+        let revision = self.revision;
+        let kind = EventKind::Update;
         self.budgets.apply(&Event { revision, txn_end: revision, key, kind, record, previous });
     }
 
@@ -154,7 +156,8 @@ proptest! {
         let mut model = Model::new(&json!({}));
         let least_bytes = if has_small_versions { 0 } else { usize::try_from(HISTORY_CHUNK_BYTES).expect("small") };
         for (action, place, name, bytes) in steps {
-            let (cluster, tenant) = (["a", "b", "c"][place], ["acme", "quiet"][name % 2]);
+            let cluster = ["a", "b", "c"][place];
+            let tenant = ["acme", "quiet"][name % 2];
             let in_cluster = Key::new(cluster, "", ["pods", "secrets"][name % 2], "n", &name.to_string()).expect("a key");
             let credential = own_key("credentials", &name.to_string());
             let owned = json!({"tenant_id": tenant, "data": "x".repeat(least_bytes + bytes)});
@@ -244,7 +247,9 @@ fn no_kind_of_write_grows_without_bound() {
 fn waiting_helps_only_against_history() {
     let mut model = Model::new(&json!({"bytes": MIB}));
     let (updates, refusal) = model.repeat(|_| put_record(&key("", "configmaps", "x"), &object(100_000)));
-    assert!(updates > 10 && refusal.retry_after_secs.is_some() && refusal.message.contains("of history"), "{refusal}");
+    assert!(updates > 10, "{refusal}");
+    assert!(refusal.retry_after_secs.is_some(), "{refusal}");
+    assert!(refusal.message.contains("of history"), "{refusal}");
     assert_eq!(model.budgets.clusters_short_of_room(), ["a"]);
     let other = key("", "configmaps", "y");
     assert!(model.put(&other, &object(100_000)).expect_err("history").retry_after_secs.is_some());
@@ -259,7 +264,8 @@ fn waiting_helps_only_against_history() {
 #[test]
 fn what_runs_keeps_running_and_can_be_deleted() {
     let mut model = Model::new(&json!({}));
-    let (set, map) = (key("apps", "replicasets", "x"), key("", "configmaps", "x"));
+    let set = key("apps", "replicasets", "x");
+    let map = key("", "configmaps", "x");
     let (lease, pod) = (key("coordination.k8s.io", "leases", "x"), |n: usize| key("", "pods", &n.to_string()));
     for key in (0..100).map(pod).chain([set.clone(), map.clone()]) {
         model.put(&key, &object(100_000)).expect("fits");
@@ -275,7 +281,8 @@ fn what_runs_keeps_running_and_can_be_deleted() {
     let event = |n: usize, reason: &str| put_record(&key("", "events", &n.to_string()), &json!({"reason": reason}));
     model.commit(&[event(0, "Scheduled")]).expect_err("another Event");
     let (reports, refusal) = model.repeat(|n| event(n, "BudgetExceeded"));
-    assert!((100..5_000).contains(&reports) && refusal.retry_after_secs.is_some(), "{reports}: {refusal}");
+    assert!((100..5_000).contains(&reports), "{reports}: {refusal}");
+    assert!(refusal.retry_after_secs.is_some(), "{reports}: {refusal}");
     model.put(&own_key("clusters", "a"), &json!({"tenant_id": "acme", "more": 1})).expect("the operator's change");
 
     model.put(&map, &terminating(100_000)).expect("a deletion with a finalizer");

@@ -98,7 +98,8 @@ impl AttributeIndex {
         }
         // Expired objects are included, since a read at an exact revision shows them.
         let view = view.at(view.revision())?;
-        let (mut postings, mut after) = (Postings::default(), None);
+        let mut postings = Postings::default();
+        let mut after = None;
         loop {
             let page = view.scan(&self.subject.resource, after.as_ref(), PAGE)?;
             for (key, record) in &page.records {
@@ -136,10 +137,13 @@ impl AttributeIndex {
         if !self.follow(view, effort)? {
             return Ok(None);
         }
-        let (resource, hashes) = (self.subject.resource.bytes(), self.hashes(term));
+        let resource = self.subject.resource.bytes();
+        let hashes = self.hashes(term);
         let built = self.built.read();
         let Some((reached, postings)) = built.as_ref() else { return Ok(None) };
-        let (reached, objects, count) = (*reached, postings.objects(), postings.count(&hashes));
+        let reached = *reached;
+        let objects = postings.objects();
+        let count = postings.count(&hashes);
         let after_name = after.map(|key| self.name(key.bytes()));
         let names = postings.names(&hashes, self.name(prefix.bytes()), after_name, BATCH_KEYS);
         let keys = names.into_iter().map(|name| Key::from_bytes([&resource[..], name].concat().into()));

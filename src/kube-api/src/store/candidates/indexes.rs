@@ -106,7 +106,8 @@ mod tests {
     async fn indexes_are_limited_and_deleted() {
         let replica = Replica::memory(ReplicaId(1)).await;
         replica.admin().drop_cluster(ClusterId("gone".into())).await.expect("dropped");
-        let (view, all) = (replica.own_view(), AttributeIndexes::default());
+        let view = replica.own_view();
+        let all = AttributeIndexes::default();
         let admits = |cluster: &str, label: usize| all.admit(cluster, &subject(cluster, label)).is_some();
         let has = |cluster: &str, label: usize| all.peek(cluster, &subject(cluster, label)).is_some();
         let age = |by: Duration| {
@@ -114,12 +115,17 @@ mod tests {
             clusters.values_mut().flat_map(HashMap::values_mut).for_each(|kept| kept.last_used -= by);
         };
         assert_eq!((0..100).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX);
-        assert!(admits("a", 0) && admits("b", 0) && admits("gone", 0));
+        assert!(admits("a", 0));
+        assert!(admits("b", 0));
+        assert!(admits("gone", 0));
         age(PROTECTED_FOR);
         all.note_use("a", &subject("a", 0));
         assert_eq!((100..200).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX - 1);
         all.delete_unused(&view);
-        assert!(has("a", 0) && !has("a", 1) && has("b", 0) && !has("gone", 0));
+        assert!(has("a", 0));
+        assert!(!has("a", 1));
+        assert!(has("b", 0));
+        assert!(!has("gone", 0));
         age(KEPT_FOR);
         all.delete_unused(&view);
         assert!(all.clusters.lock().is_empty());

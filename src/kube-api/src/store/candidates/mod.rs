@@ -63,7 +63,8 @@ impl Candidates {
         let resource = if terms.is_empty() { None } else { resource_of(&prefix) };
         let with_subject = |term: &Term| Some((Subject::of(resource.as_ref()?, term), term.clone()));
         let terms = terms.iter().take(TERMS_MAX).filter_map(with_subject).collect();
-        let (store, source) = (Arc::clone(store), Source::Undecided);
+        let store = Arc::clone(store);
+        let source = Source::Undecided;
         Self { store, view, prefix, terms, source, read: 0, is_large: false, has_built: false }
     }
 
@@ -109,7 +110,8 @@ impl Candidates {
     fn read_batch(&self, batch: &Batch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
         // A view that can no longer be read is an error even without candidates.
         self.view.check_readable(self.prefix.cluster_part())?;
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let mut keys = batch.keys[batch.keys.partition_point(|key| Some(key) <= after)..].iter();
         for key in keys.by_ref() {
             let Some(record) = self.view.get(key)? else { continue };
@@ -130,7 +132,9 @@ impl Candidates {
         let Some((_, index, (subject, term))) = self.best_index() else { return Ok(Source::Scan) };
         let mut batch = index.look_up(&self.view, term, &self.prefix, after.as_ref(), Effort::Inline)?;
         if batch.is_none() && self.is_large {
-            let (view, term, prefix) = (self.view.clone(), term.clone(), self.prefix.clone());
+            let view = self.view.clone();
+            let term = term.clone();
+            let prefix = self.prefix.clone();
             let look_up = async move {
                 index.refresh(&view).await?;
                 index.look_up(&view, &term, &prefix, after.as_ref(), Effort::BelowScan)
@@ -153,7 +157,8 @@ impl Candidates {
 
     /// Builds the index of the first term that has none, if there is room for it.
     async fn build_index(&self) -> Result<(), ReadError> {
-        let (indexes, cluster) = (&self.store.attribute_indexes, self.prefix.cluster_part());
+        let indexes = &self.store.attribute_indexes;
+        let cluster = self.prefix.cluster_part();
         let lacking = self
             .terms
             .iter()

@@ -181,7 +181,9 @@ fn compare(held: &[Held], rules: &[Rule]) -> Comparison {
         1 + [&rule.verbs, &rule.groups, &rule.resources, &rule.names, &rule.urls].map(Vec::len).iter().sum::<usize>()
     };
     let costs: Vec<usize> = held.iter().map(|held| held.rules.iter().map(texts).sum()).collect();
-    let (mut comparisons, mut used, mut missing) = (0, BTreeSet::new(), Missing::default());
+    let mut comparisons = 0;
+    let mut used = BTreeSet::new();
+    let mut missing = Missing::default();
     for part in rules.iter().flat_map(Rule::parts) {
         let mut is_covered = false;
         for (index, (held, cost)) in held.iter().zip(&costs).enumerate() {
@@ -321,6 +323,7 @@ mod tests {
             &json!([{"verbs": long, "apiGroups": long, "resources": long, "resourceNames": long, "nonResourceURLs": long}]),
         );
         let Comparison::Missing(lines) = compare(&[], &wanted) else { panic!("nothing is held") };
-        assert!(lines.len() == 2 && lines.iter().all(|line| line.len() < 5 * SHOWN_BYTES_MAX));
+        assert!(lines.len() == 2);
+        assert!(lines.iter().all(|line| line.len() < 5 * SHOWN_BYTES_MAX));
     }
 }

@@ -62,7 +62,8 @@ pub(super) fn plan(
     mut object: Value,
 ) -> Result<WritePlan<Value>, Problem> {
     let replica = &write.store().replica;
-    let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
+    let scrutiny = reviews::of_object(write, view)?;
+    let unreviewed = Reviews::default();
     // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
     let is_own = write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
@@ -235,7 +236,8 @@ impl Host for ApiHost<'_> {
     }
 
     fn allocate(&mut self, object: &mut Value) -> Result<Outcome, Problem> {
-        let (lifecycle, context) = (lifecycle::of(self.write.kind), self.write.allocation(self.view));
+        let lifecycle = lifecycle::of(self.write.kind);
+        let context = self.write.allocation(self.view);
         if metadata::is_deleting(object)
             && metadata::finalizers(object).is_empty()
             && field::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0

@@ -109,7 +109,8 @@ fn check(node: &str, kind: &Kind, part: Part, old: Option<&Value>, new: &Value) 
         };
     };
     let fields = if part == Part::Main { writable.main } else { writable.status };
-    let (mut before, mut after) = (old.clone(), new.clone());
+    let mut before = old.clone();
+    let mut after = new.clone();
     for field in fields.iter().chain(&KEPT_BY_API) {
         field::remove(&mut before, field);
         field::remove(&mut after, field);
@@ -125,11 +126,13 @@ fn difference(before: &Value, after: &Value) -> Option<String> {
     let fields =
         |value: &Value| value.as_object().map(|map| map.keys().cloned().collect::<Vec<_>>()).unwrap_or_default();
     for part in fields(before).into_iter().chain(fields(after)) {
-        let (old, new) = (field::get(before, &[&part]), field::get(after, &[&part]));
+        let old = field::get(before, &[&part]);
+        let new = field::get(after, &[&part]);
         if old == new {
             continue;
         }
-        let (old, new) = (old.unwrap_or(&Value::Null), new.unwrap_or(&Value::Null));
+        let old = old.unwrap_or(&Value::Null);
+        let new = new.unwrap_or(&Value::Null);
         let differs = |field: &String| field::get(old, &[field]) != field::get(new, &[field]);
         let field = fields(old).into_iter().chain(fields(new)).find(differs);
         match field {
@@ -147,7 +150,8 @@ fn check_labels(node: &str, old: Option<&Value>, new: &Value) -> Result<(), Stri
     let labels = |object: Option<&Value>| {
         object.and_then(|object| field::map(object, &["metadata", "labels"])).cloned().unwrap_or_default()
     };
-    let (before, after) = (labels(old), labels(Some(new)));
+    let before = labels(old);
+    let after = labels(Some(new));
     let changed =
         before.keys().chain(after.keys()).find(|key| before.get(*key) != after.get(*key) && is_restricted_label(key));
     match changed {

@@ -175,7 +175,8 @@ impl ClusterReviewer {
 
     /// Expressions may take long, so they run on the workers of the tenant.
     fn answer_apart(&self, question: Question) -> BoxFuture<'static, Answer> {
-        let (own, place) = (self.clone(), self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX));
+        let own = self.clone();
+        let place = self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX);
         let answer: BoxFuture<'static, Answer> = Box::pin(async move { own.answer(question).await });
         Box::pin(async move {
             place.run(answer).await.unwrap_or_else(|| Answer::from(Err(Status::internal("admission was interrupted"))))
@@ -197,7 +198,8 @@ impl ClusterReviewer {
     }
 
     async fn answer_served(&self, question: Question) -> Answer {
-        let (phase, mut remarks) = (question.phase, Remarks::default());
+        let phase = question.phase;
+        let mut remarks = Remarks::default();
         let verdict = match AdmissionRequest::new(question, Arc::clone(&self.author)) {
             Ok(request) if phase == Phase::Mutate => self.mutate(&request, &mut remarks).await,
             Ok(request) => self.check(&request, &mut remarks).await.map(|()| None),
@@ -224,7 +226,8 @@ impl ClusterReviewer {
         for (index, webhook) in self.configuration.webhooks(Phase::Mutate, sent.action()) {
             steps.push(Mutator::Webhook(index, webhook));
         }
-        let (mut request, mut changes) = (sent.clone(), 0_usize);
+        let mut request = sent.clone();
+        let mut changes = 0_usize;
         // Those that may run again, each with the number of changes that it has seen.
         let mut again = Vec::new();
         for step in steps {
@@ -293,7 +296,8 @@ impl ClusterReviewer {
         }
         verdict?;
         let webhooks: Vec<_> = self.configuration.webhooks(Phase::Check, request.action()).collect();
-        let (mut calls, mut by_version) = (Vec::new(), BTreeMap::new());
+        let mut calls = Vec::new();
+        let mut by_version = BTreeMap::new();
         for (index, webhook) in webhooks {
             if let Some(matched) = self.request_for(webhook, request).await? {
                 let shared = by_version.entry(matched.version.api_version()).or_insert_with(|| Arc::new(matched));
@@ -327,7 +331,8 @@ impl ClusterReviewer {
         request: &AdmissionRequest,
         remarks: &mut Remarks,
     ) -> Result<Option<Value>, Failure> {
-        let (uid, until) = (fresh_id(), Instant::now() + webhook.timeout);
+        let uid = fresh_id();
+        let until = Instant::now() + webhook.timeout;
         let review = webhook.review(request, &uid)?;
         let target = Target::parse(&webhook.client_config);
         let target = target.map_err(|why| Failure::Call(format!("could not get REST client: {why}")))?;
@@ -420,7 +425,8 @@ impl ClusterReviewer {
         if let Some(hook) = hook {
             Box::pin(hook.records(&mut found)).await?;
         }
-        let (mut parsed, mut bytes) = (Vec::<Value>::new(), 0);
+        let mut parsed = Vec::<Value>::new();
+        let mut bytes = 0;
         for (_, record) in &found {
             // Most bindings have one parameter, which is not measured.
             bytes += parsed.last().map_or(0, |last| document::parsed_bytes(last.to_string().as_bytes()));

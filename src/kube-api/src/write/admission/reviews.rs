@@ -110,7 +110,8 @@ impl RequestReviews {
 
     fn consult(&self, write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
         let Some(sent) = &self.sent else { return Ok(Scrutiny::default()) };
-        let (cluster, user) = (&write.cluster.id, &write.identity.user);
+        let cluster = &write.cluster.id;
+        let user = &write.identity.user;
         let Some((configuration, guard)) = configured::read(write.writer, view, cluster)? else {
             return Ok(Scrutiny::default());
         };

@@ -312,7 +312,8 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
     }
     let conditions = field::items(new, &CONDITIONS);
     for (index, condition) in conditions.iter().enumerate() {
-        let (kind, at) = (field::text_or_empty(condition, &["type"]), at.index(index));
+        let kind = field::text_or_empty(condition, &["type"]);
+        let at = at.index(index);
         let status = field::text_or_empty(condition, &["status"]);
         if kind.is_empty() {
             errors.push(FieldError::required(&at.child("type"), ""));
@@ -325,7 +326,8 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         }
     }
     let certificate = |object| field::text_or_empty(object, &CERTIFICATE).to_owned();
-    let (before, after) = (certificate(old), certificate(new));
+    let before = certificate(old);
+    let after = certificate(new);
     if !before.is_empty() && before != after {
         let why = "updates may not modify existing certificate content";
         errors.push(FieldError::forbidden(&Path::new("status.certificate"), why));

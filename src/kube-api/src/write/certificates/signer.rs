@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn each_signer_signs_only_what_it_is_for() {
-        let (client, server) = (["client auth", "digital signature"], ["server auth", "digital signature"]);
+        let client = ["client auth", "digital signature"];
+        let server = ["server auth", "digital signature"];
         let jane = request("jane", &["dev", "ops"], &[]);
         let node = request("system:node:n1", &[NODES], &[]);
         let endpoint = request("system:node:n1", &[NODES], &["n1", "10.0.0.1"]);

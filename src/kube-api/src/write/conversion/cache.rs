@@ -69,6 +69,7 @@ mod tests {
             cache.insert(id(revision), content.clone());
             assert!(cache.get(&id(0)).is_some(), "{revision}");
         }
-        assert!(cache.get(&id(39)).is_some() && cache.len() <= 20);
+        assert!(cache.get(&id(39)).is_some());
+        assert!(cache.len() <= 20);
     }
 }

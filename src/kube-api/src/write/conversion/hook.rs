@@ -83,7 +83,8 @@ impl Hook {
         let until = Instant::now() + self.timeout;
         let mut rest = records;
         while !rest.is_empty() {
-            let (mut bytes, mut count) = (0, 0);
+            let mut bytes = 0;
+            let mut count = 0;
             while let Some((_, record)) = rest.get(count).filter(|_| count < BATCH_OBJECTS && bytes < BATCH_BYTES) {
                 bytes += record.value.len();
                 count += 1;
@@ -228,7 +229,9 @@ impl Hook {
         let failed = |why: String| Problem::webhook(review.failed(&why));
         let target = Target::parse(client_config).map_err(failed)?;
         let answer = slot.call(&target, review.body(), until).await.map_err(failed)?;
-        let (accepted, to, bytes) = (review_versions.clone(), to.to_owned(), answer.len());
+        let accepted = review_versions.clone();
+        let to = to.to_owned();
+        let bytes = answer.len();
         let read = async move {
             let review = Review::new(&accepted, &uid, &objects, &to)?;
             review.read(&answer)

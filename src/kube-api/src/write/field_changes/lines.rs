@@ -11,11 +11,16 @@ const CONTEXT_CHARACTERS: usize = 30;
 /// The positions of what was changed, removed or added. It takes linear time, so it need not find the fewest.
 pub(super) fn compare<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<(Option<usize>, Option<usize>)> {
     let same_end = old.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
-    let (old, new) = (&old[..old.len() - same_end], &new[..new.len() - same_end]);
-    let (mut in_old, mut in_new) = (Positions::of(old), Positions::of(new));
-    let (mut at_old, mut at_new, mut places) = (0, 0, Vec::new());
+    let old = &old[..old.len() - same_end];
+    let new = &new[..new.len() - same_end];
+    let mut in_old = Positions::of(old);
+    let mut in_new = Positions::of(new);
+    let mut at_old = 0;
+    let mut at_new = 0;
+    let mut places = Vec::new();
     while (at_old < old.len() || at_new < new.len()) && allowance::charge_step().is_ok() {
-        let (one, other) = (old.get(at_old), new.get(at_new));
+        let one = old.get(at_old);
+        let other = new.get(at_new);
         let (is_removed, is_added) = match (one, other) {
             (Some(one), Some(other)) if one == other => {
                 (at_old, at_new) = (at_old + 1, at_new + 1);

@@ -27,7 +27,8 @@ fn custom_labels(node: &Value) -> Map<String, Value> {
 /// The record needs no compare: it only changes together with the Node.
 pub(super) fn admit(write: &ObjectWrite<'_>, view: &View, old: Option<&Value>, new: &Value) -> Result<Claims, Problem> {
     let Some(node) = node_of(write.identity) else { return Ok(Claims::default()) };
-    let (before, after) = (old.map(custom_labels).unwrap_or_default(), custom_labels(new));
+    let before = old.map(custom_labels).unwrap_or_default();
+    let after = custom_labels(new);
     let is_checked = before != after && write.store().replica.is_active(Feature::NodeLabelRestriction);
     let Some(key) = key(&write.cluster.id, new).filter(|_| is_checked) else { return Ok(Claims::default()) };
     let own = record(view, &key)?.map(|(own, _)| own).unwrap_or_default();

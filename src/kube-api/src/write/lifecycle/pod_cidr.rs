@@ -105,7 +105,8 @@ pub(super) fn allocate(
         field::set(node, &ONE, subnet.to_string());
         field::set(node, &ALL, json!([subnet.to_string()]));
     }
-    let (key, holder) = (key(cluster, index)?, subnet_record(&name, field::text_or_empty(node, &["metadata", "uid"])));
+    let key = key(cluster, index)?;
+    let holder = subnet_record(&name, field::text_or_empty(node, &["metadata", "uid"]));
     Ok(Claims { compares: vec![Compare::absent(&key)], ops: vec![put_record(&key, &holder)] })
 }
 

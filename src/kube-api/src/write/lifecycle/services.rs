@@ -167,8 +167,8 @@ fn fill_cluster_ip(
             let is_allowed = is_inside || asked == "None" || held.iter().any(|claim| claim.name == asked);
             return Ok(is_allowed.then(|| asked.clone()));
         }
-        let (low, high) =
-            (if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 }, range.size().saturating_sub(2));
+        let low = if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 };
+        let high = range.size().saturating_sub(2);
         if low > high {
             Ok(None)
         } else {
@@ -281,7 +281,8 @@ fn fill_ports(
 ) -> Result<(), Problem> {
     let allocates = kind == "NodePort"
         || field::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
-    let (first, last) = (*NODE_PORTS.start(), *NODE_PORTS.end());
+    let first = *NODE_PORTS.start();
+    let last = *NODE_PORTS.end();
     let fresh = |taken: &mut BTreeSet<(&'static str, String)>| -> Result<i64, Problem> {
         let port = pick(context, "nodeports", taken, 0, last - first, |n| (first + n).to_string())?
             .ok_or_else(|| exhausted("no node port is left"))?;

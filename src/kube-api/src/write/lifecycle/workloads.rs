@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn an_accepted_workload_has_room_for_its_slots() {
         assert!(check_room(None, &workload(10_000, 100_000)).is_ok());
-        let (too_large, size) = (workload(10_000, 1_000_000), 1_000_000);
+        let too_large = workload(10_000, 1_000_000);
+        let size = 1_000_000;
         assert!(check_room(None, &too_large).is_err());
         assert!(check_room(Some(&workload(1, size)), &too_large).is_err());
         assert!(check_room(Some(&too_large), &workload(9_000, size)).is_ok(), "it may shrink");

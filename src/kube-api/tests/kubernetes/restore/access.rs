@@ -37,7 +37,8 @@ async fn grant(plane: &Plane, verbs: &[&str], resources: &[&str]) {
 async fn roles_decide_what_is_read_and_written() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;
-    let (at, maps) = (plane.revision(), format!("{SHOP}/configmaps"));
+    let at = plane.revision();
+    let maps = format!("{SHOP}/configmaps");
     plane.patch(&format!("{maps}/web"), MERGE, &json!({"data": {"a": "new"}})).await.expect(200);
     plane.post(&maps, &config_map("newer")).await.expect(201);
     for resource in ["secrets", "services"] {
@@ -55,7 +56,8 @@ async fn roles_decide_what_is_read_and_written() {
     }
     let done = report(post(&request).await.expect(200));
     assert_eq!(lines(&done), ["Delete ConfigMap newer", "Update ConfigMap web", "Create Service web"]);
-    assert!(done.notes[0].contains("may not list") && done.notes[0].contains("secrets"), "{:?}", done.notes);
+    assert!(done.notes[0].contains("may not list"), "{:?}", done.notes);
+    assert!(done.notes[0].contains("secrets"), "{:?}", done.notes);
     let history = plane.get("/quilt/history?resource=services").await.expect(200);
     assert!(field::text_or_empty(&history["changes"][0], &["user"]).ends_with(" as ann"), "{history}");
 
@@ -96,7 +98,8 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
         ("/quilt/history?namespace=shop&resource=secrets".to_owned(), 200),
     ] {
         let shown = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(status).to_string();
-        assert!(!shown.contains("former") && shown.contains("\"own\"") == (status == 200), "{path}: {shown}");
+        assert!(!shown.contains("former"), "{path}: {shown}");
+        assert!(shown.contains("\"own\"") == (status == 200), "{path}: {shown}");
         assert!(plane.get(&path).await.expect(200).to_string().contains("former-2"), "{path}");
     }
     let path = format!("{secrets}?watch=true&timeoutSeconds=1&resourceVersion={earlier}");
@@ -145,7 +148,8 @@ async fn quotas_and_pod_security_apply() {
     plane.remove(PODS).await;
     plane.remove(CONFIG_MAPS).await;
     plane.post(CONFIG_MAPS, &fixed("new")).await.expect(201);
-    let (quotas, one) = ("/api/v1/namespaces/default/resourcequotas", json!({"configmaps": "1"}));
+    let quotas = "/api/v1/namespaces/default/resourcequotas";
+    let one = json!({"configmaps": "1"});
     plane.post(quotas, &json!({"metadata": {"name": "q"}, "spec": {"hard": one}})).await.expect(201);
     plane.patch(&format!("{quotas}/q/status"), MERGE, &json!({"status": {"hard": one, "used": one}})).await.expect(200);
     let labels = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
@@ -175,7 +179,8 @@ async fn review(request: Request<Incoming>) -> Response<Body> {
 #[tokio::test]
 async fn webhooks_review_every_object() {
     let server = HttpsServer::start(review).await;
-    let (source, plane) = (Plane::restoring().await, server.plane().await);
+    let source = Plane::restoring().await;
+    let plane = server.plane().await;
     plane.replica.activation(Feature::Restores).await;
     source.fill_shop().await;
     let export = source.get("/quilt/export?namespace=shop").await.expect(200);

@@ -107,7 +107,8 @@ async fn writes_are_grouped_into_commands() {
     assert_eq!(plane.list_commands("namespace=other").await, [""; 0]);
 
     // Three commands of Helm without a pause: install, upgrade, and uninstall.
-    let (helm, map) = (Run { plane: &plane, user: "ann", session: None }, format!("{CONFIG_MAPS}/web"));
+    let helm = Run { plane: &plane, user: "ann", session: None };
+    let map = format!("{CONFIG_MAPS}/web");
     let record = |version: u8, status: &str| json!({"metadata": {"name": format!("sh.helm.release.v1.web.v{version}"), "labels": {"status": status}}});
     let path = |version: u8| format!("{SECRETS}/sh.helm.release.v1.web.v{version}");
     helm.write(Method::POST, SECRETS, &record(1, "pending-install")).await;
@@ -128,7 +129,8 @@ async fn writes_are_grouped_into_commands() {
 
 #[tokio::test]
 async fn commands_are_undone_one_after_the_other() {
-    let (plane, path) = (Plane::undoing().await, format!("{CONFIG_MAPS}/web"));
+    let plane = Plane::undoing().await;
+    let path = format!("{CONFIG_MAPS}/web");
     let read = async || plane.get(&path).await.body["data"]["a"].clone();
     let created = plane.run("0").write(Method::POST, CONFIG_MAPS, &config_map("web")).await;
     let first = plane.run("1").write(Method::PATCH, &path, &data("1")).await;
@@ -170,7 +172,8 @@ async fn what_went_with_a_deleted_object_comes_back_with_it() {
     plane.fill_shop().await;
     let web = plane.post(DEPLOYMENTS, &deployment("web", 1)).await.expect(201);
     plane.post(CONFIG_MAPS, &owned_by(config_map("owned"), &web)).await.expect(201);
-    let (before, run) = (plane.objects("").await, plane.run("1"));
+    let before = plane.objects("").await;
+    let run = plane.run("1");
     let id = run.write(Method::PATCH, &format!("{SHOP}/configmaps/web"), &data("new")).await;
     run.write(Method::DELETE, &format!("{DEPLOYMENTS}/web"), &json!({})).await;
     plane.store_as("system:controller:garbage", ["", "configmaps", "default", "owned"], |it| *it = Value::Null).await;
@@ -204,7 +207,9 @@ async fn a_namespace_is_not_deleted_with_what_others_have_put_in_it() {
 
 #[tokio::test]
 async fn finalizers_and_nodes_are_put_back() {
-    let (plane, node, map) = (Plane::undoing().await, "/api/v1/nodes/n", format!("{CONFIG_MAPS}/a"));
+    let plane = Plane::undoing().await;
+    let node = "/api/v1/nodes/n";
+    let map = format!("{CONFIG_MAPS}/a");
     plane.post(CONFIG_MAPS, &json!({"metadata": {"name": "a", "finalizers": ["example.com/hold"]}})).await.expect(201);
     let id = plane.run("1").write(Method::PATCH, &map, &json!({"metadata": {"finalizers": null}})).await;
     plane.restore(json!({"undo": id})).await;
@@ -215,7 +220,8 @@ async fn finalizers_and_nodes_are_put_back() {
         let node = plane.get(node).await.expect(200);
         json!([node["metadata"]["labels"], node["spec"]["taints"], node["spec"]["unschedulable"]])
     };
-    let (before, at) = (read().await, plane.revision());
+    let before = read().await;
+    let at = plane.revision();
     let mut taints = field::items(&plane.get(node).await.body, &["spec", "taints"]).to_vec();
     taints.push(json!({"key": "oops", "effect": "NoSchedule"}));
     let change = json!({"metadata": {"labels": {"zone": "b"}}, "spec": {"taints": taints, "unschedulable": true}});
@@ -259,7 +265,8 @@ async fn an_undo_reads_and_writes_only_what_its_caller_may() {
     bind(&plane, "default", "view", "jane").await;
     let listed = get(&plane, "jane", "/quilt/commands").await.expect(200);
     let plan = undo(json!({"undo": id, "dry_run": true})).await.expect(200);
-    assert!(listed["commands"][0]["id"] == id && !format!("{listed}{plan}").contains("hidden"), "{listed}{plan}");
+    assert!(listed["commands"][0]["id"] == id, "{listed}{plan}");
+    assert!(!format!("{listed}{plan}").contains("hidden"), "{listed}{plan}");
     assert_eq!(plan["conflicts"], json!(["secrets: the command has changed some, and you may not list them"]));
     assert_refused(undo(json!({"undo": id, "force": true})).await, 403, "cannot delete");
 }

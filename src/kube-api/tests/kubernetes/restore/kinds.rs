@@ -23,7 +23,8 @@ pub(super) fn owned_by(mut object: Value, owner: &Value) -> Value {
 
 #[tokio::test]
 async fn every_kind_is_cloned_or_left_out() {
-    let (plane, mut missing) = (Plane::restoring().await, std::collections::BTreeSet::new());
+    let plane = Plane::restoring().await;
+    let mut missing = std::collections::BTreeSet::new();
     let is_stored = |kind: &&std::sync::Arc<quilt_objects::kinds::Kind>| {
         kind.allows(Verb::Watch) && kind.group == kind.storage_group && kind.version == kind.storage_version
     };
@@ -48,7 +49,8 @@ async fn every_kind_is_cloned_or_left_out() {
 
 #[tokio::test]
 async fn a_service_keeps_its_addresses_unless_they_are_taken() {
-    let (plane, path) = (Plane::restoring().await, format!("{SERVICES}/web"));
+    let plane = Plane::restoring().await;
+    let path = format!("{SERVICES}/web");
     let before = plane.post(SERVICES, &service("web", "10.96.0.50")).await.expect(201);
     let request = json!({"at": plane.revision(), "resource": "svc", "name": "web"});
     plane.remove(&path).await;
@@ -59,13 +61,15 @@ async fn a_service_keeps_its_addresses_unless_they_are_taken() {
     plane.remove(&path).await;
     plane.post(SERVICES, &service("other", "10.96.0.50")).await.expect(201);
     let line = lines(&plane.restore(request).await).concat();
-    assert!(line.contains("address 10.96.0.50 is not free") && line.contains("port 30080 is not free"), "{line}");
+    assert!(line.contains("address 10.96.0.50 is not free"), "{line}");
+    assert!(line.contains("port 30080 is not free"), "{line}");
     assert_ne!(plane.get(&path).await.expect(200)["spec"]["clusterIP"], "10.96.0.50");
 }
 
 #[tokio::test]
 async fn what_had_finished_does_not_run_again() {
-    let (plane, jobs) = (Plane::restoring().await, "/apis/batch/v1/namespaces/default/jobs");
+    let plane = Plane::restoring().await;
+    let jobs = "/apis/batch/v1/namespaces/default/jobs";
     for name in ["done", "late", "open"] {
         plane.post(jobs, &smallest("batch", "jobs", name)).await.expect(201);
         plane.post(PODS, &pod(name)).await.expect(201);
@@ -98,7 +102,8 @@ async fn what_had_finished_does_not_run_again() {
 
 #[tokio::test]
 async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
-    let (claims, volumes) = ("/api/v1/namespaces/default/persistentvolumeclaims", "/api/v1/persistentvolumes");
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let volumes = "/api/v1/persistentvolumes";
     for (policy, driver, meanwhile, is_kept) in [
         ("Retain", "example.com", "released", true),
         ("Delete", "example.com", "released", false),
@@ -108,7 +113,8 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
         ("Delete", LOCAL_VOLUMES, "terminating", false),
         ("Delete", LOCAL_VOLUMES, "being cleaned", false),
     ] {
-        let (plane, path) = (Plane::switching().await, format!("{claims}/c"));
+        let plane = Plane::switching().await;
+        let path = format!("{claims}/c");
         let mut claim = smallest("", "persistentvolumeclaims", "c");
         claim["spec"]["volumeName"] = json!("v");
         let uid = plane.post(claims, &claim).await.expect(201)["metadata"]["uid"].take();
@@ -120,7 +126,8 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
         volume["spec"]["claimRef"] = json!({"namespace": "default", "name": "c", "uid": uid});
         plane.post(volumes, &volume).await.expect(201);
         plane.patch(&format!("{path}/status"), MERGE, &json!({"status": {"phase": "Bound"}})).await.expect(200);
-        let (at, export) = (plane.revision(), plane.get("/quilt/export?namespace=default").await.expect(200));
+        let at = plane.revision();
+        let export = plane.get("/quilt/export?namespace=default").await.expect(200);
         plane.remove(&path).await;
         if meanwhile != "nothing" {
             plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
@@ -157,7 +164,8 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
 
 #[tokio::test]
 async fn dependents_follow_their_owner() {
-    let (plane, sets) = (Plane::restoring().await, "/apis/apps/v1/namespaces/default/replicasets");
+    let plane = Plane::restoring().await;
+    let sets = "/apis/apps/v1/namespaces/default/replicasets";
     let web = plane.post(DEPLOYMENTS, &deployment("web", 1)).await.expect(201);
     let set = plane.post(sets, &owned_by(smallest("apps", "replicasets", "web-1"), &web)).await.expect(201);
     plane.post(PODS, &owned_by(pod("web-1-a"), &set)).await.expect(201);
@@ -187,7 +195,8 @@ async fn a_custom_resource_comes_back_with_its_definition() {
     plane.fill_shop().await;
     let database = "/apis/example.com/v1/namespaces/shop/databases/web";
     plane.patch(&format!("{database}/status"), MERGE, &json!({"status": {"replicas": 7}})).await.expect(200);
-    let (at, export) = (plane.revision(), plane.get("/quilt/export").await.expect(200));
+    let at = plane.revision();
+    let export = plane.get("/quilt/export").await.expect(200);
     let clone = plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
     assert!(lines(&report(clone)).concat().contains("Database web: its status starts empty"));
     plane.remove(database).await;
@@ -206,7 +215,8 @@ async fn a_custom_resource_comes_back_with_its_definition() {
 
 #[tokio::test]
 async fn a_revoked_token_stays_revoked() {
-    let (plane, secrets) = (Plane::restoring().await, "/api/v1/namespaces/default/secrets");
+    let plane = Plane::restoring().await;
+    let secrets = "/api/v1/namespaces/default/secrets";
     plane.post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "a"}})).await.expect(201);
     let token = json!({"type": "kubernetes.io/service-account-token", "metadata": {"name": "t", "annotations": {"kubernetes.io/service-account.name": "a"}}});
     let token = plane.post(secrets, &token).await.expect(201);
@@ -214,5 +224,6 @@ async fn a_revoked_token_stays_revoked() {
     plane.remove(secrets).await;
     assert_eq!(lines(&plane.restore(json!({"at": at})).await), [""; 0]);
     let sent = plane.restore(json!({"objects": [token]})).await;
-    assert!(sent.counts.written() == 0 && sent.notes[0].contains("1 of the objects"), "{sent:?}");
+    assert!(sent.counts.written() == 0, "{sent:?}");
+    assert!(sent.notes[0].contains("1 of the objects"), "{sent:?}");
 }

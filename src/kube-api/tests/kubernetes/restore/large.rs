@@ -53,14 +53,17 @@ fn pieces(plane: &Plane) -> usize {
 #[tokio::test]
 async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     let plane = Plane::restoring().await;
-    let (mut request, before) = (json!({"objects": objects()}), plane.objects("").await);
+    let mut request = json!({"objects": objects()});
+    let before = plane.objects("").await;
     let id = plane.plan(&request).await.id;
     request["plan"] = json!(id);
-    let (progress, revision) = (format!("{RESTORE}?plan={id}"), || plane.replica.own_view().revision().get());
+    let progress = format!("{RESTORE}?plan={id}");
+    let revision = || plane.replica.own_view().revision().get();
     let mut cuts = 0;
     loop {
         cuts += 1;
-        let (end, mut sent) = (revision() + cuts, Box::pin(plane.post(RESTORE, &request)));
+        let end = revision() + cuts;
+        let mut sent = Box::pin(plane.post(RESTORE, &request));
         std::future::poll_fn(|cx| if revision() >= end { Poll::Ready(()) } else { sent.as_mut().poll(cx).map(drop) })
             .await;
         drop(sent);
@@ -68,7 +71,8 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
         if plane.get(&progress).await.status == 202 {
             break;
         }
-        assert!(pieces(&plane) > 0 && !advance(&plane, 0).await, "its request may still be running");
+        assert!(pieces(&plane) > 0, "its request may still be running");
+        assert!(!advance(&plane, 0).await, "its request may still be running");
         assert!(advance(&plane, 3_600_000).await);
         assert_eq!(pieces(&plane), 0);
     }
@@ -128,9 +132,11 @@ async fn others_write_during_a_restore() {
     ];
     assert_eq!(done.notes[1..], notes);
     assert_eq!(plane.get(&claim).await.expect(200)["status"]["phase"], "Pending");
-    let (after, web) = (plane.objects("").await, plane.get(web).await.expect(200));
+    let after = plane.objects("").await;
+    let web = plane.get(web).await.expect(200);
     assert_eq!(after["configmaps/shop/m1998"]["data"]["a"], "b");
-    assert!(after.contains_key("databases/shop/web") && !after.contains_key("configmaps/shop/newer"));
+    assert!(after.contains_key("databases/shop/web"));
+    assert!(!after.contains_key("configmaps/shop/newer"));
     assert_eq!([&web["spec"]["replicas"], &web["status"]["replicas"]], [2, 9]);
 }
 
@@ -140,7 +146,8 @@ async fn a_restore_that_could_not_finish_does_not_begin() {
     let policy = Op::put(&TenantPolicy::key("default").expect("a key"), r#"{"budget":{"objects":1500}}"#);
     let txn = Txn::new(Vec::new(), vec![policy, Op::put(&enforcement_key().expect("a key"), "{}")]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
-    let (before, mut all) = (plane.revision(), objects());
+    let before = plane.revision();
+    let mut all = objects();
     assert_refused(plane.post(RESTORE, &json!({"objects": all})).await, 403, "exceeded budget");
     all[COUNT + 1]["data"] = json!({"no key": ""});
     assert_refused(plane.post(RESTORE, &json!({"objects": all})).await, 422, "secrets shop/s");

@@ -6,7 +6,8 @@ use super::*;
 
 /// A collection, and an object for it. Some of the fields that vary are immutable.
 fn draw_object(rng: &mut Rng, namespace: &str, name: &str) -> (String, Value) {
-    let (n, flag) = (rng.below(3), rng.percent(30));
+    let n = rng.below(3);
+    let flag = rng.percent(30);
     let (at, mut object) = match rng.below(8) {
         0 | 1 => (0, json!({"data": {format!("k{n}"): "v"}, "immutable": flag})),
         2 => (1, json!({"stringData": {"k": n.to_string()}, "type": if flag { "a/b" } else { "Opaque" }})),
@@ -25,7 +26,8 @@ fn draw_object(rng: &mut Rng, namespace: &str, name: &str) -> (String, Value) {
 
 /// The API refuses some of these writes.
 async fn write_anything(plane: &Plane, rng: &mut Rng) {
-    let (namespace, name) = (*rng.one(&["default", "one", "two"]), *rng.one(&["a", "b"]));
+    let namespace = *rng.one(&["default", "one", "two"]);
+    let name = *rng.one(&["a", "b"]);
     let (collection, object) = draw_object(rng, namespace, name);
     let path = format!("{collection}/{name}");
     let response = match rng.below(20) {
@@ -57,7 +59,9 @@ fn without_identity(mut objects: Objects) -> Objects {
 async fn check(seeds: std::ops::Range<u64>) {
     let mut seen = std::collections::BTreeSet::new();
     for seed in seeds {
-        let (plane, mut rng, mut points) = (Plane::restoring().await, Rng::new(seed), Vec::new());
+        let plane = Plane::restoring().await;
+        let mut rng = Rng::new(seed);
+        let mut points = Vec::new();
         for _ in 0..6 {
             for _ in 0..2 {
                 for _ in 0..rng.between(1, 40) {
@@ -65,7 +69,8 @@ async fn check(seeds: std::ops::Range<u64>) {
                 }
                 points.push((plane.revision(), plane.objects("").await));
             }
-            let ((at, wanted), before) = (rng.one(&points), plane.objects("").await);
+            let (at, wanted) = rng.one(&points);
+            let before = plane.objects("").await;
             let mut request = json!({"at": at, "prune": true});
             if rng.percent(30) {
                 let export = plane.get(&format!("/quilt/export?at={at}")).await.expect(200);

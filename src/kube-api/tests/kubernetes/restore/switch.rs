@@ -164,7 +164,8 @@ async fn on_a_lost_node_pods_go_at_once_and_the_former_volume_is_retained() {
     plane.lose_node_and_add_volume().await;
 
     let done = lines(&plane.restore(ask("c", "new")).await);
-    assert!(done[0].contains("removed at once") && done[0].contains("nothing creates it again"), "{done:?}");
+    assert!(done[0].contains("removed at once"), "{done:?}");
+    assert!(done[0].contains("nothing creates it again"), "{done:?}");
     assert!(done[1].starts_with("Update PersistentVolume old: it gets the policy Retain"), "{done:?}");
     plane.get(&format!("{PODS}/bare")).await.expect(404);
     plane.assert_bound("c", "new").await;
@@ -186,10 +187,8 @@ async fn no_claim_is_moved_back_to_a_lost_node() {
 
     assert_refused(plane.post(RESTORE, &ask("c", "old")).await, 409, "is on node n, which is missing, is not ready");
     let incomplete = plane.restore(json!({"at": at, "namespace": "default"})).await.incomplete;
-    assert!(
-        incomplete[0].contains("default/c: it stays as it is") && incomplete[0].ends_with("node n"),
-        "{incomplete:?}"
-    );
+    assert!(incomplete[0].contains("default/c: it stays as it is"), "{incomplete:?}");
+    assert!(incomplete[0].ends_with("node n"), "{incomplete:?}");
     assert!(incomplete[1].contains("default/deleted: it has its volume again, but the node"), "{incomplete:?}");
     plane.assert_bound("c", "new").await;
 }

@@ -58,14 +58,16 @@ impl Write {
     }
 
     async fn send(&self, run: Run<'_>) {
-        let (collection, template) = (OBJECTS[self.object].0, deployment("x", 1));
+        let collection = OBJECTS[self.object].0;
+        let template = deployment("x", 1);
         let path = format!("{collection}/x");
         let (method, path, body) = match &self.edit {
             Edit::Create if self.object == DEPLOYMENT => (Method::POST, collection, template),
             Edit::Create => (Method::POST, collection, json!({"metadata": {"name": "x"}})),
             Edit::Delete => (Method::DELETE, &*path, json!({})),
             Edit::Set(name, value) if self.object == DEPLOYMENT => {
-                let (mut patch, mut variable) = (json!({}), json!({"name": name, "value": value}));
+                let mut patch = json!({});
+                let mut variable = json!({"name": name, "value": value});
                 if value.is_none() {
                     variable = json!({"name": name, "$patch": "delete"});
                 }
@@ -104,16 +106,20 @@ async fn read_state(plane: &Plane) -> Model {
 
 /// Interleaved commands. Each write changes something.
 async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Write> {
-    let (mut writes, round) = (Vec::new(), plane.revision());
+    let mut writes = Vec::new();
+    let round = plane.revision();
     for step in 0..rng.between(2, 12) {
-        let (command, object, name) = (rng.index(4), rng.index(OBJECTS.len()), *rng.one(&FIELDS));
+        let command = rng.index(4);
+        let object = rng.index(OBJECTS.len());
+        let name = *rng.one(&FIELDS);
         let edit = match model.get(&object) {
             None => Edit::Create,
             Some(_) if rng.percent(15) => Edit::Delete,
             Some(fields) if fields.contains_key(name) && rng.percent(30) => Edit::Set(name, None),
             Some(_) => Edit::Set(name, Some(format!("v{round}-{step}"))),
         };
-        let (write, session) = (Write { command, object, edit, revision: 0 }, format!("{round}-{command}"));
+        let write = Write { command, object, edit, revision: 0 };
+        let session = format!("{round}-{command}");
         write.send(Run { plane, user: USERS[command % USERS.len()], session: Some(&session) }).await;
         write.apply(&mut model);
         writes.push(Write { revision: plane.replica.own_view().revision().get(), ..write });
@@ -125,7 +131,9 @@ async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Wri
 async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
     let mut without = read_state(plane).await;
     let writes = run_commands(plane, rng, without.clone()).await;
-    let (chosen, present, revision) = (rng.one(&writes), read_state(plane).await, plane.revision());
+    let chosen = rng.one(&writes);
+    let present = read_state(plane).await;
+    let revision = plane.revision();
     let (own, others): (Vec<&Write>, Vec<&Write>) = writes.iter().partition(|it| it.command == chosen.command);
     others.iter().for_each(|write| write.apply(&mut without));
     let response = plane.post(RESTORE, &json!({"undo": chosen.revision})).await;
@@ -146,14 +154,17 @@ async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
             && present.get(object) != without.get(object)
     };
     let certain = BTreeSet::from_iter(possible.iter().copied().filter(is_certain));
-    assert!(!named.is_empty() && named.is_subset(&possible) && certain.is_subset(&named), "{message} in {writes:?}");
+    assert!(!named.is_empty(), "{message} in {writes:?}");
+    assert!(named.is_subset(&possible), "{message} in {writes:?}");
+    assert!(certain.is_subset(&named), "{message} in {writes:?}");
     false
 }
 
 async fn check(seeds: std::ops::Range<u64>) {
     let mut outcomes = [0; 2];
     for seed in seeds {
-        let (plane, mut rng) = (Plane::undoing().await, Rng::new(seed));
+        let plane = Plane::undoing().await;
+        let mut rng = Rng::new(seed);
         for _ in 0..60 {
             outcomes[usize::from(check_undo(&plane, &mut rng).await)] += 1;
         }

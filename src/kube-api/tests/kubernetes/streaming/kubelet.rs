@@ -24,7 +24,8 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// The runtime. What its commands and ports have read goes to `stored`.
 fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -> Response<Body> {
-    let (uri, headers) = (request.uri().to_string(), request.headers());
+    let uri = request.uri().to_string();
+    let headers = request.headers();
     let is_port = uri.starts_with("/portForward/");
     if websocket::is_requested(headers) {
         let is_known = !is_port && websocket::offered(headers).any(|offered| offered == "v4.channel.k8s.io");
@@ -121,7 +122,8 @@ async fn ask(plane: &Plane, path: &str, protocols: &str) -> (String, DuplexStrea
 async fn open(plane: &Plane, path: &str, protocols: &str) -> DuplexStream {
     let (header, client) = ask(plane, path, protocols).await;
     let chosen = format!("sec-websocket-protocol: {}\r\n", protocols.split(',').next().expect("one"));
-    assert!(header.starts_with("HTTP/1.1 101 ") && header.contains(&chosen), "{header}");
+    assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
+    assert!(header.contains(&chosen), "{header}");
     assert!(header.contains("sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{header}");
     client
 }
@@ -197,7 +199,8 @@ async fn a_terminal_gets_each_size() {
 async fn a_slow_client_holds_up_its_container_and_loses_nothing() {
     let (plane, _) = start().await;
     let (mut from, mut to) = split(open(&plane, "attach?stdin=1&stdout=1", V5).await);
-    let (input, mut sent) = (pattern(), 0);
+    let input = pattern();
+    let mut sent = 0;
     let (stalled, mut has_stalled) = mpsc::channel(1);
     let upload = async {
         let mut is_stalled = false;
@@ -253,7 +256,8 @@ async fn failures_of_the_node_reach_the_client() {
 async fn port_forwarding_is_taken_out_of_its_websocket() {
     let (plane, mut stored) = start().await;
     let mut client = open(&plane, "portforward", TUNNEL).await;
-    let (expected, mut download) = (pattern(), Vec::new());
+    let expected = pattern();
+    let mut download = Vec::new();
     while download.len() < expected.len() {
         download.extend(receive(&mut client).await.expect("more"));
     }
@@ -270,7 +274,8 @@ async fn port_forwarding_is_taken_out_of_its_websocket() {
 #[tokio::test]
 async fn what_a_node_knows_is_not_translated() {
     let (with_kubelet, _) = start().await;
-    let (agent, control_plane) = (Pair::new(), Pair::new());
+    let agent = Pair::new();
+    let control_plane = Pair::new();
     let with_agent = plane(Some(control_plane.credential())).await;
     announce(&with_agent, endpoint(&agent, &control_plane).await, &agent.sha256()).await;
     for (plane, path, protocol) in [
@@ -281,6 +286,7 @@ async fn what_a_node_knows_is_not_translated() {
         let (header, mut client) = ask(plane, path, protocol).await;
         assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
         let asked = line(&mut client).await;
-        assert!(asked.starts_with("GET ") && asked.contains("sec-websocket-key"), "{protocol}: {asked}");
+        assert!(asked.starts_with("GET "), "{protocol}: {asked}");
+        assert!(asked.contains("sec-websocket-key"), "{protocol}: {asked}");
     }
 }

@@ -34,7 +34,8 @@ impl Kernel {
     pub(super) fn apply(&mut self, transaction: &str) {
         for line in transaction.lines() {
             let words: Vec<&str> = line.splitn(6, ' ').chain(["", ""]).collect();
-            let (name, rest) = (words[4].to_owned(), words[5]);
+            let name = words[4].to_owned();
+            let rest = words[5];
             let list = || rest.trim_matches(['{', '}', ' ']).split(", ");
             let is_accepted = match words[..4] {
                 ["add", "table", "ip", "quilt"] => true,
@@ -84,7 +85,8 @@ impl Kernel {
 
     /// `roll` stands for every random number.
     pub(super) fn send(&mut self, layout: &Layout, packet: Packet, roll: usize) -> Outcome {
-        let (chains, original) = (&self.chains, packet.to);
+        let chains = &self.chains;
+        let original = packet.to;
         let mut path = Path { sets: &mut self.sets, chains, layout, packet, original, roll, is_masqueraded: false };
         let is_from_host = packet.link.is_empty();
         let result = path.pass(if is_from_host { "output" } else { "prerouting" }).and_then(|()| {

@@ -119,7 +119,8 @@ struct TestNode {
 impl TestNode {
     /// With two Pods that no policy selects.
     fn new() -> Self {
-        let (layout, directory) = (Layout::example(), tempfile::tempdir().expect("a directory"));
+        let layout = Layout::example();
+        let directory = tempfile::tempdir().expect("a directory");
         let stored = Stored::open(directory.path().to_owned(), "id").expect("opens");
         let rules = Rules::new(layout.clone());
         let mut node = Self { layout, stored, rules, kernel: Kernel::default(), _directory: directory };
@@ -135,7 +136,8 @@ impl TestNode {
             let mut delta = ClusterNetwork { is_delta: true, ..ClusterNetwork::default() };
             match change {
                 Change::Service(n, service) => {
-                    let (name, cluster_ip) = (SERVICES[n].0.to_owned(), Some(ip(SERVICES[n].1)));
+                    let name = SERVICES[n].0.to_owned();
+                    let cluster_ip = Some(ip(SERVICES[n].1));
                     delta.services.insert(name, service.map(|service| Service { cluster_ip, ..service }));
                 }
                 Change::Policy(n, policy) => drop(delta.pods.insert(n.to_string(), policy)),
@@ -192,7 +194,8 @@ proptest! {
         let mut node = TestNode::new();
         for batch in batches {
             node.apply(batch);
-            let (mut rules, mut anew) = (Rules::new(node.layout.clone()), Kernel::default());
+            let mut rules = Rules::new(node.layout.clone());
+            let mut anew = Kernel::default();
             rules.rebuild(&node.stored.cluster.borrow(), &node.stored.pods);
             anew.apply(&rules.take_transaction());
             prop_assert_eq!(&node.kernel, &anew);
@@ -344,7 +347,8 @@ fn others_serve_the_api_and_dns_while_the_agent_is_away() {
     let api = Change::Service(2, Some(simple_service(Protocol::Tcp, &["10.0.0.9"])));
     node.apply([api, Change::Policy(0, only("10.96.0.1")), Change::Policy(1, only("10.96.0.10"))]);
     let to = |to, is_masqueraded| Outcome::Delivered { to: at(to), is_masqueraded };
-    let (api, dns) = ("10.96.0.1:443", "10.96.0.10:53");
+    let api = "10.96.0.1:443";
+    let dns = "10.96.0.10:53";
     assert_eq!(node.send("veth1", LOCAL_PODS[0], "tcp", api, 0), to("10.42.0.1:4430", false));
     node.kernel.expire();
     for (link, from, protocol, frontend, outcome) in [

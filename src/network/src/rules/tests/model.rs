@@ -35,7 +35,9 @@ impl Model<'_> {
 
     /// `None` if the destination is nobody's frontend.
     fn choose(&self, packet: Packet) -> Option<Choice> {
-        let (layout, address, port) = (self.layout, *packet.to.ip(), packet.to.port());
+        let layout = self.layout;
+        let address = *packet.to.ip();
+        let port = packet.to.port();
         let is_peer = self.cluster.nodes.values().flatten().any(|node| node.address == address);
         let is_reserved = self.is_host(address) && (packet.protocol, port) == ("tcp", 6443);
         if is_reserved || (is_peer && packet.link.is_empty()) {
@@ -109,7 +111,8 @@ impl Model<'_> {
     }
 
     fn deliver(&self, packet: Packet, to: SocketAddrV4, keeps_address: bool) -> Outcome {
-        let (layout, from) = (self.layout, packet.from);
+        let layout = self.layout;
+        let from = packet.from;
         let allows = |rules: &Option<Vec<PolicyRule>>, peer: Ipv4Addr, port: u16| {
             let allows = |rule: &PolicyRule| {
                 let mut ports = rule.ports.iter().filter(|ports| protocol_name(ports.protocol) == packet.protocol);
@@ -118,7 +121,8 @@ impl Model<'_> {
             };
             rules.as_ref().is_none_or(|rules| rules.iter().any(allows))
         };
-        let (is_hairpin, is_for_agent) = (from == *to.ip() && to != packet.to, *to.ip() == layout.bridge_address());
+        let is_hairpin = from == *to.ip() && to != packet.to;
+        let is_for_agent = *to.ip() == layout.bridge_address();
         let mut stands_for = vec![if is_for_agent { packet.to } else { to }];
         if is_for_agent && to.port() == layout.gateway_port {
             let replicas = self.cluster.services.get("default/kubernetes").into_iter().flatten();

@@ -203,7 +203,8 @@ fn a_changed_object_is_reviewed_again() {
         let mut object = pod();
         field::set(&mut object, &["metadata", "labels", "round"], round.to_string());
         let admitted = admit(&mut Objects::default(), &request(CLIENT, None, &reviews), &mut object);
-        assert!(matches!(admitted, Err(Stop::Unanswered)) && reviews.are_incomplete());
+        assert!(matches!(admitted, Err(Stop::Unanswered)));
+        assert!(reviews.are_incomplete());
         fetch(&reviews).is_ok()
     });
     assert_eq!(rounds.count(), 16);
@@ -229,7 +230,8 @@ fn every_author_gets_the_same_pod() {
     field::set(&mut mirror, &["metadata", "annotations", quilt_values::well_known::MIRROR], "x");
     field::set(&mut mirror, &["spec", "nodeName"], "n");
     let mirror = spec(CLIENT, mirror);
-    assert!(mirror["volumes"].is_null() && mirror["imagePullSecrets"].is_null(), "{mirror}");
+    assert!(mirror["volumes"].is_null(), "{mirror}");
+    assert!(mirror["imagePullSecrets"].is_null(), "{mirror}");
 }
 
 /// A Pod stored before a default existed can still be labelled, and gets the default with that update.

@@ -196,7 +196,8 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, Status> {
 /// Whether the name is of the form that `generateName` gives.
 fn has_generated_name(object: &Value) -> bool {
     let text = |field| field::text_or_empty(object, &["metadata", field]);
-    let (name, prefix) = (text("name"), text("generateName"));
+    let name = text("name");
+    let prefix = text("generateName");
     let example = names::generate(prefix, Default::default());
     let start = example.get(..example.len().saturating_sub(names::suffix(Default::default()).len()));
     !prefix.is_empty() && name.len() == example.len() && start.is_some_and(|start| name.starts_with(start))

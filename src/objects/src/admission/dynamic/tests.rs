@@ -69,7 +69,8 @@ fn with(mut object: Value, more: &Value) -> Value {
 fn rules_and_selectors_match() {
     let rules = |more: Value| json!({"rules": [with(rule(&["*"]), &more)]});
     let all = |more: Value| with(rules(json!({})), &more);
-    let (prod, web) = (json!({"matchLabels": {"env": "prod"}}), json!({"matchLabels": {"app": "web"}}));
+    let prod = json!({"matchLabels": {"env": "prod"}});
+    let web = json!({"matchLabels": {"app": "web"}});
     for (spec, line, matches) in [
         (json!({}), "CREATE v1 pods", false),
         (all(json!({})), "CREATE v1 pods", true),
@@ -92,7 +93,8 @@ fn rules_and_selectors_match() {
         (all(json!({"objectSelector": web})), "DELETE v1 pods", true),
         (all(json!({"objectSelector": prod})), "UPDATE v1 pods", false),
     ] {
-        let (criteria, request) = (Criteria::read(&spec, "rules"), request(line));
+        let criteria = Criteria::read(&spec, "rules");
+        let request = request(line);
         let is_matched = criteria.selects(&request) && criteria.version(&request, &[]).is_some();
         assert_eq!(is_matched && criteria.may_match(request.action()), matches, "{line} {spec}");
     }
@@ -195,7 +197,8 @@ fn answers_are_checked() {
                 .to_owned(),
         ),
     ] {
-        let (webhook, mut remarks) = (webhook(phase, &json!({})), Remarks::default());
+        let webhook = webhook(phase, &json!({}));
+        let mut remarks = Remarks::default();
         let response = with(json!({"uid": "1"}), &response);
         let body = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
         let request = request(&format!("{line} v1 configmaps"));
@@ -259,7 +262,8 @@ fn policies_validate() {
 fn policies_warn_and_annotate() {
     let spec = json!({"validations": [{"expression": "true"}, {"expression": "false", "message": "no"}],
         "auditAnnotations": [{"key": "who", "valueExpression": "request.userInfo.username"}]});
-    let ((policy, binding), mut remarks) = (bound(Phase::Check, &spec, &["Warn", "Audit"]), Remarks::default());
+    let (policy, binding) = bound(Phase::Check, &spec, &["Warn", "Audit"]);
+    let mut remarks = Remarks::default();
     policy.validate(&binding, &request("CREATE v1 pods"), &Value::Null, &authorize, &mut remarks).expect("allowed");
     assert_eq!(remarks.warnings, ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'b': no"]);
     let [(_, failures), own] = &remarks.annotations[..] else { panic!("{remarks:?}") };
@@ -275,7 +279,8 @@ fn each_mutation_sees_the_one_before() {
             "applyConfiguration": {"expression": "Object{metadata: Object.metadata{labels: {'team': params.data.team}}}"}},
         {"patchType": "JSONPatch", "jsonPatch": {"expression": patch}},
     ]});
-    let ((policy, binding), mut request) = (bound(Phase::Mutate, &spec, &[]), request("UPDATE v1 configmaps"));
+    let (policy, binding) = bound(Phase::Mutate, &spec, &[]);
+    let mut request = request("UPDATE v1 configmaps");
     let refused = policy.mutate(&binding, &mut request, &Value::Null, &authorize).expect_err("no parameters");
     assert!(refused.message.starts_with("policy 'p' with binding 'b' denied request: "), "{refused}");
     policy.mutate(&binding, &mut request, &json!({"data": {"team": "x"}}), &authorize).expect("mutated");
@@ -288,7 +293,8 @@ fn a_policy_with_many_bindings_says_little() {
         "auditAnnotations": [{"key": "k", "valueExpression": "'v'"}]});
     let policy = Policy::read(Phase::Check, &json!({"spec": spec}));
     let binding = Binding::read(&json!({"spec": {"validationActions": ["Warn"]}}));
-    let (request, mut remarks) = (request("CREATE v1 pods"), Remarks::default());
+    let request = request("CREATE v1 pods");
+    let mut remarks = Remarks::default();
     for _ in 0..300 {
         policy.validate(&binding, &request, &Value::Null, &authorize, &mut remarks).expect("it only warns");
     }

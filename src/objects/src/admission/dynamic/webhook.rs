@@ -150,7 +150,8 @@ impl Webhook {
     }
 
     fn check_response<'a>(&self, review: &'a Value, uid: &str) -> Result<&'a Value, String> {
-        let (version, kind) = (field::text_or_empty(review, &["apiVersion"]), field::text_or_empty(review, &["kind"]));
+        let version = field::text_or_empty(review, &["apiVersion"]);
+        let kind = field::text_or_empty(review, &["kind"]);
         if self.is_strict() && (version, kind) != ("admission.k8s.io/v1", "AdmissionReview") {
             let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
             let expected = "admission.k8s.io/v1, Kind=AdmissionReview";
@@ -200,8 +201,8 @@ impl Webhook {
     /// The client gets the code, the reason and the details that the webhook has chosen.
     fn denial(&self, status: &Value) -> Status {
         let text = |object: &Value, field: &str| field::text_or_empty(object, &[field]).to_owned();
-        let (denied, reason) =
-            (format!("admission webhook {:?} denied the request", self.name), text(status, "reason"));
+        let denied = format!("admission webhook {:?} denied the request", self.name);
+        let reason = text(status, "reason");
         let message = match [text(status, "message"), reason.clone()].into_iter().find(|why| !why.is_empty()) {
             Some(why) => format!("{denied}: {why}"),
             None => format!("{denied} without explanation"),

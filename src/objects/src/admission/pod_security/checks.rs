@@ -328,7 +328,8 @@ fn proc_mount(pod: &Pod<'_>) -> Option<Violation> {
 }
 
 fn se_linux(pod: &Pod<'_>) -> Option<Violation> {
-    let (mut types, mut fields) = (BTreeSet::new(), BTreeSet::new());
+    let mut types = BTreeSet::new();
+    let mut fields = BTreeSet::new();
     let setters = pod.setters("seLinuxOptions", |options| {
         let text = |field: &str| field::text_or_empty(options, &[field]);
         let has_type = note(&mut types, Some(text("type")).filter(|of_type| !pod.allows(SE_LINUX_TYPES, of_type)));

@@ -155,7 +155,8 @@ const HOST_PID: &str = "PodSecurity \"baseline:latest\": host namespaces (hostPI
 
 #[test]
 fn each_mode_has_its_own_effect() {
-    let (wrong, would) = (pod("p", true), format!("would violate {HOST_PID}"));
+    let wrong = pod("p", true);
+    let would = format!("would violate {HOST_PID}");
     let refusal = format!("403 pods \"p\" is forbidden: violates {HOST_PID}");
     for (mode, expected, is_recorded) in
         [("enforce", Err(refusal), false), ("warn", Ok(vec![would.clone()]), false), ("audit", Ok(vec![]), true)]
@@ -188,7 +189,8 @@ fn templates_are_warned_about() {
 
 #[test]
 fn an_update_is_checked_if_it_changes_what_runs() {
-    let (host, old) = (Namespace::labelled(&[("enforce", "baseline")]), pod("p", true));
+    let host = Namespace::labelled(&[("enforce", "baseline")]);
+    let old = pod("p", true);
     let app_armor = format!("{APP_ARMOR}a");
     for (path, value, is_checked) in [
         (&["metadata", "labels", "a"][..], json!("b"), false),
@@ -210,7 +212,8 @@ fn invalid_labels_are_refused_when_they_are_set() {
     let host = Namespace::default();
     for version in ["", "1.2", "v1", "v1.", "v1.01", "v1.+1", "v1.-1", "v2.0", "v1.2.3", "v1.9999999999999999999"] {
         let refusal = host.write("Namespace", None, &namespace(&[("warn-version", version)])).expect_err(version);
-        assert!(refusal.starts_with("422") && refusal.ends_with(r#"must be "latest" or "v1.x""#), "{refusal}");
+        assert!(refusal.starts_with("422"), "{refusal}");
+        assert!(refusal.ends_with(r#"must be "latest" or "v1.x""#), "{refusal}");
     }
     let invalid = [("enforce", "nonsense"), ("audit", "")];
     let stored = namespace(&invalid);

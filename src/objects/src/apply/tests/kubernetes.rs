@@ -185,7 +185,8 @@ fn ownership_is_converted_between_versions() {
     };
     let refused = apply(autoscalers("v2"), Some(&live), &new(60, 4), by("new"), Force::Refuse).expect_err("conflicts");
     let text = refused.to_string();
-    assert!(text.contains("- .spec.maxReplicas") && text.contains("- .spec.targetCPUUtilizationPercentage"), "{text}");
+    assert!(text.contains("- .spec.maxReplicas"), "{text}");
+    assert!(text.contains("- .spec.targetCPUUtilizationPercentage"), "{text}");
     let both = apply(autoscalers("v2"), Some(&live), &new(50, 3), by("new"), Force::Refuse).expect("the same values");
     // The old manager now applies in the new version, without the metrics. They stay, because the other manager owns
     // them.

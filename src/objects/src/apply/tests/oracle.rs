@@ -44,7 +44,8 @@ fn kubernetes_own_library_agrees() {
     let mut different = 0;
     for seed in 0..CASES {
         let mut random = Random::new(seed);
-        let (mut live, mut managers) = (json!({}), Managers::default());
+        let mut live = json!({});
+        let mut managers = Managers::default();
         for _ in 0..STEPS {
             let (name, operation) =
                 [("a", Operation::Apply), ("b", Operation::Apply), ("u", Operation::Update), ("v", Operation::Update)]

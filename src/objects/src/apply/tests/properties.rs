@@ -50,7 +50,8 @@ impl World {
     }
 
     fn apply(&mut self, name: &str, object: &Value, force: Force) -> bool {
-        let (writer, reset) = (Self::manager(name, Operation::Apply), FieldSet::default());
+        let writer = Self::manager(name, Operation::Apply);
+        let reset = FieldSet::default();
         let change = Change { versions: &self.types, writer: &writer, reset: &reset };
         match change.apply(&self.live, object, &mut self.managers.clone(), "", force) {
             Ok(_) => {
@@ -62,7 +63,8 @@ impl World {
     }
 
     fn update(&mut self, name: &str, object: Value) {
-        let (writer, reset) = (Self::manager(name, Operation::Update), FieldSet::default());
+        let writer = Self::manager(name, Operation::Update);
+        let reset = FieldSet::default();
         let change = Change { versions: &self.types, writer: &writer, reset: &reset };
         change.update(&self.live, &object, &mut self.managers, "");
         self.live = object;
@@ -127,7 +129,8 @@ proptest! {
         let object = world.object(seed);
         assert!(world.apply("one", &object, Force::Take));
         assert_eq!(world.fields("one"), world.owned(&object));
-        let (live, managers) = (world.live.clone(), world.managers.clone());
+        let live = world.live.clone();
+        let managers = world.managers.clone();
         assert!(world.apply("one", &object, Force::Refuse), "own fields never conflict");
         assert_eq!(world.live, live);
         for record in &managers.records {
@@ -161,10 +164,14 @@ proptest! {
             let own = fields.filter(|(_, (key, _))| (split >> (key.len() % 16) & 1 == 1) == wanted);
             own.map(|(_, field)| field).collect::<Map<_, _>>().into()
         };
-        let (first, second) = (side(world.object(seeds[0]), true), side(world.object(seeds[1]), false));
-        let (mut one, mut other) = (World::new(), World::new());
-        assert!(one.apply("one", &first, Force::Refuse) && one.apply("two", &second, Force::Refuse));
-        assert!(other.apply("two", &second, Force::Refuse) && other.apply("one", &first, Force::Refuse));
+        let first = side(world.object(seeds[0]), true);
+        let second = side(world.object(seeds[1]), false);
+        let mut one = World::new();
+        let mut other = World::new();
+        assert!(one.apply("one", &first, Force::Refuse));
+        assert!(one.apply("two", &second, Force::Refuse));
+        assert!(other.apply("two", &second, Force::Refuse));
+        assert!(other.apply("one", &first, Force::Refuse));
         assert_eq!(one.live, other.live);
         for name in ["one", "two"] {
             assert_eq!(one.fields(name), other.fields(name));

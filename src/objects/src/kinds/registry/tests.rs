@@ -39,7 +39,8 @@ fn deployment_is_as_documented() {
     let scale = kind.subresource("scale").expect("deployments scale");
     assert_eq!((&*scale.kind.group, &*scale.kind.kind), ("autoscaling", "Scale"));
     let (replicas, _) = kind.node().path("spec.replicas").expect("a field");
-    assert!(replicas.pointer && replicas.omitempty);
+    assert!(replicas.pointer);
+    assert!(replicas.omitempty);
     let (ports, node) = kind.node().path("spec.template.spec.containers.ports").expect("a field");
     assert_eq!(ports.list_type, Some(ListType::Map(vec!["containerPort".into(), "protocol".into()])));
     assert_eq!((ports.patch.merge, &*ports.patch.merge_key), (true, "containerPort"));

@@ -272,7 +272,8 @@ impl Builder {
         let mut by_kind = HashMap::new();
         let mut by_gvk = HashMap::new();
         for (at, kind) in kinds.iter().enumerate() {
-            let (group, version) = (borrowed(&kind.group), borrowed(&kind.version));
+            let group = borrowed(&kind.group);
+            let version = borrowed(&kind.version);
             if by_resource.insert((group, version, borrowed(&kind.plural)), at).is_some() {
                 return Err(format!("{} is declared twice", kind.plural));
             }

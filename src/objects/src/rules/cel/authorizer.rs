@@ -66,7 +66,8 @@ impl AccessCheck {
         ];
         let bytes = account.chain(&self.path).chain(others).map(String::len).chain(arguments.iter().map(Val::size));
         evaluation.meter.allocate(size_of::<Self>() + bytes.sum::<usize>())?;
-        let (mut next, first) = (self.clone(), text(0)?);
+        let mut next = self.clone();
+        let first = text(0)?;
         match call {
             Call::ServiceAccount => next.service_account = Some((first, text(1)?)),
             Call::Path if first.trim().is_empty() => return Err(Failure::text("path must not be empty")),

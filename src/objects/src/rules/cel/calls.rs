@@ -147,7 +147,8 @@ fn search<'a>(
 ) -> Outcome<'a> {
     let [text, pattern, rest @ ..] = arguments else { return Err(Failure::NoOverload) };
     let (Some(text), Some(pattern)) = (text.text(), pattern.text()) else { return Err(Failure::NoOverload) };
-    let (meter, patterns) = (&mut evaluation.meter, &mut evaluation.searches);
+    let meter = &mut evaluation.meter;
+    let patterns = &mut evaluation.searches;
     let part = |(start, end): (usize, usize)| text.get(start..end).unwrap_or_default();
     if call == Call::Matches {
         let matches =

@@ -319,7 +319,8 @@ impl Checker {
             }
             return;
         }
-        let (expected, found) = (self.unknowns.resolve(items), self.unknowns.resolve(item));
+        let expected = self.unknowns.resolve(items);
+        let found = self.unknowns.resolve(item);
         self.fail(at, format!("expected type '{expected}' but found '{found}'"));
     }
 
@@ -351,7 +352,8 @@ impl Checker {
 
     fn map(&mut self, entries: &[(Expr, Expr, bool)]) -> Node {
         let first = self.unknowns.add(2);
-        let (keys, values) = (Type::Unknown(first), Type::Unknown(first + 1));
+        let keys = Type::Unknown(first);
+        let values = Type::Unknown(first + 1);
         let mut nodes = Vec::with_capacity(entries.len());
         for (key, value, optional) in entries {
             let key_node = self.expr(key);

@@ -92,7 +92,8 @@ pub(super) fn unescape(escaped: &str) -> String {
     if let Some(word) = word.filter(|word| WORDS.contains(word) || RESERVED.contains(word)) {
         return word.to_owned();
     }
-    let (mut name, mut rest) = (String::new(), escaped.chars());
+    let mut name = String::new();
+    let mut rest = escaped.chars();
     loop {
         let text = rest.as_str();
         if let Some((after, plain)) = ESCAPES.iter().find_map(|(from, to)| Some((text.strip_prefix(from)?, to))) {

@@ -145,7 +145,8 @@ impl<'a> Estimator<'a> {
                 let mut cost = 30_u64;
                 let mut elements: Option<Size> = None;
                 for (key, value, _) in entries {
-                    let (key, value) = (self.node(key), self.node(value));
+                    let key = self.node(key);
+                    let value = self.node(value);
                     cost = cost.saturating_add(key.cost).saturating_add(value.cost);
                     elements = Some(elements.map_or_else(|| value.size(), |elements| elements.or(value.size())));
                 }
@@ -157,7 +158,9 @@ impl<'a> Estimator<'a> {
             }
             NodeKind::Choose(parts) => {
                 let [condition, yes, no] = &**parts;
-                let (condition, yes, no) = (self.node(condition), self.node(yes), self.node(no));
+                let condition = self.node(condition);
+                let yes = self.node(yes);
+                let no = self.node(no);
                 Known {
                     size: Some(yes.size().or(no.size())),
                     elements: yes.elements.zip(no.elements).map(|(yes, no)| yes.or(no)),

@@ -41,7 +41,8 @@ pub(super) fn call<'a>(
     let sized = |cost: u64, size: Option<Size>| Known { cost, size, elements: None, place: Place::None };
     let plain = |cost: u64| sized(cost, None);
     let list = |steps: u64, size: Size| sized(steps.saturating_add(11), Some(size));
-    let (first, second) = (size(0), size(1));
+    let first = size(0);
+    let second = size(1);
     match call {
         Call::Equal | Call::NotEqual => match ty(0) {
             Type::Quantity | Type::Ip | Type::Cidr | Type::Semver | Type::Url => plain(1),

@@ -189,7 +189,8 @@ mod tests {
     }
 
     fn user() -> (&'static str, Variable) {
-        let (text, texts) = (Declared::text, || Declared::list(Declared::text()));
+        let text = Declared::text;
+        let texts = || Declared::list(Declared::text());
         let fields = [("username", text()), ("uid", text()), ("groups", texts()), ("extra", Declared::map(texts()))];
         ("user", Variable::Declared(Declared::object(fields)))
     }
@@ -212,7 +213,8 @@ mod tests {
             assert_eq!(compile(text).evaluate(&values), Ok(json!(true)), "{text}");
         }
         let expression = compile("claims.sub == user.uid");
-        assert!(expression.refers_to("user", "uid") && !expression.refers_to("claims", "uid"));
+        assert!(expression.refers_to("user", "uid"));
+        assert!(!expression.refers_to("claims", "uid"));
         assert_eq!(expression.evaluate(&values[..2]), Err("it has 4 variables, but got 2 values".into()));
         let constant = Expression::compile("[1, 2].exists(x, x > 1)", &[], Returns::Condition).expect("valid");
         assert_eq!(constant.evaluate(&[]), Ok(json!(true)));

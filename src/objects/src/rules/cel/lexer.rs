@@ -49,7 +49,8 @@ impl<'a> Lexer<'a> {
     /// The next token and where it begins.
     pub(super) fn next(&mut self) -> Result<(Token, usize), SyntaxError> {
         self.skip_space();
-        let (at, rest) = (self.at, self.rest());
+        let at = self.at;
+        let rest = self.rest();
         let Some(first) = rest.chars().next() else { return Ok((Token::End, at)) };
         if let Some(literal) = self.text_literal(rest)? {
             return Ok((Token::Literal(literal), at));
@@ -118,7 +119,8 @@ impl<'a> Lexer<'a> {
         let at = self.at;
         let prefix = text.bytes().take(2).take_while(|byte| b"rRbB".contains(byte)).count();
         let (prefix, quoted) = text.split_at(prefix);
-        let (is_raw, is_bytes) = (prefix.contains(['r', 'R']), prefix.contains(['b', 'B']));
+        let is_raw = prefix.contains(['r', 'R']);
+        let is_bytes = prefix.contains(['b', 'B']);
         if !quoted.starts_with(['"', '\'']) || (prefix.len() == 2 && !(is_raw && is_bytes)) {
             return Ok(None);
         }

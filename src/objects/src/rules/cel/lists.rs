@@ -188,7 +188,8 @@ fn sets<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<
     let ways = if call == Call::SetEquivalent { 2 } else { 1 };
     meter.charge(pairs.saturating_mul(ways).saturating_add(1))?;
     meter.allocate_items(a.size() + b.size())?;
-    let (a, b) = (items(a)?, items(b)?);
+    let a = items(a)?;
+    let b = items(b)?;
     let mut all = |of: &[Val<'a>], within: &[Val<'a>]| {
         for item in of {
             if !contains(within, item, meter)? {

@@ -103,7 +103,8 @@ impl Pattern {
             let built = hybrid::dfa::Builder::new().configure(config).build_from_nfa(program);
             built.map_err(|_| PatternError(format!("expression too large: `{pattern}`")))
         };
-        let (forward, reverse) = (program(false)?, program(true)?);
+        let forward = program(false)?;
+        let reverse = program(true)?;
         let bytes = forward.memory_usage() + reverse.memory_usage() + alphabet.bytes;
         Ok(Self {
             complete: None,

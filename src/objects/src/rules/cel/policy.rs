@@ -77,13 +77,14 @@ pub enum EvaluationError {
 
 /// The types of `request` and `namespaceObject`.
 static DECLARED: LazyLock<[Type; 2]> = LazyLock::new(|| {
-    let (text, any) = (Declared::text, || Declared::unlimited(Shape::IntOrString));
+    let text = Declared::text;
+    let any = || Declared::unlimited(Shape::IntOrString);
     let texts = || Declared::list(text());
     let object = |names: &[&'static str], others: Vec<(&'static str, Arc<Declared>)>| {
         Declared::object(names.iter().map(|name| (*name, text())).chain(others))
     };
-    let (kind, resource) =
-        (object(&["group", "version", "kind"], vec![]), object(&["group", "version", "resource"], vec![]));
+    let kind = object(&["group", "version", "kind"], vec![]);
+    let resource = object(&["group", "version", "resource"], vec![]);
     let request = object(
         &["uid", "subResource", "requestSubResource", "name", "namespace", "operation"],
         vec![
@@ -320,7 +321,8 @@ mod tests {
         let compiled = environment.compile(text, output)?;
         let request =
             json!({"name": "web", "namespace": "shop", "resource": {"group": "apps", "resource": "deployments"}});
-        let (object, none) = (&json!({"size": 3}), &Value::Null);
+        let object = &json!({"size": 3});
+        let none = &Value::Null;
         let inputs =
             Inputs { object, old_object: none, params: none, request: &request, namespace: none, authorize: &echo };
         environment.evaluator(inputs, budget).evaluate(&compiled).map_err(|error| error.to_string())

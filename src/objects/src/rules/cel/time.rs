@@ -78,7 +78,8 @@ impl Time {
     /// Formats like Go's `time.RFC3339Nano`.
     pub(super) fn text(self) -> String {
         let Some(civil) = self.civil(i64::from(self.offset_minutes) * 60) else { return String::new() };
-        let (date, time) = (civil.date(), civil.time());
+        let date = civil.date();
+        let time = civil.time();
         let mut text = format!(
             "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}",
             date.year(),
@@ -145,7 +146,8 @@ fn offset(text: &str) -> Option<i16> {
 
 /// Parses a time of RFC 3339.
 pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
-    let (date, rest) = (text.get(..10)?, text.get(11..)?);
+    let date = text.get(..10)?;
+    let rest = text.get(11..)?;
     if !text.get(10..11)?.eq_ignore_ascii_case("t") {
         return None;
     }
@@ -171,7 +173,9 @@ pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
 fn date_of(text: &str) -> Option<jiff::civil::Date> {
     let mut parts = text.split('-');
     let mut part = |length: usize| parts.next().filter(|part| part.len() == length && !part.starts_with('+'));
-    let (year, month, day) = (part(4)?.parse().ok()?, part(2)?.parse().ok()?, part(2)?.parse().ok()?);
+    let year = part(4)?.parse().ok()?;
+    let month = part(2)?.parse().ok()?;
+    let day = part(2)?.parse().ok()?;
     jiff::civil::Date::new(year, month, day).ok().filter(|_| text.len() == 10)
 }
 

@@ -55,7 +55,8 @@ pub fn versions(definition: &Value) -> &[Value] {
 }
 
 fn schema(definition: &Value, version: &Value) -> VersionSchema {
-    let (names, group) = (names(definition), field::text_or_empty(definition, &["spec", "group"]));
+    let names = names(definition);
+    let group = field::text_or_empty(definition, &["spec", "group"]);
     let name = field::text_or_empty(version, &["name"]);
     let mut structural = Structural::parse(field::get(version, &["schema", "openAPIV3Schema"]).unwrap_or(&Value::Null));
     prune::defaults(&mut structural);
@@ -84,7 +85,8 @@ fn kind(
     };
     let group = field::text_or_empty(definition, &["spec", "group"]);
     let name = field::text_or_empty(version, &["name"]);
-    let (own, list_kind) = (text("kind"), text("listKind"));
+    let own = text("kind");
+    let list_kind = text("listKind");
 
     let storage_version = storage.map_or(name, |version| field::text_or_empty(version, &["name"])).to_owned();
     let fields = field::items(version, &["selectableFields"]).iter();

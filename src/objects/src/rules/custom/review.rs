@@ -70,7 +70,8 @@ impl<'a> Review<'a> {
     pub fn body(&self) -> Vec<u8> {
         let head = json!({"kind": KIND, "apiVersion": format!("{GROUP}/{}", self.version)}).to_string();
         let mut body = head.strip_suffix('}').unwrap_or_default().to_owned().into_bytes();
-        let (uid, to) = (Value::from(self.uid), Value::from(self.to));
+        let uid = Value::from(self.uid);
+        let to = Value::from(self.to);
         body.extend(format!(r#","request":{{"uid":{uid},"desiredAPIVersion":{to},"objects":["#).into_bytes());
         for (index, object) in self.objects.iter().enumerate() {
             if index > 0 {
@@ -92,7 +93,8 @@ impl<'a> Review<'a> {
     /// annotations in their metadata.
     pub fn read(&self, answer: &[u8]) -> Result<Vec<Value>, String> {
         let converted = self.converted(answer).map_err(|why| self.failed(&why))?;
-        let (count, expected) = (converted.len(), self.objects.len());
+        let count = converted.len();
+        let expected = self.objects.len();
         if count != expected {
             return Err(format!("{} returned {count} objects, expected {expected}", self.webhook()));
         }
@@ -125,7 +127,8 @@ impl<'a> Review<'a> {
             serde_json::from_slice(answer).map_err(|error| format!("the response is not a {KIND}: {error}"))?;
         // Like in Kubernetes, older webhooks may get type and uid wrong.
         let is_checked = self.version == "v1";
-        let (version, kind) = (answer.api_version.unwrap_or_default(), answer.kind.unwrap_or_default());
+        let version = answer.api_version.unwrap_or_default();
+        let kind = answer.kind.unwrap_or_default();
         if is_checked && (version != format!("{GROUP}/v1") || kind != KIND) {
             return Err(format!("expected webhook response of {GROUP}/v1, Kind={KIND}, got {version}, Kind={kind}"));
         }
@@ -200,7 +203,8 @@ fn check_texts(field: &str, texts: &Map<String, Value>) -> Result<(), String> {
     if let Some((key, value)) = texts.iter().find(|(_, value)| !value.is_string()) {
         return Err(format!("metadata.{field}[{key}] must be a string, but is {} in converted object", go_type(value)));
     }
-    let (mut errors, object) = (Vec::new(), json!({"metadata": {field: texts}}));
+    let mut errors = Vec::new();
+    let object = json!({"metadata": {field: texts}});
     if field == "labels" {
         validate::labels(field::get(&object, &["metadata", "labels"]), &Path::new("metadata.labels"), &mut errors);
     } else {

@@ -75,7 +75,8 @@ impl Builder {
     fn object(&mut self, schema: &Structural, is_resource: bool) -> Object {
         let mut fields = if is_resource { self.envelope("ObjectMeta") } else { Vec::new() };
         // A schema may have thousands of properties, so neither check looks at all others.
-        let (envelope, required) = (fields.len(), schema.limits.required.iter().collect::<HashSet<_>>());
+        let envelope = fields.len();
+        let required = schema.limits.required.iter().collect::<HashSet<_>>();
         for (name, property) in &schema.properties {
             if fields.iter().take(envelope).any(|field| *field.name == **name) {
                 continue;

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn nothing_large_is_copied_to_each_container() {
-        let (long, containers) = (format!("{VOLUME}{}", "x".repeat(10_000)), vec![json!({"name": "a"}); 10]);
+        let long = format!("{VOLUME}{}", "x".repeat(10_000));
+        let containers = vec![json!({"name": "a"}); 10];
         let mut spec = json!({"volumes": [{"name": long}], "containers": containers});
         join_service_account(&mut spec, None, "s");
         assert!(field::size(&spec) < 2 * long.len());

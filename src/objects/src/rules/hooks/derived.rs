@@ -160,7 +160,8 @@ fn set_app_armor_profiles(spec: &mut Value, annotations: &Value) {
 /// A Pod with limits of its own requests what its containers do, or else these limits.
 fn complete_pod_resources(spec: &mut Value) {
     let is_huge = |name: &str| name.starts_with("hugepages-");
-    let (mut requests, mut limits) = (List::Requests.of(spec), List::Limits.of(spec));
+    let mut requests = List::Requests.of(spec);
+    let mut limits = List::Limits.of(spec);
     if requests.is_empty() && limits.is_empty() {
         return;
     }
@@ -176,7 +177,8 @@ fn complete_pod_resources(spec: &mut Value) {
 
 /// `podIP` is the first of `podIPs`, and wins if they differ. The class of service stays if a client omits it.
 fn complete_status(status: &mut Value, old: &Value) {
-    let (own, first) = (field::text(status, &["podIP"]), field::items(status, &["podIPs"]).first());
+    let own = field::text(status, &["podIP"]);
+    let first = field::items(status, &["podIPs"]).first();
     match (own.map(str::to_owned), first.map(|first| first["ip"].clone())) {
         (Some(own), first) if first.as_ref().is_none_or(|first| *first != own) => {
             field::set(status, &["podIPs"], json!([{"ip": own}]));

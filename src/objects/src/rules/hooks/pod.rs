@@ -314,7 +314,8 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
 pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     field::keep(pod, sent, &["spec", "resources"]);
     for list in ["containers", "initContainers"] {
-        let (own, others) = (field::items_mut(pod, &["spec", list]), field::items(sent, &["spec", list]));
+        let own = field::items_mut(pod, &["spec", list]);
+        let others = field::items(sent, &["spec", list]);
         if !own.iter().map(|one| &one["name"]).eq(others.iter().map(|one| &one["name"])) {
             field::keep(pod, sent, &["spec", list]);
             continue;

@@ -117,7 +117,8 @@ fn new_pods_are_pending() {
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": class}), "{resources}");
         assert_eq!(pod["spec"]["serviceAccountName"], json!("old"));
         assert_eq!(pod["spec"]["enableServiceLinks"], json!(true));
-        assert!(pod["metadata"].get("deletionTimestamp").is_none() && pod["metadata"].get("resourceVersion").is_none());
+        assert!(pod["metadata"].get("deletionTimestamp").is_none());
+        assert!(pod["metadata"].get("resourceVersion").is_none());
     }
 }
 

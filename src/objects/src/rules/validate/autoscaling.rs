@@ -24,7 +24,8 @@ const SOURCES: [(&str, &str); 5] = [
 const METRIC_TYPES: [&str; 5] = ["ContainerResource", "External", "Object", "Pods", "Resource"];
 
 pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
-    let (spec, at) = (&object["spec"], Path::new("spec"));
+    let spec = &object["spec"];
+    let at = Path::new("spec");
     let min = field::int(spec, &["minReplicas"]);
     if let Some(min) = min.filter(|min| *min < 1) {
         errors.push(FieldError::invalid(&at.child("minReplicas"), &min.into(), "must be greater than or equal to 1"));
@@ -190,7 +191,8 @@ fn check_source(field: &str, source: &Value, at: &Path, errors: &mut Vec<FieldEr
             path_segment(&source["metric"], "name", "must specify a metric name", &at.child("metric"), errors);
         }
     }
-    let (target, at) = (&source["target"], at.child("target"));
+    let target = &source["target"];
+    let at = at.child("target");
     check_target(target, &at, errors);
     let has = |field: &str| field::get(target, &[field]).is_some();
     let (missing, detail) = match field {

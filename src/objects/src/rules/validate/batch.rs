@@ -31,12 +31,14 @@ pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
 pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Findings) {
     let job = subject.value;
     let Some(uid) = field::text(job, &["metadata", "uid"]) else { return };
-    let (labels, mut generated) = (field::at(job, &["spec", "template", "metadata", "labels"]), json!({}));
+    let labels = field::at(job, &["spec", "template", "metadata", "labels"]);
+    let mut generated = json!({});
     for label in hooks::JOB_LABELS {
         let value =
             if label.ends_with("controller-uid") { uid } else { field::text_or_empty(job, &["metadata", "name"]) };
         if labels[label] != value {
-            let (at, detail) = (Path::new("spec.template.metadata.labels"), format!("must be '{value}'"));
+            let at = Path::new("spec.template.metadata.labels");
+            let detail = format!("must be '{value}'");
             findings.errors.push(match labels.get(label) {
                 Some(_) => FieldError::invalid(&at.key(label), labels, &detail),
                 None => FieldError::required(&at.key(label), &detail),
@@ -60,7 +62,8 @@ pub(super) fn refuse_manual_selector(subject: &Subject<'_>, findings: &mut Findi
 
 /// The Pods of an indexed Job have its name and their index as their host name.
 pub(super) fn check_host_names(subject: &Subject<'_>, findings: &mut Findings) {
-    let (name, spec) = (field::text_or_empty(subject.value, &["metadata", "name"]), &subject.value["spec"]);
+    let name = field::text_or_empty(subject.value, &["metadata", "name"]);
+    let spec = &subject.value["spec"];
     if let Some(count) = field::int(spec, &["completions"]).filter(|count| *count > 0 && is_indexed(spec)) {
         let host = format!("{name}-{}", count - 1);
         if !name.is_empty() && !names::dns1123_label(&host).is_empty() {
@@ -129,7 +132,8 @@ pub(super) fn warn_of_size(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// Only an indexed Job can grow and shrink.
 pub(super) fn check_completions(subject: &Subject<'_>, findings: &mut Findings) {
-    let (spec, completions) = (subject.value, &subject.value["completions"]);
+    let spec = subject.value;
+    let completions = &subject.value["completions"];
     if subject.old.is_none_or(|old| old["completions"] == *completions) {
         return;
     }
@@ -219,7 +223,8 @@ pub(super) fn check_uncounted(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// What clients may rely on, whichever controller runs the Job.
 pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
-    let (status, spec) = (subject.value, &subject.object["spec"]);
+    let status = subject.value;
+    let spec = &subject.object["spec"];
     let [is_complete, has_failed, is_failing, is_succeeding] =
         ["Complete", "Failed", "FailureTarget", "SuccessCriteriaMet"]
             .map(|kind| condition::is_true(subject.object, kind));
@@ -307,7 +312,9 @@ fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
 /// What has happened to a Job cannot be taken back.
 pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings) {
     let (Some(old), Some(old_job)) = (subject.old, subject.old_object) else { return };
-    let (status, job, spec) = (subject.value, subject.object, &subject.object["spec"]);
+    let status = subject.value;
+    let job = subject.object;
+    let spec = &subject.object["spec"];
     let at = |field: &str| subject.path().child(field);
     for (kind, word) in
         [("Failed", "terminal "), ("Complete", "terminal "), ("FailureTarget", "terminal "), ("SuccessCriteriaMet", "")]

@@ -125,7 +125,8 @@ fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         return findings.refuse(subject, detail);
     }
-    let (at, errors) = (subject.path(), &mut findings.errors);
+    let at = subject.path();
+    let errors = &mut findings.errors;
     let check_labels = |text: &str, check: fn(&str) -> Vec<String>| -> Vec<String> {
         let first = text.split('.').map(|label| (label, check(label))).find(|(_, details)| !details.is_empty());
         let Some((label, details)) = first else { return Vec::new() };
@@ -211,8 +212,8 @@ fn list_unknown_formats(versions: &Value) -> BTreeSet<&str> {
 }
 
 fn warn_of_formats(subject: &Subject<'_>, findings: &mut Findings) {
-    let (formats, before) =
-        (list_unknown_formats(subject.value), subject.old.map(list_unknown_formats).unwrap_or_default());
+    let formats = list_unknown_formats(subject.value);
+    let before = subject.old.map(list_unknown_formats).unwrap_or_default();
     findings.warnings.extend(formats.difference(&before).map(|format| format!("unrecognized format {format:?}")));
 }
 

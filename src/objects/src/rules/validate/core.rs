@@ -288,9 +288,11 @@ fn immutable_text(new: &Value, old: &Value, field: &str, errors: &mut Vec<FieldE
 }
 
 pub(crate) fn role_ref_immutable(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (new, old) = (field::get(new, &["roleRef"]), field::get(old, &["roleRef"]));
+    let new = field::get(new, &["roleRef"]);
+    let old = field::get(old, &["roleRef"]);
     if new != old {
-        let (at, new) = (Path::new("roleRef"), new.unwrap_or(&Value::Null));
+        let at = Path::new("roleRef");
+        let new = new.unwrap_or(&Value::Null);
         errors.push(go_struct::invalid(&at, new, "APIGroup Kind Name", "cannot change roleRef"));
     }
 }

@@ -49,7 +49,8 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, dept
             }
             for (key, value) in map.iter().filter(|(key, value)| !value.is_null() && (depth > 0 || *key != "status")) {
                 if let Some((field, place)) = node.field(key) {
-                    let (at, old) = (Place::Child(at, key), old.and_then(|old| old.get(key)));
+                    let at = Place::Child(at, key);
+                    let old = old.and_then(|old| old.get(key));
                     visit(field, value, old, &at);
                     walk(place, value, old, &at, depth + 1, visit);
                 }

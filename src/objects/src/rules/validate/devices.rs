@@ -179,8 +179,8 @@ fn check_nodes(subject: &Subject<'_>, findings: &mut Findings) {
         0 => findings.errors.push(FieldError::required(&subject.path(), DETAIL)),
         1 => {}
         _ => {
-            let (shown, detail) =
-                (format!("{{{}}}", fields.join(", ")), format!("{DETAIL}, but multiple fields are set"));
+            let shown = format!("{{{}}}", fields.join(", "));
+            let detail = format!("{DETAIL}, but multiple fields are set");
             findings.errors.push(FieldError::invalid(&subject.path(), &shown.into(), &detail));
         }
     }
@@ -200,7 +200,9 @@ fn check_attribute_name(subject: &Subject<'_>, findings: &mut Findings) {
     const FORM: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of \
                         alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for \
                         validation is '[A-Za-z_][A-Za-z0-9_]*')";
-    let (text, at, errors) = (subject.text(), subject.path(), &mut findings.errors);
+    let text = subject.text();
+    let at = subject.path();
+    let errors = &mut findings.errors;
     let (domain, id) = text.split_once('/').map_or((None, text), |(domain, id)| (Some(domain), id));
     match domain {
         _ if subject.value.is_null() => return errors.push(FieldError::required(&at, "")),

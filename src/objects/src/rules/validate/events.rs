@@ -38,7 +38,8 @@ fn check_common(event: &Value, controller_field: &str, errors: &mut Vec<FieldErr
     if !has_time {
         return;
     }
-    let (controller, at) = (text("reportingComponent"), Path::new(controller_field));
+    let controller = text("reportingComponent");
+    let at = Path::new(controller_field);
     if controller.is_empty() {
         errors.push(FieldError::required(&at, ""));
     }
@@ -61,7 +62,8 @@ fn to_core(event: &Value) -> Value {
 
 /// An Event of `events.k8s.io`, of which only the series can change.
 pub(super) fn check(subject: &Subject<'_>, findings: &mut Findings) {
-    let (event, old) = (to_core(subject.value), subject.old.map(to_core));
+    let event = to_core(subject.value);
+    let old = subject.old.map(to_core);
     let errors = &mut findings.errors;
     check_common(&event, "reportingController", errors);
     if let Some(series) = field::get(&event, &["series"]) {

@@ -46,8 +46,9 @@ pub(super) fn check_failure_references(subject: &Subject<'_>, findings: &mut Fin
 }
 
 pub(super) fn check_exit_codes(subject: &Subject<'_>, findings: &mut Findings) {
-    let (values, at, errors) =
-        (field::items(subject.value, &["values"]), subject.path().child("values"), &mut findings.errors);
+    let values = field::items(subject.value, &["values"]);
+    let at = subject.path().child("values");
+    let errors = &mut findings.errors;
     if values.is_empty() {
         errors.push(FieldError::invalid(&at, &subject.value["values"], "at least one value is required"));
     }
@@ -63,7 +64,8 @@ pub(super) fn check_exit_codes(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// For the spec of an indexed Job.
 pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings) {
-    let (completions, errors) = (field::int(subject.value, &["completions"]).unwrap_or(0), &mut findings.errors);
+    let completions = field::int(subject.value, &["completions"]).unwrap_or(0);
+    let errors = &mut findings.errors;
     for (index, rule) in field::items(subject.value, &["successPolicy", "rules"]).iter().enumerate() {
         let at = subject.path().child("successPolicy.rules").index(index);
         let count = field::int(rule, &["succeededCount"]);
@@ -122,7 +124,8 @@ pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i6
                 ));
             }
             Some((first, end)) => {
-                let (first, end) = (index(first)?, index(end)?);
+                let first = index(first)?;
+                let end = index(end)?;
                 if first >= end {
                     return unordered(first, end);
                 }

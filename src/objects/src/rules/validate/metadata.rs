@@ -23,7 +23,8 @@ const ANY_FINALIZER: [&str; 7] = [
 ];
 
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules, findings: &mut Findings) {
-    let (at, name_rule) = (Path::new("metadata"), hooks::of(kind).name_rule);
+    let at = Path::new("metadata");
+    let name_rule = hooks::of(kind).name_rule;
     if rules >= Rules::LEVEL_2 && old.is_none() {
         check_prefix(new, name_rule, &mut findings.errors);
     }
@@ -52,7 +53,8 @@ fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut
 pub(crate) fn drop_repeated_owners(object: &mut Value) -> Option<String> {
     let references =
         field::get_mut(object, &["metadata", "ownerReferences"])?.as_array_mut().filter(|all| all.len() > 1)?;
-    let (mut seen, mut uids) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut uids = Vec::new();
     references.retain(|reference| {
         let is_first = seen.insert(reference.clone());
         uids.extend((!is_first).then(|| field::text_or_empty(reference, &["uid"]).to_owned()));

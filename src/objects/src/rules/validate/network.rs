@@ -166,7 +166,9 @@ fn check_same_controller(controller: &Subject<'_>, findings: &mut Findings) {
 }
 
 fn check_controller(controller: &Subject<'_>, findings: &mut Findings) {
-    let (text, at, errors) = (controller.text(), controller.path(), &mut findings.errors);
+    let text = controller.text();
+    let at = controller.path();
+    let errors = &mut findings.errors;
     let Some((domain, path)) = text.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty())
     else {
         return invalid(errors, &at, text, vec!["must be a domain-prefixed path (such as \"acme.io/foo\")".into()]);
@@ -232,7 +234,8 @@ fn check_exceptions(block: &Subject<'_>, findings: &mut Findings) {
 
 /// A change can only add a range of the other family.
 fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
-    let (cidrs, at) = (field::items(spec.value, &["cidrs"]), spec.path().child("cidrs"));
+    let cidrs = field::items(spec.value, &["cidrs"]);
+    let at = spec.path().child("cidrs");
     let errors = &mut findings.errors;
     if let Some(old) = spec.old.map(|old| field::items(old, &["cidrs"])) {
         if old.len() != cidrs.len() && (old.len(), cidrs.len()) != (1, 2) {

@@ -41,7 +41,8 @@ pub(super) fn check_quota_resources(subject: &Subject<'_>, findings: &mut Findin
 pub(super) fn warn_of_high_requests(subject: &Subject<'_>, findings: &mut Findings) {
     let hard = Amounts::read(subject.value, &[]);
     for resource in ["cpu", "memory", "storage", "ephemeral-storage"] {
-        let (requests, limits) = (format!("requests.{resource}"), format!("limits.{resource}"));
+        let requests = format!("requests.{resource}");
+        let limits = format!("limits.{resource}");
         let name = if hard.has(&requests) || resource.ends_with("storage") { requests.as_str() } else { resource };
         if let Some((request, limit)) = hard.get(name).zip(hard.get(&limits)).filter(|(request, limit)| request > limit)
         {
@@ -79,13 +80,16 @@ fn list_scopes(spec: &Value) -> BTreeSet<&str> {
 
 pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
     const MISAPPLIED: &str = "unsupported scope applied to resource";
-    let (spec, errors) = (subject.value, &mut findings.errors);
+    let spec = subject.value;
+    let errors = &mut findings.errors;
     let names = entries(field(spec, "hard")).map(|(name, _)| name.as_str());
     let resources: Vec<&str> = names.filter(|name| is_of_quotas(name)).collect();
     let fits = |scopes: &BTreeSet<&str>| {
         scopes.iter().all(|scope| !is_scope(scope) || fits_scope(scope, &resources, subject.rules))
     };
-    let (scopes, shown, at) = (list_scopes(spec), field(spec, "scopes"), subject.path().child("scopes"));
+    let scopes = list_scopes(spec);
+    let shown = field(spec, "scopes");
+    let at = subject.path().child("scopes");
     let problems = [
         (!scopes.iter().all(|scope| is_scope(scope)), "unsupported scope"),
         (!fits(&scopes), MISAPPLIED),
@@ -152,7 +156,9 @@ pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// An item of a limit range.
 pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
-    let (limit, at, errors) = (subject.value, subject.path(), &mut findings.errors);
+    let limit = subject.value;
+    let at = subject.path();
+    let errors = &mut findings.errors;
     let kind = field::text_or_empty(limit, &["type"]);
     let is_strict = subject.rules >= Rules::LEVEL_2;
     let mut details = if is_strict { names::qualified_name(kind) } else { Vec::new() };

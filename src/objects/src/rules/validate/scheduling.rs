@@ -68,7 +68,8 @@ pub(super) fn narrowed(new: &Value, old: &Value, at: &Path, errors: &mut Vec<Fie
     }
     let path = ["affinity", "nodeAffinity", REQUIRED, TERMS];
     let at = path.iter().fold(at.clone(), |at, step| at.child(step));
-    let (new, old) = (field::items(new, &path), field::items(old, &path));
+    let new = field::items(new, &path);
+    let old = field::items(old, &path);
     if !old.is_empty() && new.len() != old.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         let shown = if new.is_empty() { Value::Null } else { new.into() };

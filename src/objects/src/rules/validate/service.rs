@@ -35,7 +35,9 @@ pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
         return;
     };
     let both = |field: &str| [new, old].map(|spec| field::text_or_empty(spec, &[field]));
-    let (types, [ip, old_ip], errors) = (both("type"), both("clusterIP"), &mut findings.errors);
+    let types = both("type");
+    let [ip, old_ip] = both("clusterIP");
+    let errors = &mut findings.errors;
     let value = |field: &str| new.get(field).unwrap_or(&Value::Null);
     let is_readable = ip == "None" || ip.parse::<IpAddr>().is_ok();
     if is_readable && !old_ip.is_empty() && ip != old_ip && !types.contains(&"ExternalName") {
@@ -58,7 +60,8 @@ pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
 }
 
 pub(super) fn check_external_name(spec: &Subject<'_>, findings: &mut Findings) {
-    let (name, at) = (field::text_or_empty(spec.value, &["externalName"]), spec.path().child("externalName"));
+    let name = field::text_or_empty(spec.value, &["externalName"]);
+    let at = spec.path().child("externalName");
     match name.strip_suffix('.').unwrap_or(name) {
         "" => findings.errors.push(FieldError::required(&at, "")),
         name => invalid(&mut findings.errors, &at, name, names::dns1123_subdomain(name)),
@@ -113,8 +116,8 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
     let mut seen = BTreeSet::new();
     for field in ["nodePort", "port"] {
         for (index, port) in field::items(ports.value, &[]).iter().enumerate() {
-            let (protocol, number) =
-                (field::text_or_empty(port, &["protocol"]), field::int(port, &[field]).unwrap_or(0));
+            let protocol = field::text_or_empty(port, &["protocol"]);
+            let number = field::int(port, &[field]).unwrap_or(0);
             let is_node_port = field == "nodePort";
             if (is_node_port && (number == 0 || ports.rules < Rules::LEVEL_2)) || seen.insert((field, protocol, number))
             {
@@ -149,8 +152,11 @@ fn family_of(ip: &Value) -> Option<&'static str> {
 }
 
 fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
-    let (ip, ips) = (field::text_or_empty(spec, &["clusterIP"]), field::items(spec, &["clusterIPs"]));
-    let (at, is_strict, mut errors) = (Path::new("spec.clusterIPs"), rules >= Rules::LEVEL_2, Vec::new());
+    let ip = field::text_or_empty(spec, &["clusterIP"]);
+    let ips = field::items(spec, &["clusterIPs"]);
+    let at = Path::new("spec.clusterIPs");
+    let is_strict = rules >= Rules::LEVEL_2;
+    let mut errors = Vec::new();
     let refuse = |detail: &str| FieldError::invalid(&at, &ips.into(), detail);
     match ips.first().and_then(Value::as_str) {
         Some(_) if ip.is_empty() => {
@@ -180,7 +186,9 @@ fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
 }
 
 fn check_families(spec: &Value) -> Vec<FieldError> {
-    let (families, at, mut errors) = (field::items(spec, &["ipFamilies"]), Path::new("spec.ipFamilies"), Vec::new());
+    let families = field::items(spec, &["ipFamilies"]);
+    let at = Path::new("spec.ipFamilies");
+    let mut errors = Vec::new();
     let mut seen = BTreeSet::new();
     for (index, family) in families.iter().enumerate() {
         if *family != "IPv4" && *family != "IPv6" {
@@ -207,7 +215,8 @@ fn check_families(spec: &Value) -> Vec<FieldError> {
 
 fn check_single_stack(spec: &Value) -> Vec<FieldError> {
     let policy = field::text_or_empty(spec, &["ipFamilyPolicy"]);
-    let (ips, mut errors) = (field::items(spec, &["clusterIPs"]), Vec::new());
+    let ips = field::items(spec, &["clusterIPs"]);
+    let mut errors = Vec::new();
     for (field, words) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
         if policy == "SingleStack" && field::items(spec, &[field]).len() == 2 {
             let detail = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {words} are specified");

@@ -55,7 +55,8 @@ pub(super) fn parse_lenient_ip(text: &str) -> Option<IpAddr> {
 /// The address as it is written, and the length of the prefix.
 pub(super) fn parse_lenient_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
-    let (address, length) = (parse_lenient_ip(address)?, parse_decimal(length)?);
+    let address = parse_lenient_ip(address)?;
+    let length = parse_decimal(length)?;
     (length <= count_bits(address)).then_some((address, length))
 }
 

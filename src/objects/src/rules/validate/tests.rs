@@ -76,7 +76,8 @@ fn metadata() {
     ];
     for (at, value, expected) in table {
         let found = errors(pods, &with(&pod(), at, value.clone()));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
+        assert!(found.len() == 1, "{at} = {value}: {found:?}");
+        assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
     let generated = with(&with(&pod(), "/metadata/name", json!(null)), "/metadata/generateName", json!("web-"));
     assert!(errors(pods, &generated).is_empty());
@@ -165,7 +166,8 @@ fn pods() {
     ];
     for (at, value, expected) in table {
         let found = errors(pods, &with(&pod(), &at, value.clone()));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
+        assert!(found.len() == 1, "{at} = {value}: {found:?}");
+        assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
     let two = json!([{"name": "c", "image": "i"}, {"name": "c", "image": "i"}]);
     assert_eq!(
@@ -253,7 +255,8 @@ fn deployments() {
     ];
     for (at, value, expected) in table {
         let found = errors(deployments, &with(&deployment(), at, value.clone()));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
+        assert!(found.len() == 1, "{at} = {value}: {found:?}");
+        assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
     assert_eq!(
         errors(deployments, &with(&deployment(), "/spec/selector", json!(null)))[0],
@@ -351,7 +354,8 @@ fn services() {
     ];
     for (at, value, expected) in table {
         let found = errors(services, &with(&service, at, value.clone()));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
+        assert!(found.len() == 1, "{at} = {value}: {found:?}");
+        assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
     let old = with(&with(&service, "/spec/clusterIP", json!("10.0.0.1")), "/spec/clusterIPs", json!(["10.0.0.1"]));
     let new = with(&with(&service, "/spec/clusterIP", json!("10.0.0.2")), "/spec/clusterIPs", json!(["10.0.0.2"]));
@@ -478,7 +482,8 @@ fn workloads() {
     ];
     for (at, value, expected) in table {
         let found = errors(workloads, &with(&base, at, value.clone()));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
+        assert!(found.len() == 1, "{at} = {value}: {found:?}");
+        assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
     let image = json!({"metadata": base["metadata"], "spec": {"name": "web", "replicas": 1, "image": "web:1"}});
     assert_eq!(errors(workloads, &image), Vec::<String>::new(), "an image has a command");

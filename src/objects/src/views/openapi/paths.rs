@@ -171,7 +171,8 @@ fn tag(kind: &Kind) -> String {
 /// The operation id, unique in its document.
 fn id(action: &str, kind: &Kind, sub: &str) -> String {
     let namespaced = if kind.is_namespaced() { "Namespaced" } else { "" };
-    let (group, version) = (group_words(&kind.group), capital(&kind.version));
+    let group = group_words(&kind.group);
+    let version = capital(&kind.version);
     format!("{action}{group}{version}{namespaced}{}{}", kind.kind, capital(sub))
 }
 

@@ -123,7 +123,8 @@ impl FieldSelector {
 /// Splits at commas without a backslash.
 fn split_terms(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut start, mut escaped) = (0, false);
+    let mut start = 0;
+    let mut escaped = false;
     for (at, c) in text.char_indices() {
         match c {
             _ if escaped => escaped = false,
@@ -292,7 +293,8 @@ mod tests {
         let spec = json!({"group": "example.com", "scope": "Namespaced", "versions": [version]});
         let kinds = crate::rules::custom::kind::kinds(&json!({"metadata": {}, "spec": spec}));
         let absent = FieldSelector::parse("status.replicas=0", &kinds[0]).expect("declared");
-        assert!(!absent.matches(&json!({"status": {}})) && absent.matches(&json!({"status": {"replicas": 0}})));
+        assert!(!absent.matches(&json!({"status": {}})));
+        assert!(absent.matches(&json!({"status": {"replicas": 0}})));
         let selector = FieldSelector::parse("spec.engine=postgres,metadata.namespace!=x", &kinds[0]).expect("declared");
         assert!(selector.matches(&json!({"spec": {"engine": "postgres"}})));
         assert!(!selector.matches(&json!({"spec": {}})));

@@ -135,7 +135,8 @@ fn is_object(stored: &[u8]) -> bool {
 
 /// The field at `path` can get its value from its own default, or from that of a field that contains it.
 fn absent_by_schema(schema: &Structural, path: &str) -> Absent {
-    let (mut place, mut absent) = (schema, Absent::Zero(""));
+    let mut place = schema;
+    let mut absent = Absent::Zero("");
     for step in path.split('.') {
         let Some(member) = place.member(step) else { return Absent::Unspecified };
         if member.default.is_some() {

@@ -19,7 +19,8 @@ pub fn duration_text(seconds: i64) -> String {
     let two = |whole: i64, unit: char, rest: i64, rest_unit: char| {
         if rest == 0 { format!("{whole}{unit}") } else { format!("{whole}{unit}{rest}{rest_unit}") }
     };
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     let days = hours / 24;
     match () {
         () if seconds < 120 => format!("{seconds}s"),

@@ -22,7 +22,8 @@ pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
     ],
     cells: |object, now| {
         let hard = field::map(object, &["status", "hard"]).or_else(|| field::map(object, &["spec", "hard"]));
-        let (mut requests, mut limits) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut limits = Vec::new();
         for (resource, allowed) in hard.into_iter().flatten() {
             let used = field::text(object, &["status", "used", resource]).unwrap_or("0");
             let line = format!("{resource}: {used}/{}", allowed.as_str().unwrap_or_default());
@@ -137,8 +138,8 @@ fn autoscaler_targets(object: &Value) -> String {
         let now = field::int(object, &["status", "currentCPUUtilizationPercentage"]);
         return format!("cpu: {}/{target}%", now.map_or_else(|| "<unknown>".to_owned(), |now| format!("{now}%")));
     }
-    let (metrics, current) =
-        (field::items(object, &["spec", "metrics"]), field::items(object, &["status", "currentMetrics"]));
+    let metrics = field::items(object, &["spec", "metrics"]);
+    let current = field::items(object, &["status", "currentMetrics"]);
     let shown = metrics.iter().take(2).enumerate().map(|(index, metric)| describe_metric(metric, current.get(index)));
     let shown = shown.collect::<Vec<_>>().join(", ");
     match metrics.len() {

@@ -84,7 +84,8 @@ pub(super) struct Changes {
 
 impl Network {
     pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
-        let (node, cluster) = (agent.node.name(), &agent.entry.cluster);
+        let node = agent.node.name();
+        let cluster = &agent.entry.cluster;
         let own = self.pods.entry(node.to_owned()).or_default();
         let mut compute = || self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
         let computed = (!own.is_current).then(&mut compute).inspect(|pods| own.replace(pods));
@@ -144,8 +145,10 @@ impl Index for Network {
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
         let object = record.map(|record| store::parse(&key, record)).transpose()?;
-        let (value, parts) = (object.as_ref().map(|object| &object.value), key.parts());
-        let (mut is_changed, mut affected) = (false, Affected::new());
+        let value = object.as_ref().map(|object| &object.value);
+        let parts = key.parts();
+        let mut is_changed = false;
+        let mut affected = Affected::new();
         match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
             Some(NODES) => {
                 is_changed = self.nodes.set(parts.name, object.as_ref().and_then(route));

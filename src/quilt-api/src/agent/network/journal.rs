@@ -90,11 +90,14 @@ mod tests {
     /// The changes since any remembered state lead from it to the present one, and old states are forgotten.
     #[test]
     fn deltas_lead_to_the_present_content() {
-        let (mut rng, mut journal) = (Rng::new(1), Journal::default());
-        let (mut present, mut states) = (BTreeMap::<String, u64>::new(), Vec::new());
+        let mut rng = Rng::new(1);
+        let mut journal = Journal::default();
+        let mut present = BTreeMap::<String, u64>::new();
+        let mut states = Vec::new();
         for _ in 0..200 {
             states.push((journal.digest(), present.clone()));
-            let (name, value) = (format!("\"{}", rng.below(6)), rng.percent(70).then(|| rng.below(3)));
+            let name = format!("\"{}", rng.below(6));
+            let value = rng.percent(70).then(|| rng.below(3));
             let before = match value {
                 Some(value) => present.insert(name.clone(), value),
                 None => present.remove(&name),

@@ -68,7 +68,8 @@ pub(crate) async fn get(
 }
 
 async fn answer(quilt: &Quilt, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
-    let (cluster, headers) = (agent.entry.cluster.id.clone(), call.headers.clone());
+    let cluster = agent.entry.cluster.id.clone();
+    let headers = call.headers.clone();
     with_index(quilt, view, cluster, move |network| network.answer(&agent, &headers)).await
 }
 

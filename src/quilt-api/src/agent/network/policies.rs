@@ -130,7 +130,9 @@ impl Policies {
         let mut all = BTreeMap::new();
         for (namespace, name) in places {
             let Some(pod) = self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) else { continue };
-            let (mut allowed, mut ingress_left, mut egress_left) = (PodPolicy::default(), share, share);
+            let mut allowed = PodPolicy::default();
+            let mut ingress_left = share;
+            let mut egress_left = share;
             let policies = self.policies.get_mut(namespace).into_iter().flat_map(BTreeMap::values_mut);
             for cached in policies.filter(|cached| cached.policy.applies_to(pod)) {
                 let is_new = cached.resolved.is_none();

@@ -275,7 +275,8 @@ impl Rule {
     /// `field` has its peers.
     fn read(rule: &Value, field: &str) -> Self {
         let peers = field::items(rule, &[field]);
-        let (mut blocks, mut selectors) = (Vec::from_iter(peers.is_empty().then_some(EVERYWHERE)), Vec::new());
+        let mut blocks = Vec::from_iter(peers.is_empty().then_some(EVERYWHERE));
+        let mut selectors = Vec::new();
         for peer in peers {
             match (field::get(peer, &["ipBlock"]), selector(peer, "namespaceSelector"), selector(peer, "podSelector")) {
                 (Some(block), None, None) => blocks.extend(read_block(block).into_iter().flatten()),
@@ -341,7 +342,8 @@ fn read_block(value: &Value) -> Option<Vec<Range>> {
     let read = |cidr: &Value| Ipv4Block::parse_leniently(cidr.as_str()?).map(range_of);
     let [first, last] = read(&value["cidr"])?;
     let exceptions: Vec<Range> = field::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
-    let (mut ranges, mut next) = (Vec::new(), Some(first));
+    let mut ranges = Vec::new();
+    let mut next = Some(first);
     for [from, to] in merge(exceptions) {
         let before = from.to_bits().checked_sub(1).map(Ipv4Addr::from_bits);
         ranges.extend(next.zip(before).map(|(next, before)| [next, before.min(last)]));

@@ -33,7 +33,8 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
         let join = join.await.expect(201);
         let end = |made: &Value| made["expires_at"].as_u64().expect("a time");
         assert_eq!((end(&child), end(&grandchild)), (end(first), end(first)));
-        assert!(end(&shorter.expect(201)) < end(first) && end(&join) < end(first) + 60, "{join}");
+        assert!(end(&shorter.expect(201)) < end(first), "{join}");
+        assert!(end(&join) < end(first) + 60, "{join}");
         let later = PresentedKeys::of_text(text(&child, "api_key"), plane.replica.cluster_time_ms() + 600_000);
         assert!(later.authenticate(&plane.view().await, |_| true).expect("read").is_none());
         plane.try_register("default", text(&join, "join_token"), registration(field)).await.expect(201);

@@ -108,7 +108,8 @@ impl World {
 async fn an_export_is_what_was_applied() {
     let templates = manifest::read(OBJECTS).expect("a manifest");
     for seed in 0..12 {
-        let (world, rng) = (World::start().await, &mut Rng::new(seed));
+        let world = World::start().await;
+        let rng = &mut Rng::new(seed);
         let mut objects: Vec<Value> = templates.iter().map(|document| choose(&document.parsed.value, rng)).collect();
         let report = world.apply_objects(&json!(objects), json!({})).await;
         assert_eq!(report["status"], "succeeded", "seed {seed}: {report}");

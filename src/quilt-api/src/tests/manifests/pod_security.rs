@@ -31,7 +31,8 @@ async fn clients_get_refusals_and_warnings() {
         let name = if path == NAMESPACE { "later" } else { "early" };
         world.write("POST", PODS, &pod(name)).await;
         let warnings = world.write("PATCH", &path, &namespace("baseline")).await;
-        assert!(warnings.len() == 2 && warnings[1].contains("early"), "{warnings:?}");
+        assert!(warnings.len() == 2, "{warnings:?}");
+        assert!(warnings[1].contains("early"), "{warnings:?}");
     }
     let refused = world.send(&world.cluster, "POST", PODS, &pod("p")).await;
     assert_eq!(refused.expect(403)["message"], format!("pods \"p\" is forbidden: violates {HOST_PID}"));

@@ -56,7 +56,8 @@ impl World {
 #[tokio::test]
 async fn a_namespace_or_a_definition_stays_for_its_objects() {
     let world = World::start().await;
-    let (namespace, map) = (object("Namespace", "", "a"), object("ConfigMap", "a", "keep"));
+    let namespace = object("Namespace", "", "a");
+    let map = object("ConfigMap", "a", "keep");
     world.apply_objects(&json!([namespace, definition()]), json!({})).await;
     let rest = json!([map, object("Database", "default", "d")]);
     let strict = world.apply_objects(&rest, json!({"prune": true, "strict": true})).await;
@@ -140,7 +141,8 @@ async fn populate(world: &World, rng: &mut Rng) -> Vec<(Value, Origin)> {
 
 #[tokio::test]
 async fn pruning_deletes_only_what_it_lists() {
-    let (mut all_deleted, mut all_held) = (0, 0);
+    let mut all_deleted = 0;
+    let mut all_held = 0;
     for seed in 0..30 {
         let world = World::start().await;
         let objects = populate(&world, &mut Rng::new(seed)).await;
@@ -170,5 +172,6 @@ async fn pruning_deletes_only_what_it_lists() {
         (all_deleted, all_held) = (all_deleted + deleted.len(), all_held + held);
         world.next().replica.shutdown().await;
     }
-    assert!(all_deleted > 20 && all_held > 20, "{all_deleted} {all_held}");
+    assert!(all_deleted > 20, "{all_deleted} {all_held}");
+    assert!(all_held > 20, "{all_deleted} {all_held}");
 }

@@ -116,7 +116,8 @@ async fn events(body: Body) -> Vec<(String, Value)> {
 
 /// Keeps a list by the events of a watch. Fails unless the initial state is marked as complete when it is.
 fn follow(events: &[(String, Value)], at_first: &BTreeSet<String>) -> Result<BTreeSet<String>, String> {
-    let (mut held, mut complete) = (BTreeSet::new(), false);
+    let mut held = BTreeSet::new();
+    let mut complete = false;
     for event in events {
         let (kind, object) = event;
         match kind.as_str() {
@@ -160,7 +161,8 @@ async fn wrong(bug: Option<Bug>) -> Option<String> {
         bug.distort(&mut state);
     }
     if let Some((kind, object)) = after.iter().find(|(_, object)| revision_of(object) <= listed) {
-        let (name, at) = (name_of(object), revision_of(object));
+        let name = name_of(object);
+        let at = revision_of(object);
         return Some(format!("ListThenWatch: {kind} {name} at {at}, which the list at {listed} had"));
     }
     let held = match follow(&state, &at_first) {

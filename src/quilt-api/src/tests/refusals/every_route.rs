@@ -40,7 +40,8 @@ async fn malformed_options_are_refused() {
     let before = world.plane.view().await.revision();
     for case in &world.cases {
         let what = format!("{} {}", case.method, case.path);
-        let (own, body) = (world.credential(case.who), case.good.to_string());
+        let own = world.credential(case.who);
+        let body = case.good.to_string();
         let separator = if case.path.contains('?') { '&' } else { '?' };
         let path = format!("{}{separator}consistency=none", case.path);
         let refused = world.plane.send(case.method, &path, &[own], body.clone()).await;
@@ -89,7 +90,8 @@ async fn every_route_waits_for_a_leader() {
     let quilt = Arc::new(Quilt::new(Api::new(options, replica.clone())));
     let secret = |kind: SecretKind| Secret::generate(kind).plain().to_owned();
     let plane = &Plane { quilt, replica, admin: secret(SecretKind::AdminKey), key: secret(SecretKind::ApiKey) };
-    let (join, node) = (&secret(SecretKind::JoinToken), &secret(SecretKind::NodeToken));
+    let join = &secret(SecretKind::JoinToken);
+    let node = &secret(SecretKind::NodeToken);
     let cases = routes("c", "n", "p", "w", "t");
     let answers = cases.iter().map(|case| async move {
         let credential = match case.who {

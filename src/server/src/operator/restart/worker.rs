@@ -114,7 +114,8 @@ impl Restarts {
     }
 
     async fn follow_rolls(&self) {
-        let (mut reports, mut gate) = (self.watch_report(), Gate::default());
+        let mut reports = self.watch_report();
+        let mut gate = Gate::default();
         while reports.wait_for(|report| report.state.roll.as_ref().is_some_and(plan::is_running)).await.is_ok() {
             if let Err(error) = self.advance_roll(&mut gate).await {
                 tracing::warn!("the rolling restart cannot go on yet: {error:#}");

@@ -31,7 +31,8 @@ pub fn yaml_line(text: &str, path: &[YamlStep]) -> Option<usize> {
             _ => {}
         }
     }
-    let (mut at, mut line) = (0, events.first()?.1);
+    let mut at = 0;
+    let mut line = events.first()?.1;
     for step in path {
         let Some(part) = part(&events, at, step) else { break };
         (at, line) = part;
@@ -98,7 +99,8 @@ mod tests {
     fn values_are_found() {
         let text = "---\n# nothing\n---\na:\n  - b: {c: 1,\n      d: 2}\n    e: [x,\n      y]\n  - - f\nkey: text\n";
         let key = |name: &str| YamlStep::Key(name.into());
-        let (first, second) = (YamlStep::Index(0), YamlStep::Index(1));
+        let first = YamlStep::Index(0);
+        let second = YamlStep::Index(1);
         let table = [
             (vec![], 4),
             (vec![key("a")], 4),

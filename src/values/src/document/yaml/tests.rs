@@ -175,7 +175,8 @@ fn aliases_merges_and_duplicates() {
     assert_eq!(value["merged"], json!({"a": 0, "b": ["x"], "c": 3, "d": 2}));
     assert_eq!((&value["0400"], &value["yes"]), (&json!("text"), &json!("text")));
     assert_eq!(duplicates, ["merged.d"]);
-    assert!(lines[0].starts_with("line ") && lines[0].ends_with(": key \"d\" already set in map"), "{lines:?}");
+    assert!(lines[0].starts_with("line "), "{lines:?}");
+    assert!(lines[0].ends_with(": key \"d\" already set in map"), "{lines:?}");
 }
 
 /// All documents of a manifest are parsed, with their lines.

@@ -44,7 +44,8 @@ const SOURCES: [(Counter, Source, Source); 22] = [
 impl Cgroups {
     /// Those of the counters that the cgroup has. The working set comes with the two that it is made of.
     pub(in crate::runtime::cri) fn read(&self, cgroup: &str, wanted: &[Counter]) -> Statistics {
-        let (mut files, mut counters) = (BTreeMap::new(), BTreeMap::new());
+        let mut files = BTreeMap::new();
+        let mut counters = BTreeMap::new();
         for (counter, v1, v2) in SOURCES.into_iter().filter(|(counter, ..)| wanted.contains(counter)) {
             let (file, key, factor) = if self.is_v2 { v2 } else { v1 };
             let text: &String = files.entry(file).or_insert_with(|| self.read_file(cgroup, file));
@@ -70,7 +71,8 @@ impl Cgroups {
         let columns = if self.is_v2 {
             ["rios=", "wios=", "rbytes=", "wbytes="].map(|key| ("io.stat", key))
         } else {
-            let (count, bytes) = ("blkio.throttle.io_serviced_recursive", "blkio.throttle.io_service_bytes_recursive");
+            let count = "blkio.throttle.io_serviced_recursive";
+            let bytes = "blkio.throttle.io_service_bytes_recursive";
             [(count, "Read "), (count, "Write "), (bytes, "Read "), (bytes, "Write ")]
         };
         for (column, (file, key)) in columns.into_iter().enumerate() {

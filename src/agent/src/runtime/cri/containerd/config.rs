@@ -80,12 +80,13 @@ pub(crate) fn uses_overlays(paths: &Paths) -> bool {
 /// In version 2 of the format, which containerd 2 converts. Each release ignores the plugins that it does not have.
 pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
     let HostFacts { snapshotter, environment } = facts;
-    let (may_lower_oom_score, uses_systemd) = (host::may_lower_oom_score(), host::uses_systemd());
+    let may_lower_oom_score = host::may_lower_oom_score();
+    let uses_systemd = host::uses_systemd();
     let cni_directory = host::cni_directory().unwrap_or_default();
     let describe = |(name, program): (&str, Option<PathBuf>)| {
         let table = format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name}"#);
-        let (root, program) =
-            (quoted(paths.runc()), program.map(|path| format!("BinaryName = {}\n", quoted(path))).unwrap_or_default());
+        let root = quoted(paths.runc());
+        let program = program.map(|path| format!("BinaryName = {}\n", quoted(path))).unwrap_or_default();
         format!(
             "[{table}]\nruntime_type = \"io.containerd.runc.v2\"\n\n\
              [{table}.options]\nRoot = {root}\nSystemdCgroup = {uses_systemd}\n{program}\n"

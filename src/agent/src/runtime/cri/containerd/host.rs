@@ -27,7 +27,8 @@ pub(crate) fn check_host() -> Vec<Missing> {
         lacks("runc is not installed".to_owned(), &["runc"]);
     }
     if cni_directory().is_none() {
-        let (plugins, directories) = (CNI_PLUGINS.join(", "), CNI_DIRECTORIES.join(", "));
+        let plugins = CNI_PLUGINS.join(", ");
+        let directories = CNI_DIRECTORIES.join(", ");
         lacks(format!("the CNI plugins {plugins} are in none of {directories}"), &["containernetworking-plugins"]);
     }
     missing

@@ -317,7 +317,8 @@ configs:
             ("configs: {}\nconfigs: {}", "configs: it is given twice"),
         ] {
             let error = Registries::parse(file.as_bytes(), Path::new("/missing")).expect_err(file);
-            assert!(error.starts_with(expected) && !error.contains("4711"), "{file}: {error}");
+            assert!(error.starts_with(expected), "{file}: {error}");
+            assert!(!error.contains("4711"), "{file}: {error}");
         }
         assert!(Registries::parse(b"# nothing yet\n", Path::new("/")).is_ok());
     }

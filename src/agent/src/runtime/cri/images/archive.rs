@@ -53,7 +53,8 @@ pub(super) fn read_names(mut file: &File) -> io::Result<ArchiveNames> {
     let invalid = || io::Error::other("it is not a complete archive from docker save, nor one in the OCI format");
     let length = file.metadata()?.len();
     file.rewind()?;
-    let (mut docker, mut oci) = (Value::Null, Value::Null);
+    let mut docker = Value::Null;
+    let mut oci = Value::Null;
     let mut archive = tar::Archive::new(file);
     for entry in archive.entries_with_seek()? {
         let entry = entry.ok().filter(|entry| entry.raw_file_position().saturating_add(entry.size()) <= length);
@@ -132,7 +133,8 @@ mod tests {
         assert_eq!(names(&docker, &Value::Null), Some(ArchiveNames { complete, short: Vec::new(), image_count: 2 }));
         let manifests = ["1.0", "app:1", "localhost/app:1"]
             .map(|name| json!({"annotations": {"org.opencontainers.image.ref.name": name}}));
-        let (complete, short) = (references(&["localhost/app:1"]), references(&["app:1"]));
+        let complete = references(&["localhost/app:1"]);
+        let short = references(&["app:1"]);
         assert_eq!(
             names(&docker, &json!({"manifests": manifests})),
             Some(ArchiveNames { complete, short, image_count: 3 })

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn delays_double_for_one_pod_with_the_same_logins() {
-        let (mut backoff, mut now) = (PullBackoff::default(), Instant::now());
+        let mut backoff = PullBackoff::default();
+        let mut now = Instant::now();
         let request = PullRequest { image: "app".to_owned(), registry: String::new(), logins: Vec::new() };
         let with_login = PullRequest { logins: vec![RegistryLogin::default()], ..request.clone() };
         for (index, seconds) in [10, 20, 40, 80, 160, 300, 300, 10].into_iter().enumerate() {

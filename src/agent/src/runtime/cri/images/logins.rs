@@ -27,7 +27,8 @@ fn split_key(key: &str) -> (&str, &str) {
 
 fn applies(key: &str, image: &Reference) -> bool {
     let (registry, path) = split_key(key);
-    let ((pattern, port), (host, image_port)) = (split_port(registry), split_port(&image.registry));
+    let (pattern, port) = split_port(registry);
+    let (host, image_port) = split_port(&image.registry);
     port == image_port
         && image.path.starts_with(path)
         && pattern.split('.').count() == host.split('.').count()

@@ -104,7 +104,8 @@ impl Images {
         container: &Container,
         references: &References,
     ) -> Result<api::Image, StartError> {
-        let (about, name) = ((pod, container.name.as_str()), &container.image);
+        let about = (pod, container.name.as_str());
+        let name = &container.image;
         if !references.missing_pull_secrets.is_empty() {
             let message = format!(
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
@@ -203,7 +204,8 @@ impl Images {
     /// Looks an image up, and protects it from removal until its container exists.
     async fn inspect(&self, about: About<'_>, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
         let call = || {
-            let (mut images, request) = (self.client.images(), store::request(image));
+            let mut images = self.client.images();
+            let request = store::request(image);
             async move { images.image_status(request).await }
         };
         let status = repeated(call).await.map_err(|status| {

@@ -80,7 +80,8 @@ impl Pulls {
         }
         let (progress, receiver) = watch::channel(None);
         running.push((request.clone(), progress.clone()));
-        let (pulls, request) = (Arc::clone(self), request.clone());
+        let pulls = Arc::clone(self);
+        let request = request.clone();
         let work = async move {
             let result = tokio::select! {
                 result = pulls.try_logins(&request) => Some(result),

@@ -88,7 +88,8 @@ fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> 
             Some(STDIN_ONCE) => extras.stdin = Some(File::open(next()?)?),
             Some(TTY) => extras.has_terminal = true,
             Some(TERMINAL) => {
-                let (program, name) = (next()?, next()?);
+                let program = next()?;
+                let name = next()?;
                 // The terminal shows the error to the user. The code is that of shells for programs that cannot be run.
                 let error = terminal::become_program(program, &name, arguments);
                 let _closed = writeln!(io::stderr(), "{}: {error}", name.to_string_lossy());

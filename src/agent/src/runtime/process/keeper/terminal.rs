@@ -49,7 +49,8 @@ impl InTerminal {
         let child = command.spawn()?;
         // It has this side of the terminal open too, and the output would not end.
         drop(command);
-        let (mut from, mut to) = (File::from(user.try_clone()?), File::from(user));
+        let mut from = File::from(user.try_clone()?);
+        let mut to = File::from(user);
         // Reading fails once no process has the terminal open.
         let output = std::thread::spawn(move || drop(io::copy(&mut from, &mut stdout)));
         if let Some(mut stdin) = stdin {

@@ -137,7 +137,8 @@ struct Job {
 impl Job {
     /// Sets `is_damaged` if the backup lacks data.
     async fn fill(&self, progress: &Progress, is_damaged: &mut bool) -> Result<Summary, String> {
-        let (start, target) = (Instant::now(), self.scratch.join("target"));
+        let start = Instant::now();
+        let target = self.scratch.join("target");
         durable::private_directory(&target).map_err(describe(&target))?;
         let done = match &self.source {
             VolumeSource { volume: Some(handle), .. } => self.copy(handle, &target, progress).await?,

@@ -186,6 +186,7 @@ mod tests {
         };
         assert_eq!(read(r#"["sync", "/data"]"#, "2m"), Ok(Some(("sync|/data".into(), 120))));
         assert_eq!(read("[ -e x ] && sync", "5"), Ok(Some(("sh|-c|[ -e x ] && sync".into(), 5))));
-        assert!(read("sync", "soon").is_err() && read("sync", "0s").is_err());
+        assert!(read("sync", "soon").is_err());
+        assert!(read("sync", "0s").is_err());
     }
 }

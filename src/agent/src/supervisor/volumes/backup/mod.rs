@@ -154,7 +154,8 @@ fn list_volumes(pods: &Pods) -> Vec<String> {
 }
 
 async fn run_task(pods: &Pods, session: &Session, task: BackupTask) -> Result<(), SessionError> {
-    let (root, progress) = (pods.volumes.root(), Progress::new("starting".to_owned()));
+    let root = pods.volumes.root();
+    let progress = Progress::new("starting".to_owned());
     let scratch = root.join(SCRATCH);
     let mut is_damaged = None;
     let work = async {
@@ -217,7 +218,8 @@ impl Reporter<'_> {
     }
 
     async fn report_end(&self, result: &Result<Summary, String>, is_damaged: Option<bool>) -> Result<(), SessionError> {
-        let (volume, verb) = (self.volume, self.verb.name());
+        let volume = self.volume;
+        let verb = self.verb.name();
         let (state, message) = match result {
             Ok(summary) => (TaskReport::SUCCEEDED, &summary.message),
             Err(error) => (TaskReport::FAILED, error),

@@ -215,7 +215,8 @@ impl Relay {
 
     /// A request of the agent itself, which is repeated while that may help.
     pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, String> {
-        let (mut backoff, mut attempts) = (RetryBackoff::default(), 1..ATTEMPTS);
+        let mut backoff = RetryBackoff::default();
+        let mut attempts = 1..ATTEMPTS;
         loop {
             match self.send(method.clone(), file, HeaderMap::new(), body.clone().into()).await {
                 Ok(Some(response)) => return response.bytes().await.map(Some).map_err(|error| error.to_string()),

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn only_a_file_that_still_exists_is_missed() {
-        let (directory, mut seen) = (tempfile::tempdir().expect("a directory"), Seen::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut seen = Seen::default();
         std::fs::write(directory.path().join("there"), "").expect("written");
         for (item, is_whole) in [("gone", true), ("there", false)] {
             let line = json!({"message_type": "error", "error": {}, "during": "archival", "item": item});

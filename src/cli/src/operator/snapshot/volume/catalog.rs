@@ -220,7 +220,8 @@ mod tests {
         for (newer, reason) in [(damaged, "is damaged"), (of_copy, "by a copy")] {
             let all = [build_backup("a"), newer];
             let (id, warnings) = choose(&all).expect("a backup");
-            assert!(id == "a" && warnings.contains(reason), "{id}: {warnings}");
+            assert!(id == "a", "{id}: {warnings}");
+            assert!(warnings.contains(reason), "{id}: {warnings}");
             assert!(choose(&all[1..]).is_none());
         }
     }
@@ -232,7 +233,9 @@ mod tests {
             VolumeBackup { consistency: Consistency::FilesChanged, ..build_backup("b") },
         ];
         let (id, warnings) = choose(&all).expect("a backup");
-        assert!(id == "b" && warnings.contains("not of one moment") && warnings.contains("backup a"), "{warnings}");
+        assert!(id == "b", "{warnings}");
+        assert!(warnings.contains("not of one moment"), "{warnings}");
+        assert!(warnings.contains("backup a"), "{warnings}");
     }
 
     #[test]

@@ -249,7 +249,8 @@ mod tests {
     #[test]
     fn a_second_claim_on_the_lost_node_is_named() {
         let error = choose(&["data-db-0"], None).expect_err("the Pod could not start");
-        assert!(error.contains("claim 'shop/dumps-db-0' is on node 'n0'") && error.contains("--pod db-0"), "{error}");
+        assert!(error.contains("claim 'shop/dumps-db-0' is on node 'n0'"), "{error}");
+        assert!(error.contains("--pod db-0"), "{error}");
     }
 
     #[test]

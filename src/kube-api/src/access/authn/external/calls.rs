@@ -43,7 +43,9 @@ mod tests {
 
     #[test]
     fn calls_are_summed_by_service_and_outcome() {
-        let (calls, mut registry, mut text) = (Calls::default(), Registry::default(), String::new());
+        let calls = Calls::default();
+        let mut registry = Registry::default();
+        let mut text = String::new();
         for result in [Ok(()), Err("down".to_owned()), Err("down".to_owned())] {
             calls.note(&result);
         }

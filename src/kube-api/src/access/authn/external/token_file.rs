@@ -40,7 +40,9 @@ impl FromStr for TokenFile {
 
 /// Splits a line of CSV. Within quotes a comma is text, and two quotes are one.
 fn split_columns(line: &str) -> Vec<String> {
-    let (mut columns, mut column, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut columns = Vec::new();
+    let mut column = String::new();
+    let mut is_quoted = false;
     let mut chars = line.chars().peekable();
     while let Some(next) = chars.next() {
         match next {

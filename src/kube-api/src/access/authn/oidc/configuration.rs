@@ -205,7 +205,8 @@ fn compile_over_claims(text: &str, returns: Returns) -> Result<Expression, Strin
 
 /// The variable is a `UserInfo` of `authentication.k8s.io`.
 fn compile_over_user(condition: &str) -> Result<Expression, String> {
-    let (text, texts) = (Declared::text, || Declared::list(Declared::text()));
+    let text = Declared::text;
+    let texts = || Declared::list(Declared::text());
     let fields = [("username", text()), ("uid", text()), ("groups", texts()), ("extra", Declared::map(texts()))];
     Expression::compile(condition, &[("user", Variable::Declared(Declared::object(fields)))], Returns::Condition)
 }

@@ -61,7 +61,9 @@ impl Issuer {
         let client = self.console.as_ref()?;
         self.prepare();
         let Endpoints { authorization_endpoint, .. } = self.keys.endpoints.read().clone()?;
-        let (issuer, client_id, scope) = (self.url.clone(), client.id.clone(), client.scope.clone());
+        let issuer = self.url.clone();
+        let client_id = client.id.clone();
+        let scope = client.scope.clone();
         authorization_endpoint.starts_with("https://").then_some(Provider {
             issuer,
             authorization_endpoint,

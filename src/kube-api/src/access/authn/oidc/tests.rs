@@ -95,7 +95,8 @@ async fn audience_and_time_are_checked() {
     assert_eq!(check(json!({}), 2011.0), Err("it expired 11 s ago".into()));
     assert_eq!(check(json!({}), 600.0), Err("it is not valid for 400 s".into()));
     assert_eq!(check(json!({"exp": null}), 1500.0), Err("it has no claim exp".into()));
-    assert!(check(json!({"aud": "other"}), 1500.0).is_err() && check(json!({"aud": null}), 1500.0).is_err());
+    assert!(check(json!({"aud": "other"}), 1500.0).is_err());
+    assert!(check(json!({"aud": null}), 1500.0).is_err());
 }
 
 /// Users exist in the built-in cluster, or where the entry says.

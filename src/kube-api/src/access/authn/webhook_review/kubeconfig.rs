@@ -158,7 +158,9 @@ fn current(settings: &Settings) -> Result<(Setting<'_>, Option<Setting<'_>>), Se
 
 fn login(reader: &mut Reader<'_>, user: &Setting<'_>) -> Result<Credential, ExternalError> {
     let text = |name: &str| user.text(name).map(str::to_owned);
-    let (token, username, password) = (text("token"), text("username"), text("password"));
+    let token = text("token");
+    let username = text("username");
+    let password = text("password");
     let token = token.map_err(|error| reader.refuse(error))?;
     let username = username.map_err(|error| reader.refuse(error))?;
     let password = password.map_err(|error| reader.refuse(error))?;

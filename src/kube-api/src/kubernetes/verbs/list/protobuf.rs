@@ -20,14 +20,17 @@ const OWN_BYTES_MAX: u64 = 4 << 20;
 const SPARE_BYTES_MAX: u64 = 32 << 20;
 
 pub(super) async fn respond(mut pages: Pages, gate: &Gate) -> Result<Response<Body>, Problem> {
-    let (mut kept, mut kept_bytes, mut has_room) = (Vec::new(), 0, true);
+    let mut kept = Vec::new();
+    let mut kept_bytes = 0;
+    let mut has_room = true;
     while pages.state == Reading::More && has_room {
         let chunk = render_next(&mut pages).await?;
         kept_bytes += chunk.len() as u64;
         has_room = kept_bytes <= OWN_BYTES_MAX || kept_bytes <= SPARE_BYTES_MAX && gate.has_spare_memory();
         kept.extend((!chunk.is_empty()).then_some(chunk));
     }
-    let (rest, mut rest_bytes) = (Box::new(pages.clone()), 0);
+    let rest = Box::new(pages.clone());
+    let mut rest_bytes = 0;
     while pages.state == Reading::More {
         rest_bytes += render_next(&mut pages).await?.len() as u64;
     }

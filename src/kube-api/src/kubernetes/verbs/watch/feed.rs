@@ -197,7 +197,9 @@ async fn run(
 
 /// Returns the number of wake-ups.
 async fn deliver(routes: &Routes, backlog: &Backlog, events: Vec<Arc<Event>>) -> usize {
-    let (mut filled, mut steps, mut woken) = (Vec::new(), 0, 0);
+    let mut filled = Vec::new();
+    let mut steps = 0;
+    let mut woken = 0;
     let mut wake = |filled: &mut Vec<Arc<Mailbox>>| {
         woken += filled.len();
         filled.drain(..).for_each(|mailbox| mailbox.wake());

@@ -46,7 +46,8 @@ impl Mailbox {
     /// Adds the next change. Returns whether the watcher has to be woken for it.
     pub(super) fn push(&self, delivery: Delivery) -> bool {
         let event = &delivery.change.event;
-        let (revision, bytes) = (event.revision, weigh(event));
+        let revision = event.revision;
+        let bytes = weigh(event);
         let mut mail = self.mail.lock();
         if mail.is_closed || revision <= mail.reached {
             return false;

@@ -34,7 +34,8 @@ pub(super) struct Source {
 impl Source {
     /// The changes after revision `from`.
     pub(super) fn new(feed: Arc<Feed>, interest: Interest, from: Revision) -> Self {
-        let (interest, cursor) = (Arc::new(interest), feed.read(from));
+        let interest = Arc::new(interest);
+        let cursor = feed.read(from);
         Self { interest, cursor, feed, subscription: None, may_subscribe: true, reached: from }
     }
 
@@ -95,7 +96,8 @@ impl Source {
         if !self.may_subscribe || Arc::strong_count(&self.feed) == 1 {
             return false;
         }
-        let (head, position) = (self.cursor.head(), self.cursor.position());
+        let head = self.cursor.head();
+        let position = self.cursor.position();
         if position >= head {
             self.subscription = Some(self.feed.subscribe(Arc::clone(&self.interest), position));
         }

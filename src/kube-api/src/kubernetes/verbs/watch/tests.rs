@@ -186,7 +186,8 @@ impl Client {
 /// Does one thing to the world or its clients. The numbers choose what.
 async fn step(world: &mut World, clients: &mut Vec<Client>, [action, a, b, c, d]: [usize; 5]) {
     let value = |choice: usize| [None, Some("a"), Some("b")][choice % 3];
-    let (namespace, name) = (["n0", "n1"][a % 2], ["p0", "p1"][a / 2 % 2]);
+    let namespace = ["n0", "n1"][a % 2];
+    let name = ["p0", "p1"][a / 2 % 2];
     let chosen = a % clients.len().max(1);
     match (action % 16, clients.get_mut(chosen)) {
         (0..=5, _) => {
@@ -229,7 +230,8 @@ proptest! {
     fn watches_equal_a_filter_over_history(steps in prop::collection::vec(prop::array::uniform5(0..5040_usize), 150)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let (mut world, mut clients) = (World::start().await, Vec::new());
+            let mut world = World::start().await;
+            let mut clients = Vec::new();
             for numbers in steps {
                 step(&mut world, &mut clients, numbers).await;
             }

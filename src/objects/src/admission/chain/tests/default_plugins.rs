@@ -81,7 +81,8 @@ fn refusals_at_level_2() {
         let decide = |rules| admit_beside_classes(kind, old.as_ref(), object.clone(), rules);
         decide(Rules::LEVEL_1).expect(expected);
         let refusal = decide(Rules::LATEST).expect_err(expected);
-        assert!(refusal.contains("403") && refusal.contains(expected), "{refusal}");
+        assert!(refusal.contains("403"), "{refusal}");
+        assert!(refusal.contains(expected), "{refusal}");
     }
     let growing = |size| claim(Some("growing"), size);
     admit_beside_classes(CLAIM, Some(&growing("1Gi")), growing("2Gi"), Rules::LATEST).expect("its class allows it");

@@ -17,7 +17,8 @@ const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
 pub(super) fn check(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let Some(conversion) = field::get(spec, &["conversion"]) else { return };
     chosen(conversion, "strategy", &["None", "Webhook"], at, errors);
-    let (config_at, versions_at) = (at.child("webhookClientConfig"), at.child("conversionReviewVersions"));
+    let config_at = at.child("webhookClientConfig");
+    let versions_at = at.child("conversionReviewVersions");
     let config = field::get(conversion, &["webhook", "clientConfig"]);
     let versions = field::items(conversion, &["webhook", "conversionReviewVersions"]);
     if field::text(conversion, &["strategy"]) != Some("Webhook") {

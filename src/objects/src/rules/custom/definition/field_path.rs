@@ -17,7 +17,9 @@ pub(crate) fn resolve<'s>(
     schema: &'s Structural,
     brackets: Brackets,
 ) -> Result<(Vec<String>, Option<&'s Structural>), String> {
-    let (mut names, mut place, mut rest) = (Vec::new(), Some(schema), path);
+    let mut names = Vec::new();
+    let mut place = Some(schema);
+    let mut rest = path;
     while let Some(letter) = rest.chars().next() {
         let name;
         (name, rest) = match letter {

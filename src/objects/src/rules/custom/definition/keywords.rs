@@ -118,7 +118,8 @@ fn unsupported(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<Fie
 /// Checks how lists and maps merge.
 fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let ty = text(schema, "type").unwrap_or_default();
-    let (map_type, list_type) = (text(schema, "x-kubernetes-map-type"), text(schema, "x-kubernetes-list-type"));
+    let map_type = text(schema, "x-kubernetes-map-type");
+    let list_type = text(schema, "x-kubernetes-list-type");
     for (key, declared, wanted, values) in [
         ("x-kubernetes-map-type", map_type, "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", list_type, "array", &["atomic", "set", "map"][..]),
@@ -137,8 +138,8 @@ fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
     let keys = field::items(schema, &["x-kubernetes-list-map-keys"]);
     if !keys.is_empty() && list_type != Some("map") {
-        let (at, detail) =
-            (at.child("x-kubernetes-list-type"), "must be map if x-kubernetes-list-map-keys is non-empty");
+        let at = at.child("x-kubernetes-list-type");
+        let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         errors.push(match list_type {
             None => FieldError::required(&at, detail),
             Some(other) => FieldError::invalid(&at, &other.into(), detail),
@@ -236,7 +237,9 @@ fn rules(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         let part = |key: &str| text(rule, key).unwrap_or_default();
         let is_blank = |text: &str| !text.is_empty() && text.trim().is_empty();
         let breaks = |text: &str| text.contains(['\n', '\r']);
-        let (expression, message, path) = (part("rule"), part("message"), part("fieldPath"));
+        let expression = part("rule");
+        let message = part("message");
+        let path = part("fieldPath");
         if expression.trim().is_empty() {
             errors.push(FieldError::required(&at.child("rule"), "rule is not specified"));
         } else if is_blank(message) {

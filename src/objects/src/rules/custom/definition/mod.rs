@@ -26,7 +26,8 @@ const ERRORS_MAX: usize = 100;
 
 /// Checks a definition, apart from the rules for `metadata` that apply to every kind.
 pub(crate) fn validate(definition: &Value, errors: &mut Vec<FieldError>) {
-    let (nothing, at) = (Value::Null, Path::new("spec"));
+    let nothing = Value::Null;
+    let at = Path::new("spec");
     let spec = field::get(definition, &["spec"]).unwrap_or(&nothing);
     let group = field::text_or_empty(spec, &["group"]);
     let wanted = format!("{}.{group}", field::text_or_empty(spec, &["names", "plural"]));
@@ -70,7 +71,8 @@ pub(crate) fn validate(definition: &Value, errors: &mut Vec<FieldError>) {
 /// the case for a definition that [`validate`] accepts.
 #[must_use]
 pub fn non_structural(definition: &Value) -> Option<(&'static str, &'static str, String)> {
-    let (mut errors, at) = (Vec::new(), Path::new("spec"));
+    let mut errors = Vec::new();
+    let at = Path::new("spec");
     if field::flag(definition, &["spec", "preserveUnknownFields"]) {
         errors.push(FieldError::invalid(&at.child("preserveUnknownFields"), &true.into(), "must be false"));
     }
@@ -94,7 +96,8 @@ pub fn non_structural(definition: &Value) -> Option<(&'static str, &'static str,
 
 /// Checks a change. Objects may exist once the definition is established.
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (nothing, at) = (Value::Null, Path::new("spec"));
+    let nothing = Value::Null;
+    let at = Path::new("spec");
     let [new_spec, old_spec] = [new, old].map(|definition| field::get(definition, &["spec"]).unwrap_or(&nothing));
     let [new_names, old_names] = [new_spec, old_spec].map(|spec| field::get(spec, &["names"]).unwrap_or(&nothing));
     if kind::is_established(old) {

@@ -89,7 +89,8 @@ pub(super) fn subresources(version: &Value, at: &Path, errors: &mut Vec<FieldErr
             "should be a json path under either .spec or .status",
         ),
     ] {
-        let (at, path) = (at.child(key), field::text_or_empty(scale, &[key]));
+        let at = at.child(key);
+        let path = field::text_or_empty(scale, &[key]);
         if path.is_empty() {
             if required {
                 errors.push(FieldError::required(&at, ""));

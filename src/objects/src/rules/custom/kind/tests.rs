@@ -55,7 +55,8 @@ fn definition() -> Value {
 #[test]
 fn served_versions_are_kinds() {
     let definition = definition();
-    assert!(is_established(&definition) && !is_established(&json!({})));
+    assert!(is_established(&definition));
+    assert!(!is_established(&json!({})));
     let kinds = kinds(&definition);
     let names: Vec<String> = kinds.iter().map(|kind| kind.api_version()).collect();
     assert_eq!(names, ["example.com/v1", "example.com/v1alpha1"]);
@@ -235,7 +236,8 @@ fn values_for_the_scale_subresource_are_checked() {
         |errors: Vec<quilt_values::field_error::FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
     let spec = ".spec.replicas: Invalid value: -1: should be a non-negative integer";
     let status = ".status.replicas: Invalid value: 2147483648: should be less than or equal to 2147483647";
-    let (old, new) = (object(1, 1), object(-1, 1 << 31));
+    let old = object(1, 1);
+    let new = object(-1, 1 << 31);
     assert_eq!(texts(crate::rules::validate::create(&kinds[0], &new)), [spec, status]);
     assert_eq!(texts(crate::rules::validate::update(&kinds[0], &new, &old)), [spec, status]);
     assert_eq!(

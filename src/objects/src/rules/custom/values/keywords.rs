@@ -413,7 +413,8 @@ fn type_error(schema: &Structural, types: &[JsonType], format: &str, value: &Val
         Value::Number(_) => (JsonType::Number, "float64"),
     };
     let is_integer = |number: &Number| {
-        let (number, max) = (Decimal::new(number), FLOAT_INTEGER_MAX);
+        let number = Decimal::new(number);
+        let max = FLOAT_INTEGER_MAX;
         number.is_integer() && (Decimal::new(&(-max).into())..=Decimal::new(&max.into())).contains(&number)
     };
     // Kubernetes also accepts a list instead of a string with a format. No client could read such an object.

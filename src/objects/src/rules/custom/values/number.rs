@@ -48,7 +48,8 @@ impl Decimal {
 
     /// Whether this is an integer multiple of `factor`, which is not zero.
     pub(super) fn is_multiple_of(self, factor: Self) -> bool {
-        let (digits, divisor) = (u128::from(self.digits), u128::from(factor.digits));
+        let digits = u128::from(self.digits);
+        let divisor = u128::from(factor.digits);
         let shift = self.exponent - factor.exponent;
         if shift < 0 {
             // A u64 has 20 digits at most.

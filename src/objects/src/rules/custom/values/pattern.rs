@@ -193,7 +193,8 @@ mod tests {
     /// Patterns that are used once leave the cache at its limit. One that is used between them stays, however large.
     #[test]
     fn the_cache_is_limited() {
-        let (cache, large) = (new_cache(), "^(a{1,1000}){1,30}$");
+        let cache = new_cache();
+        let large = "^(a{1,1000}){1,30}$";
         assert_eq!(Pattern::get_in(&cache, large).0.size, 4 << 20);
         for number in 0..40 {
             Pattern::get_in(&cache, &format!("*{number}{}", "a".repeat(1 << 20)));

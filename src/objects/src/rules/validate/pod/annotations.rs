@@ -28,7 +28,8 @@ pub(super) fn find<'a>(pod: &'a Value, key: &str) -> Option<&'a str> {
 
 /// Of a Pod or a template.
 pub(super) fn check_values(subject: &Subject<'_>, findings: &mut Findings) {
-    let (pod, errors) = (subject.value, &mut findings.errors);
+    let pod = subject.value;
+    let errors = &mut findings.errors;
     let is_template = !std::ptr::eq(pod, subject.object);
     let at = || subject.path().child(if is_template { "annotations" } else { "metadata.annotations" });
     if is_template && list(pod).map(|(key, value)| key.len() + value.len()).sum::<usize>() > ANNOTATIONS_BYTES_MAX {
@@ -90,7 +91,8 @@ pub(super) fn check_changes(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// A profile that is given twice, as a field and as an annotation, must be the same.
 pub(super) fn check_profiles(subject: &Subject<'_>, findings: &mut Findings) {
-    let (pod, spec) = (subject.value, &subject.value["spec"]);
+    let pod = subject.value;
+    let spec = &subject.value["spec"];
     if field::get(pod, &["metadata", "annotations"]).is_none() {
         return;
     }
@@ -105,7 +107,8 @@ pub(super) fn check_profiles(subject: &Subject<'_>, findings: &mut Findings) {
         let at = at.child("securityContext").child(field).child(part);
         findings.errors.push(FieldError::forbidden(&at, &format!("{word} {name} in annotation and field must match")));
     };
-    let (seccomp, app_armor) = (("seccomp", "seccompProfile"), ("apparmor", "appArmorProfile"));
+    let seccomp = ("seccomp", "seccompProfile");
+    let app_armor = ("apparmor", "appArmorProfile");
     compare(POD_SECCOMP, field::get(spec, &["securityContext", seccomp.1]), None, seccomp);
     for container in Container::all(spec) {
         let own = |field: &str| field::get(container.value, &["securityContext", field]);

@@ -53,7 +53,8 @@ pub(super) fn judge_name_prefix(name: &str) -> Vec<String> {
 
 /// Names are unique over all lists, and an ephemeral container looks at one of the others.
 pub(super) fn check_names(subject: &Subject<'_>, findings: &mut Findings) {
-    let (mut known, mut targets) = (BTreeSet::new(), BTreeSet::new());
+    let mut known = BTreeSet::new();
+    let mut targets = BTreeSet::new();
     for container in Container::all(subject.value) {
         let (name, at) = (container.name(), |field: &str| container.path(&subject.path()).child(field));
         if !name.is_empty() && !known.insert(name) {

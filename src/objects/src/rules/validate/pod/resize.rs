@@ -16,14 +16,17 @@ const LISTS: [&str; 2] = ["containers", "initContainers"];
 pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Findings {
     let mut findings = Findings::default();
     let mut forbid = |at: &Path, detail: &str| findings.errors.push(FieldError::forbidden(at, detail));
-    let (at, spec, old_spec) = (Path::new("spec"), &new["spec"], &old["spec"]);
+    let at = Path::new("spec");
+    let spec = &new["spec"];
+    let old_spec = &old["spec"];
     if field::get(old, &["metadata", "annotations", MIRROR]).is_some() {
         forbid(&Path::new(""), "static pods cannot be resized");
     } else if field::at(old_spec, &["os", "name"]) == "windows" {
         forbid(&Path::new(""), "windows pods cannot be resized");
     }
     for list in LISTS {
-        let (now, before) = (field::items(spec, &[list]), field::items(old_spec, &[list]));
+        let now = field::items(spec, &[list]);
+        let before = field::items(old_spec, &[list]);
         if now.len() != before.len() {
             forbid(&at.child(list), &format!("{list} may not be added or removed on resize"));
             continue;
@@ -46,7 +49,9 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
 }
 
 fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (at, spec, old_spec) = (Path::new("spec"), &new["spec"], &old["spec"]);
+    let at = Path::new("spec");
+    let spec = &new["spec"];
+    let old_spec = &old["spec"];
     if quality_of_service(new) != quality_of_service(old) {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.push(FieldError::invalid(&at, &quality_of_service(old).into(), detail));
@@ -81,7 +86,8 @@ fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
 
 /// Compares the `resources` of a container, or of a Pod spec.
 fn check_holder(new: &Value, old: &Value, at: &Path, word: &str, immutable: &str, errors: &mut Vec<FieldError>) {
-    let (new, old) = (&new["resources"], &old["resources"]);
+    let new = &new["resources"];
+    let old = &old["resources"];
     let mut has_other_change = new["claims"] != old["claims"];
     for group in ["requests", "limits"] {
         let names = |resources| field::map(resources, &[group]).into_iter().flatten().map(|(name, _)| name.as_str());

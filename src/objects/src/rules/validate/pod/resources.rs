@@ -81,7 +81,8 @@ fn judge_amount(name: &str, amount: Quantity, rules: Rules) -> Vec<String> {
 }
 
 fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: bool, errors: &mut Vec<FieldError>) {
-    let (rules, [limits, _]) = (subject.rules, lists);
+    let rules = subject.rules;
+    let [limits, _] = lists;
     let refuse = |at: &Path, shown: &str, detail: &str| FieldError::invalid(at, &shown.into(), detail);
     for (group, list) in ["limits", "requests"].into_iter().zip(lists) {
         for (name, value) in list.into_iter().flatten() {
@@ -140,7 +141,8 @@ pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// What a Pod has as a whole covers its containers.
 pub(super) fn check_pod_level(subject: &Subject<'_>, findings: &mut Findings) {
-    let (spec, errors) = (enclosing_spec(subject), &mut findings.errors);
+    let spec = enclosing_spec(subject);
+    let errors = &mut findings.errors;
     check_amounts(subject, read_lists(subject.value), true, errors);
     for (list, group) in [(List::Requests, "requests"), (List::Limits, "limits")] {
         let needed = list.of_containers(spec);
@@ -177,7 +179,8 @@ pub(super) fn check_claims(subject: &Subject<'_>, findings: &mut Findings) {
     let of_pod = field::items(subject.value, &["resourceClaims"]).iter();
     let of_pod: BTreeSet<&str> = of_pod.filter_map(|claim| field::text(claim, &["name"])).collect();
     for container in Container::all(subject.value) {
-        let (mut used, mut used_names) = (BTreeSet::new(), BTreeSet::new());
+        let mut used = BTreeSet::new();
+        let mut used_names = BTreeSet::new();
         for (index, claim) in field::items(container.value, &["resources", "claims"]).iter().enumerate() {
             if errors.len() >= ERRORS_MAX {
                 return;

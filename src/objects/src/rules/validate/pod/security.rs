@@ -94,8 +94,10 @@ pub(super) fn judge_windows_user(name: &str) -> Vec<String> {
 pub(super) fn check_host_process(subject: &Subject<'_>, findings: &mut Findings) {
     const FIELD: [&str; 3] = ["securityContext", "windowsOptions", "hostProcess"];
     let read = |holder: &Value| field::get(holder, &FIELD).and_then(Value::as_bool);
-    let (of_pod, errors) = (read(subject.value), &mut findings.errors);
-    let (mut has_processes, mut has_others) = (false, false);
+    let of_pod = read(subject.value);
+    let errors = &mut findings.errors;
+    let mut has_processes = false;
+    let mut has_others = false;
     for container in Container::all(subject.value) {
         let own = read(container.value);
         if let Some((own, of_pod)) = own.zip(of_pod).filter(|(own, of_pod)| own != of_pod) {

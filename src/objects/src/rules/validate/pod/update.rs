@@ -17,7 +17,8 @@ const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
 /// Only images, the deadline and additional tolerations of a Pod can change. While it has scheduling gates, its
 /// choice of nodes can also be narrowed.
 pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
-    let (new_spec, errors) = (subject.value, &mut findings.errors);
+    let new_spec = subject.value;
+    let errors = &mut findings.errors;
     let Some(old_spec) = subject.old.filter(|old| !old.is_null() && *old != new_spec) else { return };
     let at = subject.path();
     ephemeral_containers_update(new_spec, old_spec, &at.child("ephemeralContainers"), errors);

@@ -88,8 +88,8 @@ pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findin
 
 /// The claim of an ephemeral volume is named after the Pod and the volume, and belongs to that volume alone.
 pub(super) fn check_ephemeral_claims(subject: &Subject<'_>, findings: &mut Findings) {
-    let (pod, volumes) =
-        (repeated_name(field::text_or_empty(subject.object, &["metadata", "name"])), field::items(subject.value, &[]));
+    let pod = repeated_name(field::text_or_empty(subject.object, &["metadata", "name"]));
+    let volumes = field::items(subject.value, &[]);
     let mut claims = BTreeSet::new();
     for (index, volume) in volumes.iter().enumerate().filter(|(_, volume)| volume.get("ephemeral").is_some()) {
         let name = field::text_or_empty(volume, &["name"]);
@@ -150,7 +150,8 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
         if subject.rules < Rules::LEVEL_2 {
             continue;
         }
-        let (mounts, devices) = (("volumeMounts", "mountPath"), ("volumeDevices", "devicePath"));
+        let mounts = ("volumeMounts", "mountPath");
+        let devices = ("volumeDevices", "devicePath");
         let has_devices = container.items(devices.0).len() > 0;
         for ((list, path), (other, other_path)) in
             [(mounts, devices), (devices, mounts)].into_iter().filter(|_| has_devices)

@@ -136,8 +136,8 @@ pub(super) fn warn_of_duplicates(subject: &Subject<'_>, findings: &mut Findings)
     for (list, field) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut known = BTreeSet::new();
         for (index, item) in field::items(subject.value, &[list]).iter().enumerate() {
-            let (text, at) =
-                (field::text_or_empty(item, &[field]), || subject.path().child(list).index(index).child(field));
+            let text = field::text_or_empty(item, &[field]);
+            let at = || subject.path().child(list).index(index).child(field);
             if !known.insert(text) {
                 warn(findings, &at(), &format!("duplicate {field} {text:?}"));
             }
@@ -167,7 +167,8 @@ pub(super) fn warn_of_hidden_variables(subject: &Subject<'_>, findings: &mut Fin
 /// Annotations in place of the fields `seccompProfile` and `appArmorProfile`.
 pub(super) fn warn_of_profiles(subject: &Subject<'_>, findings: &mut Findings) {
     const SECCOMP: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
-    let (pod, spec) = (subject.value, &subject.value["spec"]);
+    let pod = subject.value;
+    let spec = &subject.value["spec"];
     if field::get(pod, &["metadata", "annotations"]).is_none() {
         return;
     }
@@ -207,8 +208,8 @@ pub(super) fn warn_of_ports(subject: &Subject<'_>, findings: &mut Findings) {
             warn(findings, &at(container, index), &format!("hostIP set without hostPort: {shown}"));
         }
         for &(other_container, other_index, other) in ports.iter().take(position) {
-            let ([other_number, other_on_host], other_address) =
-                (numbers(other), field::text_or_empty(other, &["hostIP"]));
+            let [other_number, other_on_host] = numbers(other);
+            let other_address = field::text_or_empty(other, &["hostIP"]);
             let relation = if number != other_number || protocol != field::text_or_empty(other, &["protocol"]) {
                 continue;
             } else if (address, on_host) == (other_address, other_on_host) {
@@ -270,7 +271,8 @@ pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
         let found = earlier.find(|(other, _, _)| contains(path, other) || contains(other, path));
         let Some(&(other, other_word, other_source)) = found else { continue };
         let other = repeated_name(other);
-        let (own, others) = (describe(word, source), describe(other_word, other_source));
+        let own = describe(word, source);
+        let others = describe(other_word, other_source);
         findings.warnings.push(if projected.is_empty() {
             format!("volume {volume:?} ({own}): overlapping paths: {path:?} with {other:?}")
         } else {

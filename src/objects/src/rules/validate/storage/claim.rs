@@ -122,7 +122,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         field::keep(&mut before, spec, &["volumeName"]);
     }
 
-    let (annotated, old_annotated) = (class_annotation(claim.value), class_annotation(old));
+    let annotated = class_annotation(claim.value);
+    let old_annotated = class_annotation(old);
     let class = field::text(spec, &["storageClassName"]);
     let gets_class = class.is_some()
         && field::get(old_spec, &["storageClassName"]).is_none()
@@ -137,7 +138,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     }
 
     let is_bound = field::text(old, &["status", "phase"]) == Some("Bound");
-    let (size, old_size) = (amount(spec, &SIZE), amount(old_spec, &SIZE));
+    let size = amount(spec, &SIZE);
+    let old_size = amount(old_spec, &SIZE);
     if (is_bound && field::get(spec, &["resources", "requests"]).is_some()) || size == old_size {
         field::keep(&mut rest, old_spec, &SIZE);
     }

@@ -87,7 +87,8 @@ fn refuse_sources(sources: impl Iterator<Item = &'static str>, volume: &Subject<
             _ => (source, source),
         };
         let at = volume.path();
-        let (prefix, within) = (at.to_string(), format!("{}.", at.child(within)));
+        let prefix = at.to_string();
+        let within = format!("{}.", at.child(within));
         let others = findings.errors.iter().rposition(|error| !error.field.starts_with(&prefix));
         let own = findings.errors.split_off(others.map_or(0, |last| last + 1));
         findings.errors.extend(own.into_iter().filter(|error| !format!("{}.", error.field).starts_with(&within)));
@@ -171,7 +172,8 @@ pub(super) fn check_source_change(spec: &Subject<'_>, findings: &mut Findings) {
         field::remove(&mut new, &EXPAND_SECRET);
     }
     if PERSISTENT_SOURCES.split(' ').any(|source| field::get(&new, &[source]) != field::get(old, &[source])) {
-        let (at, diff) = (Path::new("spec.persistentvolumesource"), go_struct::diff(old, &new, SOURCE_SHAPE));
+        let at = Path::new("spec.persistentvolumesource");
+        let diff = go_struct::diff(old, &new, SOURCE_SHAPE);
         findings.errors.push(FieldError::forbidden(&at, &format!("{at} is immutable after creation{diff}")));
     }
 }

@@ -30,7 +30,9 @@ fn size(amount: &str) -> Value {
 
 #[test]
 fn changes_of_claims() {
-    let (none, volume, class) = (json!({}), json!({"volumeName": "a"}), json!({"storageClassName": "a"}));
+    let none = json!({});
+    let volume = json!({"volumeName": "a"});
+    let class = json!({"storageClassName": "a"});
     // Phase, before, after, the refused fields at level 1 and at level 2.
     let table = [
         ("Pending", &none, volume.clone(), "", ""),

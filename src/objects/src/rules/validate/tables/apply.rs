@@ -146,7 +146,8 @@ impl Rule {
             findings.errors.push(FieldError::new(reason, &path, shown.as_deref(), self.message.unwrap_or(detail)));
             findings.unchecked.push(at.path().to_string());
         };
-        let (at, text) = (subject.at, value.as_str().unwrap_or_default());
+        let at = subject.at;
+        let text = value.as_str().unwrap_or_default();
         match &self.test {
             Test::Required if is_unset(value) => report(at, Required, &text.into(), ""),
             Test::NotZero if is_zero(value) => report(at, Required, value, ""),

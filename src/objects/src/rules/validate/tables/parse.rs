@@ -109,7 +109,10 @@ impl Parser<'_> {
         if let ["default", json] = words {
             return serde_json::from_str(json).map(Item::Default).map_err(|error| error.to_string());
         }
-        let (mut message, mut at, mut reason, mut since) = (None, None, None, None);
+        let mut message = None;
+        let mut at = None;
+        let mut reason = None;
+        let mut since = None;
         let mut plain = Vec::new();
         for &word in words {
             match word.split_once('=') {

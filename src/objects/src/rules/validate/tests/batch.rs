@@ -66,10 +66,8 @@ fn indexed_jobs() {
     );
     let long = with(&job(&indexed(&json!({}))), "/metadata/name", json!("a".repeat(62)));
     let found = errors(kind("batch", "v1", "Job"), &long);
-    assert!(
-        found.len() == 1 && found[0].contains("will not able to create pod with invalid DNS label: aaa"),
-        "{found:?}"
-    );
+    assert!(found.len() == 1, "{found:?}");
+    assert!(found[0].contains("will not able to create pod with invalid DNS label: aaa"), "{found:?}");
     check(
         &json!({"managedBy": "queue"}),
         &["spec.managedBy: Invalid value: \"queue\": must be a domain-prefixed path (such as \"acme.io/foo\")"],

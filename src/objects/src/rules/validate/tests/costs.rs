@@ -15,8 +15,8 @@ fn many(count: usize, make: impl Fn(String) -> Value) -> Value {
 #[test]
 fn messages_do_not_repeat_a_long_name() {
     let long = "x".repeat(100_000);
-    let (pods, policies) =
-        (kind("", "v1", "Pod"), kind("admissionregistration.k8s.io", "v1", "ValidatingAdmissionPolicy"));
+    let pods = kind("", "v1", "Pod");
+    let policies = kind("admissionregistration.k8s.io", "v1", "ValidatingAdmissionPolicy");
     let claims = with(&pod(), "/spec/volumes", many(200, |name| json!({"name": name, "ephemeral": {}})));
     let source = json!({"configMap": {"name": long, "items": vec![json!({"key": "k", "path": "p"}); 200]}});
     let files = json!([{"name": long, "projected": {"sources": [source]}}]);

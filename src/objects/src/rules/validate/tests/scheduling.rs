@@ -55,7 +55,8 @@ fn rules_are_checked() {
     ];
     for ((field, value), expected) in table {
         let found = errors(kind("", "v1", "Pod"), &with(&pod(), &format!("/spec/{field}"), value)).join("\n");
-        assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{expected}: {found}");
+        assert!(found.contains(expected), "{expected}: {found}");
+        assert!(found.is_empty() == expected.is_empty(), "{expected}: {found}");
     }
 }
 
@@ -79,7 +80,8 @@ fn the_nodes_of_a_gated_pod_can_be_narrowed() {
         ("/spec/affinity/podAffinity", json!({REQUIRED: [{"topologyKey": "zone"}]}), "pod updates may not change"),
     ] {
         let refusal = found(&gated, at, value.clone());
-        assert!(refusal.contains(expected) && refusal.is_empty() == expected.is_empty(), "{value}: {refusal}");
+        assert!(refusal.contains(expected), "{value}: {refusal}");
+        assert!(refusal.is_empty() == expected.is_empty(), "{value}: {refusal}");
         assert!(found(&ungated, at, value).contains("pod updates may not change"), "{at}");
     }
 }

@@ -59,7 +59,8 @@ fn database() -> Arc<Kind> {
 
 /// The document of these kinds.
 fn document(format: Format, kinds: &[&Kind], describe: &Describe<'_>) -> Vec<u8> {
-    let (mut paths, mut definitions) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut definitions = Vec::new();
     let (custom, built_in): (Vec<&Kind>, Vec<&Kind>) = kinds.iter().partition(|kind| kind.custom.is_some());
     let mut part = PartWriters { paths: &mut paths, definitions: &mut definitions };
     match custom.first() {
@@ -188,7 +189,8 @@ fn both_formats_of_v2_are_equal() {
             other.and_then(|other| other.query.as_ref()).is_some_and(|query| query.name == name)
         })
     };
-    assert!(query("fieldValidation") && query("dryRun"));
+    assert!(query("fieldValidation"));
+    assert!(query("dryRun"));
     let gvk = patch.vendor_extension.iter().find(|one| one.name == "x-kubernetes-group-version-kind").expect("a kind");
     assert_eq!(gvk.value.as_ref().expect("a value").yaml, r#"{"group":"","kind":"Pod","version":"v1"}"#);
     let answer = &patch.responses.as_ref().expect("responses").response_code[0];

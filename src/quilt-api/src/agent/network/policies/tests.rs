@@ -86,7 +86,8 @@ impl Model {
                 }
         };
         let matches_rule = |rule: &Value| {
-            let (peers, ports) = (items(rule, &[peers]), items(rule, &["ports"]));
+            let peers = items(rule, &[peers]);
+            let ports = items(rule, &["ports"]);
             (peers.is_empty() || peers.iter().any(|listed| self.matches_peer(namespace, listed, peer)))
                 && (ports.is_empty() || ports.iter().any(matches_port))
         };
@@ -133,7 +134,8 @@ fn labels(rng: &mut Rng) -> Value {
 }
 
 fn selector(rng: &mut Rng) -> Value {
-    let (key, operator) = (*rng.one(&["k", "l"]), *rng.one(&["In", "NotIn", "Exists", "DoesNotExist"]));
+    let key = *rng.one(&["k", "l"]);
+    let operator = *rng.one(&["In", "NotIn", "Exists", "DoesNotExist"]);
     let values = if operator.ends_with("In") { json!(["x"]) } else { json!([]) };
     match rng.below(3) {
         0 => json!({}),
@@ -155,7 +157,8 @@ fn peer(rng: &mut Rng) -> Value {
 }
 
 fn port(rng: &mut Rng) -> Value {
-    let (protocol, first) = (rng.one(&PROTOCOLS).0, rng.between(80, 82));
+    let protocol = rng.one(&PROTOCOLS).0;
+    let first = rng.between(80, 82);
     match rng.below(4) {
         0 => json!({"protocol": protocol}),
         1 => json!({"protocol": protocol, "port": first}),
@@ -166,7 +169,8 @@ fn port(rng: &mut Rng) -> Value {
 
 fn policy(rng: &mut Rng) -> Value {
     let mut rules = |peers: &str| some(rng, 2, |rng| json!({peers: some(rng, 2, peer), "ports": some(rng, 2, port)}));
-    let (ingress, egress) = (rules("from"), rules("to"));
+    let ingress = rules("from");
+    let egress = rules("to");
     let types = rng.one(&[&["Ingress"][..], &["Egress"], &["Ingress", "Egress"]]).to_vec();
     json!({"spec": {"podSelector": selector(rng), "policyTypes": types, "ingress": ingress, "egress": egress}})
 }
@@ -185,8 +189,11 @@ fn pod(rng: &mut Rng, number: usize) -> Value {
 
 /// Makes one random change of both.
 fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected {
-    let (space, number) = (rng.index(NAMESPACES.len()), rng.index(3));
-    let (namespace, name, exists) = (NAMESPACES[space], number.to_string(), rng.percent(85));
+    let space = rng.index(NAMESPACES.len());
+    let number = rng.index(3);
+    let namespace = NAMESPACES[space];
+    let name = number.to_string();
+    let exists = rng.percent(85);
     let put = |objects: &mut Objects, object: Option<Value>| match object {
         Some(object) => objects.insert((namespace.to_owned(), name.clone()), object),
         None => objects.remove(&(namespace.to_owned(), name.clone())),
@@ -215,8 +222,11 @@ fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected
 fn policies_allow_what_the_model_allows() {
     let mut verdicts = [0_u32; 2];
     for seed in 0..40 {
-        let (mut rng, mut model, mut policies) = (Rng::new(seed), Model::default(), Policies::default());
-        let (mut known, mut outdated) = (BTreeMap::new(), Affected::new());
+        let mut rng = Rng::new(seed);
+        let mut model = Model::default();
+        let mut policies = Policies::default();
+        let mut known = BTreeMap::new();
+        let mut outdated = Affected::new();
         for step in 0..80 {
             outdated.extend(change(&mut rng, &mut model, &mut policies));
             let node = *rng.one(&NODES);
@@ -233,7 +243,8 @@ fn policies_allow_what_the_model_allows() {
                         assert!(rule.peers.windows(2).all(|pair| pair[0][1] < pair[1][0]), "{rule:?}");
                     }
                     for peer in model.peers() {
-                        let (&(name, protocol), port) = (rng.one(&PROTOCOLS), *rng.one(&[79, 80, 80, 81, 81, 82, 83]));
+                        let &(name, protocol) = rng.one(&PROTOCOLS);
+                        let port = *rng.one(&[79, 80, 80, 81, 81, 82, 83]);
                         let expected = model.allows((namespace, pod), is_egress, peer, (name, port));
                         let what = (seed, step, is_egress, peer.address, name, port);
                         assert_eq!(allows(rules, peer.address, protocol, port), expected, "{what:?} {compiled:?}");

@@ -192,10 +192,12 @@ fn patterns_share_their_memory() {
         errors.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     let found = errors(vec![rule(most + 1)]);
-    assert!(found.len() == 1 && found[0].contains("this expression take more than 4 MiB"), "{found:?}");
+    assert!(found.len() == 1, "{found:?}");
+    assert!(found[0].contains("this expression take more than 4 MiB"), "{found:?}");
     let rules = (16 << 20) / (most * bytes);
     let found = errors(vec![rule(most); rules + 1]);
-    assert!(found.len() == 1 && found[0].contains("all rules of the schema take more than 16 MiB"), "{found:?}");
+    assert!(found.len() == 1, "{found:?}");
+    assert!(found[0].contains("all rules of the schema take more than 16 MiB"), "{found:?}");
 }
 
 /// What is too deep or too long is refused, and what is just not runs on a small stack.

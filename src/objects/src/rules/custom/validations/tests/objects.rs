@@ -119,7 +119,8 @@ fn validation_includes_rules() {
     };
     assert_eq!(errors(&definition("self.min <= self.max")), Vec::<String>::new());
     let wrong = errors(&definition("self.low <= self.max"));
-    assert!(wrong.len() == 1 && wrong[0].contains("undefined field 'low'"), "{wrong:?}");
+    assert!(wrong.len() == 1, "{wrong:?}");
+    assert!(wrong[0].contains("undefined field 'low'"), "{wrong:?}");
     let kinds = crate::rules::custom::kind::kinds(&definition("self.min <= self.max"));
     let thing = |spec: Value| {
         let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "x"}, "spec": spec});
