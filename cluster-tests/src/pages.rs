@@ -5,21 +5,22 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-// The parts of pages that several modules name, in the form of `load`.
-pub const THREE_HOSTS: &str = "docs/start/three-hosts.md#..more-nodes-and-logins";
-pub const MORE_HOSTS: &str = "docs/start/three-hosts.md#more-nodes-and-logins..removal";
-pub const REMOVAL: &str = "docs/start/three-hosts.md#removal..";
-pub const LOCAL_BACKUPS: &str = "docs/operate/backup.md#..backups-in-s3";
-pub const S3_BACKUPS: &str = "docs/operate/backup.md#backups-in-s3..rehearse-a-restore";
-pub const REHEARSAL: &str =
-    "docs/operate/backup.md#rehearse-a-restore..restore-with-nothing-but-the-bucket-and-the-root-key";
-pub const TOTAL_LOSS: &str = "docs/operate/backup.md#restore-with-nothing-but-the-bucket-and-the-root-key..";
+// The pages, and parts of pages, that several modules name. They have the form that `load` takes.
+pub const THREE_HOSTS: &str = "docs/start/three-hosts.md";
+pub const MORE_HOSTS: &str = "docs/start/another-node.md";
+pub const LOGINS: &str = "docs/operate/logins.md";
+pub const REMOVAL: &str = "docs/operate/removal.md";
+pub const LOCAL_BACKUPS: &str = "docs/operate/backup.md";
+pub const LOCAL_RESTORES: &str = "docs/operate/restore.md";
+pub const S3_BACKUPS: &str = "docs/operate/backup-s3.md";
+pub const REHEARSAL: &str = "docs/operate/rehearsal.md";
+pub const TOTAL_LOSS: &str = "docs/operate/total-loss.md";
 pub const VOLUME_BACKUPS: &str = "docs/operate/backup-volumes.md";
 pub const VOLUME_RESTORES: &str = "docs/operate/restore-volumes.md";
 pub const DATABASE: &str = "docs/operate/database.md";
-pub const FLOATING_ADDRESS: &str = "docs/operate/one-address.md#a-floating-address..";
-pub const BUG_REPORT: &str = "docs/operate/troubleshooting.md#collect-details-for-a-bug-report..";
-pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..history";
+pub const FLOATING_ADDRESS: &str = "docs/operate/floating-address.md";
+pub const BUG_REPORT: &str = "docs/operate/bug-report.md";
+pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..undo-a-command";
 
 /// A line that begins with one of these words is a command.
 const COMMANDS: &[&str] =
@@ -107,10 +108,12 @@ pub fn load(part: &str) -> Result<Page> {
     read_part(name, &read_text(name)?, range)
 }
 
-/// Reads the section to which the link `PATH#ANCHOR` leads, with its subsections.
+/// Reads what a link leads to: for `PATH#ANCHOR` that section with its subsections, and for `PATH` the whole page.
 pub fn load_section(link: &str) -> Result<Page> {
-    let (name, anchor) = link.split_once('#').with_context(|| format!("{link} names no section"))?;
-    read_section(name, &read_text(name)?, anchor)
+    match link.split_once('#') {
+        Some((name, anchor)) => read_section(name, &read_text(name)?, anchor),
+        None => load(link),
+    }
 }
 
 /// Reads the text of a page of this repository.

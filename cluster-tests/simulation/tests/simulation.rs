@@ -150,7 +150,7 @@ fn mutants_are_caught_1() {
 /// The reference page has every rule.
 #[test]
 fn the_page_has_every_rule() {
-    let page = include_str!("../../../docs/extend/tests.md");
+    let page = include_str!("../../../docs/extend/simulation.md");
     let mut missing = simulation::invariant::names();
     missing.retain(|name| !page.contains(&format!("| {name} |")));
     assert!(missing.is_empty(), "{missing:?}");

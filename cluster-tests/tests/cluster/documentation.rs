@@ -63,8 +63,9 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/extend/releasing.md",
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",
-    "docs/start/install.md#..hosts-without-internet",
+    "docs/start/install.md",
     pages::LOCAL_BACKUPS,
+    pages::LOCAL_RESTORES,
     pages::S3_BACKUPS,
     pages::REHEARSAL,
     pages::TOTAL_LOSS,
@@ -76,14 +77,21 @@ const TESTED_ELSEWHERE: &[&str] = &[
     pages::DELETED_NAMESPACE,
 ];
 
-async fn follow(name: &str) -> Result<()> {
-    reader::follow(&pages::load(name)?).await.map(drop)
+/// Runs the commands of these pages, or parts of pages, one after the other in one shell.
+async fn follow(names: &[&str]) -> Result<()> {
+    let mut blocks = Vec::new();
+    for name in names {
+        blocks.extend(pages::load(name)?.blocks);
+    }
+
+    let joined = Page { name: names.join(" or "), blocks };
+    reader::follow(&joined).await.map(drop)
 }
 
-/// Makes a test for each page or part of a page, which works on its own.
+/// Makes a test for each list of pages. The first page of a list works on its own, and the others continue from it.
 macro_rules! page_tests {
-    ($(#[$needs:meta] $test:ident: $page:expr,)*) => {
-        const TESTED: &[&str] = &[README_WALK, WALK, KUBELETS, containers::README, containers::NODES, $($page),*];
+    ($(#[$needs:meta] $test:ident: [$($page:expr),+],)*) => {
+        const TESTED: &[&str] = &[README_WALK, WALK, KUBELETS, containers::README, containers::NODES, $($($page),+),*];
 
         mod page {
             use cluster_tests::pages;
@@ -91,7 +99,7 @@ macro_rules! page_tests {
             $(#[tokio::test]
             #[$needs]
             async fn $test() -> anyhow::Result<()> {
-                super::follow($page).await
+                super::follow(&[$($page),+]).await
             })*
         }
     };
@@ -99,77 +107,92 @@ macro_rules! page_tests {
 
 page_tests! {
     #[ignore = "needs kubectl"]
-    extend_a_feature: "docs/extend/a-feature.md",
+    extend_a_controller: ["docs/extend/a-controller.md"],
     #[ignore = "needs kubectl"]
-    extend_a_rule: "docs/extend/a-rule.md",
+    extend_a_feature: ["docs/extend/a-feature.md"],
     #[ignore = "needs kubectl"]
-    extend_code: "docs/extend/code.md",
+    extend_a_kind: ["docs/extend/a-kind.md"],
     #[ignore = "needs kubectl"]
-    extend_tests: "docs/extend/tests.md#..the-simulation",
+    extend_a_route: ["docs/extend/a-route.md"],
     #[ignore = "needs kubectl"]
-    extend_tests_simulation: "docs/extend/tests.md#the-simulation..",
+    extend_simulation: ["docs/extend/simulation.md"],
+    #[ignore = "needs kubectl"]
+    extend_tests: ["docs/extend/tests.md"],
     #[ignore = "needs kubectl, curl, openssl"]
-    operate_access: "docs/operate/access.md",
+    operate_access: ["docs/operate/access.md"],
     #[ignore = "needs kubectl"]
-    operate_audit: "docs/operate/audit.md",
+    operate_audit: ["docs/operate/audit.md"],
     #[ignore = "needs kubectl"]
-    operate_chaos: "docs/operate/chaos.md",
+    operate_budgets: ["docs/operate/budgets.md"],
     #[ignore = "needs kubectl"]
-    operate_configuration: "docs/operate/configuration.md",
+    operate_chaos: ["docs/operate/chaos.md"],
+    #[ignore = "needs kubectl"]
+    operate_configuration: ["docs/operate/configuration.md"],
     #[ignore = "needs kubectl, curl"]
-    operate_console: "docs/operate/console.md",
+    operate_console: ["docs/operate/console.md"],
+    #[ignore = "needs kubectl"]
+    operate_external_logins: ["docs/operate/external-logins.md"],
     #[ignore = "needs kubectl, curl"]
-    operate_failover: "docs/operate/failover.md",
+    operate_failover: ["docs/operate/failover.md"],
+    #[ignore = "needs kubectl"]
+    operate_history: ["docs/operate/history.md"],
     #[ignore = "needs kubectl, curl"]
-    operate_one_address: "docs/operate/one-address.md#..a-floating-address",
+    operate_one_address: ["docs/operate/one-address.md"],
     #[ignore = "needs kubectl"]
-    operate_recovery: "docs/operate/recovery.md",
+    operate_pod_security: ["docs/operate/pod-security.md"],
     #[ignore = "needs kubectl"]
-    operate_replicas: "docs/operate/replicas.md",
+    operate_recovery: ["docs/operate/recovery.md", "docs/operate/damaged-data.md", "docs/operate/lost-quorum.md"],
     #[ignore = "needs kubectl"]
-    operate_security: "docs/operate/security.md",
+    operate_replicas: ["docs/operate/replicas.md", "docs/operate/certificates.md"],
     #[ignore = "needs kubectl"]
-    operate_tenants: "docs/operate/tenants.md#..budgets",
-    #[ignore = "needs kubectl"]
-    operate_tenants_budgets: "docs/operate/tenants.md#budgets..",
-    #[ignore = "needs kubectl"]
-    operate_troubleshooting: "docs/operate/troubleshooting.md#..collect-details-for-a-bug-report",
-    #[ignore = "needs kubectl"]
-    operate_undo: "docs/operate/undo.md#history..",
-    #[ignore = "needs kubectl"]
-    operate_upgrading: "docs/operate/upgrading.md",
-    #[ignore = "needs kubectl"]
-    reference_extensions: "docs/reference/extensions.md",
-    #[ignore = "needs kubectl"]
-    reference_kubernetes: "docs/reference/kubernetes.md",
-    #[ignore = "needs kubectl"]
-    reference_limits: "docs/reference/limits.md",
+    operate_restore_objects: ["docs/operate/restore-objects.md"],
     #[ignore = "needs kubectl, curl"]
-    reference_metrics: "docs/reference/metrics.md",
+    operate_service_accounts: ["docs/operate/service-accounts.md"],
+    #[ignore = "needs kubectl"]
+    operate_tenants: ["docs/operate/tenants.md"],
+    #[ignore = "needs kubectl"]
+    operate_troubleshooting: ["docs/operate/troubleshooting.md"],
+    #[ignore = "needs kubectl"]
+    operate_undelete: ["docs/operate/undelete.md"],
+    #[ignore = "needs kubectl"]
+    operate_undo: ["docs/operate/undo.md#undo-a-command.."],
+    #[ignore = "needs kubectl"]
+    operate_upgrading: ["docs/operate/upgrading.md"],
+    #[ignore = "needs kubectl"]
+    reference_custom_resources: ["docs/reference/custom-resources.md"],
+    #[ignore = "needs kubectl"]
+    reference_envtest: ["docs/reference/envtest.md"],
     #[ignore = "needs kubectl, curl"]
-    reference_quilt_api: "docs/reference/quilt-api.md",
+    reference_health: ["docs/reference/health.md"],
     #[ignore = "needs kubectl"]
-    start_agents: "docs/start/agents.md",
+    reference_kubernetes: ["docs/reference/kubernetes.md"],
+    #[ignore = "needs kubectl, curl"]
+    reference_manifests: ["docs/reference/manifests.md"],
+    #[ignore = "needs kubectl, curl"]
+    reference_metrics: ["docs/reference/metrics.md"],
+    #[ignore = "needs kubectl, curl"]
+    reference_quilt_api: ["docs/reference/quilt-api.md"],
     #[ignore = "needs kubectl"]
-    start_daily_work: "docs/start/daily-work.md",
+    reference_rate_limits: ["docs/reference/rate-limits.md"],
     #[ignore = "needs kubectl"]
-    start_provisioning: "docs/start/provisioning.md",
+    start_agents: ["docs/start/agents.md", "docs/operate/agents.md"],
     #[ignore = "needs kubectl"]
-    start_three_hosts: pages::THREE_HOSTS,
+    start_daily_work: ["docs/start/daily-work.md"],
     #[ignore = "needs kubectl"]
-    start_three_hosts_more: pages::MORE_HOSTS,
+    start_provisioning: ["docs/start/provisioning.md"],
     #[ignore = "needs kubectl"]
-    start_three_hosts_removal: pages::REMOVAL,
+    start_three_hosts: [pages::THREE_HOSTS],
+    #[ignore = "needs kubectl"]
+    start_another_node: [pages::MORE_HOSTS, pages::LOGINS],
+    #[ignore = "needs kubectl"]
+    operate_removal: [pages::REMOVAL],
 }
 
 /// After a replacement, the ID of a replica is not the number of its host.
 #[tokio::test]
 #[ignore = "needs kubectl"]
 async fn upgrading_works_after_a_replacement() -> Result<()> {
-    let mut replacing = pages::load("docs/operate/replicas.md")?;
-    let upgrading = pages::load("docs/operate/upgrading.md")?;
-    replacing.blocks.extend(upgrading.blocks);
-    reader::follow(&replacing).await.map(drop)
+    follow(&["docs/operate/replicas.md", "docs/operate/certificates.md", "docs/operate/upgrading.md"]).await
 }
 
 /// Fails if one of these pages, or parts of pages, has a block that no test runs.
@@ -216,7 +239,8 @@ fn every_page_for_a_loss_has_a_test() -> Result<()> {
 #[tokio::test]
 #[ignore = "follows the page that the variable PAGE names; needs kubectl"]
 async fn one_page() -> Result<()> {
-    follow(&std::env::var_os("PAGE").context("PAGE is not set")?.to_string_lossy()).await
+    let page = std::env::var_os("PAGE").context("PAGE is not set")?;
+    follow(&[&page.to_string_lossy()]).await
 }
 
 /// A page fails if a block prints something else than the page shows.

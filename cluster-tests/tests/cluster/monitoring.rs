@@ -22,6 +22,7 @@ use serde_json::json;
 const RULES: &str = include_str!("../../../src/quiltd/monitoring/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../../src/quiltd/monitoring/dashboard.json");
 const REFERENCE: &str = "docs/reference/metrics.md";
+const ALARMS: &str = "docs/reference/alarms.md";
 const MANUAL: &str = "docs/operate/monitoring.md";
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -136,9 +137,12 @@ fn check_names(scraped: &str) -> Result<()> {
     documented.retain(|name| !name.starts_with("quiltd_scan_last_pass") && !name.starts_with("quiltd_login_service"));
     let served = find_all("# TYPE (.*)", scraped)?;
     ensure!(served == documented, "{:?}", served.symmetric_difference(&documented).collect::<Vec<_>>());
+
+    let alarms = read_page(ALARMS)?;
     for kind in find_all(r#"quiltd_alarm\{kind="(\w+)""#, scraped)? {
-        ensure!(reference.contains(&format!("\n| `{kind}` | ")), "{REFERENCE} lacks the alarm {kind}");
+        ensure!(alarms.contains(&format!("\n| `{kind}` | ")), "{ALARMS} lacks the alarm {kind}");
     }
+
     let series = find_all(r"(?m)^(\w+)", scraped)?;
     for name in find_all(r"(\w+)(?:\{|, )job", &format!("{RULES}{DASHBOARD}"))? {
         ensure!(name == "up" || series.contains(&name), "{name} is not served");

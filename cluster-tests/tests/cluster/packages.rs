@@ -33,7 +33,7 @@ fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
 
 /// The page from where the packages exist.
 fn read_install_page() -> Result<Page> {
-    let mut page = pages::load("docs/start/install.md#..hosts-without-internet")?;
+    let mut page = pages::load("docs/start/install.md")?;
     ensure!(page.blocks.remove(0).text == "cargo xtask dist\n");
     Ok(page)
 }

@@ -1,12 +1,16 @@
-//! The manual as a whole: its size, its two lists of pages, and links that also work on its site.
+//! Checks the manual as a whole: the length of each page, the two lists of pages, and that links also work on the site
+//! that mdBook builds from `docs/`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::citations::resolve;
 
-/// Besides the decisions. With more pages, a reader no longer finds the right one.
-const PAGES_MAX: usize = 60;
+/// A page with more words has more than one topic. Code blocks and generated tables do not count.
+const WORDS_MAX: usize = 2_500;
+
+/// This page is generated as a whole, and lists every flag.
+const COMMANDS: &str = "docs/reference/commands.md";
 
 const INDEX: &str = "docs/README.md";
 /// The site has only the pages that this file lists.
@@ -16,21 +20,44 @@ const SUMMARY: &str = "docs/SUMMARY.md";
 pub(crate) fn check(documents: &BTreeMap<&str, String>) -> Vec<String> {
     let mut errors = Vec::new();
     for (name, text) in documents {
-        for link in find_links(name, text) {
-            let line = link.line;
-            let file = link.file.to_string_lossy();
-            if name.starts_with("docs/") && !file.starts_with("docs/") {
-                errors.push(format!("{name}:{line}: the site does not have {file}: name it without a link"));
-            }
-            if let (Some(anchor), Some(target)) = (link.anchor, documents.get(&*file))
-                && !read_prose(target).any(|(_, line)| make_anchor(line).is_some_and(|found| found == anchor))
-            {
-                errors.push(format!("{name}:{line}: {file} has no heading for #{anchor}"));
-            }
+        errors.extend(check_links(name, text, documents));
+
+        let words = count_words(text);
+        if name.starts_with("docs/") && *name != COMMANDS && words > WORDS_MAX {
+            errors
+                .push(format!("{name} has {words} words, but the limit is {WORDS_MAX}: give each topic its own page"));
         }
     }
+
+    errors.extend(check_lists(documents));
+    errors
+}
+
+/// Checks that each link of the document `name` stays on the site, and that its anchor is that of a heading.
+fn check_links(name: &str, text: &str, documents: &BTreeMap<&str, String>) -> Vec<String> {
+    let mut errors = Vec::new();
+    for link in find_links(name, text) {
+        let line = link.line;
+        let file = link.file.to_string_lossy();
+        if name.starts_with("docs/") && !file.starts_with("docs/") {
+            errors.push(format!("{name}:{line}: the site does not have {file}: name it without a link"));
+        }
+
+        if let (Some(anchor), Some(target)) = (link.anchor, documents.get(&*file))
+            && !read_prose(target).any(|(_, line)| make_anchor(line).is_some_and(|found| found == anchor))
+        {
+            errors.push(format!("{name}:{line}: {file} has no heading for #{anchor}"));
+        }
+    }
+    errors
+}
+
+/// Checks that the summary lists all pages, and that the index lists all but the decisions.
+fn check_lists(documents: &BTreeMap<&str, String>) -> Vec<String> {
     let all: Vec<&str> = documents.keys().copied().filter(|name| name.starts_with("docs/")).collect();
     let pages: Vec<&str> = all.iter().copied().filter(|name| !name.starts_with("docs/decisions/")).collect();
+
+    let mut errors = Vec::new();
     for (list, names) in [(SUMMARY, &all), (INDEX, &pages)] {
         let links = find_links(list, documents.get(list).map_or("", String::as_str));
         for name in names {
@@ -39,10 +66,21 @@ pub(crate) fn check(documents: &BTreeMap<&str, String>) -> Vec<String> {
             }
         }
     }
-    if pages.len() > PAGES_MAX {
-        errors.push(format!("the manual has {} pages, but the limit is {PAGES_MAX}: merge some", pages.len()));
-    }
     errors
+}
+
+/// Counts the words outside of code blocks and of the tables that tests generate.
+fn count_words(text: &str) -> usize {
+    let mut is_generated = false;
+    let mut count = 0;
+    for (_, line) in read_prose(text) {
+        if line.starts_with("<!-- ") {
+            is_generated = line.starts_with("<!-- table: ");
+        } else if !is_generated {
+            count += line.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+        }
+    }
+    count
 }
 
 struct Link<'a> {
@@ -112,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_pages_is_limited() {
-        let is_too_many = |dir: &str, count: usize| {
-            let names: Vec<String> = (2..count).map(|number| format!("{dir}/{number}.md")).collect();
-            let pages: Vec<_> = names.iter().map(|name| (name.as_str(), "")).collect();
-            check_with(&pages).iter().any(|error| error.contains("the limit"))
-        };
-        assert!(!is_too_many("docs", PAGES_MAX));
-        assert!(is_too_many("docs", PAGES_MAX + 1));
-        assert!(!is_too_many("docs/decisions", PAGES_MAX + 1));
+    fn the_words_of_a_page_are_limited() {
+        let is_too_long =
+            |text: &str| check_with(&[("docs/a.md", text)]).iter().any(|error| error.contains("the limit"));
+        let longest = "| word ".repeat(WORDS_MAX);
+
+        assert!(!is_too_long(&longest));
+        assert!(is_too_long(&format!("{longest} more")));
+        assert!(!is_too_long(&format!("```sh\nmore\n```\n<!-- table: a -->\nmore\n<!-- end -->\n{longest}")));
+        assert!(is_too_long(&format!("<!-- table: a -->\n<!-- end -->\n{longest} more")));
     }
 }

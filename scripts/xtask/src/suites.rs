@@ -44,7 +44,7 @@ const SUITES: &[Suite] = &[
         name: "simulation",
         budget: 145,
         phase: Phase::Late,
-        tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_tests_simulation")],
+        tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
@@ -72,7 +72,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "storage",
-        budget: 165,
+        budget: 150,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::* volumes::recovery::*")],
         paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
@@ -91,7 +91,7 @@ const SUITES: &[Suite] = &[
         phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
-            docs/start/application.md docs/start/from-k3s.md docs/start/install.md docs/operate/add-ons.md \
+            docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
             docs/operate/nodes.md docs/reference/dns.md",
     },
     Suite {
@@ -114,11 +114,11 @@ const SUITES: &[Suite] = &[
         phase: Phase::Early,
         tests: &[(CLUSTER, "neighbours::*")],
         paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
-            cluster-tests/src/neighbours/* docs/reference/limits.md",
+            cluster-tests/src/neighbours/* docs/reference/pools.md",
     },
     Suite {
         name: "pages",
-        budget: 85,
+        budget: 100,
         phase: Phase::Late,
         tests: &[(CLUSTER, "documentation::*")],
         paths: "src/cli/src/* src/cli/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
@@ -174,13 +174,22 @@ const PAGES: &[(&str, &str)] = &[
     ("README.md", "documentation::*the_readme_*"),
     ("docs/extend/releasing.md", "packages::*"),
     ("docs/operate/backup*", "backups::pages::*"),
+    ("docs/operate/agents.md", "documentation::page::start_agents"),
+    ("docs/operate/certificates.md", "documentation::page::operate_replicas"),
+    ("docs/operate/damaged-data.md", "documentation::page::operate_recovery"),
+    ("docs/operate/logins.md", "documentation::page::start_another_node"),
+    ("docs/operate/lost-quorum.md", "documentation::page::operate_recovery"),
+    ("docs/operate/rehearsal.md", "backups::pages::*"),
+    ("docs/operate/restore.md", "backups::pages::*"),
+    ("docs/operate/total-loss.md", "backups::pages::*"),
     ("docs/operate/database.md", "backups::pages::database::*"),
     ("docs/operate/restore-volumes.md", "backups::pages::volumes::*"),
-    ("docs/operate/one-address.md", "floating_address::the_page_works"),
+    ("docs/operate/floating-address.md", "floating_address::the_page_works"),
     ("docs/operate/keys.md", "keys::the_page_works"),
     ("docs/operate/monitoring.md", "monitoring::*"),
-    ("docs/operate/troubleshooting.md", "support::the_page_works"),
+    ("docs/operate/bug-report.md", "support::the_page_works"),
     ("docs/reference/compatibility.md", "differences::the_page_*"),
+    ("docs/reference/alarms.md", "monitoring::*"),
     ("docs/reference/metrics.md", "monitoring::*"),
     ("docs/start/containers.md", "documentation::containers::*"),
     ("docs/start/install.md", "packages::*"),
@@ -358,7 +367,7 @@ mod tests {
             let names: Vec<_> = list_added(&[file.to_owned()]).into_iter().map(|(suite, _)| suite).collect();
             assert_eq!(names, suites, "{file}");
         }
-        assert_eq!(find_own_tests("docs/operate/security.md"), ["documentation::page::operate_security*"]);
+        assert_eq!(find_own_tests("docs/operate/pod-security.md"), ["documentation::page::operate_pod_security*"]);
         assert_eq!(find_own_tests("docs/operate/undo.md")[0], "undo::the_page_*");
         assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
     }

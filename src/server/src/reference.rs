@@ -1,5 +1,5 @@
-//! Writes `docs/reference/kinds.md` and the tables of `kubernetes.md` and `limits.md` from the tables of the code, and
-//! fails when they differ.
+//! Writes `docs/reference/kinds.md` and the tables of `kubernetes.md`, `controllers.md` and `pools.md` from the tables of
+//! the code, and fails when they differ.
 
 use std::collections::BTreeMap;
 
@@ -56,6 +56,7 @@ fn quoted<'a>(names: impl Iterator<Item = &'a str>) -> String {
 #[test]
 fn the_page_has_what_works() {
     page::check_tables("docs/reference/kubernetes.md", table);
+    page::check_tables("docs/reference/controllers.md", table);
 }
 
 fn table(name: &str) -> String {
@@ -110,5 +111,5 @@ fn the_page_has_every_pool() {
         table += &format!("| `{name}` | {holds} | {share} | {tenants} | {common} | {reserve} | {beyond} |\n");
     }
 
-    page::check_tables("docs/reference/limits.md", |_| table.clone());
+    page::check_tables("docs/reference/pools.md", |_| table.clone());
 }

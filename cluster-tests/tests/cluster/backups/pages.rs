@@ -130,7 +130,9 @@ async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
 async fn the_page_about_backups_works() -> Result<()> {
     let hosts = Hosts::start(3).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
-    add_logs(&hosts, hosts.follow_page(pages::LOCAL_BACKUPS).await).await
+
+    add_logs(&hosts, hosts.follow_page(pages::LOCAL_BACKUPS).await).await?;
+    add_logs(&hosts, hosts.follow_page(pages::LOCAL_RESTORES).await).await
 }
 
 #[tokio::test]

@@ -146,7 +146,7 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
         hosts
             .run("quiltd operator snapshot save cp.quilt; quiltd operator snapshot verify cp.quilt --root-key root.key")
             .await?;
-        for page in [pages::FLOATING_ADDRESS, "docs/operate/configuration.md", pages::MORE_HOSTS] {
+        for page in [pages::FLOATING_ADDRESS, "docs/operate/configuration.md", pages::MORE_HOSTS, pages::LOGINS] {
             hosts.follow_page(page).await?;
         }
         // A crash would go unnoticed otherwise.
