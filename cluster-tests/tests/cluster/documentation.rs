@@ -157,7 +157,7 @@ page_tests! {
     #[ignore = "needs kubectl"]
     operate_undo: ["docs/operate/undo.md#undo-a-command.."],
     #[ignore = "needs kubectl"]
-    operate_upgrading: ["docs/operate/upgrading.md"],
+    operate_upgrading: [pages::THREE_HOSTS, "docs/operate/upgrading.md"],
     #[ignore = "needs kubectl"]
     reference_custom_resources: ["docs/reference/custom-resources.md"],
     #[ignore = "needs kubectl"]

@@ -284,29 +284,17 @@ async fn write_until_done(clients: &[Client], writer: usize, is_done: &Cell<bool
     Ok(count)
 }
 
-/// Types the block of the manual that contains `words`, and returns its output. The test plays ssh and systemd.
-async fn type_block(cluster: &mut Cluster, words: &str) -> Result<String> {
+/// Runs the block of the page about upgrades that contains `words`, and returns its output.
+async fn type_block(cluster: &Cluster, words: &str) -> Result<String> {
     let (page, _) = pages::read("upgrading.md", include_str!("../../../docs/operate/upgrading.md"));
     let block = page.blocks.iter().find(|block| block.text.contains(words)).context("the page has no such block")?;
+
     let cli = Cli::of(cluster, 1)?.with_all_replicas(cluster);
-    let directory = cluster.directory().to_owned();
-    let ssh = r##"printf '#!/bin/sh\necho "$*" > asking; mv asking asked\n' > ssh; chmod +x ssh"##;
-    let script = format!("set -e; cd '{}'; {ssh}; PATH=$PWD:$PATH\n{}", directory.display(), block.text);
-    let mut typed = std::pin::pin!(cli.shell(&script));
-    loop {
-        if let Ok(output) = tokio::time::timeout(Duration::from_millis(50), &mut typed).await {
-            let output = output?;
-            ensure!(output.status.success(), "{}: {output:?}", block.text);
-            return Ok(String::from_utf8(output.stdout)?);
-        }
-        let Ok(asked) = std::fs::read_to_string(directory.join("asked")) else { continue };
-        std::fs::remove_file(directory.join("asked"))?;
-        let host = asked.strip_prefix("root@").and_then(|rest| rest.strip_suffix(" systemctl restart quiltd\n"));
-        let is_there = |id: &u16| host.is_some_and(|host| cluster.members(&[*id]).contains(&format!("={host}:")));
-        let id = cluster.ids().into_iter().find(is_there).with_context(|| format!("ssh {asked}"))?;
-        cluster.stop(id, LIMIT).await?;
-        cluster.restart(id)?;
-    }
+    let script = format!("set -e; cd '{}'\n{}", cluster.directory().display(), block.text);
+    let output = cli.shell(&script).await?;
+
+    ensure!(output.status.success(), "{}: {output:?}", block.text);
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 async fn check_release(cluster: &Cluster, program: &Path, level: u64) -> Result<()> {
@@ -321,15 +309,14 @@ async fn check_release(cluster: &Cluster, program: &Path, level: u64) -> Result<
     Ok(())
 }
 
-async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &Path) -> Result<()> {
+async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path) -> Result<()> {
     let current = binary::quiltd()?;
     let cli = Cli::of(cluster, 1)?.with_all_replicas(cluster);
     let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().context("it has no feature level")?;
     installed.replace(&current)?;
     type_block(cluster, "--dry-run").await?;
-    let printed = type_block(cluster, "--restart-command").await?;
-    let agent = if level < 2 { "systemctl restart quiltd-agent on: default/node-1" } else { "and 1 agent" };
-    ensure!(printed.contains(agent), "{printed}");
+    let printed = type_block(cluster, "--hold --yes").await?;
+    ensure!(printed.contains("and 1 agent"), "{printed}");
     let backup = printed.lines().find_map(|line| line.strip_prefix("backup: ")).context("no backup was taken")?;
     let mut backups = vec![PathBuf::from(backup.split_once(" on replica ").map_or(backup, |(path, _)| path))];
     check_release(cluster, &current, level).await?;
@@ -339,7 +326,7 @@ async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &
     check_release(cluster, previous, level).await?;
 
     installed.replace(&current)?;
-    type_block(cluster, "--restart-command").await.context("the second upgrade")?;
+    type_block(cluster, "--hold --yes").await.context("the second upgrade")?;
     check_release(cluster, &current, level).await?;
     type_block(cluster, "finalize").await?;
     wait_for_level(cluster).await?;
@@ -386,7 +373,7 @@ async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
     let is_done = Cell::new(false);
     let load = futures::future::try_join_all((0..4).map(|writer| write_until_done(&clients, writer, &is_done)));
     let (counts, followed) = tokio::join!(load, async {
-        let followed = Box::pin(follow_manual(&mut cluster, &installed, previous.as_ref())).await;
+        let followed = Box::pin(follow_manual(&cluster, &installed, previous.as_ref())).await;
         is_done.set(true);
         followed
     });
