@@ -1,4 +1,5 @@
-//! `quilt-durable`: files that are replaced atomically, and private directories. For replicas, agents and commands alike.
+//! `quilt-durable`: replaces files atomically and creates private directories. Replicas, agents and the command line
+//! all use it.
 #![forbid(unsafe_code)]
 
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -13,11 +14,12 @@ pub const PRIVATE: u32 = 0o600;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survives {
     ProcessCrash,
-    /// That needs a sync of the file and one of its directory.
+    /// Surviving a crash of the host needs an `fsync` of the file and another of its directory.
     HostCrash,
 }
 
-/// Replaces a file with what `write` writes. Readers find the old or the new content, whatever fails.
+/// Replaces a file with what `write` writes, by renaming a temporary file. Readers find the old or the new content,
+/// whatever fails.
 pub fn replace_with<E: From<io::Error>>(
     path: &Path,
     mode: u32,
@@ -30,16 +32,18 @@ pub fn replace_with<E: From<io::Error>>(
         // The file may exist with another mode, from a write that was interrupted.
         file.set_permissions(Permissions::from_mode(mode))?;
         write(&mut file)?;
+
         if survives == Survives::ProcessCrash {
             return Ok(fs::rename(&new, path)?);
         }
         file.sync_all()?;
         Ok(rename(&new, path)?)
     };
+
     attempt().inspect_err(|_| drop(fs::remove_file(&new)))
 }
 
-/// Replaces a private file, durable when it returns.
+/// Replaces a file that only its owner can access. The new content is durable when this returns.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_with(path, PRIVATE, Survives::HostCrash, |file| file.write_all(content))
 }
@@ -49,10 +53,12 @@ pub fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_with(path, PRIVATE, Survives::ProcessCrash, |file| file.write_all(content))
 }
 
-/// Renames a file within its directory, durable when it returns.
+/// Renames a file within its directory. The new name is durable when this returns.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    sync_dir(to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")))
+
+    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
+    sync_dir(parent.unwrap_or_else(|| Path::new(".")))
 }
 
 /// Makes created, renamed and removed files of a directory durable.
@@ -98,6 +104,7 @@ mod tests {
         let interrupted = dir.path().join("ca.key.new");
         fs::write(&interrupted, "of an interrupted write").unwrap();
         fs::set_permissions(&interrupted, Permissions::from_mode(0o644)).unwrap();
+
         replace(&path, b"first").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, PRIVATE);
 

@@ -1,5 +1,6 @@
-//! [`Audit`]: recomputes the hash of live rows in steps while entries are applied, and compares it with the hash that
-//! apply maintains.
+//! [`Audit`] detects damage to the stored state. It recomputes the hash of the live rows (the latest version of each
+//! key, and the sessions) in steps while entries are applied, and compares the result with the hash that apply
+//! maintains.
 //!
 //! The hash is a sum, so the rows need not be read at one moment: when apply changes a row that the audit has already
 //! read, it updates the audit's sum as well. A step runs between two applies, never during one.
@@ -19,13 +20,15 @@ use crate::store::{END, Family, Step, Store};
 /// Progress of one audit. Shared by the machine, which reports its changes, and the task that reads the rows.
 #[derive(Debug, Default)]
 pub struct Audit {
-    reader: Mutex<Reader>,
+    progress: Mutex<AuditProgress>,
 }
 
+/// The position and the partial sum of the running audit.
 #[derive(Debug, Default)]
-pub(crate) struct Reader {
+pub(crate) struct AuditProgress {
     /// The last row of `Versions` that was read; `None` while no audit is running.
     at: Option<Bytes>,
+    /// The hash of the rows read so far.
     sum: StateHash,
     rows: u64,
     /// Number of the machine's current state. Installing a snapshot increments it, and invalidates a running audit.
@@ -61,14 +64,14 @@ pub enum AuditStep {
 }
 
 impl Audit {
-    pub(crate) fn reader(&self) -> MutexGuard<'_, Reader> {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, AuditProgress> {
         // A panic while the lock was held has stopped the machine anyway.
-        self.reader.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reports that the machine now has another state.
     pub(crate) fn state_replaced(&self) {
-        self.reader().current_state += 1;
+        self.progress().current_state += 1;
     }
 
     /// Reads about `bytes_max` more bytes of rows. Begins a new audit when none is running.
@@ -76,37 +79,41 @@ impl Audit {
     /// # Errors
     /// The store cannot be read, or a row is malformed.
     pub fn step<S: Store + ?Sized>(&self, store: &S, bytes_max: usize) -> Result<AuditStep, ApplyError> {
-        let mut reader = self.reader();
-        if reader.at.is_some() && reader.audited_state != reader.current_state {
-            reader.begin();
+        let mut progress = self.progress();
+        if progress.at.is_some() && progress.audited_state != progress.current_state {
+            progress.reset();
             return Ok(AuditStep::Replaced);
         }
-        if reader.at.is_none() {
-            reader.begin();
-            reader.at = Some(Bytes::new());
+
+        if progress.at.is_none() {
+            progress.reset();
+            progress.at = Some(Bytes::new());
         }
-        if reader.read_versions(store, bytes_max)? {
+
+        if progress.read_versions(store, bytes_max)? {
             return Ok(AuditStep::More);
         }
-        let report = reader.finish(store)?;
-        reader.begin();
+
+        let report = progress.finish(store)?;
+        progress.reset();
         Ok(AuditStep::Done(report))
     }
 }
 
-impl Reader {
-    fn begin(&mut self) {
+impl AuditProgress {
+    /// Resets the progress, so that the next step begins a new audit of the current state.
+    fn reset(&mut self) {
         let current_state = self.current_state;
         *self = Self { current_state, audited_state: current_state, ..Self::default() };
     }
 
-    /// Whether apply has to report its changes.
+    /// Whether an audit is running, so that apply has to report its changes.
     pub(crate) const fn is_reading(&self) -> bool {
         self.at.is_some()
     }
 
     /// Updates the sum after apply changed the latest version of a key that has been read already.
-    pub(crate) fn changed(&mut self, key: &[u8], old: StateHash, new: StateHash) {
+    pub(crate) fn record_change(&mut self, key: &[u8], old: StateHash, new: StateHash) {
         let was_read = self.at.as_ref().and_then(|at| row::split_version(at)).is_some_and(|(at, _)| key <= at);
         if was_read {
             self.sum.replace(Some(old), new);
@@ -119,6 +126,7 @@ impl Reader {
         let mut from = last.to_vec();
         from.push(0);
         let from = if last.is_empty() { &[][..] } else { &from[..] };
+
         let mut current = row::split_version(&last).map(|(key, _)| Bytes::copy_from_slice(key));
         let mut at = last;
         let mut bytes = 0;
@@ -129,6 +137,7 @@ impl Reader {
                 malformed = true;
                 return Step::Stop;
             };
+
             at = Bytes::copy_from_slice(row_key);
             // The newest version of a key comes first. It is empty if the key was deleted.
             if current.as_deref() != Some(key) {
@@ -138,10 +147,12 @@ impl Reader {
                     self.rows += 1;
                 }
             }
+
             bytes += row_key.len() + value.len();
             more = bytes >= bytes_max;
             if more { Step::Stop } else { Step::Next }
         })?;
+
         if malformed {
             return Err(ApplyError::Broken("a version row has a malformed key"));
         }
@@ -157,6 +168,7 @@ impl Reader {
             self.rows += 1;
             Step::Next
         })?;
+
         let machine = match store.get(Family::Meta, row::MACHINE)? {
             Some(bytes) => MachineState::decode(bytes)?,
             None => MachineState::default(),
@@ -171,14 +183,15 @@ impl Reader {
     }
 }
 
-/// Reads all rows of a store that nobody writes to, including families that are not hashed.
+/// Audits a store that is not being written to. Reads all rows, including those of families that are not hashed.
 ///
 /// # Errors
-/// As [`Audit::step`].
+/// The store cannot be read, or a row is malformed.
 pub fn audit<S: Store + ?Sized>(store: &S) -> Result<AuditReport, ApplyError> {
     for family in [Family::Changes, Family::Expiry, Family::Meta] {
         store.scan_uncached(family, &[], &END, &mut |_, _| Step::Next)?;
     }
+
     let audit = Audit::default();
     loop {
         match audit.step(store, usize::MAX)? {

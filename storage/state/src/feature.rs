@@ -20,7 +20,8 @@ pub const SUPPORTED: u32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Data directories, snapshots and backups contain the feature level, in a format that releases without levels
-    /// reject. What else came with level 1 acts at every level: no release without it can be a member beside this one.
+    /// reject. The other features of level 1 act at every level, since no release that lacks them can be a member
+    /// beside this one.
     LevelInData,
     /// Pods in new clusters tolerate a lost node for 300 s. Earlier releases would give them another default, and drop the
     /// setting of the cluster.
@@ -36,11 +37,12 @@ pub enum Feature {
     RootKeyFingerprint,
     /// Tenants have budgets, and large Leases count as requests. Earlier releases would write beyond them.
     TenantBudgets,
-    /// Controllers and scheduler leave out the clusters of disabled tenants. Those of earlier releases would go on.
+    /// Controllers and scheduler skip the clusters of disabled tenants. Earlier releases would keep reconciling them.
     PausedClusters,
     /// The Pod Security labels of namespaces apply. Earlier releases would admit every Pod.
     PodSecurity,
-    /// What a credential creates expires and is revoked with it. Earlier releases would keep accepting it.
+    /// A credential expires and is revoked with the credential that created it. Earlier releases would keep accepting
+    /// it.
     BoundCredentials,
     /// Nodes cannot set restricted labels, or change those of an owner. Earlier releases would let them.
     NodeLabelRestriction,
@@ -99,8 +101,8 @@ pub enum Feature {
     BackupBudgets,
     /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting it.
     RevocableJoinTokens,
-    /// Controllers write what they have only derived before, such as that the Pods of a lost node are not ready. Earlier
-    /// releases would not take that back.
+    /// Controllers store conditions that were only derived before, such as that the Pods of a lost node are not ready.
+    /// Earlier releases would not clear these conditions.
     WrittenConditions,
 }
 
@@ -215,6 +217,7 @@ pub fn check(found: &FeatureLevel, supported: u32) -> Result<(), Unsupported> {
     if *level <= supported {
         return Ok(());
     }
+
     Err(Unsupported { level: *level, supported, release: release.clone() })
 }
 
@@ -248,7 +251,8 @@ mod tests {
         }
     }
 
-    /// Replicas of a release claim to support its level, so a feature that was added to it would act on half of them.
+    /// Replicas of a published release claim to support its level, so a feature added to that level would act only on
+    /// the newer replicas.
     #[test]
     fn released_levels_are_closed() {
         let count = |level| Feature::ALL.into_iter().filter(|feature| feature.level() == level).count();

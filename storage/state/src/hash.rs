@@ -24,13 +24,14 @@ impl StateHash {
         (half(high), half(low))
     }
 
+    /// Adds the hash of one row to the sum.
     pub fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_add(row(family, key, value));
+        self.0 = self.0.wrapping_add(hash_row(family, key, value));
     }
 
     /// The hash of one row alone.
-    pub(crate) fn of(family: Family, key: &[u8], value: &[u8]) -> Self {
-        Self(row(family, key, value))
+    pub(crate) fn from_row(family: Family, key: &[u8], value: &[u8]) -> Self {
+        Self(hash_row(family, key, value))
     }
 
     /// Replaces the hash of a row's old value, if there was one, with that of its new value.
@@ -43,7 +44,7 @@ impl StateHash {
     }
 }
 
-fn row(family: Family, key: &[u8], value: &[u8]) -> u128 {
+fn hash_row(family: Family, key: &[u8], value: &[u8]) -> u128 {
     let mut hash = Xxh3::new();
     hash.update(family.name().as_bytes());
     // The length separates key and value: ("ab", "c") and ("a", "bc") are different rows.

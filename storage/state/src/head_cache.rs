@@ -1,8 +1,9 @@
-//! [`HeadCache`]: the latest versions of recently used keys, so that writing them again needs no read.
+//! [`HeadCache`] holds the latest version (the *head*) of recently used keys, so that writing them again needs no read.
 //!
 //! The store returns the same versions, so no outcome depends on what is cached. Every write looks up its keys here,
-//! and the cost of a lookup is the memory it touches. So the hash of a key chooses a few adjacent slots; when all are
-//! taken, the key replaces the one with the oldest version. A miss is expensive too: it may have to wait for the disk.
+//! and the cost of a lookup is the memory it touches. So the cache is set-associative: the hash of a key chooses a few
+//! adjacent slots, and when all are taken, the key replaces the key with the oldest version. A miss is expensive too,
+//! since it may have to wait for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::pending::Head;
 
-/// Default size. The versions share their bytes with the newest events of the watchers.
+/// The default size of the cache. The versions share their bytes with the newest events of the watchers.
 const BYTES_MAX: usize = 24 << 20;
 
 /// Memory for a cached version besides its bytes: slots, record and reference counts.
@@ -21,7 +22,7 @@ const OVERHEAD_BYTES: usize = 400;
 /// Slots for keys: a power of two, and several times the versions that fit, so that collisions are rare. They take 1
 /// MiB, which the operating system allocates as it is used.
 const SLOTS: usize = 1 << 18;
-/// Slots that one key can take.
+/// The number of slots that one key can choose from.
 const WAYS: usize = 4;
 
 /// Latest versions by key, up to a limit of bytes. The oldest ones are evicted first: versions that were allocated
@@ -31,7 +32,7 @@ pub(crate) struct HeadCache {
     /// The number of the version in each slot. The version may have been evicted, or belong to a colliding key.
     slots: Vec<u32>,
     /// Versions in the order of their numbers; `None` where a newer version of the key has another number.
-    versions: VecDeque<Option<Cached>>,
+    versions: VecDeque<Option<CachedHead>>,
     /// The number of the first element of `versions`. Numbers wrap around.
     first: u32,
     bytes: usize,
@@ -39,12 +40,12 @@ pub(crate) struct HeadCache {
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedHead {
     key: Bytes,
     head: Head,
 }
 
-impl Cached {
+impl CachedHead {
     fn size(&self) -> usize {
         self.key.len() + self.head.record.value.len() + self.head.record.sealed.len() + OVERHEAD_BYTES
     }
@@ -56,6 +57,7 @@ impl Default for HeadCache {
     }
 }
 
+/// Returns the indexes of the slots in which `key` can be.
 fn slots(key: &[u8]) -> Range<usize> {
     let first = usize::try_from(xxh3_64(key) % (SLOTS / WAYS) as u64).unwrap_or(0) * WAYS;
     first..first + WAYS
@@ -83,7 +85,7 @@ impl HeadCache {
     }
 
     /// The version in a slot with its index in `versions`, unless it was evicted or replaced.
-    fn version_in(&self, slot: usize) -> Option<(usize, &Cached)> {
+    fn version_in(&self, slot: usize) -> Option<(usize, &CachedHead)> {
         let index = self.slots.get(slot)?.wrapping_sub(self.first) as usize;
         Some((index, self.versions.get(index)?.as_ref()?))
     }
@@ -93,38 +95,46 @@ impl HeadCache {
         for (key, head) in heads {
             let index = self.index(&key);
             let previous = index.and_then(|index| self.versions.get_mut(index)?.take());
-            self.bytes -= previous.as_ref().map_or(0, Cached::size);
+            self.bytes -= previous.as_ref().map_or(0, CachedHead::size);
+
             let Some(head) = head else { continue };
             // The batch's key may be a slice of a log entry, and would keep the whole entry in memory.
             let key = previous.map_or_else(|| Bytes::copy_from_slice(&key), |previous| previous.key);
-            let cached = Cached { key, head };
+            let cached = CachedHead { key, head };
             self.bytes += cached.size();
+
             // A recent version keeps its number, so that rewriting one key over and over does not evict others.
             let newer_half = self.versions.len() / 2;
-            match index.filter(|index| *index >= newer_half).and_then(|index| self.versions.get_mut(index)) {
+            let recent_index = index.filter(|index| *index >= newer_half);
+            match recent_index.and_then(|index| self.versions.get_mut(index)) {
                 Some(version) => *version = Some(cached),
                 None => self.push(cached),
             }
         }
+
         self.evict();
     }
 
-    fn push(&mut self, cached: Cached) {
+    /// Appends a version under a new number, which takes the slot of its key that is empty or has the oldest version.
+    fn push(&mut self, cached: CachedHead) {
         // `evict` bounds the length far below the range of `u32`.
         let number = self.first.wrapping_add(u32::try_from(self.versions.len()).unwrap_or(0));
+
         let oldest = slots(&cached.key).min_by_key(|slot| self.version_in(*slot).map(|(index, _)| index));
         if let Some(slot) = oldest.and_then(|slot| self.slots.get_mut(slot)) {
             *slot = number;
         }
+
         self.versions.push_back(Some(cached));
     }
 
+    /// Removes versions from the front while the cache is over its limits, and any gaps at the front.
     fn evict(&mut self) {
-        let full = |cache: &Self| cache.bytes > cache.bytes_max || cache.versions.len() > SLOTS;
+        let is_full = |cache: &Self| cache.bytes > cache.bytes_max || cache.versions.len() > SLOTS;
         while let Some(first) = self.versions.front()
-            && (first.is_none() || full(self))
+            && (first.is_none() || is_full(self))
         {
-            self.bytes -= first.as_ref().map_or(0, Cached::size);
+            self.bytes -= first.as_ref().map_or(0, CachedHead::size);
             self.versions.pop_front();
             self.first = self.first.wrapping_add(1);
         }
@@ -149,7 +159,7 @@ mod tests {
     /// Number and total size of the cached versions.
     fn contents(cache: &HeadCache) -> (usize, usize) {
         let cached = cache.versions.iter().flatten();
-        (cached.clone().count(), cached.map(Cached::size).sum())
+        (cached.clone().count(), cached.map(CachedHead::size).sum())
     }
 
     /// The cache stays within its limit, evicts the oldest versions first, and does not grow when one key is rewritten.
@@ -157,26 +167,34 @@ mod tests {
     fn memory_is_limited() {
         let mut cache = HeadCache::default();
         cache.set_limit(3_500);
+
         update(&mut cache, "a", head(1, 1_000));
         update(&mut cache, "b", head(2, 1_000));
         update(&mut cache, "c", head(3, 1_000));
         assert!(cache.get(b"a").is_none(), "the oldest is evicted");
         assert!(cache.get(b"b").is_some());
         assert!(cache.get(b"c").is_some());
+
         update(&mut cache, "b", head(4, 1_000));
         update(&mut cache, "d", head(5, 1_000));
         assert!(cache.get(b"c").is_none(), "b was rewritten after c");
         assert_eq!(cache.get(b"b").expect("cached").record.mod_revision, 4);
+
         update(&mut cache, "b", None);
         assert!(cache.get(b"b").is_none(), "deleted");
+
         for revision in 6..10_000 {
             update(&mut cache, "d", head(revision, 10));
         }
         assert_eq!(cache.get(b"d").expect("cached").record.mod_revision, 9_999);
         assert!(cache.bytes < 500, "{} bytes", cache.bytes);
-        assert_eq!((contents(&cache).0, cache.versions.len()), (1, 1));
+        assert_eq!(contents(&cache).0, 1);
+        assert_eq!(cache.versions.len(), 1);
+
         update(&mut cache, "e", head(10_000, 5_000));
-        assert_eq!((contents(&cache), cache.bytes, cache.versions.len()), ((0, 0), 0, 0), "larger than the limit");
+        assert_eq!(contents(&cache), (0, 0), "larger than the limit");
+        assert_eq!(cache.bytes, 0);
+        assert_eq!(cache.versions.len(), 0);
     }
 
     /// After every update, the byte count is the size of the cached versions, and within the limit.
@@ -184,6 +202,7 @@ mod tests {
     fn bytes_are_counted_correctly() {
         let mut cache = HeadCache::default();
         cache.set_limit(10_000);
+
         for revision in 1..5_000_u64 {
             let key = format!("k{}", revision * revision % 97);
             let size = usize::try_from(revision % 700).expect("small");
@@ -191,9 +210,12 @@ mod tests {
             assert!(cache.bytes <= 10_000, "{} bytes", cache.bytes);
             assert!(contents(&cache).1 == cache.bytes, "{} bytes", cache.bytes);
         }
+
         assert!(contents(&cache).0 > 5, "most of the limit is used");
+
         cache.set_limit(0);
-        assert_eq!((contents(&cache), cache.bytes), ((0, 0), 0));
+        assert_eq!(contents(&cache), (0, 0));
+        assert_eq!(cache.bytes, 0);
     }
 
     /// A lookup returns the latest version of the key, never that of a colliding one, and nothing once the key is
@@ -201,13 +223,16 @@ mod tests {
     #[test]
     fn lookups_return_the_latest_version() {
         let mut cache = HeadCache::default();
+
         update(&mut cache, "a", head(1, 10));
         update(&mut cache, "b", head(2, 10));
         update(&mut cache, "a", head(3, 10));
         assert_eq!(cache.get(b"a").expect("cached").record.mod_revision, 3);
         assert_eq!(cache.get(b"b").expect("cached").record.mod_revision, 2);
+
         update(&mut cache, "a", None);
         assert!(cache.get(b"a").is_none());
+
         // One key more than there are slots for: the one with the oldest version is no longer found.
         let colliding = (0..).map(|n| format!("k{n}")).filter(|key| slots(key.as_bytes()) == slots(b"b"));
         let others: Vec<String> = colliding.take(WAYS).collect();
@@ -216,6 +241,7 @@ mod tests {
             update(&mut cache, other, head(revision, 10));
         }
         assert!(cache.get(b"b").is_none());
+
         update(&mut cache, "b", None);
         for (revision, other) in (4..).zip(&others) {
             assert_eq!(cache.get(other.as_bytes()).expect("cached").record.mod_revision, revision);
@@ -232,11 +258,13 @@ mod tests {
     fn numbers_wrap_around() {
         let mut cache = HeadCache { first: u32::MAX - 50, ..HeadCache::default() };
         cache.set_limit(20_000);
+
         for revision in 1..1_000_u64 {
             let key = format!("k{}", revision % 30);
             update(&mut cache, &key, head(revision, 100));
             assert_eq!(cache.get(key.as_bytes()).expect("cached").record.mod_revision, revision);
         }
+
         assert!(cache.first < 10_000, "they wrapped around");
         assert_eq!(contents(&cache), (30, cache.bytes));
     }
@@ -247,6 +275,7 @@ mod tests {
         let mut cache = HeadCache::default();
         cache.set_limit(50_000);
         let hot: Vec<String> = (0..20).map(|n| format!("hot{n}")).collect();
+
         let mut missing = 0;
         for revision in 1..20_000_u64 {
             update(&mut cache, &format!("cold{revision}"), head(revision, 100));
@@ -254,6 +283,7 @@ mod tests {
             missing += u64::from(cache.get(key.as_bytes()).is_none());
             update(&mut cache, key, head(revision, 100));
         }
+
         assert!(missing < 200, "a hot key was missing {missing} times");
     }
 }

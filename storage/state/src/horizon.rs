@@ -23,8 +23,9 @@ pub struct Horizon {
     pub floors: Arc<BTreeMap<String, u64>>,
     /// Dropped clusters that are not forgotten yet. Their keys cannot be read, even if they are still stored.
     pub dropped: Arc<BTreeSet<String>>,
-    /// No cluster was forgotten after this revision. Only a reader of an earlier one can still take such a cluster for
-    /// an existing one. It differs between replicas, since each begins with the revision at which it opens its state.
+    /// No cluster was forgotten after this revision. A cluster is *forgotten* when all its rows are swept and it has
+    /// left `dropped`, so only a reader at an earlier revision can mistake it for an existing cluster. The value
+    /// differs between replicas, since each begins with the revision at which it opens its state.
     pub forgotten_upto: Revision,
     /// Replicas that have opened a session in this epoch.
     pub replicas: Arc<BTreeSet<u64>>,

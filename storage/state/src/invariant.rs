@@ -13,7 +13,7 @@ use crate::machine::ApplyError;
 use crate::row;
 use crate::store::{Family, Store, for_each_row};
 
-/// Most violations that are reported.
+/// The maximum number of violations that are reported.
 const VIOLATIONS_MAX: usize = 100;
 
 /// Checks that the rows are consistent with each other. Returns a sentence for each violation, up to a hundred.
@@ -26,17 +26,19 @@ pub fn violations<S: Store + ?Sized>(store: &S) -> Result<Vec<String>, ApplyErro
         Some(bytes) => MachineState::decode(bytes)?,
         None => MachineState::default(),
     };
-    let hash = versions(store, &machine, &mut found)?;
+
+    let hash = check_versions(store, &machine, &mut found)?;
     if hash != StateHash::from_halves(machine.hash_high, machine.hash_low) {
         found.push("the hash of the live rows differs from the stored hash".into());
     }
-    changes(store, &mut found)?;
+    check_changes(store, &mut found)?;
+
     found.truncate(VIOLATIONS_MAX);
     Ok(found)
 }
 
 /// Checks versions against expiry rows. Returns the hash of all live rows.
-fn versions<S: Store + ?Sized>(
+fn check_versions<S: Store + ?Sized>(
     store: &S,
     machine: &MachineState,
     found: &mut Vec<String>,
@@ -46,6 +48,7 @@ fn versions<S: Store + ?Sized>(
     let mut live_keys = 0_u64;
     let mut expiring = 0_u64;
     let mut expiry_rows = 0_u64;
+
     for_each_row(store, Family::Versions, |row_key, value| {
         let Some((key, revision)) = row::split_version(row_key) else {
             return report(found, "a version row has a malformed key".into());
@@ -53,6 +56,8 @@ fn versions<S: Store + ?Sized>(
         if revision.get() > machine.revision {
             report(found, format!("version {revision} is newer than the latest revision {}", machine.revision))?;
         }
+
+        // Only the newest version of a key is live. It comes first, and is empty if the key was deleted.
         if newest.as_deref() == Some(key) {
             return Ok(());
         }
@@ -60,12 +65,14 @@ fn versions<S: Store + ?Sized>(
         if value.is_empty() {
             return Ok(());
         }
+
         hash.add(Family::Versions, key, &value);
         live_keys += 1;
         let record = Record::decode(value)?;
         if record.mod_revision != revision.get() {
             report(found, format!("the record at revision {revision} has mod revision {}", record.mod_revision))?;
         }
+
         if record.expires_at_ms != 0 {
             expiring += 1;
             if store.get(Family::Expiry, &row::expiry(record.expires_at_ms, key))?.is_none() {
@@ -74,6 +81,7 @@ fn versions<S: Store + ?Sized>(
         }
         Ok::<_, ApplyError>(())
     })?;
+
     for_each_row(store, Family::Expiry, |_, _| {
         expiry_rows += 1;
         Ok::<_, ApplyError>(())
@@ -84,6 +92,7 @@ fn versions<S: Store + ?Sized>(
     if live_keys != machine.live_keys {
         found.push(format!("there are {live_keys} live keys, but the stored count is {}", machine.live_keys));
     }
+
     for_each_row(store, Family::Sessions, |key, value| {
         hash.add(Family::Sessions, key, &value);
         Ok::<_, ApplyError>(())
@@ -93,12 +102,15 @@ fn versions<S: Store + ?Sized>(
 
 /// Checks that the versions named by history exist. Dropped clusters are skipped, since sweeping removes their
 /// versions.
-fn changes<S: Store + ?Sized>(store: &S, found: &mut Vec<String>) -> Result<(), ApplyError> {
+fn check_changes<S: Store + ?Sized>(store: &S, found: &mut Vec<String>) -> Result<(), ApplyError> {
     let mut dropped = BTreeSet::new();
     for_each_row(store, Family::Meta, |key, _| {
-        dropped.extend(row::split_dropped(key).map(str::to_owned));
+        if let Some(cluster) = row::split_dropped(key) {
+            dropped.insert(cluster.to_owned());
+        }
         Ok::<_, ApplyError>(())
     })?;
+
     for_each_row(store, Family::Changes, |row_key, value| {
         let Some((cluster, revision)) = row::split_change(row_key) else {
             return report(found, "a change row has a malformed key".into());
@@ -106,6 +118,7 @@ fn changes<S: Store + ?Sized>(store: &S, found: &mut Vec<String>) -> Result<(), 
         if std::str::from_utf8(cluster).is_ok_and(|cluster| dropped.contains(cluster)) {
             return Ok(());
         }
+
         let change = Change::decode(value)?;
         let revisions = [revision.get(), change.previous_revision];
         for named in revisions.into_iter().filter(|revision| *revision != 0) {

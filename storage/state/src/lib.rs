@@ -17,6 +17,10 @@
 //!
 //! This crate knows nothing of Kubernetes kinds, HTTP, openraft, RocksDB, clocks, randomness, files, threads or async.
 //!
+//! Read `store` and `row` first (how the state is laid out), then `machine` (the entry point), `pending` and `apply`
+//! (how commands change the state), `session` (exactly-once requests), and `view` with `horizon` (reads). The other
+//! modules hold limits, a cache, checks, feature levels and the restore of a backup.
+//!
 //! ```
 //! use std::sync::Arc;
 //! use quilt_proto::{Compare, Entry, Key, Op, Put, Txn};

@@ -13,6 +13,7 @@ pub const RANGE_KEYS_SEEN_MAX: usize = 20_000;
 /// exceed it.
 pub const RANGE_BYTES_MAX: usize = 8 << 20;
 
+/// Compares in one transaction.
 pub const TXN_COMPARES_MAX: usize = 5_000;
 
 /// Bytes of the values in one transaction. Applying a manifest of 8 MiB is the largest write; the layers above limit

@@ -31,6 +31,7 @@ pub struct Position {
     pub leader: u64,
 }
 
+/// The content of a log entry.
 #[derive(Clone, Debug)]
 pub enum Payload {
     /// The first entry of a new leader.
@@ -97,8 +98,8 @@ pub enum ApplyError {
     Order { last: u64, got: u64 },
 }
 
-/// Stops apply unless an invariant holds. No log may be able to break it, since every replica would stop at that entry
-/// for ever: only a bug or a damaged store may.
+/// Stops apply unless an invariant holds. Only a bug or a damaged store may break such an invariant, never the content
+/// of the log: every replica would stop at that entry for ever.
 pub(crate) const fn ensure(holds: bool, violation: &'static str) -> Result<(), ApplyError> {
     if holds { Ok(()) } else { Err(ApplyError::Broken(violation)) }
 }
@@ -111,13 +112,15 @@ pub(crate) struct Facts {
     pub(crate) wall_ms: u64,
     pub(crate) feature_level: FeatureLevel,
     pub(crate) sessions: Sessions,
+    /// The oldest readable revision of each cluster.
     pub(crate) floors: Arc<BTreeMap<String, u64>>,
+    /// Clusters that are deleted, but may still have rows.
     pub(crate) dropped: Arc<BTreeSet<String>>,
-    /// In memory only.
+    /// In memory only: where the sweep of each dropped cluster continues.
     pub(crate) sweep_cursors: apply::SweepCursors,
     /// In memory only: clusters that are known to be neither dropped nor forgotten, so that a write needs no read for that.
     pub(crate) writable: BTreeSet<String>,
-    /// In memory only. See [`Horizon::forgotten_upto`].
+    /// In memory only: no cluster was forgotten after this revision. See [`Horizon::forgotten_upto`].
     pub(crate) forgotten_upto: Revision,
 }
 
@@ -146,6 +149,7 @@ impl<S: Store + ?Sized> Machine<S> {
             Some(bytes) => MachineState::decode(bytes)?,
             None => MachineState::default(),
         };
+
         let mut floors = BTreeMap::new();
         let mut dropped = BTreeSet::new();
         store.scan(Family::Meta, &[], row::SWEPT, &mut |key, value| {
@@ -156,6 +160,7 @@ impl<S: Store + ?Sized> Machine<S> {
             }
             Step::Next
         })?;
+
         let facts = Facts {
             revision: Revision::new(row.revision),
             cluster_time_ms: row.cluster_time_ms,
@@ -168,8 +173,12 @@ impl<S: Store + ?Sized> Machine<S> {
             writable: BTreeSet::new(),
             forgotten_upto: Revision::new(row.revision),
         };
-        let position = (row.applied_index != 0 || row.applied_term != 0 || !row.membership.is_empty())
-            .then_some(Position { index: row.applied_index, term: row.applied_term, leader: row.applied_leader });
+        let has_applied = row.applied_index != 0 || row.applied_term != 0 || !row.membership.is_empty();
+        let position = has_applied.then_some(Position {
+            index: row.applied_index,
+            term: row.applied_term,
+            leader: row.applied_leader,
+        });
         let hash = StateHash::from_halves(row.hash_high, row.hash_low);
         Ok(Self {
             facts,
@@ -215,15 +224,17 @@ impl<S: Store + ?Sized> Machine<S> {
     /// # Errors
     /// Nothing was written. The replica has to stop, and must not use the machine again.
     pub fn apply(&mut self, inputs: &[Input]) -> Result<Applied, ApplyError> {
-        let before = self.row();
+        let before = self.to_stored_state();
         let store = Arc::clone(&self.store);
         let audit = Arc::clone(&self.audit);
         // Locked until the rows are written, so that the audit never reads rows that its sum does not reflect.
-        let mut reader = audit.reader();
+        let mut audit_progress = audit.progress();
+
         let mut pending = Pending::new(&*store, &self.head_cache, self.hash, self.live_keys);
         pending.batch.writes = std::mem::take(&mut self.write_buffer);
-        pending.hash_changes = reader.is_reading().then(Vec::new);
+        pending.hash_changes = audit_progress.is_reading().then(Vec::new);
         let mut applied = Applied::default();
+
         pending.prefetch(inputs.iter().filter_map(Input::entry).flat_map(apply::keys).collect())?;
         for input in inputs {
             if let Some(last) = self.position
@@ -231,6 +242,7 @@ impl<S: Store + ?Sized> Machine<S> {
             {
                 return Err(ApplyError::Order { last: last.index, got: input.position.index });
             }
+
             self.position = Some(input.position);
             match &input.payload {
                 Payload::Blank => {}
@@ -240,27 +252,32 @@ impl<S: Store + ?Sized> Machine<S> {
                 }
             }
         }
+
         self.facts.sessions.write(&mut pending);
         let Pending { mut batch, events, hash, live_keys, heads, hash_changes, .. } = pending;
         for (key, old, new) in hash_changes.unwrap_or_default() {
-            reader.changed(&key, old, new);
+            audit_progress.record_change(&key, old, new);
         }
         self.hash = hash;
         self.live_keys = live_keys;
-        let after = self.row();
+
+        let after = self.to_stored_state();
         check_progress(&before, &after, &events)?;
         batch.put(Family::Meta, row::MACHINE, after.encode_to_vec());
         store.write(&batch)?;
-        drop(reader);
+        drop(audit_progress);
+
         self.head_cache.update(heads);
         batch.writes.clear();
         batch.writes.shrink_to(WRITE_BUFFER_MAX);
         self.write_buffer = batch.writes;
+
         applied.events = events;
         Ok(applied)
     }
 
-    fn row(&self) -> MachineState {
+    /// Returns the message that is stored in the machine's own row.
+    fn to_stored_state(&self) -> MachineState {
         let (hash_high, hash_low) = self.hash.halves();
         let position = self.position.unwrap_or_default();
         MachineState {
@@ -274,7 +291,7 @@ impl<S: Store + ?Sized> Machine<S> {
             applied_leader: position.leader,
             membership: self.membership.clone(),
             live_keys: self.live_keys,
-            feature_level: Some(self.facts.feature_level.clone()).filter(|of| of.level > 0),
+            feature_level: Some(self.facts.feature_level.clone()).filter(|stored| stored.level > 0),
         }
     }
 
@@ -339,9 +356,9 @@ impl<S: Store + ?Sized> Machine<S> {
     }
 }
 
-/// Checks what readers and watches rely on, before a batch is written.
+/// Checks, before a batch is written, that revisions, time and level only advance. Readers and watches rely on that.
 fn check_progress(before: &MachineState, after: &MachineState, events: &[Arc<Event>]) -> Result<(), ApplyError> {
-    let level = |state: &MachineState| state.feature_level.as_ref().map_or(0, |of| of.level);
+    let level = |state: &MachineState| state.feature_level.as_ref().map_or(0, |stored| stored.level);
     ensure(after.revision >= before.revision, "the revision has fallen")?;
     ensure(after.cluster_time_ms >= before.cluster_time_ms, "cluster time has fallen")?;
     ensure(level(after) >= level(before), "the feature level has fallen")?;

@@ -48,6 +48,7 @@ impl Store for MemoryStore {
     ) -> Result<(), StoreError> {
         let families = self.families.read().unwrap_or_else(PoisonError::into_inner);
         let Some(rows) = families.get(&family) else { return Ok(()) };
+
         let to = Bytes::copy_from_slice(to);
         let mut at = Bytes::copy_from_slice(from);
         'seek: while at < to {
@@ -69,6 +70,7 @@ impl Store for MemoryStore {
     fn first_version(&self, from: &[Bytes], visit: &mut dyn FnMut(usize, &[u8]) -> Step) -> Result<(), StoreError> {
         let families = self.families.read().unwrap_or_else(PoisonError::into_inner);
         let Some(rows) = families.get(&Family::Versions) else { return Ok(()) };
+
         for (index, from) in from.iter().enumerate() {
             let first = rows.range(from.clone()..).next();
             if let Some((_, value)) = first.filter(|(key, _)| stem(key) == stem(from))

@@ -1,11 +1,11 @@
-//! [`new_epoch`]: turns a copy of a state into the first state of a new epoch, for restoring a backup and for
-//! recovering from a lost quorum.
+//! [`new_epoch`] turns a copy of a state into the first state of a new *epoch*: a life of the control plane that begins
+//! when a backup is restored or a lost quorum is recovered.
 //!
-//! Objects are kept. History, sessions, the log position and keys that must not come back are not. The revision jumps
-//! past every revision that the old epoch can have assigned, and the history of every cluster begins there. So each
-//! watch has to list again, and cannot miss changes that were lost.
+//! Objects are kept. History, sessions, the log position and keys that must not come back are removed. The revision
+//! jumps past every revision that the old epoch can have assigned, and the history of every cluster begins there. So
+//! each watch has to list again, and cannot miss changes that were lost.
 //!
-//! The writes are not atomic: nobody else may have the store open, and after an error the copy is deleted.
+//! The writes are not atomic: the caller must be the only user of the store, and deletes the copy after an error.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,7 @@ use crate::pending::Pending;
 use crate::row;
 use crate::store::{Batch, Family, Store, for_each_row};
 
+/// How a new epoch begins.
 pub struct EpochOptions<'a> {
     /// First revision of the new epoch. If the state has reached it already, the next revision is used.
     pub revision: Revision,
@@ -45,7 +46,7 @@ pub struct EpochSummary {
     pub forgotten: u64,
 }
 
-/// Rows changed by one write.
+/// The number of rows that are changed by one write to the store.
 const BATCH_ROWS: usize = 4_096;
 
 /// Makes the state in `store` the first one of a new epoch.
@@ -56,50 +57,60 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
     let machine = store.get(Family::Meta, row::MACHINE)?.ok_or(ApplyError::Broken("the store has no state"))?;
     let before = MachineState::decode(machine)?;
     let revision = options.revision.max(Revision::new(before.revision).next());
+
     let hash = StateHash::from_halves(before.hash_high, before.hash_low);
     let head_cache = HeadCache::default();
     let mut pending = Pending::new(store, &head_cache, hash, before.live_keys);
     let mut clusters = BTreeSet::new();
     let mut forgotten = 0;
 
-    // The newest version of a key comes first. It is a tombstone if the key was deleted.
-    let mut current: Option<Bytes> = None;
+    // Keep only the newest version of each key. It comes first, and is a tombstone if the key was deleted.
+    let mut current_key: Option<Bytes> = None;
     for_each_row(store, Family::Versions, |row_key, value| {
         let (key, _) = row::split_version(row_key).ok_or(ApplyError::Broken("a version row has a malformed key"))?;
-        let newest = current.as_deref() != Some(key);
-        if newest {
-            current = Some(Bytes::copy_from_slice(key));
+        let is_newest = current_key.as_deref() != Some(key);
+        if is_newest {
+            current_key = Some(Bytes::copy_from_slice(key));
         }
         let key = Key::from_bytes(Bytes::copy_from_slice(key))
             .map_err(|_| ApplyError::Broken("a version row has a malformed key"))?;
         clusters.insert(key.cluster().to_owned());
-        if newest && !value.is_empty() {
+
+        if is_newest && !value.is_empty() {
             if !(options.forget)(&key) {
                 return Ok(());
             }
             pending.remove_head(key.bytes(), value)?;
             forgotten += 1;
         }
+
         pending.batch.delete(Family::Versions, Bytes::copy_from_slice(row_key));
         write_if_full(store, &mut pending.batch)
     })?;
+
     for_each_row(store, Family::Changes, |key, _| {
         pending.batch.delete(Family::Changes, Bytes::copy_from_slice(key));
         write_if_full(store, &mut pending.batch)
     })?;
+
     for_each_row(store, Family::Sessions, |key, value| {
-        let stored = StateHash::of(Family::Sessions, key, &value);
+        let stored = StateHash::from_row(Family::Sessions, key, &value);
         pending.delete_hashed(Family::Sessions, Bytes::copy_from_slice(key), Some(stored));
         write_if_full(store, &mut pending.batch)
     })?;
+
+    // The history of every cluster that has rows or a floor begins at the new revision.
     for_each_row(store, Family::Meta, |key, _| {
-        clusters.extend(row::split_floor(key).map(str::to_owned));
+        if let Some(cluster) = row::split_floor(key) {
+            clusters.insert(cluster.to_owned());
+        }
         Ok::<_, ApplyError>(())
     })?;
     for cluster in &clusters {
         pending.batch.delete(Family::Meta, row::floor_time(cluster));
         pending.batch.put(Family::Meta, row::floor(cluster), Bytes::copy_from_slice(&revision.get().to_be_bytes()));
     }
+
     let (hash_high, hash_low) = pending.hash.halves();
     let after = MachineState {
         revision: revision.get(),
@@ -112,9 +123,11 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
         membership: options.membership.clone(),
         ..before
     };
+
     pending.batch.put(Family::Meta, row::MACHINE, after.encode_to_vec());
     store.write(&pending.batch)?;
     store.flush()?;
+
     Ok(EpochSummary {
         revision_before: Revision::new(before.revision),
         revision,

@@ -1,5 +1,5 @@
-//! [`Pending`]: the batch that an apply builds. Later commands of the same apply read their predecessors' changes from
-//! it.
+//! [`Pending`] is the batch of rows that one call of apply builds before it writes them to the store. Reads go through
+//! it, so that each command sees the changes of the commands before it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,18 +38,19 @@ impl Head {
         if row.is_empty() {
             return Ok(None);
         }
-        let hash = StateHash::of(Family::Versions, key, &row);
+        let hash = StateHash::from_row(Family::Versions, key, &row);
         Ok(Some(Self { record: Arc::new(Record::decode(row)?), hash }))
     }
 }
 
+/// The store, overlaid with the changes that are not written yet.
 pub(crate) struct Pending<'a, S: ?Sized> {
     store: &'a S,
     head_cache: &'a HeadCache,
     /// Latest versions that were read or changed; `None` for absent keys.
     pub(crate) heads: BTreeMap<Bytes, Option<Head>>,
     pub(crate) batch: Batch,
-    /// In revision order.
+    /// The changes of objects, in revision order.
     pub(crate) events: Vec<Arc<Event>>,
     /// Hash of live rows after this batch.
     pub(crate) hash: StateHash,
@@ -98,6 +99,7 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
             .filter(|write| write.family == family && from <= &*write.key && &*write.key < to)
             .map(|write| (&write.key, &write.value))
             .collect();
+
         let mut rows = Vec::new();
         self.store.scan(family, from, to, &mut |key, value| {
             let key = Bytes::copy_from_slice(key);
@@ -106,6 +108,7 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
             }
             if rows.len() > limit { Step::Stop } else { Step::Next }
         })?;
+
         rows.extend(changed.into_iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))));
         rows.sort();
         let more = rows.len() > limit;
@@ -127,6 +130,8 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
                 changed.insert(&write.key, write.value.as_ref());
             }
         }
+
+        // Merge the rows that this batch puts with the stored rows, in key order.
         let mut added = changed.iter().filter_map(|(row, value)| Some((*row, (*value)?))).peekable();
         let mut newest = NewestFilter { current: None, stopped: false, malformed: false };
         self.store.scan(Family::Versions, from, to, &mut |row, value| {
@@ -139,17 +144,20 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
             if !newest.stopped && !changed.contains_key(row) {
                 newest.offer(row, value, visit);
             }
+
             match (newest.stopped, row::split_version(row)) {
                 (false, Some((key, _))) if newest.current.as_deref() == Some(key) => Step::Seek(row::versions_end(key)),
                 (false, _) => Step::Next,
                 (true, _) => Step::Stop,
             }
         })?;
+
         while !newest.stopped
             && let Some((row, value)) = added.next()
         {
             newest.offer(row, value, visit);
         }
+
         if newest.malformed { Err(ApplyError::Broken("a version row has a malformed key")) } else { Ok(()) }
     }
 
@@ -164,9 +172,11 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
             }
             None => true,
         });
+
         keys.sort_unstable();
         keys.dedup();
         let from: Vec<Bytes> = keys.iter().map(|key| row::newest_version(key)).collect();
+
         let mut found: Vec<(usize, Bytes)> = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         let mut searched = keys.len();
@@ -180,10 +190,15 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
                 Step::Stop
             }
         })?;
+
         let mut found = found.into_iter().peekable();
         for (index, key) in keys.into_iter().enumerate().take(searched) {
             let row = found.next_if(|(at, _)| *at == index).map(|(_, row)| row);
-            self.heads.insert(key.clone(), row.map_or(Ok(None), |row| Head::decode(key, row))?);
+            let head = match row {
+                Some(row) => Head::decode(key, row)?,
+                None => None,
+            };
+            self.heads.insert(key.clone(), head);
         }
         Ok(())
     }
@@ -209,8 +224,9 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
         record: Option<&Record>,
     ) -> Result<Option<Arc<Record>>, ApplyError> {
         if let Some(previous) = previous {
-            self.uncount(key, previous);
+            self.subtract_head(key, previous);
         }
+
         let (head, row) = match record {
             Some(record) => Head::new(key, record).map(|(head, row)| (Some(head), row))?,
             None => (None, Bytes::new()),
@@ -223,6 +239,7 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
                 self.batch.put(Family::Expiry, row::expiry(head.record.expires_at_ms, key), Bytes::new());
             }
         }
+
         self.batch.put(Family::Versions, row::version(key, revision), row);
         let stored = head.as_ref().map(|head| Arc::clone(&head.record));
         self.heads.insert(key.clone(), head);
@@ -232,14 +249,14 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
     /// Removes the latest version of `key`, stored as `row`, without a tombstone. The caller deletes the row itself.
     pub(crate) fn remove_head(&mut self, key: &[u8], row: Bytes) -> Result<(), ApplyError> {
         if let Some(head) = Head::decode(key, row)? {
-            self.uncount(key, &head);
+            self.subtract_head(key, &head);
         }
         self.heads.insert(Bytes::copy_from_slice(key), None);
         Ok(())
     }
 
     /// Removes a latest version from hash, key count and expiry rows.
-    fn uncount(&mut self, key: &[u8], head: &Head) {
+    fn subtract_head(&mut self, key: &[u8], head: &Head) {
         self.hash.subtract(head.hash);
         self.report_hash_change(key, head.hash, StateHash::default());
         self.live_keys = self.live_keys.saturating_sub(1);
@@ -254,11 +271,12 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
         }
     }
 
-    /// Puts a row that is part of the hash. `stored` is the hash of its old value, and is replaced with that of the new
-    /// one.
+    /// Puts a row that is part of the hash. `stored` is the hash of the row's old value, and is set to the hash of
+    /// `value`.
     pub(crate) fn put_hashed(&mut self, family: Family, key: Bytes, stored: &mut Option<StateHash>, value: Bytes) {
-        let hash = StateHash::of(family, &key, &value);
-        self.hash.replace(stored.replace(hash), hash);
+        let hash = StateHash::from_row(family, &key, &value);
+        let previous = stored.replace(hash);
+        self.hash.replace(previous, hash);
         self.batch.put(family, key, value);
     }
 
@@ -273,6 +291,7 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
 
 /// Passes only the first row of each key to the visitor, which is the newest version.
 struct NewestFilter {
+    /// The key of the last row that was offered.
     current: Option<Vec<u8>>,
     /// The visitor stopped, or a row is malformed.
     stopped: bool,
@@ -282,9 +301,11 @@ struct NewestFilter {
 impl NewestFilter {
     fn offer(&mut self, row: &[u8], value: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> Step) {
         let Some((key, _)) = row::split_version(row) else {
-            (self.stopped, self.malformed) = (true, true);
+            self.stopped = true;
+            self.malformed = true;
             return;
         };
+
         if self.current.as_deref() != Some(key) {
             self.current = Some(key.to_vec());
             self.stopped = visit(key, value) == Step::Stop;
@@ -292,6 +313,7 @@ impl NewestFilter {
     }
 }
 
+/// Reads the latest version of `key` from the store.
 fn read_head<S: Store + ?Sized>(store: &S, key: &[u8]) -> Result<Option<Head>, ApplyError> {
     let mut row = None;
     store.first_version(&[row::newest_version(key)], &mut |_, value| {

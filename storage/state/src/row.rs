@@ -1,4 +1,5 @@
-//! Encoding of the row keys of each family.
+//! Builds and splits the row keys of each column family of the store. In the comments, `‖` is concatenation and `!` is
+//! bitwise negation. Numbers are big-endian, so that rows sort by them.
 
 use bytes::Bytes;
 use quilt_proto::Revision;
@@ -9,14 +10,15 @@ pub const MACHINE: &[u8] = b"machine";
 const FLOOR: &[u8] = b"floor/";
 const FLOOR_TIME: &[u8] = b"floor-time/";
 const DROPPED: &[u8] = b"dropped/";
-/// Sorts after all other rows of `Meta`, so that a start need not read these.
+/// The prefix of the rows of forgotten clusters. It sorts after all other rows of `Meta`, so that opening the state can
+/// stop reading there.
 pub(crate) const SWEPT: &[u8] = b"swept/";
 
 fn join(parts: &[&[u8]]) -> Bytes {
     parts.concat().into()
 }
 
-/// `key ‖ !revision`, so that newer versions sort before older ones.
+/// Returns the `Versions` row key `key ‖ !revision`, with which newer versions sort before older ones.
 #[must_use]
 pub fn version(key: &[u8], revision: Revision) -> Bytes {
     join(&[key, &(!revision.get()).to_be_bytes()])
@@ -43,7 +45,7 @@ pub fn versions_end(key: &[u8]) -> Vec<u8> {
     end
 }
 
-/// `cluster ‖ 0 ‖ revision`.
+/// Returns the `Changes` row key `cluster ‖ 0 ‖ revision`.
 #[must_use]
 pub fn change(cluster: &str, revision: Revision) -> Bytes {
     join(&[cluster.as_bytes(), &[0], &revision.get().to_be_bytes()])
@@ -56,7 +58,7 @@ pub fn split_change(row: &[u8]) -> Option<(&[u8], Revision)> {
     Some((head.strip_suffix(&[0])?, Revision::new(u64::from_be_bytes(*tail))))
 }
 
-/// `expiry ‖ key`.
+/// Returns the `Expiry` row key `expiry ‖ key`.
 #[must_use]
 pub fn expiry(at_ms: u64, key: &[u8]) -> Bytes {
     join(&[&at_ms.to_be_bytes(), key])
@@ -69,6 +71,7 @@ pub fn split_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*at), key))
 }
 
+/// Key of the row of a session in `Sessions`.
 #[must_use]
 pub fn session(session: u64) -> Bytes {
     join(&[&session.to_be_bytes()])
@@ -97,6 +100,7 @@ pub fn floor(cluster: &str) -> Bytes {
     join(&[FLOOR, cluster.as_bytes()])
 }
 
+/// Returns the cluster, if `row` is the key of a history floor.
 #[must_use]
 pub fn split_floor(row: &[u8]) -> Option<&str> {
     std::str::from_utf8(row.strip_prefix(FLOOR)?).ok()
@@ -114,12 +118,13 @@ pub fn dropped(cluster: &str) -> Bytes {
     join(&[DROPPED, cluster.as_bytes()])
 }
 
+/// Returns the cluster, if `row` is the key of a mark of a dropped cluster.
 #[must_use]
 pub fn split_dropped(row: &[u8]) -> Option<&str> {
     std::str::from_utf8(row.strip_prefix(DROPPED)?).ok()
 }
 
-/// Key of the only row that is left of a forgotten cluster.
+/// Key of the only row that is left of a deleted cluster after all its other rows were removed.
 #[must_use]
 pub fn swept(cluster: &str) -> Bytes {
     join(&[SWEPT, cluster.as_bytes()])

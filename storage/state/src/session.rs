@@ -24,6 +24,7 @@ use crate::store::{Family, Step, Store};
 /// Number of requests whose outcomes share a row. Never changes, since the rows are on disk.
 const CHUNK: u64 = 64;
 
+/// The outcomes of up to [`CHUNK`] consecutive requests, keyed by sequence number.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Chunk {
     outcomes: BTreeMap<u64, Outcome>,
@@ -33,7 +34,7 @@ struct Chunk {
 
 /// One open session. Equal to its rows once they are written.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Open {
+struct OpenSession {
     session: Session,
     /// Hash of the stored row.
     stored: Option<StateHash>,
@@ -50,7 +51,7 @@ pub(crate) enum Seen<'a> {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sessions {
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenSession>,
     /// Replicas that have a session, which is every replica that has started in this epoch.
     replicas: Arc<BTreeSet<u64>>,
     /// Rows that have to be written: of sessions (`None`) and of chunks of outcomes.
@@ -64,13 +65,15 @@ impl Sessions {
             rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             Step::Next
         })?;
+
         let mut sessions = Self::default();
         for (key, value) in rows {
-            let stored = Some(StateHash::of(Family::Sessions, &key, &value));
+            let stored = Some(StateHash::from_row(Family::Sessions, &key, &value));
             match row::split_session(&key) {
                 Some((id, None)) => {
                     let open = sessions.open.entry(id).or_default();
-                    (open.session, open.stored) = (Session::decode(value)?, stored);
+                    open.session = Session::decode(value)?;
+                    open.stored = stored;
                 }
                 Some((id, Some(chunk))) => {
                     let outcomes = Outcomes::decode(value)?.outcomes.into_iter();
@@ -82,6 +85,7 @@ impl Sessions {
                 None => return Err(ApplyError::Broken("a session row has a malformed key")),
             }
         }
+
         sessions.replicas = Arc::new(sessions.open.values().map(|open| open.session.replica).collect());
         Ok(sessions)
     }
@@ -116,6 +120,7 @@ impl Sessions {
         if self.open.contains_key(&session) {
             return;
         }
+
         let earlier: Vec<u64> =
             self.open.iter().filter(|(_, open)| open.session.replica == replica).map(|(id, _)| *id).collect();
         for id in earlier {
@@ -126,11 +131,12 @@ impl Sessions {
                 }
             }
         }
+
         if !self.replicas.contains(&replica) {
             Arc::make_mut(&mut self.replicas).insert(replica);
         }
         let row = Session { replica, answered_below: 0 };
-        self.open.insert(session, Open { session: row, ..Open::default() });
+        self.open.insert(session, OpenSession { session: row, ..OpenSession::default() });
         self.changed.insert((session, None));
     }
 
@@ -145,8 +151,10 @@ impl Sessions {
         if answered_below <= open.session.answered_below {
             return;
         }
+
         open.session.answered_below = answered_below;
         self.changed.insert((session, None));
+
         let kept = open.chunks.split_off(&(answered_below / CHUNK));
         for (chunk, Chunk { stored, .. }) in std::mem::replace(&mut open.chunks, kept) {
             pending.delete_hashed(Family::Sessions, row::outcomes(session, chunk), stored);
@@ -186,7 +194,7 @@ impl Sessions {
     }
 }
 
-impl Open {
+impl OpenSession {
     fn outcome(&self, sequence: u64) -> Option<&Outcome> {
         self.chunks.get(&(sequence / CHUNK))?.outcomes.get(&sequence)
     }
@@ -199,7 +207,9 @@ mod tests {
     #[test]
     fn only_the_outcome_of_a_new_request_is_recorded() {
         let mut sessions = Sessions::default();
-        sessions.open.insert(1, Open { session: Session { replica: 1, answered_below: 5 }, ..Open::default() });
+        sessions
+            .open
+            .insert(1, OpenSession { session: Session { replica: 1, answered_below: 5 }, ..OpenSession::default() });
         sessions.record(1, 5, &Outcome::default()).expect("it is new");
 
         for (session, sequence, violation) in [(1, 5, "twice"), (1, 4, "acknowledged"), (2, 6, "closed")] {

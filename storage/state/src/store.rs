@@ -94,7 +94,7 @@ pub trait Store: Send + Sync + 'static {
     /// Visits rows with `from <= key < to` in ascending order until the visitor stops.
     ///
     /// # Errors
-    /// As [`Store::get`]. Rows visited before the error are valid.
+    /// The store could not be read, or a checksum did not match. Rows visited before the error are valid.
     fn scan(
         &self,
         family: Family,
@@ -103,10 +103,10 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> Step,
     ) -> Result<(), StoreError>;
 
-    /// As [`Store::scan`], but keeps the rows out of the cache. For reading everything once.
+    /// Scans like [`Store::scan`], but keeps the rows out of the cache. Use it to read everything once.
     ///
     /// # Errors
-    /// As [`Store::scan`].
+    /// The errors of [`Store::scan`].
     fn scan_uncached(
         &self,
         family: Family,
@@ -122,7 +122,7 @@ pub trait Store: Send + Sync + 'static {
     /// fastest.
     ///
     /// # Errors
-    /// As [`Store::scan`].
+    /// The errors of [`Store::scan`].
     fn first_version(&self, from: &[Bytes], visit: &mut dyn FnMut(usize, &[u8]) -> Step) -> Result<(), StoreError>;
 
     /// Applies a batch atomically. Revisions of rows put into `Versions` must not be lower than in earlier batches.
@@ -140,22 +140,22 @@ pub trait Store: Send + Sync + 'static {
     /// The durable value of a row: what a restart after a crash would read.
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// The errors of [`Store::get`].
     fn persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 }
 
 /// Upper bound of the row keys of every family: they begin with UTF-8 text or with a number of 8 bytes.
 pub(crate) const END: [u8; 64] = [0xff; 64];
 
-/// Rows read before any of them is visited.
+/// The number of rows that [`for_each_row`] reads as one page before it visits any of them.
 const PAGE_ROWS: usize = 4_096;
-/// Large rows end a page sooner.
+/// The size at which a page of large rows ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Visits all rows of a family in ascending order. The visitor may read and write the store.
 ///
 /// # Errors
-/// As [`Store::scan`], and errors of the visitor.
+/// The errors of [`Store::scan`], and those that the visitor returns.
 pub fn for_each_row<S: Store + ?Sized, E: From<StoreError>>(
     store: &S,
     family: Family,
@@ -165,20 +165,23 @@ pub fn for_each_row<S: Store + ?Sized, E: From<StoreError>>(
     loop {
         let mut page = Vec::new();
         let mut bytes = 0;
-        let mut full = false;
+        let mut is_full = false;
         store.scan(family, &from, &END, &mut |key, value| {
             page.push((key.to_vec(), Bytes::copy_from_slice(value)));
             bytes += value.len();
-            full = page.len() == PAGE_ROWS || bytes >= PAGE_BYTES;
-            if full { Step::Stop } else { Step::Next }
+            is_full = page.len() == PAGE_ROWS || bytes >= PAGE_BYTES;
+            if is_full { Step::Stop } else { Step::Next }
         })?;
+
         for (key, value) in page {
             visit(&key, value)?;
             from = key;
         }
-        if !full {
+
+        if !is_full {
             return Ok(());
         }
+        // The smallest key after the last one visited.
         from.push(0);
     }
 }

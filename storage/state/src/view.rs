@@ -1,7 +1,8 @@
 //! [`View`]: reads the state at one revision, and the changes since another.
 //!
 //! A view keeps no snapshot of the store open. It reads versions at its revision, and needs a current [`Horizon`] after
-//! a long pause, since compaction may have removed its revision meanwhile.
+//! a long pause, since compaction may have removed its revision meanwhile. The oldest revision of a cluster that
+//! compaction has left is the cluster's *floor*.
 //!
 //! Expired keys are part of a revision until a later revision deletes them. Only the latest state hides them from the
 //! moment they expire (docs/decisions/0032).
@@ -44,7 +45,7 @@ pub struct Page {
 /// Changes with their revisions.
 pub type HistoryRows = Vec<(Revision, Change)>;
 
-/// Size of one page. It always has at least one record, if there is one.
+/// The maximum size of one page. A page always has at least one record, if any is left.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
     pub records: usize,
@@ -93,10 +94,12 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         Self::new(store, horizon, horizon.revision, ExpiredKeys::HiddenAt(horizon.cluster_time_ms))
     }
 
-    fn check(&self, cluster: &str) -> Result<(), ViewError> {
+    /// Checks that `cluster` is not dropped, and that this view's revision is not compacted.
+    fn check_readable(&self, cluster: &str) -> Result<(), ViewError> {
         if self.horizon.dropped.contains(cluster) {
             return Err(ViewError::Dropped);
         }
+
         let floor = self.horizon.floor(cluster);
         // Revision 0 is the empty state before the first change. It can be read until the first compaction.
         if self.revision < floor {
@@ -110,24 +113,30 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn get(&self, key: &Key) -> Result<Option<Record>, ViewError> {
-        self.check(key.cluster())?;
+        self.check_readable(key.cluster())?;
+
         let mut found = None;
         self.store.first_version(&[row::version(key.bytes(), self.revision)], &mut |_, value| {
             found = Some(Bytes::copy_from_slice(value));
             Step::Stop
         })?;
         match found {
-            Some(bytes) => self.live(key.bytes(), bytes),
+            Some(bytes) => self.decode_live(key.bytes(), bytes),
             None => Ok(None),
         }
     }
 
-    fn live(&self, key: &[u8], bytes: Bytes) -> Result<Option<Record>, ViewError> {
+    /// Decodes a version. Returns `None` for a tombstone, and for an expired key that this view hides.
+    fn decode_live(&self, key: &[u8], bytes: Bytes) -> Result<Option<Record>, ViewError> {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let record = Record::decode(bytes).map_err(|error| corrupt(key, &error))?;
-        Ok((!self.hides(record.expires_at_ms)).then_some(record))
+        if self.hides(record.expires_at_ms) {
+            return Ok(None);
+        }
+        Ok(Some(record))
     }
 
     const fn hides(&self, expires_at_ms: u64) -> bool {
@@ -142,7 +151,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn revision_of(&self, key: &Key) -> Result<Option<Revision>, ViewError> {
-        self.check(key.cluster())?;
+        self.check_readable(key.cluster())?;
+
         let mut found = Ok(None);
         self.store.first_version(&[row::version(key.bytes(), self.revision)], &mut |_, value| {
             found = self.live_revision(key.bytes(), value);
@@ -155,8 +165,12 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let fields = VersionFields::decode(bytes).map_err(|error| corrupt(key, &error))?;
-        Ok((!self.hides(fields.expires_at_ms)).then(|| Revision::new(fields.mod_revision)))
+        if self.hides(fields.expires_at_ms) {
+            return Ok(None);
+        }
+        Ok(Some(Revision::new(fields.mod_revision)))
     }
 
     /// The live keys under `prefix` in key order, each with the revision at which it was last written. Does not copy
@@ -165,7 +179,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn revisions(&self, prefix: &KeyPrefix) -> Result<Vec<(Key, Revision)>, ViewError> {
-        self.check(prefix.cluster_part())?;
+        self.check_readable(prefix.cluster_part())?;
+
         let mut found = Vec::new();
         let mut failure = None;
         self.store.scan(Family::Versions, prefix.bytes(), &prefix.end(), &mut |row_key, value| {
@@ -176,6 +191,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             if revision > self.revision {
                 return Step::Seek(row::version(key, self.revision).to_vec());
             }
+
             let parsed = Key::from_bytes(Bytes::copy_from_slice(key)).map_err(|error| corrupt(key, &error));
             match parsed.and_then(|parsed| Ok((parsed, self.live_revision(key, value)?))) {
                 Ok((parsed, Some(revision))) => found.push((parsed, revision)),
@@ -187,6 +203,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             }
             Step::Seek(row::versions_end(key))
         })?;
+
         failure.map_or(Ok(found), Err)
     }
 
@@ -220,7 +237,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         after: Option<&Key>,
         mut visit: impl FnMut(Key, Record) -> ControlFlow<()>,
     ) -> Result<bool, ViewError> {
-        self.check(prefix.cluster_part())?;
+        self.check_readable(prefix.cluster_part())?;
+
         let from = after.map_or_else(|| prefix.bytes().to_vec(), |key| row::versions_end(key.bytes()));
         let mut failure = None;
         let mut stopped = false;
@@ -232,7 +250,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             if revision > self.revision {
                 return Step::Seek(row::version(key, self.revision).to_vec());
             }
-            match self.live(key, Bytes::copy_from_slice(value)) {
+
+            match self.decode_live(key, Bytes::copy_from_slice(value)) {
                 Ok(None) => {}
                 Ok(Some(record)) => match Key::from_bytes(Bytes::copy_from_slice(key)) {
                     Ok(parsed) => {
@@ -247,6 +266,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             }
             if failure.is_some() { Step::Stop } else { Step::Seek(row::versions_end(key)) }
         })?;
+
         failure.map_or(Ok(stopped), Err)
     }
 
@@ -263,17 +283,18 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         Ok((events, complete))
     }
 
-    /// As [`View::changes`], but the rows of the history without their records.
+    /// Returns the same changes as [`View::changes`], but only as rows of the history, without their records.
     ///
     /// # Errors
-    /// As for [`View::changes`].
+    /// The errors of [`View::changes`].
     pub fn history(&self, cluster: &str, after: Revision, limit: usize) -> Result<(HistoryRows, Revision), ViewError> {
         let mut rows = Vec::new();
-        let complete = self.each_change(cluster, after, limit, |revision, change| rows.push((revision, change)))?;
+        let complete = self.visit_changes(cluster, after, limit, |revision, change| rows.push((revision, change)))?;
         Ok((rows, complete))
     }
 
-    /// The wall time since which `cluster` was as it is at its floor, if that is known.
+    /// The wall time of the last change that compaction has removed from the history of `cluster`, if it is known. The
+    /// cluster's state at its floor dates from that time.
     ///
     /// # Errors
     /// See [`ViewError`].
@@ -287,7 +308,8 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn last_change(&self, key: &Key) -> Result<Option<(Revision, Change)>, ViewError> {
-        self.check(key.cluster())?;
+        self.check_readable(key.cluster())?;
+
         let mut found = None;
         let from = row::version(key.bytes(), self.revision);
         let to = row::versions_end(key.bytes());
@@ -295,6 +317,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             found = row::split_version(row_key).map(|(_, revision)| revision);
             Step::Stop
         })?;
+
         let Some(revision) = found else { return Ok(None) };
         let row = self.store.get(Family::Changes, &row::change(key.cluster(), revision))?;
         let change = row.map(Change::decode).transpose().map_err(|error| corrupt(key.bytes(), &error))?;
@@ -307,7 +330,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// Returns the keys, and the revision up to which they are complete.
     ///
     /// # Errors
-    /// As for [`View::changes`].
+    /// The errors of [`View::changes`].
     pub fn changed_keys(
         &self,
         prefix: &KeyPrefix,
@@ -315,17 +338,18 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         limit: usize,
     ) -> Result<(BTreeSet<Key>, Revision), ViewError> {
         let mut keys: BTreeSet<Bytes> = BTreeSet::new();
-        let complete = self.each_change(prefix.cluster_part(), after, limit, |_, change| {
+        let complete = self.visit_changes(prefix.cluster_part(), after, limit, |_, change| {
             if change.key.starts_with(prefix.bytes()) {
                 keys.insert(change.key);
             }
         })?;
+
         let key = |bytes: Bytes| Key::from_bytes(bytes.clone()).map_err(|error| corrupt(&bytes, &error));
         Ok((keys.into_iter().map(key).collect::<Result<_, _>>()?, complete))
     }
 
     /// Calls `each` for changes in order. Returns the revision up to which they are complete, which ends a transaction.
-    fn each_change(
+    fn visit_changes(
         &self,
         cluster: &str,
         after: Revision,
@@ -339,6 +363,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         if after < floor {
             return Err(ViewError::Compacted { revision: after, floor });
         }
+
         let from = row::change(cluster, after.next());
         let to = row::change(cluster, self.revision.next());
         let mut count = 0;
@@ -365,12 +390,15 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
                     return Step::Stop;
                 }
             }
+
             count += 1;
             Step::Next
         })?;
+
         failure.map_or(Ok(complete), Err)
     }
 
+    /// Builds the event of a change by reading the versions that the change names.
     fn event(&self, revision: Revision, change: &Change) -> Result<Event, ViewError> {
         let key = Key::from_bytes(change.key.clone()).map_err(|error| corrupt(&change.key, &error))?;
         let kind = match change.kind() {
@@ -379,6 +407,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             ChangeKind::Delete => EventKind::Delete,
             ChangeKind::Unspecified => return Err(corrupt(&change.key, &"a change without a kind")),
         };
+
         let version =
             |revision: Revision| match self.store.get(Family::Versions, &row::version(&change.key, revision))? {
                 Some(bytes) if !bytes.is_empty() => {
@@ -386,6 +415,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
                 }
                 _ => Err(corrupt(&change.key, &format!("version {revision} named by history is missing"))),
             };
+
         let record = match kind {
             EventKind::Delete => None,
             EventKind::Create | EventKind::Update => Some(version(revision)?),
@@ -394,6 +424,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
             0 => None,
             previous => Some(version(Revision::new(previous))?),
         };
+
         Ok(Event { revision, txn_end: Revision::new(change.txn_end), key, kind, record, previous })
     }
 }

@@ -32,6 +32,7 @@ fn the_level_is_part_of_the_state() {
     let store = Arc::new(MemoryStore::new());
     let mut machine = Machine::open(Arc::clone(&store)).expect("opens");
     machine.apply(&[input(1, vec![put()])]).expect("applies");
+
     let stored = || store.get(Family::Meta, row::MACHINE).expect("readable").expect("present");
     let decoded = MachineState::decode(stored()).expect("a machine's row");
     assert_eq!(decoded.feature_level, None, "at level 0 the row is the same as in the first release");
@@ -39,7 +40,8 @@ fn the_level_is_part_of_the_state() {
 
     machine.apply(&[input(2, vec![raise(1), raise(0), put()])]).expect("applies");
     let raised = FeatureLevel { level: 1, release: "release 1".into() };
-    assert_eq!((machine.feature_level(), machine.horizon().feature_level), (&raised, 1));
+    assert_eq!(machine.feature_level(), &raised);
+    assert_eq!(machine.horizon().feature_level, 1);
     assert_eq!(Machine::open(Arc::clone(&store)).expect("opens").feature_level(), &raised);
 
     let options = EpochOptions {
@@ -66,7 +68,9 @@ fn entries_of_a_later_release_stop_the_machine() {
         let mut machine = Machine::open(Arc::clone(&store)).expect("opens");
         machine.apply(&[input(1, vec![])]).expect("applies");
         let before = store.dump();
+
         let error = machine.apply(&[input(2, commands)]).expect_err("from a later release");
+
         assert!(matches!(error, ApplyError::UnknownCommand { .. } | ApplyError::Unsupported(_)), "{error:?}");
         let text = error.to_string();
         assert!(texts.iter().all(|part| text.contains(part)), "{text}");

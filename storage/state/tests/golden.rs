@@ -23,6 +23,7 @@ fn fnv(hash: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
+/// A machine in memory to which the entries of a log are applied one by one.
 struct Replay {
     store: Arc<MemoryStore>,
     machine: Machine<MemoryStore>,
@@ -40,6 +41,7 @@ impl Replay {
         self.index += 1;
         let position = Position { index: self.index, term: 1 + self.index / 100, leader: 1 };
         let applied = self.machine.apply(&[Input { position, payload: Payload::Entry(entry) }]).expect("applies");
+
         let outcomes = applied
             .outcomes
             .iter()
@@ -58,6 +60,7 @@ fn golden_logs_replay() {
         .collect();
     files.sort();
     assert!(!files.is_empty(), "there are no golden logs");
+
     for file in files {
         let mut replay = Replay::new();
         let text = std::fs::read_to_string(&file).expect("readable");
@@ -66,6 +69,7 @@ fn golden_logs_replay() {
             let entry = Entry::decode(&*hex::decode(entry).expect("hexadecimal")).expect("an entry");
             assert_eq!(replay.apply(entry), expected, "{}:{}", file.display(), n + 1);
         }
+
         let violations = invariant::violations(&*replay.store).expect("readable");
         assert_eq!(violations, Vec::<String>::new(), "{}", file.display());
     }
@@ -117,6 +121,7 @@ fn txn(numbers: &mut Numbers, session: u64, sequence: u64, at_ms: u64, revision:
         3 => range(numbers, cluster),
         _ => put(numbers, cluster),
     };
+
     let compares = (0..numbers.below(3).saturating_sub(1)).map(|_| compare(numbers)).collect();
     let ops = (0..numbers.below(4)).map(|_| op(numbers)).collect();
     // Some expire before they are applied.
@@ -133,6 +138,7 @@ fn record_a_golden_log() {
     let mut text = String::new();
     let mut sequences = [0_u64; 2];
     let mut last = None;
+
     for n in 0..400_u64 {
         let at_ms = 1_000 + n * 7;
         let mut commands = Vec::new();
@@ -172,10 +178,12 @@ fn record_a_golden_log() {
             };
             commands.push(Command { kind: Some(kind) });
         }
+
         let entry = Entry { at_ms, wall_ms: 1_700_000_000_000 + at_ms, commands };
         let bytes = hex::encode(entry.encode_to_vec());
         writeln!(text, "{bytes} {}", replay.apply(entry)).expect("text grows");
     }
+
     let mut file =
         std::fs::File::create_new(directory().join("new.log")).expect("an earlier new.log was renamed to its release");
     file.write_all(text.as_bytes()).expect("written");

@@ -17,6 +17,7 @@ use quilt_state::{
     Store, View, ViewError, audit::audit, feature, invariant, new_epoch, row,
 };
 
+/// One generated step of a test. Keys are numbers, which `key` turns into keys of a cluster.
 #[derive(Clone, Debug)]
 enum Act {
     Put {
@@ -27,6 +28,7 @@ enum Act {
     Delete {
         key: u8,
     },
+    /// Puts the key `first` and deletes the key `second` in one transaction.
     Pair {
         first: u8,
         second: u8,
@@ -39,6 +41,7 @@ enum Act {
     TwoRanges {
         middle: u8,
     },
+    /// Puts a key if it exists, or if it is absent.
     Guarded {
         key: u8,
         expect_present: bool,
@@ -50,7 +53,9 @@ enum Act {
         before: u64,
         value: u8,
     },
+    /// Sends the last transaction again, with the same request id.
     Repeat,
+    /// Sends a transaction that has expired already.
     Late,
     Expire {
         limit: u32,
@@ -71,7 +76,7 @@ enum Act {
 }
 
 const CLUSTERS: [&str; 3] = ["b", "c", "d"];
-/// The only one that is ever dropped.
+/// The only cluster that is ever dropped.
 const DROPPED: &str = "d";
 const KEYS: u8 = 10;
 const SESSION: u64 = 77;
@@ -98,6 +103,7 @@ fn acts() -> impl Strategy<Value = Vec<(&'static str, Act)>> {
         1 => (0..=feature::SUPPORTED).prop_map(|level| Act::Raise { level }),
         1 => prop_oneof![1 => Just(Act::DropCluster), 4 => (2..9_u32).prop_map(|limit| Act::Sweep { limit })],
     ];
+
     let cluster = prop_oneof![1 => Just("b"), 3 => Just("c"), 2 => Just("d")];
     prop::collection::vec((cluster, act), 1..60)
 }
@@ -115,7 +121,7 @@ fn put(key: &Key, value: u8, ttl_ms: u64) -> Op {
     Put { key: key.bytes().clone(), value: value.into(), splice_at: 32, ttl_ms, ..Put::default() }.into()
 }
 
-const fn of(kind: command::Kind) -> Command {
+const fn command_of(kind: command::Kind) -> Command {
     Command { kind: Some(kind) }
 }
 
@@ -158,6 +164,7 @@ impl Model {
         self.states.insert(self.revision, state);
     }
 
+    /// Checks the outcome of a transaction at cluster time `at`, and applies its changes to the model.
     fn txn(&mut self, at: u64, txn: &Txn, outcome: &Outcome) {
         let sequence = txn.request_id.expect("every model txn has an id").sequence;
         if let Some(first) = self.answered.get(&sequence) {
@@ -166,17 +173,20 @@ impl Model {
             }
             return;
         }
+
         self.answered.insert(sequence, outcome.clone());
         let result = outcome.result.as_ref().expect("decided");
         if txn.expires_at_ms != 0 && at >= txn.expires_at_ms {
             assert!(matches!(result, outcome::Result::Expired(_)), "applied too late: {result:?}");
             return;
         }
+
         let touched = txn.ops.iter().map(cluster_of).chain(txn.compares.iter().map(|compare| cluster(&compare.key)));
         if touched.into_iter().any(|cluster| self.dropped.contains(&cluster) || self.forgotten.contains(&cluster)) {
             assert!(matches!(result, outcome::Result::Invalid(_)), "in a dropped cluster: {result:?}");
             return;
         }
+
         let live = self.live(at);
         for (index, compare) in (0..).zip(&txn.compares) {
             let found = live.get(&parsed(&compare.key)).copied().unwrap_or(0);
@@ -192,10 +202,12 @@ impl Model {
                 return;
             }
         }
+
         let outcome::Result::Applied(applied) = result else {
             panic!("every compare holds, but the result is {result:?}")
         };
         assert_eq!(applied.first_revision, self.revision + 1, "revisions are consecutive");
+
         let mut ranges = applied.ranges.iter();
         for op in &txn.ops {
             match op.kind.as_ref().expect("every model op has a kind") {
@@ -220,16 +232,22 @@ impl Model {
                     }
                     // `next` is after the deleted keys, and not after the first remaining one.
                     match expected.get(limit) {
-                        Some(left) => assert!(!deleted.next.is_empty() && deleted.next <= *left.bytes()),
+                        Some(left) => {
+                            assert!(!deleted.next.is_empty());
+                            assert!(deleted.next <= *left.bytes());
+                        }
                         None => assert!(deleted.next.is_empty() || expected.len() == limit),
                     }
-                    if let (false, Some(last)) = (deleted.next.is_empty(), expected.iter().take(limit).next_back()) {
+                    if !deleted.next.is_empty()
+                        && let Some(last) = expected.iter().take(limit).next_back()
+                    {
                         assert!(deleted.next > *last.bytes());
                         assert!(deleted.next < range.to);
                     }
                 }
             }
         }
+
         assert_eq!(self.revision, applied.last_revision, "each change has its own revision");
         self.save_state();
     }
@@ -240,6 +258,7 @@ impl Model {
         let mut expired: Vec<(u64, Key)> = expired.map(|(key, (_, expiry))| (*expiry, key.clone())).collect();
         expired.sort();
         expired.truncate(usize::try_from(limit).expect("small"));
+
         let mut deleted = Vec::new();
         for (_, key) in expired {
             self.keys.remove(&key);
@@ -290,7 +309,7 @@ impl World {
             audit_bytes,
             audits: 0,
         };
-        world.apply(of(command::Kind::RegisterSession(RegisterSession { session: SESSION, replica: 1 })));
+        world.apply(command_of(command::Kind::RegisterSession(RegisterSession { session: SESSION, replica: 1 })));
         world
     }
 
@@ -318,8 +337,9 @@ impl World {
             Act::Delete { key: n } => (vec![], vec![Op::delete(&key(*n))]),
             Act::Pair { first, second } => (vec![], vec![put(&key(*first), 1, 0), Op::delete(&key(*second))]),
             Act::Range { from, to, limit } => {
-                let (from, to) = (key(*from.min(to)), key(*from.max(to) + 1));
-                let range = Op::delete_range(from.bytes().clone(), to.bytes().clone(), *limit);
+                let lower = key(*from.min(to));
+                let upper = key(*from.max(to) + 1);
+                let range = Op::delete_range(lower.bytes().clone(), upper.bytes().clone(), *limit);
                 (vec![], vec![put(&key(8), 2, 0), range, Op::delete(&key(9))])
             }
             Act::TwoRanges { middle } => {
@@ -347,27 +367,28 @@ impl World {
                 Some(last) => return last.clone(),
                 None => (vec![], vec![]),
             },
-            Act::Expire { limit } => return of(command::Kind::Expire(Expire { limit: *limit })),
+            Act::Expire { limit } => return command_of(command::Kind::Expire(Expire { limit: *limit })),
             Act::Compact { back, limit } => {
                 let cluster = cluster.to_owned();
                 let floor = self.model.revision.saturating_sub(*back);
-                return of(command::Kind::Compact(Compact { cluster, floor, limit: *limit }));
+                return command_of(command::Kind::Compact(Compact { cluster, floor, limit: *limit }));
             }
             Act::Acknowledge => {
                 let acknowledge = Acknowledge { session: SESSION, answered_below: self.sequence };
-                return of(command::Kind::Acknowledge(acknowledge));
+                return command_of(command::Kind::Acknowledge(acknowledge));
             }
-            Act::DropCluster => return of(command::Kind::DropCluster(DropCluster { cluster: DROPPED.into() })),
+            Act::DropCluster => return command_of(command::Kind::DropCluster(DropCluster { cluster: DROPPED.into() })),
             Act::Forget => {
                 let clusters = CLUSTERS.map(str::to_owned).into();
-                return of(command::Kind::ForgetClusters(ForgetClusters { clusters }));
+                return command_of(command::Kind::ForgetClusters(ForgetClusters { clusters }));
             }
-            Act::Sweep { limit } => return of(command::Kind::Sweep(Sweep { limit: *limit })),
+            Act::Sweep { limit } => return command_of(command::Kind::Sweep(Sweep { limit: *limit })),
             Act::Raise { level } => {
                 let raised = FeatureLevel { level: *level, release: format!("release {level}") };
-                return of(command::Kind::RaiseFeatureLevel(raised));
+                return command_of(command::Kind::RaiseFeatureLevel(raised));
             }
         };
+
         self.sequence += 1;
         let request_id = Some(RequestId { session: SESSION, sequence: self.sequence });
         let command = Command::from(Txn { request_id, expires_at_ms, ..Txn::new(compares, ops) });
@@ -382,9 +403,11 @@ impl World {
         let position = Position { index, term: 1, leader: 1 };
         let payload = Payload::Entry(Entry { at_ms, wall_ms: index, commands: vec![command.clone()] });
         let input = Input { position, payload };
+
         let before = self.machine.horizon();
         let applied = self.machine.apply(std::slice::from_ref(&input)).expect("applies");
         self.inputs.push(input);
+
         // An audit reads a few rows after every entry.
         if let AuditStep::Done(AuditReport { expected, found, .. }) =
             self.machine.audit().step(&*self.store, self.audit_bytes).expect("readable")
@@ -392,6 +415,7 @@ impl World {
             assert_eq!(expected, found);
             self.audits += 1;
         }
+
         let horizon = self.machine.horizon();
         let mut floors = (*before.floors).clone();
         match command.kind.expect("every model command has a kind") {
@@ -431,10 +455,9 @@ impl World {
                 keys.retain(|key, (revision, _)| !dropped.contains(key.parts().cluster) || stored(key, *revision));
             }
             command::Kind::ForgetClusters(_) => {
-                if self.model.feature_level >= 4
-                    && self.count_rows_to_sweep() == 0
-                    && self.model.dropped.remove(DROPPED)
-                {
+                let is_swept = self.model.feature_level >= 4 && self.count_rows_to_sweep() == 0;
+                if is_swept && self.model.dropped.contains(DROPPED) {
+                    self.model.dropped.remove(DROPPED);
                     self.model.forgotten.insert(DROPPED.into());
                     floors.remove(DROPPED);
                     self.published.retain(|event| event.key.cluster() != DROPPED);
@@ -448,6 +471,7 @@ impl World {
             }
             command::Kind::RegisterSession(_) | command::Kind::Acknowledge(_) => {}
         }
+
         self.published.extend(applied.events);
         assert_eq!(*horizon.floors, floors, "only compaction raises a floor, and only that of its cluster");
         assert_eq!(horizon.revision.get(), self.model.revision);
@@ -497,6 +521,7 @@ impl World {
                 assert!(matches!(view.changes(cluster, floor, 2), Err(ViewError::Dropped)));
                 continue;
             }
+
             let mut read = Vec::new();
             let mut after = floor;
             while after < horizon.revision {
@@ -506,11 +531,13 @@ impl World {
                 read.extend(events);
                 after = complete;
             }
+
             let expected = self.published.iter().filter(|event| event.revision > floor);
             let expected: Vec<Event> =
                 expected.filter(|event| event.key.parts().cluster == cluster).map(|event| (**event).clone()).collect();
             assert_eq!(read, expected);
             assert!(read.iter().all(|event| (event.kind == EventKind::Create) == event.previous.is_none()));
+
             // `changed_keys` returns the same keys, here in pages of another size.
             let mut changed = BTreeSet::new();
             let mut after = floor;
@@ -534,10 +561,10 @@ impl World {
         count(Family::Versions) + count(Family::Changes) + expiring
     }
 
-    /// Each sweep removes rows, until none of the dropped cluster is left.
+    /// Sweeps until no row of the dropped cluster is left, and checks that each sweep removes rows.
     fn sweep_to_the_end(&mut self) {
         while let before @ 1.. = self.count_rows_to_sweep() {
-            self.apply(of(command::Kind::Sweep(Sweep { limit: 7 })));
+            self.apply(command_of(command::Kind::Sweep(Sweep { limit: 7 })));
             assert!(self.count_rows_to_sweep() < before, "a sweep removes rows");
         }
     }
@@ -555,6 +582,7 @@ fn compare_view(
         assert!(matches!(pages(view, cluster), Err(ViewError::Dropped)));
         return;
     }
+
     let expected: BTreeMap<&Key, u64> = expected
         .iter()
         .filter(|(key, _)| key.parts().cluster == cluster)
@@ -562,16 +590,19 @@ fn compare_view(
         .collect();
     let found = pages(view, cluster).expect("not compacted");
     assert_eq!(found.iter().map(|(key, revision)| (key, *revision)).collect::<BTreeMap<_, _>>(), expected);
+
     for key in (0..KEYS).map(|n| key(cluster, n)) {
         let record = view.get(&key).expect("not compacted");
         assert_eq!(record.map(|record| record.mod_revision), expected.get(&key).copied(), "get and scan agree");
         let revision = view.revision_of(&key).expect("not compacted");
         assert_eq!(revision.map(Revision::get), expected.get(&key).copied());
     }
+
     let revisions = view.revisions(&things(cluster)).expect("not compacted");
     assert!(revisions.iter().map(|(key, revision)| (key, revision.get())).eq(expected), "in key order");
 }
 
+/// Lists a cluster in pages of two, and returns each key with the revision at which it was last written.
 fn pages(view: &View<'_, MemoryStore>, cluster: &str) -> Result<BTreeMap<Key, u64>, ViewError> {
     let mut all = BTreeMap::new();
     let mut after = None;

@@ -46,12 +46,15 @@ impl Replica {
         let mut after = None;
         loop {
             let (key, more) = self.page(revision, ExpiredKeys::Visible, after.as_ref());
-            keys.extend(key.clone());
+            if let Some(key) = &key {
+                keys.push(key.clone());
+            }
             if !more {
                 break;
             }
             after = key;
         }
+
         let horizon = self.horizon();
         let view = View::new(&*self.store, &horizon, revision, ExpiredKeys::Visible);
         let read: Vec<Key> = all().into_iter().filter(|key| view.get(key).expect("not compacted").is_some()).collect();
@@ -103,17 +106,21 @@ fn pages_of_a_list_are_consistent() {
     let mut late = Replica::new();
     let revision = begin(&mut early);
     assert_eq!(begin(&mut late), revision);
+
     let (first, more) = early.page(revision, ExpiredKeys::Visible, None);
     assert!(first == Some(key("a")));
     assert!(more);
+
     // `lent` has expired, and has not been deleted yet.
     late.apply(150, put("z", 0));
     assert_eq!(late.page(revision, ExpiredKeys::Visible, Some(&key("b"))).0, Some(key("lent")));
     let expired = late.horizon().revision;
     assert_eq!(late.at(expired), all());
+
     late.apply(151, expire());
     assert_eq!(late.horizon().revision, expired.next());
     assert_eq!(late.at(expired.next()), ["a", "b", "z"].map(key));
+
     for replica in [&early, &late] {
         assert_eq!(replica.at(revision), ["a", "b", "lent"].map(key));
     }
@@ -126,10 +133,14 @@ fn pages_of_a_list_are_consistent() {
 fn the_latest_state_hides_expired_keys() {
     let mut replica = Replica::new();
     let revision = begin(&mut replica);
+
     replica.apply(99, Txn::new(vec![Compare::absent(&key("a"))], vec![]));
     assert_eq!(replica.newest(), ["a", "b", "lent"].map(key), "a millisecond is left");
+
     replica.apply(100, Txn::new(vec![Compare::absent(&key("a"))], vec![]));
-    assert_eq!((replica.newest(), replica.horizon().revision), (["a", "b"].map(key).to_vec(), revision));
+    assert_eq!(replica.newest(), ["a", "b"].map(key));
+    assert_eq!(replica.horizon().revision, revision);
+
     let taken = ExpiredKeys::HiddenAt(replica.horizon().cluster_time_ms);
     replica.apply(101, put("z", 0));
     let horizon = replica.horizon();
@@ -145,15 +156,18 @@ fn compares_treat_expired_keys_as_absent() {
     let compares = |revision: u64| [Compare::exists(&lent), Compare::at(&lent, Revision::new(revision))];
     let mut replica = Replica::new();
     let revision = begin(&mut replica);
+
     for (at_ms, exists) in [(99, true), (100, false)] {
         for compare in compares(revision.get()) {
             let result = replica.apply(at_ms, Txn::new(vec![compare], vec![])).expect("a result");
             assert_eq!(matches!(result, outcome::Result::Applied(_)), exists, "{result:?}");
         }
     }
+
     let again = Txn::new(vec![Compare::absent(&lent)], put("lent", 0).ops);
     assert!(matches!(replica.apply(100, again), Some(outcome::Result::Applied(_))));
     assert_eq!(replica.at(revision), ["a", "b", "lent"].map(key));
+
     let result = replica.apply(101, Txn::new(vec![], vec![Op::delete(&lent)]));
     assert!(matches!(result, Some(outcome::Result::Applied(_))));
     assert_eq!(replica.at(revision.next()), ["a", "b", "lent"].map(key), "written again");

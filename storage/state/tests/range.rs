@@ -62,21 +62,28 @@ fn tombstones_are_skipped_in_bounded_steps() {
     let delete = |keys: &[usize]| Txn::new(vec![], keys.iter().map(|n| Op::delete(&key(*n))).collect());
     let mut apart = World::new();
     let mut together = World::new();
+
     // All keys but the last three are deleted.
     let puts: Vec<Txn> = all.chunks(TXN_OPS_MAX).map(put).collect();
     let deletes = all[..all.len() - 3].chunks(TXN_OPS_MAX).map(delete);
     let deletes: Vec<Txn> = deletes.chain([everything(2)]).collect();
+
     let outcomes: Vec<_> = puts.iter().chain(&deletes).flat_map(|txn| apart.apply(vec![txn.clone()])).collect();
     together.apply(puts);
     assert_eq!(together.apply(deletes).last(), outcomes.last());
+
     let (count, next) = deleted(outcomes.last().expect("one for each transaction"));
-    assert_eq!((count, &next), (0, key(RANGE_KEYS_SEEN_MAX).bytes()));
-    for (at, expected) in [(next, (2, false)), (key(all.len() - 1).bytes().clone(), (1, true))] {
+    assert_eq!(count, 0);
+    assert_eq!(&next, key(RANGE_KEYS_SEEN_MAX).bytes());
+
+    for (at, expected_count, is_last) in [(next, 2, false), (key(all.len() - 1).bytes().clone(), 1, true)] {
         let end = KeyPrefix::resource("c", "", "things").expect("valid").end();
         let op = Op::delete_range(at, end, 2);
         let (count, next) = deleted(&apart.apply(vec![Txn::new(vec![], vec![op])])[0]);
-        assert_eq!((count, next.is_empty()), expected);
+        assert_eq!(count, expected_count);
+        assert_eq!(next.is_empty(), is_last);
     }
+
     assert_eq!(apart.machine.live_keys(), 0);
     assert_eq!(invariant::violations(&*apart.store).expect("readable"), Vec::<String>::new());
 }
@@ -90,6 +97,7 @@ fn large_records_are_deleted_a_few_at_a_time() {
         let put = Put { key: key(n).bytes().clone(), value: value.clone(), ..Put::default() };
         world.apply(vec![Txn::new(vec![], vec![put.into()])]);
     }
+
     let (count, next) = deleted(&world.apply(vec![everything(5_000)])[0]);
     assert_eq!(usize::try_from(count).expect("small"), RANGE_BYTES_MAX / value.len());
     assert_eq!(next, key(8).bytes());
@@ -101,9 +109,11 @@ fn delete_ranges_count_towards_the_operation_limit() {
     let mut world = World::new();
     let most = u32::try_from(TXN_OPS_MAX).expect("small");
     assert!(matches!(world.apply(vec![everything(most)])[0], outcome::Result::Applied(_)));
+
     assert!(
         matches!(&world.apply(vec![everything(most + 1)])[0], outcome::Result::Invalid(text) if text.contains("5001"))
     );
+
     let mut beside = everything(most);
     beside.ops.push(Op::delete(&Key::new("c", "", "others", "", "x").expect("valid")));
     assert!(matches!(world.apply(vec![beside])[0], outcome::Result::Invalid(_)));

@@ -1,4 +1,5 @@
-//! How a dropped cluster is swept and forgotten. What a replica remembers of earlier sweeps changes no result.
+//! Tests how a dropped (deleted) cluster is swept, which removes its rows, and then forgotten. The cursors that a
+//! replica keeps in memory from earlier sweeps must not change any result.
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ impl Replicas {
         let entry = Entry { at_ms: self.now_ms, wall_ms: 1, commands: vec![Command { kind: Some(kind) }] };
         let position = Position { index: self.index, term: 1, leader: 1 };
         let inputs = [Input { position, payload: Payload::Entry(entry) }];
+
         self.running.apply(&inputs).expect("applies");
         Machine::open(Arc::clone(&self.stores[1])).expect("opens").apply(&inputs).expect("applies");
         assert_eq!(self.stores[0].dump(), self.stores[1].dump(), "after entry {}", self.index);
@@ -66,6 +68,7 @@ fn keys_expire_during_a_sweep() {
                 replicas.apply(command::Kind::Expire(Expire { limit: 100 }));
             }
         }
+
         assert!(!replicas.has_rows(), "keys have expired after sweep {sweeps_before}");
     }
 }

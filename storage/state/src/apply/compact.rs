@@ -1,8 +1,8 @@
 //! Removes the history of a cluster below a revision, in bounded steps.
 //!
-//! From revision r on, a change at r hides the previous version of its key. So when the floor reaches r, that version
-//! can be removed, and so can the tombstone if the change was a deletion. Reads at or above the floor see no
-//! difference.
+//! A cluster's *floor* is the oldest revision at which it can be read. From revision r on, a change at r hides the
+//! previous version of its key. So when the floor reaches r, that version can be removed, and so can the tombstone if
+//! the change was a deletion. Reads at or above the floor see no difference.
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,6 +16,7 @@ use crate::pending::Pending;
 use crate::row;
 use crate::store::{Family, Store};
 
+/// Raises the floor of a cluster towards `compact.floor`, as far as the limit of rows allows.
 pub(super) fn apply<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -27,16 +28,19 @@ pub(super) fn apply<S: Store + ?Sized>(
     if target <= floor || !is_writable(facts, pending, cluster)? {
         return Ok(());
     }
+
     let limit = usize::try_from(compact.limit.clamp(1, COMPACT_ROWS_MAX)).unwrap_or(1);
     let from = row::change(cluster, Revision::new(floor + 1));
     let to = row::change(cluster, Revision::new(target + 1));
-    let (rows, more) = pending.rows(Family::Changes, &from, &to, limit)?;
+    let (rows, has_more) = pending.rows(Family::Changes, &from, &to, limit)?;
+
     let mut reached = target;
     let mut wall_ms = 0;
     for (key, value) in rows {
         let (_, revision) = row::split_change(&key).ok_or(ApplyError::Broken("a change row has a malformed key"))?;
         let change = Change::decode(value)?;
         wall_ms = change.wall_ms;
+
         if change.previous_revision != 0 {
             let previous = row::version(&change.key, Revision::new(change.previous_revision));
             pending.batch.delete(Family::Versions, previous);
@@ -45,16 +49,20 @@ pub(super) fn apply<S: Store + ?Sized>(
             pending.batch.delete(Family::Versions, row::version(&change.key, revision));
         }
         pending.batch.delete(Family::Changes, key);
-        if more {
+
+        if has_more {
             reached = revision.get();
         }
     }
+
     ensure(reached > floor, "a compaction has not raised the floor")?;
     ensure(reached <= facts.revision.get(), "a floor is above the latest revision")?;
+
     // Changes have no time below feature level 2.
     if wall_ms != 0 {
         pending.batch.put(Family::Meta, row::floor_time(cluster), Bytes::copy_from_slice(&wall_ms.to_be_bytes()));
     }
+
     let mut floors = (*facts.floors).clone();
     floors.insert(cluster.to_owned(), reached);
     facts.floors = floors.into();

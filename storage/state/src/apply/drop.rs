@@ -17,21 +17,23 @@ use crate::store::{Family, Step, Store, StoreError};
 /// The families with rows of a cluster, in the order in which they are swept.
 const FAMILIES: [Family; 2] = [Family::Versions, Family::Changes];
 
-/// Where the remaining rows of dropped clusters begin. Without it, each search would read all rows again that were removed,
-/// until RocksDB has compacted them. Such a cluster gets new rows only when one of its keys expires.
+/// The position at which the remaining rows of each dropped cluster begin. Without these cursors, each search would
+/// scan the removed rows again, until RocksDB has compacted them. A dropped cluster gets new rows only when one of its
+/// keys expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepCursors {
+    /// The cursors, keyed by family and by the key prefix of the cluster.
     starts: BTreeMap<(Family, Bytes), Bytes>,
     /// Whether the last [`SweepCursors::next_limit`] has found rows.
     is_sweeping: bool,
 }
 
 impl SweepCursors {
-    fn of(&mut self, family: Family, prefix: &KeyPrefix) -> &mut Bytes {
+    fn cursor_mut(&mut self, family: Family, prefix: &KeyPrefix) -> &mut Bytes {
         self.starts.entry((family, prefix.bytes().clone())).or_insert_with_key(|(_, start)| start.clone())
     }
 
-    /// The next search of the cluster begins at its start.
+    /// Removes the cursors of a cluster, so that the next search begins at the cluster's first row.
     pub(super) fn forget(&mut self, cluster: &str) {
         let Ok(prefix) = KeyPrefix::cluster(cluster) else { return };
         for family in FAMILIES {
@@ -39,7 +41,7 @@ impl SweepCursors {
         }
     }
 
-    /// The limit with which the next `Sweep` reads about `bytes_max` at most. 0 if no rows remain.
+    /// Returns the limit of rows with which the next `Sweep` reads about `bytes_max` at most, or 0 if no rows remain.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -50,7 +52,7 @@ impl SweepCursors {
         bytes_max: usize,
     ) -> Result<u32, StoreError> {
         if self.starts.len() > dropped.len() * FAMILIES.len() {
-            // Clusters were forgotten.
+            // Remove the cursors of clusters that were forgotten.
             let prefixes = dropped.iter().filter_map(|cluster| KeyPrefix::cluster(cluster).ok());
             let prefixes: BTreeSet<Bytes> = prefixes.map(|prefix| prefix.bytes().clone()).collect();
             self.starts.retain(|(_, prefix), _| prefixes.contains(prefix));
@@ -62,10 +64,13 @@ impl SweepCursors {
             self.starts.clear();
             rows = self.count_rows(store, dropped, bytes_max)?;
         }
+
         self.is_sweeping = rows > 0;
         Ok(rows)
     }
 
+    /// Counts the rows of dropped clusters, up to the limits of one sweep, and moves each cursor to the first row
+    /// found.
     fn count_rows(
         &mut self,
         store: &(impl Store + ?Sized),
@@ -76,22 +81,26 @@ impl SweepCursors {
         let mut bytes = 0;
         for cluster in dropped {
             let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
+
             // A cluster is unreadable before its mark is written, and the same batch may have its last rows.
-            let is_new = *self.of(Family::Versions, &prefix) == *prefix.bytes();
+            let is_new = *self.cursor_mut(Family::Versions, &prefix) == *prefix.bytes();
             if is_new && store.get(Family::Meta, &row::dropped(cluster))?.is_none() {
                 continue;
             }
+
             for family in FAMILIES {
-                let cursor = self.of(family, &prefix);
+                let cursor = self.cursor_mut(family, &prefix);
                 let end = prefix.end();
                 let mut first = None;
                 let mut is_full = false;
                 store.scan_uncached(family, cursor, &end, &mut |key, value| {
                     first.get_or_insert_with(|| Bytes::copy_from_slice(key));
-                    (rows, bytes) = (rows + 1, bytes + value.len());
+                    rows += 1;
+                    bytes += value.len();
                     is_full = rows >= SWEEP_ROWS_MAX || bytes >= bytes_max;
                     if is_full { Step::Stop } else { Step::Next }
                 })?;
+
                 *cursor = first.unwrap_or(end);
                 if is_full {
                     return Ok(rows);
@@ -102,6 +111,7 @@ impl SweepCursors {
     }
 }
 
+/// Marks a cluster as dropped, which makes it unreadable at once.
 pub(super) fn mark<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -112,10 +122,12 @@ pub(super) fn mark<S: Store + ?Sized>(
     if cluster.is_empty() || facts.dropped.contains(cluster) {
         return;
     }
+
     let mut dropped: BTreeSet<String> = (*facts.dropped).clone();
     dropped.insert(cluster.to_owned());
     facts.dropped = dropped.into();
     facts.writable.remove(cluster);
+
     pending.batch.put(Family::Meta, row::dropped(cluster), Bytes::new());
     applied.dropped.push(cluster.to_owned());
 }
@@ -137,7 +149,7 @@ pub(super) fn is_writable<S: Store + ?Sized>(
     Ok(true)
 }
 
-/// Forgets those of `clusters` that are dropped and swept.
+/// Forgets each of `clusters` that is dropped and has no rows left.
 pub(super) fn forget<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -173,7 +185,7 @@ fn has_rows<S: Store + ?Sized>(
 ) -> Result<bool, ApplyError> {
     let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(false) };
     for family in FAMILIES {
-        let (_, has_more) = pending.rows(family, cursors.of(family, &prefix), &prefix.end(), 0)?;
+        let (_, has_more) = pending.rows(family, cursors.cursor_mut(family, &prefix), &prefix.end(), 0)?;
         if has_more {
             return Ok(true);
         }
@@ -188,19 +200,21 @@ pub(super) fn sweep<S: Store + ?Sized>(
     limit: u32,
 ) -> Result<(), ApplyError> {
     let mut budget = usize::try_from(limit.clamp(2, SWEEP_ROWS_MAX)).unwrap_or(2);
+
     for cluster in facts.dropped.iter() {
         let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
         for family in FAMILIES {
             if budget > 0 {
-                budget -= remove(pending, family, facts.sweep_cursors.of(family, &prefix), &prefix.end(), budget)?;
+                budget -=
+                    remove(pending, family, facts.sweep_cursors.cursor_mut(family, &prefix), &prefix.end(), budget)?;
             }
         }
     }
     Ok(())
 }
 
-/// Removes up to `budget` rows of a range. The newest version of a key is removed last, so that an older one never
-/// counts as the newest in the hash of live rows.
+/// Removes up to `budget` rows between `cursor` and `to`, and returns their number. The newest version of a key is
+/// removed last, so that an older version never counts as the newest in the hash of live rows.
 fn remove<S: Store + ?Sized>(
     pending: &mut Pending<'_, S>,
     family: Family,
@@ -208,28 +222,32 @@ fn remove<S: Store + ?Sized>(
     to: &[u8],
     budget: usize,
 ) -> Result<usize, ApplyError> {
-    let (rows, more) = pending.rows(family, cursor, to, budget)?;
+    let (rows, has_more) = pending.rows(family, cursor, to, budget)?;
     *cursor = rows.first().map_or_else(|| Bytes::copy_from_slice(to), |(row_key, _)| row_key.clone());
+
     // If there are more rows, the last key may have versions among them.
-    let last = rows.last().filter(|_| more).and_then(|(row_key, _)| row::split_version(row_key));
-    let incomplete = last.map(|(key, _)| key.to_vec());
-    let mut current: Option<Bytes> = None;
+    let last = if has_more { rows.last() } else { None };
+    let incomplete_key = last.and_then(|(row_key, _)| row::split_version(row_key)).map(|(key, _)| key.to_vec());
+
+    let mut current_key: Option<Bytes> = None;
     let mut removed = 0;
     for (row_key, value) in rows {
         if family == Family::Versions {
             let (key, _) =
                 row::split_version(&row_key).ok_or(ApplyError::Broken("a version row has a malformed key"))?;
-            let newest = current.as_deref() != Some(key);
-            if newest {
-                current = Some(Bytes::copy_from_slice(key));
-                if incomplete.as_deref() == Some(key) {
+            let is_newest = current_key.as_deref() != Some(key);
+            if is_newest {
+                current_key = Some(Bytes::copy_from_slice(key));
+                if incomplete_key.as_deref() == Some(key) {
                     continue;
                 }
                 pending.remove_head(key, value)?;
             }
         }
+
         pending.batch.delete(family, row_key);
         removed += 1;
     }
+
     Ok(removed)
 }

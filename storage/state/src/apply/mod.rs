@@ -1,4 +1,5 @@
-//! Applies commands, one kind in each file. They read and change [`Facts`] and the pending batch, and nothing else.
+//! Applies the commands of a log entry. Each kind of command has a file of its own. A command reads and changes only
+//! [`Facts`], the state that the machine keeps in memory, and [`Pending`], the batch of rows that is not written yet.
 
 mod compact;
 mod drop;
@@ -23,6 +24,7 @@ use crate::pending::{Head, Pending};
 use crate::row;
 use crate::store::{Family, Store};
 
+/// Advances the clocks to the times of the entry, and applies its commands in order.
 pub(crate) fn entry<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -33,6 +35,7 @@ pub(crate) fn entry<S: Store + ?Sized>(
     // Cluster time never goes back, even if a leader sends a lower one.
     facts.cluster_time_ms = facts.cluster_time_ms.max(entry.at_ms);
     facts.wall_ms = entry.wall_ms;
+
     for command in &entry.commands {
         match &command.kind {
             Some(Kind::Txn(txn)) => {
@@ -52,10 +55,11 @@ pub(crate) fn entry<S: Store + ?Sized>(
                     facts.feature_level = raised.clone();
                 }
             }
-            // Cannot happen while all members support the feature level: it keeps unknown commands out of the log.
+            // Cannot happen while all members support the feature level, which keeps unknown commands out of the log.
             None => return Err(ApplyError::UnknownCommand { index }),
         }
     }
+
     Ok(())
 }
 
@@ -71,7 +75,9 @@ pub(crate) fn keys(entry: &Entry) -> impl Iterator<Item = &Bytes> {
 /// The transaction that a change is part of.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin<'a> {
+    /// The first revision of the transaction.
     pub(crate) first: Revision,
+    /// The last revision of the transaction.
     pub(crate) last: Revision,
     pub(crate) user: &'a str,
 }
@@ -87,16 +93,18 @@ pub(crate) fn change<S: Store + ?Sized>(
 ) -> Result<(), ApplyError> {
     let revision = facts.revision;
     let txn_end = origin.last;
-    let (kind, stored) = match (&previous, &record) {
+    let (kind, stored_kind) = match (&previous, &record) {
         (None, _) => (EventKind::Create, ChangeKind::Create),
         (Some(_), Some(_)) => (EventKind::Update, ChangeKind::Update),
         (Some(_), None) => (EventKind::Delete, ChangeKind::Delete),
     };
+
     let record = pending.set_head(key.bytes(), revision, previous.as_ref(), record)?;
     let previous = previous.map(|head| head.record);
+
     let mut row = Change {
         key: key.bytes().clone(),
-        kind: stored.into(),
+        kind: stored_kind.into(),
         previous_revision: previous.as_ref().map_or(0, |record| record.mod_revision),
         txn_end: txn_end.get(),
         ..Change::default()
@@ -106,6 +114,7 @@ pub(crate) fn change<S: Store + ?Sized>(
         row.wall_ms = facts.wall_ms;
         origin.user.clone_into(&mut row.user);
     }
+
     pending.batch.put(Family::Changes, row::change(key.cluster(), revision), Bytes::from(row.encode_to_vec()));
     pending.events.push(Arc::new(Event { revision, txn_end, key: key.clone(), kind, record, previous }));
     Ok(())

@@ -1,4 +1,5 @@
-//! Delete-ranges: finds the keys to delete, and where the next delete-range has to continue.
+//! Supports the delete-range operation of a transaction: validates its bounds, and finds the keys to delete and the key
+//! at which the next delete-range has to continue.
 
 use bytes::Bytes;
 use quilt_proto::state::{DeleteRange, DeletedRange, op};
@@ -12,7 +13,7 @@ use crate::store::{Step, Store};
 
 /// The keys that one delete-range deletes.
 pub(super) struct Deletions {
-    /// In key order.
+    /// The keys with their latest versions, in key order.
     pub(super) heads: Vec<(Key, Head)>,
     /// Where the next delete-range has to continue; `None` when the range has no more keys.
     next: Option<Bytes>,
@@ -34,6 +35,7 @@ pub(super) fn find<S: Store + ?Sized>(
 ) -> Result<Option<Deletions>, ApplyError> {
     let Some(op::Kind::DeleteRange(DeleteRange { from, to, limit })) = &op.kind else { return Ok(None) };
     let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
+
     let mut heads = Vec::new();
     let mut seen = 0;
     let mut bytes = 0;
@@ -44,6 +46,7 @@ pub(super) fn find<S: Store + ?Sized>(
             next = Some(Bytes::copy_from_slice(key));
             return Step::Stop;
         }
+
         seen += 1;
         match live_head(facts, key, value) {
             Ok(None) => {}
@@ -58,7 +61,11 @@ pub(super) fn find<S: Store + ?Sized>(
         }
         Step::Next
     })?;
-    failure.map_or(Ok(Some(Deletions { heads, next })), Err)
+
+    match failure {
+        Some(error) => Err(error),
+        None => Ok(Some(Deletions { heads, next })),
+    }
 }
 
 /// Decodes the latest version of a key; `None` if it was deleted or has expired.
@@ -67,8 +74,10 @@ fn live_head(facts: &Facts, key: &[u8], row: &[u8]) -> Result<Option<(Key, Head)
     if live(facts, Some(&head)).is_none() {
         return Ok(None);
     }
-    let key = Key::from_bytes(Bytes::copy_from_slice(key));
-    Ok(Some((key.map_err(|_| ApplyError::Broken("a version row has a malformed key"))?, head)))
+
+    let key = Key::from_bytes(Bytes::copy_from_slice(key))
+        .map_err(|_| ApplyError::Broken("a version row has a malformed key"))?;
+    Ok(Some((key, head)))
 }
 
 /// Whether a bound is valid: a prefix of a key, or a whole key. Any longer bound would separate the versions of one
@@ -101,6 +110,7 @@ pub(super) fn clusters(ranges: &[&DeleteRange], keys: &[Key]) -> Result<Vec<Stri
         if range.from >= range.to {
             return Err("delete-range that ends before it begins".into());
         }
+
         let begin = range.from.split(|byte| *byte == 0).next().unwrap_or_default();
         // All keys of the cluster begin with its id and 0x00, so the id with 0x01 sorts after them.
         let end = [begin, &[1]].concat();
@@ -109,16 +119,20 @@ pub(super) fn clusters(ranges: &[&DeleteRange], keys: &[Key]) -> Result<Vec<Stri
         }
         let cluster =
             std::str::from_utf8(begin).map_err(|_| "delete-range in a cluster that is not text".to_owned())?;
+
         if let Some(key) = keys.iter().find(|key| range.from <= *key.bytes() && *key.bytes() < range.to) {
             return Err(format!("transaction writes {key:?}, which lies in a range that it deletes"));
         }
+
         clusters.push(cluster.to_owned());
     }
+
     let mut sorted: Vec<_> = ranges.iter().map(|range| (&range.from, &range.to)).collect();
     sorted.sort();
     if sorted.windows(2).any(|pair| matches!(pair, [(_, end), (begin, _)] if begin < end)) {
         return Err("delete-ranges that overlap".into());
     }
+
     Ok(clusters)
 }
 
@@ -130,27 +144,28 @@ mod tests {
 
     #[test]
     fn ranges_are_within_one_cluster_and_do_not_overlap() {
-        let of = |from: &[u8], to: &[u8]| DeleteRange {
+        let range = |from: &[u8], to: &[u8]| DeleteRange {
             from: Bytes::copy_from_slice(from),
             to: Bytes::copy_from_slice(to),
             limit: 1,
         };
         let check = |ranges: &[DeleteRange], keys: &[Key]| clusters(&ranges.iter().collect::<Vec<_>>(), keys);
-        let under = |prefix: KeyPrefix| of(prefix.bytes(), &prefix.end());
+        let under = |prefix: KeyPrefix| range(prefix.bytes(), &prefix.end());
         let cluster = |name: &str| under(KeyPrefix::cluster(name).expect("valid"));
         let things = |name: &str| under(KeyPrefix::resource("a", "", name).expect("valid"));
         let key = |resource: &str| Key::new("a", "", resource, "", "x").expect("valid");
+
         assert_eq!(check(&[cluster("a")], &[]), Ok(vec!["a".into()]));
         assert_eq!(check(&[cluster("")], &[]), Ok(vec!["".into()]));
         assert_eq!(check(&[things("x"), things("y")], &[key("z")]).map(|found| found.len()), Ok(2));
         assert!(check(&[things("x"), things("x")], &[]).is_err(), "ranges overlap");
         assert!(check(&[things("x")], &[key("x")]).is_err(), "a written key is in the range");
-        assert!(check(&[of(b"a\0", b"b\x01")], &[]).is_err(), "two clusters");
-        assert!(check(&[of(b"", b"a")], &[]).is_err(), "outside of any cluster");
-        assert!(check(&[of(b"a", b"a\x01")], &[]).is_err(), "a cluster id without its zero byte");
-        assert!(check(&[of(b"a\0b", b"a\0a")], &[]).is_err(), "an empty range");
-        assert!(check(&[of(b"a\0\0x\0\0k\0\0", b"a\0\0x\0\0l")], &[]).is_err(), "a bound longer than a key");
-        assert!(check(&[of(b"a\0\0x\0\0k", b"a\0\0x\0\0l")], &[]).is_ok(), "a bound within a name");
+        assert!(check(&[range(b"a\0", b"b\x01")], &[]).is_err(), "two clusters");
+        assert!(check(&[range(b"", b"a")], &[]).is_err(), "outside of any cluster");
+        assert!(check(&[range(b"a", b"a\x01")], &[]).is_err(), "a cluster id without its zero byte");
+        assert!(check(&[range(b"a\0b", b"a\0a")], &[]).is_err(), "an empty range");
+        assert!(check(&[range(b"a\0\0x\0\0k\0\0", b"a\0\0x\0\0l")], &[]).is_err(), "a bound longer than a key");
+        assert!(check(&[range(b"a\0\0x\0\0k", b"a\0\0x\0\0l")], &[]).is_ok(), "a bound within a name");
         assert!(check(&[DeleteRange { limit: 0, ..cluster("a") }], &[]).is_err(), "a limit of 0");
     }
 }

@@ -13,6 +13,7 @@ use crate::pending::{Head, Pending};
 use crate::session::Seen;
 use crate::store::Store;
 
+/// Applies a transaction. If its request id was seen before, returns the first outcome instead.
 pub(super) fn apply<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -25,50 +26,62 @@ pub(super) fn apply<S: Store + ?Sized>(
             Seen::Closed => return Ok(invalid("request id of a closed session, or already acknowledged")),
         }
     }
-    let outcome = run(facts, pending, txn)?;
+
+    let outcome = execute(facts, pending, txn)?;
     if let Some(id) = txn.request_id {
         facts.sessions.record(id.session, id.sequence, &outcome)?;
     }
     Ok(outcome)
 }
 
-/// Texts are stored with the outcome and hashed: an existing text must never change.
+/// Returns the outcome of an invalid transaction. The text is stored and hashed, so an existing text must never change.
 fn invalid(text: impl Into<String>) -> Outcome {
     outcome::Result::Invalid(text.into()).into()
 }
 
-fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: &Txn) -> Result<Outcome, ApplyError> {
+/// Validates a transaction, evaluates its compares, and applies its operations if all compares hold.
+fn execute<S: Store + ?Sized>(
+    facts: &mut Facts,
+    pending: &mut Pending<'_, S>,
+    txn: &Txn,
+) -> Result<Outcome, ApplyError> {
     if txn.expires_at_ms != 0 && facts.cluster_time_ms >= txn.expires_at_ms {
         return Ok(outcome::Result::Expired(Expired {}).into());
     }
-    let (cluster, keys) = match check(txn) {
+
+    let (cluster, keys) = match validate(txn) {
         Ok(checked) => checked,
         Err(text) => return Ok(invalid(text)),
     };
     if !is_writable(facts, pending, &cluster)? {
         return Ok(invalid(format!("cluster '{cluster}' was deleted")));
     }
+
     for (index, compare) in txn.compares.iter().enumerate() {
-        let found = live(facts, pending.head(&compare.key)?.as_ref()).map_or(0, |record| record.mod_revision);
+        let mod_revision_found =
+            live(facts, pending.head(&compare.key)?.as_ref()).map_or(0, |record| record.mod_revision);
         let holds = match compare.condition {
-            Some(compare::Condition::ModRevision(wanted)) => found == wanted,
-            Some(compare::Condition::Exists(wanted)) => (found != 0) == wanted,
+            Some(compare::Condition::ModRevision(wanted)) => mod_revision_found == wanted,
+            Some(compare::Condition::Exists(wanted)) => (mod_revision_found != 0) == wanted,
             None => false,
         };
         if !holds {
             let compare = u32::try_from(index).unwrap_or(u32::MAX);
-            return Ok(outcome::Result::Rejected(Rejected { compare, mod_revision: found }).into());
+            return Ok(outcome::Result::Rejected(Rejected { compare, mod_revision: mod_revision_found }).into());
         }
     }
+
     // The keys to delete are needed before the first write, since every change contains the last revision of the
     // transaction. No other operation writes in these ranges, so finding them early gives the same result.
     let deletions = txn.ops.iter().map(|op| range::find(facts, pending, op)).collect::<Result<Vec<_>, _>>()?;
     let deletions: Vec<Deletions> = deletions.into_iter().flatten().collect();
     let changes = keys.len() + deletions.iter().map(|range| range.heads.len()).sum::<usize>();
+
     let first = facts.revision.next();
     let last = Revision::new(facts.revision.get() + u64::try_from(changes).unwrap_or(u64::MAX));
     let origin = Origin { first, last, user: &txn.user };
     let ranges = deletions.iter().map(Deletions::outcome).collect();
+
     let mut keys = keys.iter();
     let mut deletions = deletions.into_iter();
     for op in &txn.ops {
@@ -94,11 +107,13 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
             None => return Err(UNCHECKED),
         }
     }
+
     ensure(facts.revision == last, "a transaction has taken other revisions than its outcome says")?;
     let applied = Applied { first_revision: first.get(), last_revision: last.get(), ranges };
     Ok(outcome::Result::Applied(applied).into())
 }
 
+/// The error for an operation that [`validate`] should have rejected.
 const UNCHECKED: ApplyError = ApplyError::Broken("an operation without a kind or key passed validation");
 
 /// The record of a key, unless it has expired: expired keys count as absent before they are deleted.
@@ -134,7 +149,7 @@ pub fn record(put: &Put, revision: Revision, previous: Option<&Record>, cluster_
     }
 }
 
-/// Inserts the revision in decimal at offset `at`; 0: does not insert it.
+/// Inserts the revision in decimal at offset `at`. An offset of 0 leaves the value as it is.
 fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
     let at = usize::try_from(at).unwrap_or(usize::MAX);
     match (at, value.split_at_checked(at)) {
@@ -147,7 +162,7 @@ fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
 ///
 /// A transaction writes in one cluster, or in the tenant range. Its compares may use the tenant range in addition,
 /// because a write in a cluster depends on the credential of the caller and on the cluster's entry in the directory.
-fn check(txn: &Txn) -> Result<(String, Vec<Key>), String> {
+fn validate(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     if txn.ops.len() > TXN_OPS_MAX || txn.compares.len() > TXN_COMPARES_MAX {
         return Err(format!(
             "transaction of {} operations and {} compares is over the limit of {TXN_OPS_MAX} and {TXN_COMPARES_MAX}",
@@ -155,6 +170,7 @@ fn check(txn: &Txn) -> Result<(String, Vec<Key>), String> {
             txn.compares.len()
         ));
     }
+
     let mut bytes = 0_usize;
     let mut ranges = Vec::new();
     for op in &txn.ops {
@@ -174,9 +190,11 @@ fn check(txn: &Txn) -> Result<(String, Vec<Key>), String> {
             None => return Err("operation without kind".into()),
         }
     }
+
     if bytes > TXN_BYTES_MAX {
         return Err(format!("transaction of {bytes} bytes is over the limit of {TXN_BYTES_MAX} bytes"));
     }
+
     let deletions: usize = ranges.iter().map(|range| usize::try_from(range.limit).unwrap_or(usize::MAX)).sum();
     if ranges.len() > TXN_RANGES_MAX || txn.ops.len() - ranges.len() + deletions > TXN_OPS_MAX {
         return Err(format!(
@@ -186,12 +204,14 @@ fn check(txn: &Txn) -> Result<(String, Vec<Key>), String> {
             ranges.len()
         ));
     }
+
     let parse = |bytes: Bytes| Key::from_bytes(bytes).map_err(|error| error.to_string());
     // Events keep these keys for a while. As slices of the log entry they would keep the whole entry in memory.
     let named = txn.ops.iter().filter_map(op_key);
     let keys = named.map(|key| parse(Bytes::copy_from_slice(key))).collect::<Result<Vec<_>, _>>()?;
     let compared = txn.compares.iter().map(|Compare { key, .. }| parse(key.clone())).collect::<Result<Vec<_>, _>>()?;
     let emptied = range::clusters(&ranges, &keys)?;
+
     let written = keys.iter().map(Key::cluster).chain(emptied.iter().map(String::as_str));
     let compared = compared.iter().map(Key::cluster).filter(|cluster| !cluster.is_empty());
     let mut clusters = written.chain(compared);
@@ -222,7 +242,7 @@ mod tests {
         let is_valid = |compares: &[&str], ops: &[&str]| {
             let compares = compares.iter().map(|cluster| Compare::exists(&key(cluster))).collect();
             let ops = ops.iter().map(|cluster| Op::delete(&key(cluster))).collect();
-            check(&Txn::new(compares, ops)).is_ok()
+            validate(&Txn::new(compares, ops)).is_ok()
         };
         assert!(is_valid(&["a", ""], &["a", "a"]), "the write depends on a credential");
         assert!(is_valid(&[""], &[""]));
