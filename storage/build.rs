@@ -1,4 +1,5 @@
-//! Provides the RocksDB library, which `.cargo/config.toml` keeps `librocksdb-sys` from compiling (decision 10).
+//! Provides the RocksDB library from a cache. `.cargo/config.toml` keeps `librocksdb-sys` from compiling it (decision
+//! 10).
 
 use std::path::PathBuf;
 
@@ -26,7 +27,7 @@ fn main() -> Result<()> {
         _ => rocksdb::ensure_any(&sources, target)?,
     };
 
-    // With a copy, the build survives the deletion of the cache.
+    // Link against a copy, so that the build survives the deletion of the cache.
     let output = PathBuf::from(read_variable("OUT_DIR")?);
     std::fs::copy(entry.join(ARCHIVE), output.join(ARCHIVE)).context("cannot copy the RocksDB library")?;
     println!("cargo::rustc-link-search=native={}", output.display());

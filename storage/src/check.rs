@@ -17,6 +17,7 @@ use crate::log::{
 use crate::snapshot::{self, io_error, machine_state};
 use crate::state::{RocksStore, cf};
 
+/// The result of [`check`].
 #[derive(Debug, Default)]
 pub struct Report {
     pub log_entries: u64,
@@ -37,7 +38,7 @@ pub enum Remedy {
     Start,
     /// Replace the replica: its vote or its identity is lost, so it must not start again.
     Replace,
-    /// Choose between two histories: the replica has acknowledged writes that the others have lost.
+    /// Choose between two histories: the replica has acknowledged writes that the other replicas have lost.
     ChooseHistory,
 }
 
@@ -52,7 +53,37 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
         report.remedy = Remedy::Replace;
         return Ok(report);
     }
-    match inspect(&dir.join("log")) {
+
+    let log_dir = dir.join("log");
+    check_log(&log_dir, &mut report)?;
+    let mut log_is_damaged = !report.problems.is_empty();
+    check_state(&current_state(dir), &mut report)?;
+
+    if let Some(why) = damage_marker(&log_dir) {
+        report.problems.push(format!("log: marked as damaged by the replica: {why}"));
+        log_is_damaged = true;
+    }
+    if log_is_damaged && !is_salvageable(&log_dir).map_err(io_error(dir))? {
+        report.problems.push("log: its vote is lost as well".to_owned());
+        report.remedy = Remedy::Replace;
+    }
+
+    if let Some(why) = damage::read_marker(dir).map_err(io_error(dir))? {
+        report.problems.push(format!("state: marked as damaged by the replica: {why}"));
+    }
+    if let Some(how) = damage::read_conflict(dir).map_err(io_error(dir))? {
+        report.problems.push(format!("state: in conflict with the other replicas: {how}"));
+        report.remedy = Remedy::ChooseHistory;
+    }
+
+    report.problems.extend(snapshot::damaged_files(dir).map_err(io_error(dir))?);
+    Ok(report)
+}
+
+/// Reads the write-ahead log, the entries and RocksDB's manifest of the Raft log, and adds their problems to
+/// `report`.
+fn check_log(log_dir: &Path, report: &mut Report) -> Result<(), HomeError> {
+    match inspect(log_dir) {
         Ok(Tail::Whole) => {}
         Ok(Tail::Torn(cut)) => {
             tracing::info!(file = %cut.file.display(), at = cut.end, "the last log write is incomplete");
@@ -62,7 +93,8 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
         }
         Err(error) => report.problems.push(format!("log: {error}")),
     }
-    match db::open_log_read_only(&dir.join("log")) {
+
+    match db::open_log_read_only(log_dir) {
         Ok(db) => {
             match check_entries(&db) {
                 Ok(entries) => report.log_entries = entries,
@@ -80,17 +112,25 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
         }
         Err(error) => report.problems.push(format!("log: {error}")),
     }
-    let state = current_state(dir);
-    for (what, database) in [("log", &dir.join("log")), ("state", &state)] {
-        if let Some(damage) = damage_in_manifest(database).map_err(io_error(database))? {
-            report.problems.push(format!("{what}: {damage}"));
-        }
+
+    if let Some(damage) = damage_in_manifest(log_dir).map_err(io_error(log_dir))? {
+        report.problems.push(format!("log: {damage}"));
     }
-    match machine_state(&state, &Memory::default()) {
+    Ok(())
+}
+
+/// Reads RocksDB's manifest and all rows of a state, verifies its hash, and adds the problems to `report`.
+fn check_state(state: &Path, report: &mut Report) -> Result<(), HomeError> {
+    if let Some(damage) = damage_in_manifest(state).map_err(io_error(state))? {
+        report.problems.push(format!("state: {damage}"));
+    }
+
+    match machine_state(state, &Memory::default()) {
         Ok(machine) => report.applied_index = machine.map_or(0, |machine| machine.applied_index),
         Err(error) => report.problems.push(format!("state: {error}")),
     }
-    match db::open_state_read_only(&state, &Memory::default()) {
+
+    match db::open_state_read_only(state, &Memory::default()) {
         Ok(db) => {
             for family in Family::ALL {
                 match count_rows(&db, family) {
@@ -98,6 +138,7 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
                     Err(error) => report.problems.push(format!("state, family {}: {error}", family.name())),
                 }
             }
+
             // Rows that cannot be read were reported above.
             if let Ok(audit) = audit(&RocksStore::new(db, DamageMarker::detached()))
                 && !audit.matches()
@@ -109,23 +150,7 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
         }
         Err(error) => report.problems.push(format!("state: {error}")),
     }
-    if let Some(why) = damage_marker(&dir.join("log")) {
-        report.problems.push(format!("log: marked as damaged by the replica: {why}"));
-    }
-    let log_is_damaged = report.problems.iter().any(|problem| problem.starts_with("log: "));
-    if log_is_damaged && !is_salvageable(&dir.join("log")).map_err(io_error(dir))? {
-        report.problems.push("log: its vote is lost as well".to_owned());
-        report.remedy = Remedy::Replace;
-    }
-    if let Some(why) = damage::read_marker(dir).map_err(io_error(dir))? {
-        report.problems.push(format!("state: marked as damaged by the replica: {why}"));
-    }
-    if let Some(how) = damage::read_conflict(dir).map_err(io_error(dir))? {
-        report.problems.push(format!("state: in conflict with the other replicas: {how}"));
-        report.remedy = Remedy::ChooseHistory;
-    }
-    report.problems.extend(snapshot::damaged_files(dir).map_err(io_error(dir))?);
-    Ok(report)
+    Ok(())
 }
 
 fn current_state(dir: &Path) -> PathBuf {
@@ -138,6 +163,7 @@ fn count_rows(db: &DB, family: Family) -> Result<u64, String> {
     options.fill_cache(false);
     options.set_total_order_seek(true);
     let family = cf(db, family).map_err(|error| error.to_string())?;
+
     let mut rows = 0;
     for row in db.iterator_cf_opt(family, options, IteratorMode::Start) {
         row.map_err(|error| error.to_string())?;

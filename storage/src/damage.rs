@@ -16,8 +16,8 @@ use crate::{files, home};
 /// File in the directory of the states that says why the current state is damaged. Removed once it has been replaced.
 const MARKER: &str = "DAMAGED";
 
-/// File in the directory of the states that says how the state contradicts the log of the others. Such a state is intact,
-/// and nothing replaces it.
+/// File in the directory of the states that says how the state contradicts the log of the other replicas. Such a state
+/// is intact, and is not replaced automatically.
 const CONFLICT: &str = "CONFLICT";
 
 /// Directory that keeps the last damaged state for investigation.
@@ -38,7 +38,7 @@ impl DamageMarker {
         Self { damage: Arc::default(), home: Some(home.to_owned()) }
     }
 
-    /// For a state outside of a data directory: nothing is written to disk.
+    /// Returns a marker for a state outside of a data directory. It writes nothing to disk.
     pub(crate) fn detached() -> Self {
         Self { damage: Arc::default(), home: None }
     }
@@ -53,18 +53,19 @@ impl DamageMarker {
         let text = error.to_string();
         if is_damage(error) {
             let family = family.map_or_else(|| "all families".to_owned(), |family| format!("family {}", family.name()));
-            let near = if key.is_empty() { String::new() } else { format!(", at or after key {}", readable(key)) };
+            let near = if key.is_empty() { String::new() } else { format!(", at or after key {}", display_key(key)) };
             self.mark_damaged(&format!("{family}{near}: {text}"));
         }
         StoreError(text)
     }
 
-    /// Only the first call has an effect.
+    /// Records that the state is damaged, and why. Only the first call has an effect.
     pub(crate) fn mark_damaged(&self, what: &str) {
         let mut damage = self.damage.lock();
         if damage.is_some() {
             return;
         }
+
         *damage = Some(what.to_owned());
         tracing::error!(what, "the state is damaged; the next start restores it from a snapshot");
         if let Some(home) = &self.home
@@ -84,14 +85,15 @@ impl DamageMarker {
     }
 }
 
-/// Whether an error means that data is corrupt or missing. Others, such as a full disk, missing permissions or too many
-/// open files, may go away.
+/// Whether an error means that data is corrupt or missing. Other errors, such as a full disk, missing permissions or
+/// too many open files, may go away.
 pub(crate) fn is_damage(error: &rocksdb::Error) -> bool {
     let is_unreadable = || ["No such file", "Input/output error"].iter().any(|hint| error.as_ref().contains(hint));
     error.kind() == ErrorKind::Corruption || (error.kind() == ErrorKind::IOError && is_unreadable())
 }
 
-fn readable(key: &[u8]) -> String {
+/// Formats the beginning of a row key for a message.
+fn display_key(key: &[u8]) -> String {
     let shown = key.get(..KEY_BYTES_SHOWN).unwrap_or(key);
     shown.escape_ascii().to_string().replace("\\x00", "/")
 }
@@ -133,7 +135,8 @@ pub(crate) fn set_aside(home: &Path) -> io::Result<Option<PathBuf>> {
     let dirs = || -> io::Result<Vec<String>> {
         Ok(files::names(&states)?.into_iter().filter(|name| states.join(name).is_dir()).collect())
     };
-    // After a crash in between, the marker is still there, and the next start moves the remaining directories.
+
+    // If a crash interrupts the move, the marker is still there, and the next start moves the remaining directories.
     let pointer = home::pointer(home);
     let aside = home.join(SET_ASIDE);
     if pointer.exists() {
@@ -142,6 +145,7 @@ pub(crate) fn set_aside(home: &Path) -> io::Result<Option<PathBuf>> {
         std::fs::rename(&pointer, aside.join("CURRENT"))?;
         files::sync_dir(&states)?;
     }
+
     let mut moved = false;
     for name in dirs()? {
         files::create_dir(&aside)?;
@@ -150,6 +154,7 @@ pub(crate) fn set_aside(home: &Path) -> io::Result<Option<PathBuf>> {
         std::fs::rename(states.join(&name), to)?;
         moved = true;
     }
+
     files::sync_dir(&states)?;
     files::sync_dir(home)?;
     Ok(moved.then_some(aside))

@@ -1,4 +1,5 @@
-//! Opens the two databases. All RocksDB options are set here, each with its reason.
+//! Opens the two RocksDB databases of a replica: the Raft log and the state. All RocksDB options are set here, each
+//! with its reason.
 
 use std::path::Path;
 
@@ -37,9 +38,10 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// The default, with memtables of 84 to 116 % of its size. All replicas get the same writes, so with equal memtables
-    /// they would flush and compact at the same time, and no majority would be fast meanwhile.
-    pub(crate) fn of_replica(replica: u64) -> Self {
+    /// Returns the default budgets, with memtables of 84 to 116 % of the default size, depending on the replica's id.
+    /// All replicas get the same writes, so with equal memtables they would flush and compact at the same time, and no
+    /// majority would be fast meanwhile.
+    pub(crate) fn for_replica(replica: u64) -> Self {
         let percent = 84 + 8 * usize::try_from(replica % 5).unwrap_or(0);
         let usual = Self::default();
         Self {
@@ -72,42 +74,48 @@ const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
 /// entries, keys only increase, so its tables never overlap, and compaction moves them instead of rewriting the log.
 pub(crate) const MARKS: &str = "marks";
 
+/// Returns the column family [`MARKS`] of the log.
 pub(crate) fn marks(log: &DB) -> Result<&ColumnFamily, String> {
     log.cf_handle(MARKS).ok_or_else(|| format!("the log has no family {MARKS:?}"))
 }
 
 /// Opens the database of the Raft log.
 pub(crate) fn open_log(dir: &Path, memory: &Memory) -> Result<DB, rocksdb::Error> {
-    let mut options = base();
+    let mut options = base_options();
     // Families are created only with the database. If one is missing later, the log is damaged and its vote may be
     // lost.
     let is_new = !dir.join("CURRENT").exists();
     options.create_if_missing(is_new);
     options.create_missing_column_families(is_new);
+
     // Flush the marks together with the entries: otherwise their few bytes would keep old write-ahead logs forever.
     options.set_atomic_flush(true);
     // A crash can leave an incomplete last record, which is dropped. A damaged record that is followed by others is
     // corruption, and the log does not open.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+
     options.set_use_direct_io_for_flush_and_compaction(supports_direct_io(dir));
     DB::open_cf_descriptors(&options, dir, log_families(memory))
 }
 
 fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
-    let mut entries = base();
+    let mut entries = base_options();
     entries.set_block_based_table_factory(&blocks(16 << 10, None));
     // Two memtables share the budget: one is filled while the other is flushed.
     entries.set_write_buffer_size(memory.log_memtable_bytes / 2);
     entries.set_max_write_buffer_number(2);
     entries.set_target_file_size_base(FILE_BYTES);
     entries.set_max_bytes_for_level_base(4 * FILE_BYTES);
-    let mut marks = base();
+
+    let mut marks = base_options();
     // A write-ahead log takes the size of the largest memtable on the disk, from its first byte on.
     marks.set_write_buffer_size(memory.log_memtable_bytes / 2);
+
     for family in [&mut entries, &mut marks] {
         family.set_level_zero_slowdown_writes_trigger(LOG_LEVEL_ZERO_TABLES_MAX);
         family.set_level_zero_stop_writes_trigger(LOG_LEVEL_ZERO_TABLES_MAX);
     }
+
     [
         ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, entries),
         ColumnFamilyDescriptor::new(MARKS, marks),
@@ -123,6 +131,7 @@ pub(crate) fn block_cache(memory: &Memory) -> Cache {
     Cache::new_lru_cache_opts(&options)
 }
 
+/// Whether a database has to exist when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
     /// Creates the database if it is missing.
@@ -133,17 +142,19 @@ pub(crate) enum Presence {
 
 /// Opens a database of the state. It needs no write-ahead log, because the Raft log serves as one.
 pub(crate) fn open_state(dir: &Path, memory: &Memory, cache: &Cache, presence: Presence) -> Result<DB, rocksdb::Error> {
-    let mut options = base();
+    let mut options = base_options();
     options.create_if_missing(presence == Presence::Create);
     options.create_missing_column_families(presence == Presence::Create);
+
     // After a crash all families must be at the same log entry, and there is no write-ahead log to make up for
     // differences.
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(memory.state_memtable_bytes);
+
     // Compactions get the CPU time that requests leave. Flushes, which writes wait for, have a thread of their own.
     Env::new()?.lower_thread_pool_cpu_priority();
     options.set_use_direct_io_for_flush_and_compaction(supports_direct_io(dir));
-    DB::open_cf_descriptors(&options, dir, families(memory, cache))
+    DB::open_cf_descriptors(&options, dir, state_families(memory, cache))
 }
 
 /// Whether the file system supports direct IO. With it, flushes and compactions do not fill the page cache with dirty
@@ -160,30 +171,32 @@ pub(crate) fn open_state_read_only(dir: &Path, memory: &Memory) -> Result<DB, ro
 }
 
 pub(crate) fn open_state_read_only_with(dir: &Path, memory: &Memory, cache: &Cache) -> Result<DB, rocksdb::Error> {
-    DB::open_cf_descriptors_read_only(&base(), dir, families(memory, cache), false)
+    DB::open_cf_descriptors_read_only(&base_options(), dir, state_families(memory, cache), false)
 }
 
 pub(crate) fn open_log_read_only(dir: &Path) -> Result<DB, rocksdb::Error> {
-    DB::open_cf_descriptors_read_only(&base(), dir, log_families(&Memory::default()), false)
+    DB::open_cf_descriptors_read_only(&base_options(), dir, log_families(&Memory::default()), false)
 }
 
-/// Gives about one false positive in a hundred lookups.
+/// The size of the Bloom filters, which gives about one false positive in a hundred lookups.
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 
-/// Enough for reading one row, or for a scan that reads each block once.
+/// The block cache of a read-only database: enough for reading one row, or for a scan that reads each block once.
 const READ_ONLY_CACHE_BYTES: usize = 1 << 20;
 
-fn families(memory: &Memory, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
-    let mut families = vec![ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, base())];
+fn state_families(memory: &Memory, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
+    let mut state_families = vec![ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, base_options())];
     for family in Family::ALL {
-        let mut options = base();
+        let mut options = base_options();
         let mut blocks = blocks(access(family).block_bytes(), Some(cache));
+
         if family == Family::Versions {
             // The versions of a key are in a few tables only. Filters by key let a read skip the other tables.
             options.set_prefix_extractor(SliceTransform::create("quilt.stem", stem, None));
             blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
             blocks.set_whole_key_filtering(false);
         }
+
         options.set_block_based_table_factory(&blocks);
         // The families share the budget of the database, and are always flushed together.
         options.set_write_buffer_size(memory.state_memtable_bytes);
@@ -191,31 +204,36 @@ fn families(memory: &Memory, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
         options.set_target_file_size_base(FILE_BYTES);
         options.set_max_bytes_for_level_base(4 * FILE_BYTES);
         options.set_level_compaction_dynamic_level_bytes(true);
-        families.push(ColumnFamilyDescriptor::new(family.name(), options));
+        state_families.push(ColumnFamilyDescriptor::new(family.name(), options));
     }
-    families
+    state_families
 }
 
-fn base() -> Options {
+/// Returns the options that both databases and all their column families share.
+fn base_options() -> Options {
     let mut options = Options::default();
     options.set_paranoid_checks(true);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_max_background_jobs(2);
+
     // With small arenas, an idle family takes kilobytes instead of a megabyte.
     options.set_arena_block_size(256 << 10);
+
     // Without direct IO, write dirty pages to disk in small steps, so that a sync of the log does not wait for a whole
     // table.
     options.set_bytes_per_sync(1 << 20);
     // With direct IO, this is the size of a write. Each step of a sync of the log waits behind one.
     options.set_writable_file_max_buffer_size(128 << 10);
-    // It also waits behind the reads of a compaction, which are 2 MiB each by default.
+    // A sync of the log also waits behind the reads of a compaction, which are 2 MiB each by default.
     options.set_compaction_readahead_size(256 << 10);
+
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(DIAGNOSTIC_BYTES_MAX);
     options.set_keep_log_file_num(2);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    // Nobody reads the statistics, and writing them would wake an idle process.
+
+    // The periodic statistics are unused, and writing them would wake an idle process.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options
@@ -230,7 +248,8 @@ fn blocks(block_bytes: usize, cache: Option<&Cache>) -> BlockBasedOptions {
             blocks.set_block_cache(cache);
             blocks.set_cache_index_and_filter_blocks(true);
             blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-            // The index of a table takes megabytes. In small blocks, a miss in the cache costs one of them and not all.
+            // The index of a table takes megabytes. If it is partitioned, a cache miss reads one small block of it and
+            // not all.
             blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
             blocks.set_partition_filters(true);
         }
@@ -264,17 +283,20 @@ mod tests {
         let memory = Memory { block_cache_bytes: 64 << 10, ..Memory::default() };
         let db = open_state(dir.path(), &memory, &block_cache(&memory), Presence::Create).expect("opens");
         let family = db.cf_handle(Family::Sessions.name()).expect("a family");
+
         // Long keys that do not compress. Each row fills a block, so all are in the index.
         let key = |number: u64| {
             let mix = |at: u64| ((number / 4 + 1) * (at + 1)).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
             (0..64).flat_map(mix).chain(number.to_be_bytes()).collect::<Vec<u8>>()
         };
+
         for number in 0..1_000 {
             db.put_cf(family, key(number), [0; 8 << 10]).expect("written");
         }
         db.flush_cf(family).expect("flushed");
         // Only tables of level 0 keep their index in memory.
         db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
+
         rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
         let mut counters = rocksdb::PerfContext::default();
         counters.reset();
@@ -287,7 +309,7 @@ mod tests {
     fn occupy_compaction_thread(dir: &Path) -> (Sender<()>, DB) {
         let (release, released) = channel();
         let (begin, begun) = channel();
-        let mut options = base();
+        let mut options = base_options();
         options.create_if_missing(true);
         options.set_compaction_filter("wait", move |_: u32, _: &[u8], _: &[u8]| {
             let _ = begin.send(());
@@ -311,6 +333,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let log = open_log(&dir.path().join("log"), &Memory::default()).expect("opens");
         let _occupied = occupy_compaction_thread(&dir.path().join("other"));
+
         let (finish, finished) = channel();
         std::thread::spawn(move || {
             for name in [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, MARKS] {
@@ -323,6 +346,7 @@ mod tests {
             }
             let _ = finish.send(log);
         });
+
         let log = finished.recv_timeout(TIMEOUT).expect("the log does not wait");
         assert_eq!(log.property_int_value("rocksdb.num-files-at-level0"), Ok(Some(TABLES)));
     }
@@ -330,7 +354,8 @@ mod tests {
     #[test]
     fn statistics_show_when_waiting_tables_hold_back_writes() {
         let dir = tempfile::tempdir().expect("a directory");
-        // This comes first, because the state lowers the priority of that thread, and a busy host may then not run it.
+        // This comes first: opening the state lowers the priority of the compaction thread, and a busy host may then
+        // not run it.
         let _occupied = occupy_compaction_thread(&dir.path().join("other"));
         let memory = Memory::default();
         let db =
@@ -396,8 +421,10 @@ mod tests {
         let state = dir.path().join("state");
         let supported = supports_direct_io(&log);
         let memory = Memory::default();
+
         drop(open_log(&log, &memory).expect("opens"));
         drop(open_state(&state, &memory, &block_cache(&memory), Presence::Create).expect("opens"));
+
         let option = format!("use_direct_io_for_flush_and_compaction={supported}");
         for dir in [&log, &state] {
             assert!(options(dir).contains(&option), "{} is not set to {option}", dir.display());

@@ -1,7 +1,8 @@
-//! How the families of the state database are accessed, which decides their layout.
+//! Chooses the block size of each column family of the state database by how the family is read.
 
 use quilt_state::Family;
 
+/// The usual way in which a column family is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Mostly range scans, for which larger blocks compress better.

@@ -1,5 +1,5 @@
-//! Helpers for files and directories that must survive a crash: private permissions, atomic replacement, synced
-//! directories.
+//! Operations on the files of a data directory: creating them with private permissions, replacing them atomically,
+//! syncing directories, and computing checksums.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
@@ -43,20 +43,24 @@ pub(crate) fn checksum(path: &Path) -> io::Result<(Vec<u8>, u64)> {
     checksum_with_pauses(path, &Mutex::default())
 }
 
-/// The same, with a sixteenth of a core and of the disk's time, until `pauses` are used up.
+/// Returns the SHA-256 and length of a file, and sleeps between reads so that it takes a sixteenth of a core and of the
+/// disk's time. `pauses` is the remaining budget of sleep; when it is used up, the file is read at full speed.
 pub(crate) fn checksum_with_pauses(path: &Path, pauses: &Mutex<Duration>) -> io::Result<(Vec<u8>, u64)> {
     let mut sum = Context::new(&SHA256);
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
     let mut length = 0;
+
     loop {
         let began = Instant::now();
         let read = file.read(&mut buffer)?;
         if read == 0 {
             return Ok((sum.finish().as_ref().to_vec(), length));
         }
+
         sum.update(buffer.get(..read).unwrap_or_default());
         length += read as u64;
+
         // Small files cost too little to wait for.
         if read == READ_BYTES {
             let mut left = pauses.lock();

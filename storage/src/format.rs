@@ -25,7 +25,7 @@ pub(crate) const fn format_at(level: u32) -> u64 {
 
 const FILE: &str = "identity";
 
-/// Held while the file of a directory in use is read and written again.
+/// Held during each read-modify-write of the identity file of a directory in use.
 static UPDATING: Mutex<()> = Mutex::new(());
 
 /// The owner of a data directory.
@@ -79,7 +79,7 @@ pub enum FormatError {
 
 /// The content of the identity file, except for the feature level.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct IdentityFile {
     pub(crate) identity: Identity,
     /// Every restore begins a new epoch. Replicas of different epochs reject each other.
     pub(crate) epoch: u64,
@@ -87,25 +87,26 @@ pub(crate) struct Stored {
     pub(crate) root_key: Option<String>,
 }
 
-impl Stored {
+impl IdentityFile {
     pub(crate) const fn new(identity: Identity, epoch: u64) -> Self {
         Self { identity, epoch, root_key: None }
     }
 }
 
 /// Reads the identity file of a data directory; `None` if there is none.
-pub(crate) fn read(dir: &Path) -> Result<Option<Stored>, FormatError> {
+pub(crate) fn read(dir: &Path) -> Result<Option<IdentityFile>, FormatError> {
     let Some((stored, level)) = read_with_level(dir)? else { return Ok(None) };
     feature::check(&level, feature::SUPPORTED)
         .map_err(|reason| FormatError::Unsupported { dir: dir.to_owned(), reason })?;
     Ok(Some(stored))
 }
 
-/// Also returns the feature level, without checking that it is supported.
-fn read_with_level(dir: &Path) -> Result<Option<(Stored, FeatureLevel)>, FormatError> {
+/// Reads the identity file and its feature level, without checking that the level is supported.
+fn read_with_level(dir: &Path) -> Result<Option<(IdentityFile, FeatureLevel)>, FormatError> {
     let path = dir.join(FILE);
     let content = files::read_optional(&path).map_err(|source| FormatError::Io { path: path.clone(), source })?;
     let Some(content) = content else { return Ok(None) };
+
     let damaged = |reason: &str| FormatError::Damaged { path: path.clone(), reason: reason.into() };
     let text = String::from_utf8(content).map_err(|_| damaged("it is not text"))?;
     let fields: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once(" = ")).collect();
@@ -113,6 +114,7 @@ fn read_with_level(dir: &Path) -> Result<Option<(Stored, FeatureLevel)>, FormatE
         let value = fields.get(name).ok_or_else(|| damaged(&format!("it has no field {name:?}")))?;
         value.parse().map_err(|_| damaged(&format!("{name:?} is not a number")))
     };
+
     // Check the format first, because the other fields may have another meaning in a newer one.
     let found = number("format")?;
     if found > FORMAT {
@@ -121,6 +123,7 @@ fn read_with_level(dir: &Path) -> Result<Option<(Stored, FeatureLevel)>, FormatE
     if found < FORMAT_WITHOUT_LEVEL {
         return Err(FormatError::Older { dir: dir.to_owned(), found });
     }
+
     let cluster = fields.get("cluster").ok_or_else(|| damaged("it has no field \"cluster\""))?;
     let identity = Identity { cluster: (*cluster).to_owned(), replica: number("replica")? };
     let level = if found == FORMAT_WITHOUT_LEVEL {
@@ -129,8 +132,9 @@ fn read_with_level(dir: &Path) -> Result<Option<(Stored, FeatureLevel)>, FormatE
         let level = u32::try_from(number("feature_level")?).map_err(|_| damaged("\"feature_level\" is too large"))?;
         FeatureLevel { level, release: fields.get("release").copied().unwrap_or_default().to_owned() }
     };
+
     let root_key = fields.get("root_key").map(|fingerprint| (*fingerprint).to_owned());
-    Ok(Some((Stored { identity, epoch: number("epoch")?, root_key }, level)))
+    Ok(Some((IdentityFile { identity, epoch: number("epoch")?, root_key }, level)))
 }
 
 /// Raises the feature level in the identity file, so that releases that do not support it refuse the directory. Has to
@@ -148,19 +152,20 @@ pub(crate) fn name_root_key(dir: &Path, fingerprint: &str) -> Result<(), FormatE
     let _updating = UPDATING.lock();
     match read_with_level(dir)? {
         Some((stored, level)) if stored.root_key.is_none() => {
-            write(dir, &Stored { root_key: Some(fingerprint.to_owned()), ..stored }, &level)
+            write(dir, &IdentityFile { root_key: Some(fingerprint.to_owned()), ..stored }, &level)
         }
         _ => Ok(()),
     }
 }
 
 /// Writes the identity file.
-pub(crate) fn write(dir: &Path, stored: &Stored, level: &FeatureLevel) -> Result<(), FormatError> {
+pub(crate) fn write(dir: &Path, stored: &IdentityFile, level: &FeatureLevel) -> Result<(), FormatError> {
     let cluster = &stored.identity.cluster;
     let usable = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if cluster.is_empty() || cluster.len() > 128 || !cluster.chars().all(usable) {
         return Err(FormatError::Name(cluster.clone()));
     }
+
     let path = dir.join(FILE);
     let replica = stored.identity.replica;
     let epoch = stored.epoch;
@@ -168,7 +173,7 @@ pub(crate) fn write(dir: &Path, stored: &Stored, level: &FeatureLevel) -> Result
     let mut text = format!("format = {format}\ncluster = {cluster}\nreplica = {replica}\nepoch = {epoch}\n");
     if format > FORMAT_WITHOUT_LEVEL {
         let FeatureLevel { level, release } = level;
-        // The name comes from another replica. A line break in it would add fields to the file.
+        // The name of the release comes from another replica. A line break in it would add fields to the file.
         let release: String = release.chars().filter(|c| !c.is_control()).collect();
         text.push_str(&format!("feature_level = {level}\nrelease = {release}\n"));
     }
@@ -179,7 +184,7 @@ pub(crate) fn write(dir: &Path, stored: &Stored, level: &FeatureLevel) -> Result
 }
 
 /// Checks that a data directory belongs to the replica that was started.
-pub(crate) fn expect(dir: &Path, stored: &Stored, expected: &Identity) -> Result<(), FormatError> {
+pub(crate) fn check_owner(dir: &Path, stored: &IdentityFile, expected: &Identity) -> Result<(), FormatError> {
     if &stored.identity == expected {
         return Ok(());
     }
@@ -196,14 +201,15 @@ mod tests {
     fn unusable_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let identity = Identity { cluster: "plane-1".into(), replica: 2 };
-        let stored = Stored::new(identity.clone(), 7);
+        let stored = IdentityFile::new(identity.clone(), 7);
         assert_eq!(read(dir.path()).unwrap(), None);
         let none = FeatureLevel::default();
         write(dir.path(), &stored, &none).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(stored.clone()));
-        expect(dir.path(), &stored, &identity).unwrap();
+        check_owner(dir.path(), &stored, &identity).unwrap();
+
         let other = Identity { cluster: "plane-1".into(), replica: 3 };
-        let text = expect(dir.path(), &stored, &other).unwrap_err().to_string();
+        let text = check_owner(dir.path(), &stored, &other).unwrap_err().to_string();
         assert!(text.contains("belongs to replica 2 of control plane plane-1, not to replica 3"), "{text}");
 
         std::fs::write(dir.path().join(FILE), "format = 9\nsomething = else\n").unwrap();
@@ -219,19 +225,19 @@ mod tests {
         assert!(text.contains("format 1"), "{text}");
         assert!(text.contains("empty directory"), "{text}");
 
-        let bad = Stored::new(Identity { cluster: "a\nreplica = 5".into(), replica: 1 }, 0);
+        let bad = IdentityFile::new(Identity { cluster: "a\nreplica = 5".into(), replica: 1 }, 0);
         assert!(matches!(write(dir.path(), &bad, &none), Err(FormatError::Name(_))));
     }
 
     #[test]
     fn the_fingerprint_of_the_root_key_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
+        let stored = IdentityFile::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
         write(dir.path(), &stored, &FeatureLevel::default()).unwrap();
         name_root_key(dir.path(), "first").unwrap();
         raise_level(dir.path(), &FeatureLevel { level: 1, release: "0.2.0".into() }).unwrap();
         name_root_key(dir.path(), "second").unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some(Stored { root_key: Some("first".into()), ..stored }));
+        assert_eq!(read(dir.path()).unwrap(), Some(IdentityFile { root_key: Some("first".into()), ..stored }));
     }
 
     /// At level 0 the file is the same as in the first release. From level 1 on it has a format that the first release
@@ -239,18 +245,21 @@ mod tests {
     #[test]
     fn the_format_depends_on_the_feature_level() {
         let dir = tempfile::tempdir().unwrap();
-        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
+        let stored = IdentityFile::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
         let text = || std::fs::read_to_string(dir.path().join(FILE)).unwrap();
-        let of = |level| FeatureLevel { level, release: "0.9.0\nreplica = 5".into() };
-        write(dir.path(), &stored, &of(0)).unwrap();
+        let level_of = |level| FeatureLevel { level, release: "0.9.0\nreplica = 5".into() };
+
+        write(dir.path(), &stored, &level_of(0)).unwrap();
         assert_eq!(text(), "format = 3\ncluster = plane-1\nreplica = 2\nepoch = 7\n");
+
         for level in [1, 0, 1] {
-            raise_level(dir.path(), &of(level)).unwrap();
+            raise_level(dir.path(), &level_of(level)).unwrap();
             assert!(text().starts_with("format = 4\n"), "{}", text());
             assert!(text().contains("\nfeature_level = 1\n"), "{}", text());
             assert_eq!(read(dir.path()).unwrap(), Some(stored.clone()));
         }
-        raise_level(dir.path(), &of(feature::SUPPORTED + 1)).unwrap();
+
+        raise_level(dir.path(), &level_of(feature::SUPPORTED + 1)).unwrap();
         let refused = read(dir.path()).unwrap_err().to_string();
         assert!(refused.contains(&format!("feature level {}", feature::SUPPORTED + 1)), "{refused}");
         assert!(refused.contains("start quiltd 0.9.0"), "{refused}");

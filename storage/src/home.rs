@@ -31,7 +31,7 @@ use rocksdb::{Cache, ErrorKind};
 use crate::damage::{self, DamageMarker};
 use crate::db::{self, Memory, Presence};
 use crate::files;
-use crate::format::{self, FormatError, Identity, Stored};
+use crate::format::{self, FormatError, Identity, IdentityFile};
 use crate::log::{self, LogEngine, LogError, RocksLog, damage_in_manifest};
 use crate::snapshot::{SnapshotError, Snapshots, io_error};
 use crate::state::{RocksStore, failed};
@@ -79,8 +79,8 @@ pub struct Home {
     pub state: RocksStore,
     pub snapshots: Snapshots,
     dir: PathBuf,
-    stored: Stored,
-    /// The last field, so that it is released after the databases are closed.
+    stored: IdentityFile,
+    /// The lock of the directory. It is the last field, so that it is released after the databases are closed.
     _lock: Arc<File>,
 }
 
@@ -96,38 +96,42 @@ impl Home {
     /// # Errors
     /// See [`HomeError`]. A directory that belongs to another replica is not changed.
     pub fn open(dir: &Path, identity: Identity) -> Result<Self, HomeError> {
-        let memory = Memory::of_replica(identity.replica);
+        let memory = Memory::for_replica(identity.replica);
         Self::open_with(dir, identity, memory)
     }
 
-    /// As [`Home::open`], with other memory budgets.
+    /// Opens a data directory like [`Home::open`], but with the given memory budgets.
     ///
     /// # Errors
-    /// As [`Home::open`].
+    /// The errors of [`Home::open`].
     pub fn open_with(dir: &Path, identity: Identity, memory: Memory) -> Result<Self, HomeError> {
         let lock = lock(dir)?;
         let log_dir = dir.join("log");
         log::finish(dir).map_err(io_error(&log_dir))?;
+
         let stored = match format::read(dir)? {
             Some(stored) => {
-                format::expect(dir, &stored, &identity)?;
+                format::check_owner(dir, &stored, &identity)?;
                 stored
             }
             None if log_dir.exists() => {
                 return Err(HomeError::Damaged { dir: dir.into(), reason: "its identity file is missing".into() });
             }
             None => {
-                let stored = Stored::new(identity, 0);
+                let stored = IdentityFile::new(identity, 0);
                 format::write(dir, &stored, &FeatureLevel::default())?;
                 stored
             }
         };
-        // The log is created after the pointer, so without a log this is a first start, or one that was interrupted.
+
+        // The log is created after `state/CURRENT`. So without both, this is a first start, or one that was
+        // interrupted.
         if !log_dir.exists() && !pointer(dir).exists() {
             first_state(dir)?;
         }
         files::create_dir(&log_dir).map_err(io_error(&log_dir))?;
         files::sync_dir(dir).map_err(io_error(dir))?;
+
         let log = match RocksLog::open(&log_dir, &memory) {
             Err(LogError::Lost { reason, .. }) => {
                 tracing::error!(reason, "the log is damaged; its intact part is recovered");
@@ -136,35 +140,40 @@ impl Home {
             }
             opened => opened?,
         };
+
         let lock = Arc::new(lock);
         log.hold(Arc::clone(&lock));
         let log = Arc::new(log);
+
         let log_is_complete = log.loss().is_none();
         let log_is_empty = log_is_complete && log.vote().is_none() && log.bounds().last.is_none();
         let presence = if log_is_empty { Presence::Create } else { Presence::Required };
         let cache = db::block_cache(&memory);
-        let opening = Opening { dir, memory, cache, presence };
-        let (state, missing) = match opening.state()? {
-            Opened::Intact(state) => {
-                // The bounds of a log that has lost entries say nothing yet.
+        let opener = StateOpener { dir, memory, cache, presence };
+        let (state, missing) = match opener.open_current()? {
+            OpenedState::Intact(state) => {
+                // The bounds of a log that has lost entries cannot be compared with the state until the loss is
+                // resolved.
                 if log_is_complete {
                     check_consistency(dir, &*log, &state)?;
                 }
                 (state, None)
             }
             // The vote is lost as well: under its old id, the replica could vote twice in one term.
-            Opened::Damaged(reason) if log_is_empty => return Err(HomeError::Damaged { dir: dir.into(), reason }),
-            Opened::Damaged(reason) => {
+            OpenedState::Damaged(reason) if log_is_empty => return Err(HomeError::Damaged { dir: dir.into(), reason }),
+            OpenedState::Damaged(reason) => {
                 tracing::error!(reason, "the state is damaged or missing, and has to be restored");
-                (opening.set_aside(&reason)?, Some(reason))
+                (opener.set_aside(&reason)?, Some(reason))
             }
         };
+
         let is_missing = missing.is_some();
-        let Opening { memory, cache, .. } = opening;
+        let StateOpener { memory, cache, .. } = opener;
         let snapshots = Snapshots::open(dir, stored.clone(), memory, cache, state.clone(), missing)?;
         if is_missing {
             snapshots.restore_own(log.bounds().purged.map(|purged| purged.index));
         }
+
         Ok(Self { log, state, snapshots, dir: dir.to_owned(), stored, _lock: lock })
     }
 
@@ -176,8 +185,8 @@ impl Home {
     pub fn prepare(dir: &Path, identity: Identity, epoch: u64) -> Result<(), HomeError> {
         let _lock = lock(dir)?;
         match format::read(dir)? {
-            Some(stored) => format::expect(dir, &stored, &identity)?,
-            None => format::write(dir, &Stored::new(identity, epoch), &FeatureLevel::default())?,
+            Some(stored) => format::check_owner(dir, &stored, &identity)?,
+            None => format::write(dir, &IdentityFile::new(identity, epoch), &FeatureLevel::default())?,
         }
         Ok(())
     }
@@ -193,7 +202,7 @@ impl Home {
     /// The fingerprint of the root key that the data in a directory needs, if it is known.
     ///
     /// # Errors
-    /// As [`Home::identity_of`].
+    /// The identity file cannot be read, or has a newer format.
     pub fn root_key_of(dir: &Path) -> Result<Option<String>, HomeError> {
         Ok(format::read(dir)?.and_then(|stored| stored.root_key))
     }
@@ -218,6 +227,7 @@ impl Home {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error(&path)(error).into()),
         };
+
         match lock.try_lock_shared() {
             Ok(()) => Ok(Some(lock)),
             Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
@@ -247,7 +257,8 @@ impl Home {
         }
     }
 
-    /// Whether the state is intact, and that of a peer will replace it because the directory was reverted.
+    /// Whether the state is intact, but will be replaced by a peer's state, because the directory was reverted to an
+    /// older copy and the log has lost entries.
     #[must_use]
     pub fn has_reverted_state(&self) -> bool {
         self.log.loss().is_some() && log::was_reverted(&self.dir) && self.snapshots.missing().is_none()
@@ -265,8 +276,8 @@ impl Home {
     }
 }
 
-/// The data that a restore replaces. It moves the old identity away first and the new one into place last: without an
-/// identity file, a start refuses the other files.
+/// The files and directories that a restore replaces. A restore moves the old identity away first and the new one into
+/// place last: without an identity file, a start refuses the other files.
 pub(crate) const DATA: [&str; 5] = ["identity", "log", "state", "snapshots", "incoming"];
 
 /// Creates the directory if necessary, and locks it for this process.
@@ -275,6 +286,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
         std::fs::create_dir_all(parent).map_err(io_error(parent))?;
     }
     files::create_dir(dir).map_err(io_error(dir))?;
+
     let mode = std::fs::metadata(dir).map_err(io_error(dir))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         // An empty directory was created for this replica, so fix its mode. With data in it, the operator has to
@@ -284,6 +296,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
         }
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io_error(dir))?;
     }
+
     let path = dir.join("LOCK");
     let lock = files::create_file(&path).map_err(io_error(&path))?;
     match lock.try_lock() {
@@ -293,10 +306,12 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
     }
 }
 
+/// The directory that holds the states.
 pub(crate) fn states(home: &Path) -> PathBuf {
     home.join("state")
 }
 
+/// The file with the name of the current state.
 pub(crate) fn pointer(home: &Path) -> PathBuf {
     states(home).join("CURRENT")
 }
@@ -305,57 +320,62 @@ fn state_name(number: u64) -> String {
     format!("{number:010}")
 }
 
-enum Opened {
+/// The result of opening the current state.
+enum OpenedState {
     Intact(RocksStore),
     /// Why the state is damaged or missing.
     Damaged(String),
 }
 
 /// Opens the state of a data directory.
-struct Opening<'a> {
+struct StateOpener<'a> {
     dir: &'a Path,
     memory: Memory,
     cache: Cache,
     presence: Presence,
 }
 
-impl Opening<'_> {
+impl StateOpener<'_> {
     /// Opens the current state, and removes others that an interrupted install left. Removes nothing if it is damaged.
-    fn state(&self) -> Result<Opened, HomeError> {
+    fn open_current(&self) -> Result<OpenedState, HomeError> {
         let states = states(self.dir);
         files::create_dir(&states).map_err(io_error(&states))?;
         if let Some(reason) = damage::read_marker(self.dir).map_err(io_error(&states))? {
-            return Ok(Opened::Damaged(reason));
+            return Ok(OpenedState::Damaged(reason));
         }
+
         let path = pointer(self.dir);
         let Some(content) = files::read_optional(&path).map_err(io_error(&path))? else {
-            return Ok(Opened::Damaged("state/CURRENT is missing".into()));
+            return Ok(OpenedState::Damaged("state/CURRENT is missing".into()));
         };
         let name = String::from_utf8_lossy(&content).trim().to_owned();
         if name.parse::<u64>().is_err() || !states.join(&name).is_dir() {
-            return Ok(Opened::Damaged(format!("state/CURRENT names {name:?}, which does not exist")));
+            return Ok(OpenedState::Damaged(format!("state/CURRENT names {name:?}, which does not exist")));
         }
+
         let state = states.join(&name);
         if let Some(damage) = damage_in_manifest(&state).map_err(io_error(&state))? {
-            return Ok(Opened::Damaged(damage));
+            return Ok(OpenedState::Damaged(damage));
         }
         let db = match db::open_state(&state, &self.memory, &self.cache, self.presence) {
             Ok(db) => db,
             Err(error) if error.kind() == ErrorKind::InvalidArgument || damage::is_damage(&error) => {
-                return Ok(Opened::Damaged(format!("cannot open {}: {error}", state.display())));
+                return Ok(OpenedState::Damaged(format!("cannot open {}: {error}", state.display())));
             }
             Err(error) => return Err(failed(error).into()),
         };
         let store = RocksStore::new(db, DamageMarker::for_home(self.dir));
+
         // Reading this row now detects damage while the state can still be restored.
         let machine = store.get(Family::Meta, quilt_state::row::MACHINE).map(Option::unwrap_or_default);
         match machine.map(MachineState::decode) {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
-                return Ok(Opened::Damaged(format!("cannot decode the row of the state machine: {error}")));
+                return Ok(OpenedState::Damaged(format!("cannot decode the row of the state machine: {error}")));
             }
-            Err(error) => return Ok(Opened::Damaged(error.to_string())),
+            Err(error) => return Ok(OpenedState::Damaged(error.to_string())),
         }
+
         for other in files::names(&states).map_err(io_error(&states))? {
             let dir = states.join(&other);
             if other != name && dir.is_dir() {
@@ -363,7 +383,7 @@ impl Opening<'_> {
                 files::remove_dir(&dir).map_err(io_error(&dir))?;
             }
         }
-        Ok(Opened::Intact(store))
+        Ok(OpenedState::Intact(store))
     }
 
     /// Moves a damaged state aside and opens an empty database in its place. The damage marker remains, so that no
@@ -374,6 +394,7 @@ impl Opening<'_> {
         if let Some(aside) = damage::set_aside(self.dir).map_err(io_error(&states))? {
             tracing::warn!(dir = %aside.display(), "the damaged state was set aside; keep it until you know the cause");
         }
+
         let (_, empty) = next_state(self.dir).map_err(io_error(&states))?;
         files::create_dir(&empty).map_err(io_error(&empty))?;
         let db = db::open_state(&empty, &self.memory, &self.cache, Presence::Create).map_err(failed)?;
@@ -415,6 +436,7 @@ fn check_consistency(dir: &Path, log: &dyn LogEngine, state: &RocksStore) -> Res
     let machine = MachineState::decode(row)
         .map_err(|error| StoreError(format!("cannot decode the row of the state machine: {error}")))?;
     let damaged = |reason: String| Err(HomeError::Damaged { dir: dir.into(), reason });
+
     let bounds = log.bounds();
     if machine.applied_index > 0 && bounds.last.is_none() && log.vote().is_none() {
         return damaged(format!("its state ends at log entry {}, but its log is empty", machine.applied_index));

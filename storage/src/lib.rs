@@ -5,6 +5,10 @@
 //! checkpoints of the state that other replicas install as a whole.
 //!
 //! This crate knows nothing of openraft, the network or Kubernetes kinds.
+//!
+//! Read `home` (the data directory) and `format` first, then `log`, `state` and `snapshot`. `archive` and `restore`
+//! write and read backups, `check` and `damage` examine a damaged directory, and `db` has the RocksDB options that both
+//! databases share.
 #![forbid(unsafe_code)]
 
 mod archive;

@@ -55,6 +55,7 @@ impl LogRecord {
 /// Size of a record on disk without its payload, rounded up.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
 
+/// The beginning and the end of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
     /// The last purged entry. The first available entry follows it.
@@ -76,6 +77,7 @@ pub enum Loss {
 /// Called once, when a write is durable or has failed. Runs on the thread of the writer, so it must not block.
 pub type Completion = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
+/// Why the log could not be opened, read or written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     #[error("log entries {from}..{to} are not all available: the log has {first}..{end}")]
@@ -155,6 +157,7 @@ pub trait LogEngine: Send + Sync + 'static {
     /// Number of syncs since the log was opened.
     fn syncs(&self) -> u64;
 
+    /// The entries that the log has lost through damage, until the loss is resolved.
     fn loss(&self) -> Option<Loss> {
         None
     }

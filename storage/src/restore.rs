@@ -1,4 +1,5 @@
-//! Verifies backups, and restores them into a data directory that begins a new epoch.
+//! Verifies backups, and restores them into a data directory. Each restore begins a new *epoch*, whose replicas reject
+//! those of earlier epochs.
 //!
 //! [`quilt_state::new_epoch`] converts the state. The caller provides membership and vote.
 
@@ -12,7 +13,7 @@ use crate::archive;
 use crate::damage::DamageMarker;
 use crate::db::{self, Memory, Presence};
 use crate::files;
-use crate::format::{self, Identity, Stored};
+use crate::format::{self, Identity, IdentityFile};
 use crate::home::{self, Home, HomeError};
 use crate::log::{LogEngine, LogError, RocksLog};
 use crate::snapshot::{Manifest, SnapshotError, io_error, machine_state};
@@ -40,23 +41,25 @@ pub fn verify(backup: &Path, scratch: &Path) -> Result<Verified, HomeError> {
     })?
 }
 
-/// Calls `read` with the manifest and the state of a backup. `scratch` is as for [`verify`].
+/// Calls `read` with the manifest and the state of a backup. The backup is extracted into `scratch`, which must not
+/// exist, and is removed afterwards.
 ///
 /// # Errors
 /// The backup is incomplete or damaged, or a file cannot be read or written.
 pub fn read<T>(backup: &Path, scratch: &Path, read: impl FnOnce(Manifest, RocksStore) -> T) -> Result<T, HomeError> {
-    let result = unpacked(backup, scratch).map(|(manifest, store)| read(manifest, store));
+    let result = unpack_and_open(backup, scratch).map(|(manifest, store)| read(manifest, store));
     files::remove_dir(scratch).map_err(io_error(scratch))?;
     result
 }
 
 /// Extracts a backup into `dir` and opens its state.
-fn unpacked(backup: &Path, dir: &Path) -> Result<(Manifest, RocksStore), HomeError> {
+fn unpack_and_open(backup: &Path, dir: &Path) -> Result<(Manifest, RocksStore), HomeError> {
     let memory = Memory::default();
     let manifest = archive::unpack(backup, dir)?;
+
     let machine = machine_state(dir, &memory)?;
-    let of = Stored::new(Identity { cluster: manifest.cluster.clone(), replica: 0 }, manifest.epoch);
-    let found = machine.map(|machine| Manifest::of(&machine, &of));
+    let owner = IdentityFile::new(Identity { cluster: manifest.cluster.clone(), replica: 0 }, manifest.epoch);
+    let found = machine.map(|machine| Manifest::from_state(&machine, &owner));
     if !found.as_ref().is_some_and(|found| found.same_state(&manifest)) {
         let describe = |manifest: &Manifest| format!("revision {} at {}", manifest.revision, manifest.id());
         return Err(HomeError::Snapshot(SnapshotError::Content {
@@ -64,10 +67,12 @@ fn unpacked(backup: &Path, dir: &Path) -> Result<(Manifest, RocksStore), HomeErr
             expected: describe(&manifest),
         }));
     }
+
     let db = db::open_state(dir, &memory, &db::block_cache(&memory), Presence::Required).map_err(failed)?;
     Ok((manifest, RocksStore::new(db, DamageMarker::detached())))
 }
 
+/// The replica and the epoch that a backup is restored for.
 pub struct RestoreOptions<'a> {
     /// The replica that will use the data directory.
     pub identity: Identity,
@@ -89,19 +94,23 @@ pub struct RestoreOptions<'a> {
 pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<EpochSummary, HomeError> {
     let _lock = home::lock(dir)?;
     check_target(dir, &options.identity, options.epoch)?;
+
     let new = dir.join("restoring");
     files::remove_dir(&new).map_err(io_error(&new))?;
     files::create_dir(&new).map_err(io_error(&new))?;
     let summary = build(backup, &new, options)?;
+
     set_aside(dir, options.epoch)?;
     for name in home::DATA.iter().rev() {
         let from = new.join(name);
         let to = dir.join(name);
-        // Left by an interrupted restore into the same epoch. The data from before was set aside then.
+        // A directory here was left by an interrupted restore into the same epoch, which has set the earlier data aside
+        // already.
         files::remove_dir(&to).map_err(io_error(&to))?;
         std::fs::rename(&from, &to).map_err(io_error(&to))?;
         files::sync_dir(dir).map_err(io_error(dir))?;
     }
+
     files::remove_dir(&new).map_err(io_error(&new))?;
     Ok(summary)
 }
@@ -112,7 +121,7 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
 /// The directory belongs to another replica, or has the data of this or a later epoch.
 pub fn check_target(dir: &Path, identity: &Identity, epoch: u64) -> Result<(), HomeError> {
     let Some(stored) = format::read(dir)? else { return Ok(()) };
-    format::expect(dir, &stored, identity)?;
+    format::check_owner(dir, &stored, identity)?;
     if stored.epoch == epoch {
         return Err(HomeError::AlreadyRestored { dir: dir.to_owned(), epoch });
     }
@@ -126,20 +135,23 @@ pub fn check_target(dir: &Path, identity: &Identity, epoch: u64) -> Result<(), H
 /// Builds a complete data directory of the new epoch.
 fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<EpochSummary, HomeError> {
     let state = home::first_state(dir)?;
-    let (manifest, store) = unpacked(backup, &state)?;
+    let (manifest, store) = unpack_and_open(backup, &state)?;
     if manifest.cluster != options.identity.cluster {
         let found = manifest.cluster;
         let expected = options.identity.cluster.clone();
         return Err(SnapshotError::Manifest(crate::snapshot::ManifestError::Foreign { found, expected }).into());
     }
+
     let broken = |error: quilt_state::ApplyError| quilt_state::StoreError(error.to_string());
     let summary = new_epoch(&store, &options.state).map_err(broken)?;
     store.flush()?;
     drop(store);
+
     create_log(&dir.join("log"), options)?;
-    let stored = Stored::new(options.identity.clone(), options.epoch);
+    let stored = IdentityFile::new(options.identity.clone(), options.epoch);
     format::write(dir, &stored, &manifest.level())?;
-    // Checks that the directory opens. New replicas need the snapshot, since nobody has the entries before this log.
+
+    // Opening checks the directory. New replicas need the snapshot, since no replica has the entries before this log.
     Home::open(dir, options.identity.clone())?.snapshots.build()?;
     Ok(summary)
 }
@@ -148,11 +160,13 @@ fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<Epoc
 fn create_log(dir: &Path, options: &RestoreOptions<'_>) -> Result<(), HomeError> {
     files::create_dir(dir).map_err(io_error(dir))?;
     let log = RocksLog::open(dir, &Memory::default())?;
+
     let (done, durable) = mpsc::channel();
     let purged = done.clone();
     // Sending fails only if this function has returned with an error already.
     log.purge(options.state.position, Box::new(move |result| drop(purged.send(result))));
     log.save_vote(options.vote.clone(), Box::new(move |result| drop(done.send(result))));
+
     for _ in 0..2 {
         durable.recv().map_err(|_| LogError::Stopped("its writer ended".into()))??;
     }

@@ -19,8 +19,8 @@ const SLOTS: usize = 1 << 19;
 /// Slots that are allocated together: a page of memory.
 const PAGE_SLOTS: usize = 512;
 
-/// Bits of a slot for the revision, counted from the cache's base. The others are a tag that distinguishes keys with the
-/// same slot.
+/// Bits of a slot for the revision, counted from the cache's base. The remaining bits are a tag that distinguishes keys
+/// with the same slot.
 const REVISION_BITS: u32 = 44;
 const REVISION_MAX: u64 = (1 << REVISION_BITS) - 1;
 
@@ -30,7 +30,8 @@ const REVISION_MAX: u64 = (1 << REVISION_BITS) - 1;
 /// at that revision, it is therefore the newest one of the key, even if the entry comes from another key.
 pub(crate) struct RevisionCache {
     pages: Box<[OnceLock<Box<[AtomicU64]>>]>,
-    /// The revision before the first write. After a restore, revisions begin at a time in microseconds, which no slot holds.
+    /// The revision before the first write. Slots store the distance from it, because revisions after a restore begin
+    /// at a time in microseconds, which does not fit in a slot.
     base: OnceLock<u64>,
 }
 
@@ -45,12 +46,12 @@ impl RevisionCache {
         Self { pages: (0..slots.div_ceil(PAGE_SLOTS)).map(|_| OnceLock::new()).collect(), base: OnceLock::new() }
     }
 
-    /// Records that `row` was written. Has to be called after the write, and before anybody is notified of it.
+    /// Records that `row` was written. Has to be called after the write, and before any reader is notified of it.
     pub(crate) fn record_write(&self, row: &[u8]) {
-        let Some((hash, revision)) = split(row) else { return };
+        let Some((hash, revision)) = split_row_key(row) else { return };
         let Some(page) = self.pages.get(self.page(hash)) else { return };
         let page = page.get_or_init(|| (0..PAGE_SLOTS).map(|_| AtomicU64::new(0)).collect());
-        let Some(slot) = page.get(index(hash)) else { return };
+        let Some(slot) = page.get(index_in_page(hash)) else { return };
 
         let base = *self.base.get_or_init(|| revision.saturating_sub(1));
         let offset = revision.saturating_sub(base);
@@ -61,10 +62,11 @@ impl RevisionCache {
 
     /// The newest row of the same key as `from`, if it is cached and not newer than `from`. The row may not exist.
     pub(crate) fn newest_row(&self, from: &[u8]) -> Option<Bytes> {
-        let (hash, revision_max) = split(from)?;
-        let entry = self.pages.get(self.page(hash))?.get()?.get(index(hash))?.load(Ordering::Acquire);
+        let (hash, revision_max) = split_row_key(from)?;
+        let entry = self.pages.get(self.page(hash))?.get()?.get(index_in_page(hash))?.load(Ordering::Acquire);
         let offset = entry & REVISION_MAX;
         let revision = self.base.get()? + offset;
+
         if entry >> REVISION_BITS != tag(hash) || offset == 0 || revision > revision_max {
             return None;
         }
@@ -78,12 +80,12 @@ impl RevisionCache {
 }
 
 /// Splits a row key into the hash of the key and the revision, which is stored inverted.
-fn split(row: &[u8]) -> Option<(u64, u64)> {
+fn split_row_key(row: &[u8]) -> Option<(u64, u64)> {
     let (stem, tail) = row.split_last_chunk::<8>()?;
     Some((xxh3_64(stem), !u64::from_be_bytes(*tail)))
 }
 
-const fn index(hash: u64) -> usize {
+const fn index_in_page(hash: u64) -> usize {
     hash as usize % PAGE_SLOTS
 }
 
@@ -109,12 +111,14 @@ mod tests {
         let cache = RevisionCache::with_slots(PAGE_SLOTS);
         let mut written = BTreeSet::new();
         let mut hits = 0;
+
         for revision in 1..20_000_u64 {
             // Some keys are written often, some seldom, and several at the same revision.
             for key in [revision * revision % 40, revision * 7 % 4_001] {
                 cache.record_write(&row(key, revision));
                 written.insert(row(key, revision));
             }
+
             let key = revision * 13 % 4_001;
             for requested in [revision, revision.saturating_sub(30)] {
                 let from = row(key, requested);
@@ -126,6 +130,7 @@ mod tests {
                 }
             }
         }
+
         assert!(hits > 2_000, "only {hits} found");
     }
 

@@ -1,9 +1,9 @@
-//! Snapshots: the whole state at one log position.
+//! Builds, keeps and installs snapshots. A snapshot is the whole state at one position of the Raft log.
 //!
-//! A snapshot is built as a checkpoint, which needs only a flush and hard links. It is sent file by file; files are
-//! identified by checksum, so an interrupted transfer continues with what is missing. The received state is prepared
-//! next to the current one and becomes current with a single rename. After a crash the replica therefore has either the
-//! old state or the new one, and [`crate::Home`] removes the other when it opens.
+//! A snapshot is built as a RocksDB checkpoint, which needs only a flush and hard links. It is sent file by file; files
+//! are identified by checksum, so an interrupted transfer continues with what is missing. The received state is
+//! prepared next to the current one and becomes current with a single rename. After a crash the replica therefore has
+//! either the old state or the new one, and [`crate::Home`] removes the other when it opens.
 //!
 //! The network transfer itself is not part of this crate.
 
@@ -32,17 +32,20 @@ pub use receive::SnapshotReceiver;
 use crate::damage::DamageMarker;
 use crate::db::{self, Memory};
 use crate::files;
-use crate::format::{self, Stored};
+use crate::format::{self, IdentityFile};
 use crate::log::LogPosition;
 use crate::state::{RocksStore, row};
 
+/// File of a snapshot that lists its other files.
 const MANIFEST: &str = "manifest";
 /// File of the data directory with the last known members.
 const MEMBERS: &str = "members";
+/// Directory of a snapshot with the files of the database.
 const DATA: &str = "data";
 /// Suffix of a snapshot that is not complete.
 const UNFINISHED: &str = ".unfinished";
 
+/// Why a snapshot or a backup could not be built, read or installed.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("{path}: {source}")]
@@ -76,6 +79,7 @@ pub enum SnapshotError {
     Superseded,
 }
 
+/// Returns a function that adds `path` to an IO error.
 pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SnapshotError + use<> {
     let path = path.to_owned();
     move |source| SnapshotError::Io { path, source }
@@ -105,12 +109,13 @@ impl Snapshot {
         let path = self.dir.join(DATA).join(&entry.name);
         let left = entry.size.saturating_sub(offset);
         let mut chunk = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(max_bytes)];
+
         let opened = File::open(&path).map_err(io_error(&path))?;
         opened.read_exact_at(&mut chunk, offset).map_err(io_error(&path))?;
         Ok(chunk.into())
     }
 
-    /// Opens its state for reading. The snapshot must outlive the result.
+    /// Opens the state in the snapshot for reading. The snapshot must outlive the result.
     ///
     /// # Errors
     /// A file is damaged or cannot be read.
@@ -155,10 +160,11 @@ pub struct Snapshots {
     shared: Arc<Shared>,
 }
 
+/// The state that all clones of [`Snapshots`] share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) home: PathBuf,
-    pub(crate) stored: Stored,
+    pub(crate) stored: IdentityFile,
     pub(crate) memory: Memory,
     pub(crate) cache: SharedCache,
     pub(crate) store: RocksStore,
@@ -167,7 +173,7 @@ pub(crate) struct Shared {
     pub(crate) missing: Mutex<Option<String>>,
     /// Held while a snapshot is built.
     building: Mutex<()>,
-    /// What is left of [`Snapshots::allow_pauses`].
+    /// The remaining time for which building may sleep. See [`Snapshots::allow_pauses`].
     pauses: Mutex<Duration>,
     /// Held while the staging directory is used.
     pub(crate) transfer: Mutex<()>,
@@ -175,7 +181,7 @@ pub(crate) struct Shared {
     pub(crate) transfers: AtomicU64,
 }
 
-/// RocksDB's cache does not implement `Debug`.
+/// The block cache of the state, in a wrapper because RocksDB's cache does not implement `Debug`.
 #[derive(Clone)]
 pub(crate) struct SharedCache(pub(crate) Cache);
 
@@ -186,7 +192,7 @@ impl std::fmt::Debug for SharedCache {
 }
 
 /// Directory of complete snapshots.
-pub(crate) fn kept(home: &Path) -> PathBuf {
+pub(crate) fn snapshots_dir(home: &Path) -> PathBuf {
     home.join("snapshots")
 }
 
@@ -199,20 +205,22 @@ impl Snapshots {
     /// Opens the snapshots of a data directory. Deletes all but the newest complete one.
     pub(crate) fn open(
         home: &Path,
-        stored: Stored,
+        stored: IdentityFile,
         memory: Memory,
         cache: Cache,
         store: RocksStore,
         missing: Option<String>,
     ) -> Result<Self, SnapshotError> {
-        for dir in [kept(home), staging(home)] {
+        for dir in [snapshots_dir(home), staging(home)] {
             files::create_dir(&dir).map_err(io_error(&dir))?;
         }
+
         let staging = staging(home);
         for name in files::names(&staging).map_err(io_error(&staging))? {
             let path = staging.join(name);
             std::fs::remove_file(&path).map_err(io_error(&path))?;
         }
+
         let newest = newest_complete(home, &stored)?;
         Ok(Self {
             shared: Arc::new(Shared {
@@ -236,7 +244,8 @@ impl Snapshots {
         self.shared.newest.lock().clone()
     }
 
-    /// Lets [`Snapshots::build`] take this much longer, and leave CPU and disk to requests. Also acts on one that runs.
+    /// Lets [`Snapshots::build`] sleep for up to `total`, to leave CPU and disk to requests. Also applies to a build
+    /// that is running.
     pub fn allow_pauses(&self, total: Duration) {
         *self.shared.pauses.lock() = total;
     }
@@ -249,23 +258,27 @@ impl Snapshots {
     pub fn build(&self) -> Result<Arc<Snapshot>, SnapshotError> {
         let _building = self.shared.building.lock();
         let newest = self.newest();
-        let kept = kept(&self.shared.home);
-        let unfinished = kept.join(format!("build{UNFINISHED}"));
+
+        let snapshots_dir = snapshots_dir(&self.shared.home);
+        let unfinished = snapshots_dir.join(format!("build{UNFINISHED}"));
         files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
         files::create_dir(&unfinished).map_err(io_error(&unfinished))?;
+
         let data = unfinished.join(DATA);
         self.shared.store.checkpoint(&data)?;
         let machine = machine_state(&data, &self.shared.memory)?.ok_or(SnapshotError::Empty)?;
-        let mut manifest = Manifest::of(&machine, &self.shared.stored);
+        let mut manifest = Manifest::from_state(&machine, &self.shared.stored);
         if let Some(newest) = newest.filter(|newest| newest.manifest.same_state(&manifest)) {
             files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
             return Ok(newest);
         }
+
         for name in files::names(&data).map_err(io_error(&data))? {
             if Manifest::is_snapshot_file(&name) {
                 manifest.files.push(self.describe(&data, name)?);
             }
         }
+
         self.keep(manifest, &unfinished)
     }
 
@@ -273,7 +286,7 @@ impl Snapshots {
     /// replaced. If the state shares the damaged file, marks the state as damaged.
     ///
     /// # Errors
-    /// As [`Snapshots::build`], or the state is damaged as well.
+    /// The errors of [`Snapshots::build`], or the state is damaged as well.
     pub fn replace_damaged(&self, damaged: LogPosition, what: &str) -> Result<Arc<Snapshot>, SnapshotError> {
         let old = {
             let mut newest = self.shared.newest.lock();
@@ -286,6 +299,7 @@ impl Snapshots {
             }
         };
         tracing::error!(what, "a snapshot is damaged; building another");
+
         for file in 0..old.manifest.files.len() {
             let Some(damage) = old.damage(file)? else { continue };
             let file = old.manifest.file(file)?;
@@ -296,7 +310,8 @@ impl Snapshots {
                 return Err(SnapshotError::Store(StoreError(damage)));
             }
         }
-        // Delete it now, not with the last reference: the next snapshot may have the same directory.
+
+        // Delete the snapshot now, not with its last reference: the next snapshot may have the same directory.
         files::remove_dir(&old.dir).map_err(io_error(&old.dir))?;
         self.build()
     }
@@ -309,12 +324,13 @@ impl Snapshots {
             && let Some(known) = newest.manifest.files.iter().find(|file| file.name == name)
         {
             let shared = newest.dir.join(DATA).join(&name);
-            let same =
+            let is_same_file =
                 std::fs::metadata(&shared).is_ok_and(|other| (other.dev(), other.ino()) == (found.dev(), found.ino()));
-            if same {
+            if is_same_file {
                 return Ok(known.clone());
             }
         }
+
         let (sha256, size) = files::checksum_with_pauses(&path, &self.shared.pauses).map_err(io_error(&path))?;
         Ok(ManifestFile { name, size, sha256: sha256.into() })
     }
@@ -325,17 +341,20 @@ impl Snapshots {
         files::replace(&path, &manifest.encode()).map_err(io_error(&path))?;
         let data = unfinished.join(DATA);
         files::sync_dir(&data).map_err(io_error(&data))?;
-        let kept = kept(&self.shared.home);
-        let dir = kept.join(manifest.id());
+
+        let snapshots_dir = snapshots_dir(&self.shared.home);
+        let dir = snapshots_dir.join(manifest.id());
         let mut newest = self.shared.newest.lock();
         // A later snapshot may have been received while this one was built.
         if let Some(newest) = newest.as_ref().filter(|newest| newest.manifest.position() >= manifest.position()) {
             files::remove_dir(unfinished).map_err(io_error(unfinished))?;
             return Ok(newest.clone());
         }
+
         files::remove_dir(&dir).map_err(io_error(&dir))?;
         std::fs::rename(unfinished, &dir).map_err(io_error(&dir))?;
-        files::sync_dir(&kept).map_err(io_error(&kept))?;
+        files::sync_dir(&snapshots_dir).map_err(io_error(&snapshots_dir))?;
+
         let snapshot = Arc::new(Snapshot { dir, manifest, replaced: AtomicBool::new(false) });
         if let Some(old) = newest.replace(snapshot.clone()) {
             old.replaced.store(true, Ordering::Release);
@@ -354,7 +373,7 @@ impl Snapshots {
         self.shared.store.damage_marker().mark_damaged(what);
     }
 
-    /// Marks the state as damaged, and discards the own snapshot: it is unknown since when the state is damaged.
+    /// Marks the state as damaged, and discards this replica's snapshot: it is unknown since when the state is damaged.
     pub fn mark_all_damaged(&self, what: &str) {
         self.mark_state_damaged(what);
         if let Some(own) = self.shared.newest.lock().take() {
@@ -387,7 +406,8 @@ impl Snapshots {
     /// Free and total bytes of the disk of the data directory.
     #[must_use]
     pub fn space(&self) -> Option<(u64, u64)> {
-        // Through the C library, like all that RocksDB does to the disk, so that the fault shim sees it.
+        // This calls the C library, as RocksDB does for all disk access, so that the tests' fault injection sees the
+        // call.
         let disk = nix::sys::statvfs::statvfs(&self.shared.home).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
         Some((bytes(disk.blocks_available()), bytes(disk.blocks())))
@@ -429,6 +449,7 @@ impl Snapshots {
             Some(purged) if index < purged => Err(format!("the log no longer has the entries after {index}")),
             _ => self.install_own(&own).map_err(|error| error.to_string()),
         };
+
         match restored {
             Ok(()) => tracing::warn!(index, "the state was restored from this replica's own snapshot"),
             Err(reason) => {
@@ -439,16 +460,21 @@ impl Snapshots {
         }
     }
 
+    /// Verifies this replica's own snapshot, and makes a copy of it the current state.
     fn install_own(&self, own: &Snapshot) -> Result<(), SnapshotError> {
         let data = own.dir.join(DATA);
         for file in &own.manifest.files {
             let path = data.join(&file.name);
             let (found, _) = files::checksum(&path).map_err(io_error(&path))?;
             if found != file.sha256 {
-                let (file, expected) = (file.name.clone(), file.checksum());
-                return Err(SnapshotError::Checksum { file, found: hex::encode(found), expected });
+                return Err(SnapshotError::Checksum {
+                    file: file.name.clone(),
+                    found: hex::encode(found),
+                    expected: file.checksum(),
+                });
             }
         }
+
         let (name, dir) = crate::home::next_state(&self.shared.home).map_err(io_error(&self.shared.home))?;
         let staged = receive::StagedState { manifest: &own.manifest, dir: &dir };
         let opened = staged.place_files(|file| data.join(&file.name)).and_then(|()| staged.verify(&self.shared));
@@ -469,7 +495,7 @@ impl Snapshots {
     }
 }
 
-/// See [`Snapshots::raise_level`].
+/// Raises the feature level in the identity file of a data directory.
 fn raise_level(home: &Path, level: &FeatureLevel) -> Result<(), SnapshotError> {
     format::raise_level(home, level).map_err(|error| io_error(home)(io::Error::other(error)))
 }
@@ -484,13 +510,14 @@ pub(crate) fn machine_state(dir: &Path, memory: &Memory) -> Result<Option<Machin
 
 /// Verifies the files of complete snapshots. Returns a sentence for each damaged file.
 pub(crate) fn damaged_files(home: &Path) -> io::Result<Vec<String>> {
-    let kept = kept(home);
+    let snapshots_dir = snapshots_dir(home);
     let mut damaged = Vec::new();
-    if !kept.is_dir() {
+    if !snapshots_dir.is_dir() {
         return Ok(damaged);
     }
-    for name in files::names(&kept)? {
-        let dir = kept.join(&name);
+
+    for name in files::names(&snapshots_dir)? {
+        let dir = snapshots_dir.join(&name);
         let Some(content) = files::read_optional(&dir.join(MANIFEST))? else { continue };
         let manifest = match Manifest::decode(&content) {
             Ok(manifest) => manifest,
@@ -499,6 +526,7 @@ pub(crate) fn damaged_files(home: &Path) -> io::Result<Vec<String>> {
                 continue;
             }
         };
+
         for file in &manifest.files {
             let path = dir.join(DATA).join(&file.name);
             match files::checksum(&path) {
@@ -512,22 +540,25 @@ pub(crate) fn damaged_files(home: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Finds the newest complete snapshot and removes all others.
-fn newest_complete(home: &Path, stored: &Stored) -> Result<Option<Snapshot>, SnapshotError> {
-    let kept = kept(home);
+fn newest_complete(home: &Path, stored: &IdentityFile) -> Result<Option<Snapshot>, SnapshotError> {
+    let snapshots_dir = snapshots_dir(home);
     let mut newest: Option<Snapshot> = None;
-    for name in files::names(&kept).map_err(io_error(&kept))? {
-        let dir = kept.join(&name);
+    for name in files::names(&snapshots_dir).map_err(io_error(&snapshots_dir))? {
+        let dir = snapshots_dir.join(&name);
         let path = dir.join(MANIFEST);
         let manifest = if name.ends_with(UNFINISHED) {
             None
         } else {
             let content = files::read_optional(&path).map_err(io_error(&path))?;
-            content.and_then(|content| Manifest::decode(&content).ok()).filter(|m| m.accept(stored).is_ok())
+            content
+                .and_then(|content| Manifest::decode(&content).ok())
+                .filter(|manifest| manifest.accept(stored).is_ok())
         };
         let Some(manifest) = manifest else {
             files::remove_dir(&dir).map_err(io_error(&dir))?;
             continue;
         };
+
         // The names sort by position, so a later one is newer.
         if let Some(older) = newest.replace(Snapshot { dir, manifest, replaced: AtomicBool::new(false) }) {
             older.replaced.store(true, Ordering::Release);

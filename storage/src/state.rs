@@ -21,17 +21,18 @@ use crate::statistics::DatabaseStatistics;
 /// The durable store of one replica. Clones share it.
 #[derive(Clone)]
 pub struct RocksStore {
-    current: Arc<RwLock<Current>>,
+    current: Arc<RwLock<CurrentDatabase>>,
     damage: DamageMarker,
 }
 
+/// The database in use, and the cache that belongs to it.
 #[derive(Clone)]
-struct Current {
+struct CurrentDatabase {
     db: Arc<DB>,
     revisions: Arc<RevisionCache>,
 }
 
-impl Current {
+impl CurrentDatabase {
     fn new(db: DB) -> Self {
         Self { db: Arc::new(db), revisions: Arc::default() }
     }
@@ -45,13 +46,14 @@ impl std::fmt::Debug for RocksStore {
 
 impl RocksStore {
     pub(crate) fn new(db: DB, damage: DamageMarker) -> Self {
-        Self { current: Arc::new(RwLock::new(Current::new(db))), damage }
+        Self { current: Arc::new(RwLock::new(CurrentDatabase::new(db))), damage }
     }
 
     pub(crate) const fn damage_marker(&self) -> &DamageMarker {
         &self.damage
     }
 
+    /// Returns a function that converts an error of a read at `key`, and marks the state if the error means damage.
     fn failed(&self, family: Family, key: &[u8]) -> impl Fn(rocksdb::Error) -> StoreError {
         move |error| self.damage.store_error(Some(family), key, &error)
     }
@@ -68,7 +70,7 @@ impl RocksStore {
 
     /// Replaces the database and returns the old one.
     pub(crate) fn swap(&self, db: DB) -> Arc<DB> {
-        std::mem::replace(&mut *self.current.write(), Current::new(db)).db
+        std::mem::replace(&mut *self.current.write(), CurrentDatabase::new(db)).db
     }
 
     /// Flushes the state and copies it with hard links into `dir`, which must not exist.
@@ -79,6 +81,7 @@ impl RocksStore {
         checkpoint.create_checkpoint(dir).map_err(failed)
     }
 
+    /// Visits the rows in `range` until the visitor stops.
     fn visit(
         &self,
         mut options: ReadOptions,
@@ -91,12 +94,15 @@ impl RocksStore {
         if from >= to {
             return Ok(());
         }
+
         let db = self.db();
         options.set_iterate_upper_bound(to);
-        // Without this, RocksDB may use the filters by key to skip tables, although the range has many keys.
+        // Without this, RocksDB may use the Bloom filters of single keys to skip tables, although the range has many
+        // keys.
         options.set_total_order_seek(true);
         let mut cursor = db.raw_iterator_cf_opt(cf(&db, family)?, options);
         cursor.seek(from);
+
         // For the error message: the damage is at or after the last row that was read.
         let mut last = from.to_vec();
         while let Some((key, value)) = cursor.item() {
@@ -108,11 +114,12 @@ impl RocksStore {
                 Step::Stop => return Ok(()),
             }
         }
+
         // A cursor also becomes invalid when a block cannot be read or its checksum does not match.
         cursor.status().map_err(self.failed(family, &last))
     }
 
-    /// May block for as long as the disk hangs.
+    /// Reads RocksDB's statistics. May block for as long as the disk hangs.
     #[must_use]
     pub fn read_statistics(&self) -> DatabaseStatistics {
         DatabaseStatistics::read(&self.db(), &Family::ALL.map(Family::name))
@@ -150,6 +157,7 @@ pub(crate) fn row(db: &DB, family: Family, key: &[u8]) -> Result<Option<Bytes>, 
     Ok(row.map(|value| Bytes::copy_from_slice(&value)))
 }
 
+/// Returns RocksDB's handle of a column family.
 pub(crate) fn cf(db: &DB, family: Family) -> Result<&ColumnFamily, StoreError> {
     db.cf_handle(family.name()).ok_or_else(|| StoreError(format!("family {:?} is missing", family.name())))
 }
@@ -195,11 +203,13 @@ impl Store for RocksStore {
     }
 
     fn first_version(&self, from: &[Bytes], visit: &mut dyn FnMut(usize, &[u8]) -> Step) -> Result<(), StoreError> {
-        let Current { db, revisions } = self.current.read().clone();
+        let CurrentDatabase { db, revisions } = self.current.read().clone();
         let versions = cf(&db, Family::Versions)?;
+
         // All searches share one cursor, because creating one costs more than a seek.
         let mut cursor = None;
         for (index, from) in from.iter().enumerate() {
+            // If the newest revision of the key is cached, a point lookup is enough.
             if let Some(row) = revisions.newest_row(from)
                 && let Some(value) = db.get_pinned_cf(versions, &row).map_err(self.failed(Family::Versions, &row))?
             {
@@ -208,9 +218,10 @@ impl Store for RocksStore {
                 }
                 continue;
             }
+
             let cursor = cursor.get_or_insert_with(|| {
                 let mut options = ReadOptions::default();
-                // Lets RocksDB use the filters by key to skip tables.
+                // Lets RocksDB use the Bloom filters to skip tables.
                 options.set_prefix_same_as_start(true);
                 db.raw_iterator_cf_opt(versions, options)
             });
@@ -222,7 +233,7 @@ impl Store for RocksStore {
                     }
                 }
                 Some(_) => {}
-                // After the last row, or at a block that cannot be read.
+                // The cursor is after the last row, or at a block that cannot be read.
                 None => cursor.status().map_err(self.failed(Family::Versions, from))?,
             }
         }
@@ -230,9 +241,10 @@ impl Store for RocksStore {
     }
 
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
-        let Current { db, revisions } = self.current.read().clone();
+        let CurrentDatabase { db, revisions } = self.current.read().clone();
         // Allocated at once, since a growing batch would be copied several times.
         let mut rows = WriteBatch::with_capacity_bytes(batch.writes.iter().map(size).sum());
+
         // Consecutive writes are mostly of one family, so its handle is kept.
         let mut last = None;
         for write in &batch.writes {
@@ -246,9 +258,11 @@ impl Store for RocksStore {
                 None => rows.delete_cf(family, &write.key),
             }
         }
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         db.write_opt(rows, &options).map_err(|error| self.damage.store_error(None, &[], &error))?;
+
         for write in &batch.writes {
             if write.family == Family::Versions && write.value.is_some() {
                 revisions.record_write(&write.key);
@@ -263,6 +277,7 @@ impl Store for RocksStore {
         for family in Family::ALL {
             families.push(cf(&db, family)?);
         }
+
         let mut options = FlushOptions::default();
         options.set_wait(true);
         db.flush_cfs_opt(&families, &options).map_err(|error| self.damage.store_error(None, &[], &error))

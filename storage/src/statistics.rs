@@ -14,9 +14,10 @@ pub enum WriteStall {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseStatistics {
     pub stall: WriteStall,
-    /// Memtables that wait for a flush, in the family that has most. The limits apply to each family.
+    /// The largest number of memtables that wait for a flush in one column family. RocksDB's limits apply to each
+    /// family.
     pub waiting_memtables: u64,
-    /// Tables of level 0, which wait for a compaction, in the family that has most.
+    /// The largest number of level-0 tables, which wait for a compaction, in one column family.
     pub waiting_tables: u64,
     /// An estimate of what compactions have to rewrite.
     pub pending_compaction_bytes: u64,
@@ -29,7 +30,8 @@ pub struct DatabaseStatistics {
 }
 
 impl DatabaseStatistics {
-    /// Takes the mutex of the database, so it may block for as long as the disk hangs.
+    /// Reads the statistics of the named column families. Takes the mutex of the database, so it may block for as long
+    /// as the disk hangs.
     pub(crate) fn read(db: &DB, family_names: &[&str]) -> Self {
         let families: Vec<&ColumnFamily> = family_names.iter().filter_map(|name| db.cf_handle(name)).collect();
         let read_all = |name: &properties::PropName| -> Vec<u64> {

@@ -33,6 +33,7 @@ fn create(dir: &Path) {
     let home = open(dir).unwrap();
     let mut machine = Machine::open(Arc::new(home.state.clone())).unwrap();
     wait(|done| home.log.save_vote("vote".into(), done));
+
     for n in 1..=200_u64 {
         let record = LogRecord { index: n, term: 1, leader: 1, payload: format!("entry {n} ").repeat(5).into() };
         wait(|done| home.log.append(vec![record], done));
@@ -40,6 +41,7 @@ fn create(dir: &Path) {
         let position = Position { index: n, term: 1, leader: 1 };
         machine.apply(&[Input { position, payload: Payload::Entry(entry) }]).unwrap();
     }
+
     home.state.flush().unwrap();
 }
 
@@ -80,7 +82,7 @@ fn flip(path: &Path, at: u64) {
     std::fs::write(path, content).unwrap();
 }
 
-/// When damage was detected.
+/// How many flipped bytes were detected by a read, were detected at the start, or were harmless.
 #[derive(Debug, Default)]
 struct Tally {
     by_a_read: u32,
@@ -96,6 +98,7 @@ fn a_flipped_byte_of_the_state_is_never_served() {
     let work = tempfile::tempdir().unwrap();
     create(original.path());
     let written = rows(&open(original.path()).unwrap()).unwrap();
+
     let mut tally = Tally::default();
     for file in files(&original.path().join("state")) {
         let relative = file.strip_prefix(original.path()).unwrap();
@@ -104,11 +107,13 @@ fn a_flipped_byte_of_the_state_is_never_served() {
         if length == 0 || file.file_name().is_some_and(|name| name == "LOG") {
             continue;
         }
+
         for at in offsets(length, if file.extension().is_some_and(|ending| ending == "sst") { 10 } else { 4 }) {
             let dir = work.path().join("data");
             copy_tree(original.path(), &dir);
             flip(&dir.join(relative), at);
             let place = format!("{} at {at}", relative.display());
+
             let home = open(&dir).unwrap_or_else(|error| panic!("{place}: {error}"));
             match home.snapshots.missing() {
                 Some(_) => tally.at_start += 1,
@@ -124,6 +129,7 @@ fn a_flipped_byte_of_the_state_is_never_served() {
                         assert!(damage.contains("family") || damage.contains("families"), "{place}: {damage}");
                         drop(home);
                         assert!(Home::is_marked_damaged(&dir), "{place}");
+
                         // The next start sets the state aside, and keeps it for investigation.
                         let home = open(&dir).unwrap();
                         assert!(home.snapshots.missing().is_some(), "{place}");
@@ -134,9 +140,11 @@ fn a_flipped_byte_of_the_state_is_never_served() {
                     }
                 },
             }
+
             std::fs::remove_dir_all(&dir).unwrap();
         }
     }
+
     assert!(tally.by_a_read > 5, "{tally:?}");
     assert!(tally.at_start > 2, "{tally:?}");
     assert!(tally.harmless > 2, "{tally:?}");
@@ -172,13 +180,16 @@ fn resolve_loss(dir: &Path, home: Home, place: &str) {
     let at = LogPosition { index: 200, term: 1, leader: 1 };
     wait(|done| home.log.resolve_loss(at, done));
     assert_eq!(home.log.loss(), None, "{place}");
+
     let next = LogRecord { index: 201, term: 1, leader: 1, payload: "entry 201 ".repeat(5).into() };
     wait(|done| home.log.append(vec![next], done));
+
     drop(home);
     let home = open(dir).unwrap();
     assert_eq!(home.log.loss(), None, "{place}");
     let bounds = home.log.bounds();
-    assert_eq!((bounds.purged, bounds.last.map(|last| last.index)), (Some(at), Some(201)), "{place}");
+    assert_eq!(bounds.purged, Some(at), "{place}");
+    assert_eq!(bounds.last.map(|last| last.index), Some(201), "{place}");
     assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]), "{place}");
 }
 
@@ -190,6 +201,7 @@ fn a_flipped_byte_of_the_log_is_repaired() {
     let original = tempfile::tempdir().unwrap();
     let work = tempfile::tempdir().unwrap();
     create(original.path());
+
     let mut upto = 0;
     let mut unknown = 0;
     let mut harmless = 0;
@@ -206,11 +218,13 @@ fn a_flipped_byte_of_the_log_is_repaired() {
             if length == 0 || file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("LOG")) {
                 continue;
             }
+
             for at in offsets(length, 8) {
                 let dir = work.path().join("data");
                 copy_tree(original.path(), &dir);
                 flip(&dir.join(relative), at);
                 let place = format!("{} at {at}", relative.display());
+
                 let home = open(&dir).unwrap_or_else(|error| panic!("{place}: {error}"));
                 let home = read_log(&dir, home, &place);
                 assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]), "{place}");
@@ -236,10 +250,12 @@ fn a_flipped_byte_of_the_log_is_repaired() {
                         }
                     }
                 }
+
                 std::fs::remove_dir_all(&dir).unwrap();
             }
         }
     }
+
     let tally = format!("{upto} up to an entry, {unknown} unknown, {harmless} harmless, {torn} torn");
     assert!(unknown > 5, "{tally}");
     assert!(harmless > 5, "{tally}");
@@ -253,6 +269,7 @@ fn entries_after_the_damage_are_kept() {
         let home = open(original.path()).unwrap();
         wait(|done| home.log.save_vote("vote".into(), done));
     }
+
     for part in 0..4_u64 {
         let home = open(original.path()).unwrap();
         let records = (part * 500 + 1..=part * 500 + 500).map(|index| LogRecord {
@@ -263,6 +280,7 @@ fn entries_after_the_damage_are_kept() {
         });
         wait(|done| home.log.append(records.collect(), done));
     }
+
     drop(open(original.path()).unwrap());
     let tables: Vec<PathBuf> = files(&original.path().join("log"))
         .into_iter()
@@ -271,12 +289,14 @@ fn entries_after_the_damage_are_kept() {
         })
         .collect();
     assert_eq!(tables.len(), 4);
+
     for (part, table) in (0_u64..).zip(&tables) {
         let work = tempfile::tempdir().unwrap();
         let dir = work.path().join("data");
         copy_tree(original.path(), &dir);
         flip(&dir.join(table.strip_prefix(original.path()).unwrap()), 1_000);
         let place = format!("table {part}");
+
         let home = read_log(&dir, open(&dir).unwrap(), &place);
         let Some(Loss::Upto(lost)) = home.log.loss() else { panic!("{place}: {:?}", home.log.loss()) };
         assert!((part * 500 + 1..part * 500 + 500).contains(&lost), "{place}: {lost}");
@@ -284,6 +304,7 @@ fn entries_after_the_damage_are_kept() {
         assert_eq!((bounds.purged.unwrap().index, bounds.last.unwrap().index), (lost, 2_000), "{place}");
         assert_eq!(home.log.read(lost + 1..2_001).unwrap().len() as u64, 2_000 - lost, "{place}");
         drop(home);
+
         // The restored state may end at the last lost entry, at a later one, or after the end of the log.
         for at in [lost, lost + 1, 2_000, 2_500] {
             let again = work.path().join("again");
@@ -291,8 +312,10 @@ fn entries_after_the_damage_are_kept() {
             let log = RocksLog::open(&again, &Memory::default()).unwrap();
             wait(|done| log.resolve_loss(LogPosition { index: at, term: 9, leader: 0 }, done));
             drop(log);
+
             let log = RocksLog::open(&again, &Memory::default()).unwrap();
-            assert_eq!((log.loss(), log.vote().as_deref()), (None, Some(&b"vote"[..])), "{place}");
+            assert_eq!(log.loss(), None, "{place}");
+            assert_eq!(log.vote().as_deref(), Some(&b"vote"[..]), "{place}");
             let bounds = log.bounds();
             assert_eq!((bounds.purged.unwrap().index, bounds.last.unwrap().index), (at, at.max(2_000)), "{place}");
             assert_eq!(log.read(at + 1..at.max(2_000) + 1).unwrap().len() as u64, 2_000 - at.min(2_000));
@@ -308,13 +331,16 @@ fn entries_after_the_damage_are_kept() {
 fn a_damaged_log_without_its_vote_is_refused() {
     let original = tempfile::tempdir().unwrap();
     create(original.path());
+
     let log = original.path().join("log");
     let wal = files(&log).into_iter().find(|file| file.extension().is_some_and(|ending| ending == "log")).unwrap();
     flip(&wal, 100);
     flip(&log.join("VOTE"), 100);
+
     let report = check(original.path()).unwrap();
     assert_eq!(report.remedy, Remedy::Replace, "{:?}", report.problems);
     assert!(report.problems.iter().any(|problem| problem.contains("its vote is lost as well")));
+
     for _ in 0..2 {
         match open(original.path()) {
             Err(HomeError::Log(error @ LogError::Lost { .. })) => {
@@ -324,18 +350,23 @@ fn a_damaged_log_without_its_vote_is_refused() {
             other => panic!("{other:?}"),
         }
     }
+
     flip(&log.join("VOTE"), 100);
     let report = check(original.path()).unwrap();
     assert!(!report.problems.is_empty(), "{:?}", report.problems);
     assert!(report.remedy == Remedy::Start, "{:?}", report.problems);
+
     std::fs::create_dir(original.path().join("log.new")).unwrap();
     let home = open(original.path()).unwrap();
     assert_eq!(home.log.loss(), Some(Loss::Unknown));
     drop(home);
-    // As after a crash between the two renames.
+
+    // Leave the directory as a crash between the two renames would.
     std::fs::rename(&log, original.path().join("log.new")).unwrap();
     let home = open(original.path()).unwrap();
-    assert_eq!((home.log.loss(), home.log.vote().as_deref()), (Some(Loss::Unknown), Some(&b"vote"[..])));
+    assert_eq!(home.log.loss(), Some(Loss::Unknown));
+    assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]));
+
     // The vote is kept even if the state is lost as well.
     drop(home);
     std::fs::remove_file(original.path().join("state/CURRENT")).unwrap();
@@ -356,6 +387,7 @@ fn without_each_file(original: &Path, database: &str, mut test: impl FnMut(&Path
         if !(name == "CURRENT" || name.ends_with(".sst") || name.starts_with("MANIFEST") || has_writes) {
             continue;
         }
+
         let dir = work.path().join("data");
         copy_tree(original, &dir);
         std::fs::remove_file(dir.join(relative)).unwrap();
@@ -385,12 +417,14 @@ fn missing_files_of_the_state_are_detected() {
 fn missing_files_of_the_log_are_detected() {
     let original = tempfile::tempdir().unwrap();
     create(original.path());
+
     // Opening the log again moves its entries to a table. The next one is only in the write-ahead log.
     let home = open(original.path()).unwrap();
     wait(|done| home.log.truncate_after(Some(199), done));
     let again = LogRecord { index: 200, term: 1, leader: 1, payload: "entry 200 ".repeat(5).into() };
     wait(|done| home.log.append(vec![again], done));
     drop(home);
+
     let mut removed = Vec::new();
     without_each_file(original.path(), "log", |dir, name| {
         let home = open(dir).unwrap();
@@ -399,6 +433,7 @@ fn missing_files_of_the_log_are_detected() {
         assert_eq!(home.log.vote().as_deref(), Some(&b"vote"[..]), "{name}");
         removed.push(name.to_owned());
     });
+
     assert!(removed.len() >= 4, "{removed:?}");
     assert!(removed.iter().any(|name| name.ends_with(".log")), "{removed:?}");
 }
@@ -412,9 +447,11 @@ fn the_state_is_restored_from_an_intact_snapshot() {
     let home = open(original.path()).unwrap();
     home.snapshots.build().unwrap();
     let written = rows(&home).unwrap();
+
     home.snapshots.mark_state_damaged("marked by a test");
     assert!(home.snapshots.damage().is_some());
     drop(home);
+
     let home = open(original.path()).unwrap();
     assert_eq!(home.snapshots.missing(), None);
     assert_eq!(home.snapshots.damage(), None);
@@ -425,13 +462,16 @@ fn the_state_is_restored_from_an_intact_snapshot() {
     let table =
         files(&original.path().join("snapshots")).into_iter().find(|file| file.extension().is_some_and(|e| e == "sst"));
     flip(&table.unwrap(), 100);
+
     let home = open(original.path()).unwrap();
     home.snapshots.mark_state_damaged("again");
     drop(home);
+
     let home = open(original.path()).unwrap();
     assert!(home.snapshots.missing().is_some_and(|why| why == "again"));
     assert!(home.snapshots.newest().is_none(), "the damaged snapshot is not kept");
     drop(home);
+
     // Further starts change nothing, and the damaged state is kept.
     let home = open(original.path()).unwrap();
     assert!(home.snapshots.missing().is_some());

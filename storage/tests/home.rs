@@ -28,12 +28,14 @@ fn open(dir: &Path) -> Home {
 /// before it applies anything.
 fn apply(home: &Home, index: u64, rows: std::ops::Range<u64>) {
     wait(|done| home.log.save_vote("vote".into(), done));
+
     let mut batch = Batch::default();
     for row in rows {
         batch.put(Family::Versions, row.to_be_bytes().to_vec(), format!("row {row} of {index}").repeat(20));
         batch.put(Family::Changes, row.to_be_bytes().to_vec(), "change");
     }
     home.state.write(&batch).unwrap();
+
     let mut batch = Batch::default();
     let (hash_high, hash_low) = quilt_state::audit::audit(&home.state).unwrap().found.halves();
     let machine = MachineState {
@@ -70,7 +72,7 @@ fn rows(home: &Home) -> Vec<(Vec<u8>, Vec<u8>)> {
     rows
 }
 
-/// Sends everything that a receiver wants, in small chunks. Returns the number of bytes.
+/// Sends all files that the receiver still needs, in small chunks. Returns the number of bytes.
 fn send(from: &Snapshot, to: &mut SnapshotReceiver) -> u64 {
     let mut sent = 0;
     for wanted in to.wanted().unwrap() {
@@ -103,6 +105,7 @@ fn scans_follow_the_visitor() {
     batch.put(Family::Sessions, "b", "elsewhere");
     batch.delete(Family::Meta, "c");
     home.state.write(&batch).unwrap();
+
     let scan = |from: &str, to: &str, visit: &dyn Fn(&[u8]) -> Step| {
         let mut seen = String::new();
         let scanned = home.state.scan(Family::Meta, from.as_bytes(), to.as_bytes(), &mut |key, _| {
@@ -112,6 +115,7 @@ fn scans_follow_the_visitor() {
         scanned.unwrap();
         seen
     };
+
     assert_eq!(scan("a", "z", &|_| Step::Next), "abde");
     assert_eq!(scan("b", "e", &|_| Step::Next), "bd");
     assert_eq!(scan("a", "z", &|key| if key == b"b" { Step::Stop } else { Step::Next }), "ab");
@@ -138,6 +142,7 @@ fn versions_are_found_in_every_table() {
         read.unwrap();
         found
     };
+
     // Key n changes at every n-th revision, so each table has only some of the keys.
     for revision in 1..=60 {
         let mut batch = Batch::default();
@@ -149,6 +154,7 @@ fn versions_are_found_in_every_table() {
             home.state.flush().unwrap();
         }
     }
+
     for revision in 0..=60 {
         let places: Vec<_> = (0..=21).map(|n| place(n, revision)).collect();
         let expected: Vec<_> = (1..=20)
@@ -160,6 +166,7 @@ fn versions_are_found_in_every_table() {
             assert_eq!(newest(&places[which..=which]), [(0, value)]);
         }
     }
+
     let all: u64 = (1..=20).map(|n| 60 / n).sum();
     assert_eq!(rows_from(&home, &[]), all);
     assert_eq!(rows_from(&home, &key(11)), (11..=20).map(|n| 60 / n).sum::<u64>());
@@ -186,10 +193,12 @@ fn a_crash_loses_only_the_unflushed_state() {
     }
     apply(&home, 1, 0..5);
     home.state.flush().unwrap();
+
     let persisted = |home: &Home| {
         let row = home.state.persisted(Family::Meta, quilt_state::row::MACHINE).unwrap();
         row.map(|row| MachineState::decode(row).unwrap().applied_index)
     };
+
     apply(&home, 3, 0..9);
     assert_eq!(applied(&home), 3);
     assert_eq!(persisted(&home), Some(1), "entry 3 is not flushed");
@@ -205,7 +214,8 @@ fn a_crash_loses_only_the_unflushed_state() {
     assert_eq!(persisted(&home), Some(3));
     drop(home);
     let home = open(dir.path());
-    assert_eq!((applied(&home), rows(&home).len()), (3, 9));
+    assert_eq!(applied(&home), 3);
+    assert_eq!(rows(&home).len(), 9);
 }
 
 /// A directory that is in use, belongs to another replica, is accessible to other users, or has no identity is refused
@@ -217,9 +227,11 @@ fn unusable_directories_are_refused() {
     let home = open(&data);
     assert_eq!(std::fs::metadata(&data).unwrap().permissions().mode() & 0o777, 0o700);
     assert!(matches!(Home::open(&data, identity(1)), Err(HomeError::InUse(_))));
+
     apply(&home, 1, 0..3);
     log(&home, 1);
     drop(home);
+
     let refused = Home::open(&data, identity(2)).unwrap_err().to_string();
     assert!(refused.contains("belongs to replica 1"), "{refused}");
     assert_eq!(Home::identity_of(&data).unwrap(), Some(identity(1)));
@@ -248,6 +260,7 @@ fn a_gap_between_state_and_log_is_refused() {
     log(&home, 1);
     wait(|done| home.log.purge(LogPosition { index: 9, term: 1, leader: 1 }, done));
     drop(home);
+
     let refused = Home::open(dir.path(), identity(1)).unwrap_err().to_string();
     assert!(refused.contains("its log starts at entry 10"), "{refused}");
 }
@@ -260,6 +273,7 @@ fn a_missing_log_is_refused() {
     apply(&home, 4, 0..3);
     drop(home);
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
+
     let refused = Home::open(dir.path(), identity(1)).unwrap_err().to_string();
     assert!(refused.contains("its log is empty"), "{refused}");
 }
@@ -272,11 +286,13 @@ fn a_snapshot_replaces_the_state() {
     let two = tempfile::tempdir().unwrap();
     let leader = open(one.path());
     assert!(matches!(leader.snapshots.build(), Err(SnapshotError::Empty)));
+
     apply(&leader, 7, 0..200);
     let snapshot = leader.snapshots.build().unwrap();
     assert_eq!(snapshot.manifest().index, 7);
     assert_eq!(snapshot.manifest().revision, 70);
     assert_eq!(snapshot.manifest().membership, "members");
+
     let again = leader.snapshots.build().unwrap();
     assert_eq!(again.manifest().id(), snapshot.manifest().id());
 
@@ -286,6 +302,7 @@ fn a_snapshot_replaces_the_state() {
     let manifest = Manifest::decode(&snapshot.manifest().encode()).unwrap();
     let mut receiver = follower.snapshots.receive(manifest).unwrap();
     assert_eq!(send(&snapshot, &mut receiver), snapshot.manifest().size());
+
     let kept = receiver.install().unwrap();
     assert_eq!(kept.manifest(), snapshot.manifest());
     assert_eq!(applied(&follower), 7);
@@ -298,14 +315,17 @@ fn a_snapshot_replaces_the_state() {
     follower.state.flush().unwrap();
     drop((kept, follower));
     let follower = Home::open(two.path(), identity(2)).unwrap();
-    assert_eq!((applied(&follower), rows(&follower).len()), (8, 200));
+    assert_eq!(applied(&follower), 8);
+    assert_eq!(rows(&follower).len(), 200);
+
     let kept = follower.snapshots.newest().unwrap();
     let three = tempfile::tempdir().unwrap();
     let learner = Home::open(three.path(), identity(3)).unwrap();
     let mut receiver = learner.snapshots.receive(kept.manifest().clone()).unwrap();
     send(&kept, &mut receiver);
     receiver.install().unwrap();
-    assert_eq!((applied(&learner), rows(&learner)), (7, rows(&leader)));
+    assert_eq!(applied(&learner), 7);
+    assert_eq!(rows(&learner), rows(&leader));
 }
 
 /// A new transfer continues an interrupted one: complete files are not sent again, and an incomplete one only from
@@ -320,6 +340,7 @@ fn an_interrupted_transfer_continues() {
     let follower = Home::open(two.path(), identity(2)).unwrap();
     let mut first = follower.snapshots.receive(snapshot.manifest().clone()).unwrap();
     let wanted = first.wanted().unwrap();
+
     // Send one file completely, and half of the largest.
     let size = |file: usize| snapshot.manifest().files[file].size;
     let largest = wanted.iter().map(|wanted| wanted.file).max_by_key(|file| size(*file)).unwrap();
@@ -335,9 +356,11 @@ fn an_interrupted_transfer_continues() {
     let mut second = follower.snapshots.receive(snapshot.manifest().clone()).unwrap();
     assert!(matches!(first.write(largest, half, b"late"), Err(SnapshotError::Superseded)));
     assert!(matches!(first.install(), Err(SnapshotError::Superseded)));
+
     let wanted = second.wanted().unwrap();
     assert!(wanted.iter().all(|wanted| wanted.file != other));
     assert_eq!(wanted.iter().find(|wanted| wanted.file == largest).unwrap().offset, half);
+
     let sent = send(&snapshot, &mut second);
     assert_eq!(sent, snapshot.manifest().size() - size(other) - half);
     second.install().unwrap();
@@ -377,12 +400,15 @@ fn invalid_snapshots_are_refused() {
     let mut foreign = snapshot.manifest().clone();
     foreign.cluster = "another".into();
     assert!(follower.snapshots.receive(foreign).is_err());
+
     let mut newer = snapshot.manifest().clone();
     newer.format = FORMAT + 1;
     assert!(follower.snapshots.receive(newer).unwrap_err().to_string().contains("upgrade this replica"));
+
     let mut escaping = snapshot.manifest().clone();
     escaping.files[0].name = "../../identity".into();
     assert!(follower.snapshots.receive(escaping).is_err());
+
     let mut bytes = snapshot.manifest().encode().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     assert!(Manifest::decode(&bytes).is_err());
@@ -399,6 +425,7 @@ fn interrupted_work_is_cleaned_up() {
     apply(&home, 5, 0..50);
     home.snapshots.build().unwrap();
     drop(home);
+
     let name = std::fs::read_to_string(dir.path().join("state/CURRENT")).unwrap();
     copy_tree(&dir.path().join("state").join(name.trim()), &dir.path().join("state/0000000002"));
     std::fs::write(dir.path().join("incoming/abcdef.part"), "half").unwrap();
@@ -406,7 +433,9 @@ fn interrupted_work_is_cleaned_up() {
     std::fs::create_dir(dir.path().join("snapshots/00000000000000000009-0000000001-0")).unwrap();
 
     let home = open(dir.path());
-    assert_eq!((applied(&home), rows(&home).len()), (5, 50));
+    assert_eq!(applied(&home), 5);
+    assert_eq!(rows(&home).len(), 50);
+
     let names = |dir: &Path| {
         let mut names: Vec<_> =
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -434,25 +463,31 @@ fn a_crash_during_a_transfer_is_harmless() {
     follower.state.flush().unwrap();
     let old = rows(&follower);
     let new = rows(&leader);
+
     let restart = |dir: &Path| {
         let home = Home::open(dir, identity(2)).unwrap();
         assert_eq!(home.snapshots.missing(), None);
         let found = rows(&home);
         let index = applied(&home);
-        assert!((found == old && index == 3) || (found == new && index == 7), "neither state: {index}");
+        let is_old = found == old && index == 3;
+        let is_new = found == new && index == 7;
+        assert!(is_old || is_new, "neither state: {index}");
+
         let mut again = home.snapshots.receive(snapshot.manifest().clone()).unwrap();
         let sent = send(&snapshot, &mut again);
         again.install().unwrap();
         assert_eq!(rows(&home), new);
         (index, sent)
     };
+
     let crash = |step: &str| {
         let copy = three.path().join(step);
         copy_tree(two.path(), &copy);
         copy
     };
+
     let mut receiver = follower.snapshots.receive(snapshot.manifest().clone()).unwrap();
-    // After each chunk of each file.
+    // Crash after each chunk of each file.
     let mut crashes = 0;
     for wanted in receiver.wanted().unwrap() {
         let size = snapshot.manifest().files[wanted.file].size;
@@ -463,14 +498,16 @@ fn a_crash_during_a_transfer_is_harmless() {
         }
     }
     assert!(crashes > 3, "{crashes} chunks");
-    // During the install: after the new state was verified, and after it was installed.
+
+    // Crash during the install: after the new state was verified, and after it was installed.
     receiver.verify().unwrap();
     assert_eq!(restart(&crash("verified")).0, 3);
     let verified = crash("switched");
     receiver.install().unwrap();
     let installed = crash("installed");
     assert_eq!(restart(&crash("finished")).0, 7);
-    // After the pointer was switched to the new state, but before anything else.
+
+    // Crash after `state/CURRENT` was switched to the new state, but before anything else.
     std::fs::copy(installed.join("state/CURRENT"), verified.join("state/CURRENT")).unwrap();
     let unfinished = verified.join("snapshots/received.unfinished/data");
     std::fs::create_dir_all(&unfinished).unwrap();
@@ -489,9 +526,11 @@ fn an_old_snapshot_stays_while_it_is_used() {
     let first = home.snapshots.build().unwrap();
     apply(&home, 2, 50..60);
     let second = home.snapshots.build().unwrap();
+
     assert_eq!(home.snapshots.newest().unwrap().manifest().index, 2);
     let shared = first.manifest().files.iter().filter(|file| second.manifest().files.contains(file)).count();
     assert!(shared > 0, "both share unchanged files");
+
     let first_dir = dir.path().join("snapshots").join(first.manifest().id());
     first.read(0, 0, usize::MAX).unwrap();
     assert!(first_dir.exists());
@@ -508,9 +547,12 @@ fn the_offline_check_detects_damage() {
     apply(&home, 1, 0..50);
     home.state.flush().unwrap();
     drop(home);
+
     let report = check(dir.path()).unwrap();
     assert_eq!(report.problems, [""; 0]);
-    assert_eq!((report.log_entries, report.applied_index, report.state_rows), (1, 1, 101));
+    assert_eq!(report.log_entries, 1);
+    assert_eq!(report.applied_index, 1);
+    assert_eq!(report.state_rows, 101);
 
     let state = dir.path().join("state/0000000001");
     let tables = std::fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
@@ -521,6 +563,7 @@ fn the_offline_check_detects_damage() {
     let mut content = std::fs::read(&table).unwrap();
     content[100] ^= 0x10;
     std::fs::write(&table, content).unwrap();
+
     let report = check(dir.path()).unwrap();
     assert_eq!(report.problems.len(), 1, "{:?}", report.problems);
 }
@@ -532,14 +575,17 @@ fn the_log_keeps_the_directory_locked() {
     let dir = tempfile::tempdir().unwrap();
     let Home { log, state, .. } = open(dir.path());
     drop(state);
+
     let again = || Home::open(dir.path(), identity(1));
     assert!(matches!(again(), Err(HomeError::InUse(_))));
     assert!(matches!(Home::reserve(dir.path()), Err(HomeError::InUse(_))));
+
     drop(log);
     let reading = Home::reserve(dir.path()).unwrap();
     assert!(reading.is_some(), "two processes may read");
     assert!(Home::reserve(dir.path()).is_ok(), "two processes may read");
     assert!(matches!(again(), Err(HomeError::InUse(_))), "no replica can start meanwhile");
+
     drop(reading);
     assert!(again().is_ok());
 }

@@ -65,6 +65,7 @@ fn reads_are_whole_or_an_error() {
         assert_eq!(log.read(3..5).unwrap(), records(3..5, 1));
         assert_eq!(log.read(5..5).unwrap(), vec![]);
         assert!(matches!(log.read(5..11), Err(LogError::Missing { from: 5, to: 11, first: 0, end: 10 })));
+
         assert_eq!(log.read_limited(2..10, 0).unwrap(), records(2..3, 1));
         let two = record(2, 1).size() + record(3, 1).size();
         assert_eq!(log.read_limited(2..10, two).unwrap(), records(2..4, 1));
@@ -122,11 +123,13 @@ fn purge_beyond_the_end() {
         append(log, records(21..23, 4)).unwrap();
         assert_eq!(log.read(21..23).unwrap(), records(21..23, 4));
     });
+
     on_each(|log| {
         purge(log, position(7, 2)).unwrap();
         append(log, records(8..9, 2)).unwrap();
         assert_eq!(log.read(8..9).unwrap(), records(8..9, 2));
     });
+
     on_each(|log| {
         append(log, records(0..5, 1)).unwrap();
         truncate(log, None).unwrap();
@@ -148,9 +151,11 @@ fn bytes_are_counted() {
         assert_eq!(log.purgeable(99_000).unwrap(), Some(0));
         assert_eq!(log.purgeable(98_500).unwrap(), Some(0));
         assert_eq!(log.purgeable(0).unwrap(), Some(99));
+
         purge(log, position(49, 1)).unwrap();
         assert_eq!(log.bytes(), 50_000);
         assert_eq!(log.purgeable(20_000).unwrap(), Some(79));
+
         truncate(log, Some(59)).unwrap();
         assert_eq!(log.bytes(), 10_000);
         assert_eq!(log.purgeable(10_000).unwrap(), None);
@@ -170,6 +175,7 @@ fn a_log_can_be_reopened() {
     append(&log, records(40..45, 2)).unwrap();
     let bytes = log.bytes();
     drop(log);
+
     for open in [open, open_without_tail] {
         let log = open(dir.path());
         assert_eq!(log.bounds().purged, Some(position(9, 1)));
@@ -179,6 +185,7 @@ fn a_log_can_be_reopened() {
         assert_eq!(log.bytes(), bytes);
         assert_eq!(log.read(10..40).unwrap(), records(10..40, 1));
         assert_eq!(log.read(40..45).unwrap(), records(40..45, 2));
+
         append(&log, records(45..46, 2)).unwrap();
         assert_eq!(log.read(44..46).unwrap(), records(44..46, 2));
         truncate(&log, Some(44)).unwrap();
@@ -193,6 +200,7 @@ fn acknowledged_writes_survive_a_crash() {
     append(&log, records(0..20, 1)).unwrap();
     wait(|done| log.save_vote("two".into(), done)).unwrap();
     truncate(&log, Some(14)).unwrap();
+
     let copy = copy_of(dir.path());
     let killed = open(copy.path());
     assert_eq!(killed.read(0..15).unwrap(), records(0..15, 1));
@@ -217,6 +225,7 @@ fn a_torn_last_write_is_removed() {
     let large = LogRecord { payload: vec![9; 100_000].into(), ..record(20, 1) };
     append(&log, vec![large]).unwrap();
     let end = std::fs::read(newest_file(dir.path())).unwrap().len();
+
     // The length of the file after the failure, and the part of it that is lost.
     let tears = [
         (end - 3, 0..0),
@@ -224,6 +233,7 @@ fn a_torn_last_write_is_removed() {
         (end, before + 2_048..before + 2_560),
         (end, before + 60_000..before + 61_024),
     ];
+
     for (kept, lost) in tears {
         let copy = copy_of(dir.path());
         let path = newest_file(copy.path());
@@ -231,9 +241,11 @@ fn a_torn_last_write_is_removed() {
         content.truncate(kept);
         content[lost].fill(0);
         std::fs::write(&path, content).unwrap();
+
         let torn = open(copy.path());
         assert_eq!(torn.bounds().last, Some(position(19, 1)));
         assert_eq!(torn.read(0..20).unwrap(), records(0..20, 1));
+
         append(&torn, records(20..22, 2)).unwrap();
         drop(torn);
         assert_eq!(open(copy.path()).read(20..22).unwrap(), records(20..22, 2));
@@ -248,12 +260,14 @@ fn damage_in_the_middle_is_an_error() {
     for index in 0..20 {
         append(&log, records(index..index + 1, 1)).unwrap();
     }
+
     let copy = copy_of(dir.path());
     let path = newest_file(copy.path());
     let mut content = std::fs::read(&path).unwrap();
     let middle = content.len() / 2;
     content[middle] ^= 1;
     std::fs::write(&path, &content).unwrap();
+
     assert!(matches!(RocksLog::open(copy.path(), &Memory::default()), Err(LogError::Lost { .. })));
     assert_eq!(std::fs::read(&path).unwrap(), content, "nothing was removed");
 }
@@ -263,6 +277,7 @@ fn damage_in_the_middle_is_an_error() {
 fn writes_are_ordered_and_grouped() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
+
     let (sender, results) = mpsc::channel();
     for index in 0..1_000 {
         let sender = sender.clone();
@@ -270,18 +285,18 @@ fn writes_are_ordered_and_grouped() {
         if index % 10 == 9 {
             log.save_vote(index.to_string().into(), done);
         } else {
-            log.append(
-                vec![LogRecord { index: log.bounds().last.map_or(0, |last| last.index + 1), ..record(0, 1) }],
-                done,
-            );
+            let next_index = log.bounds().last.map_or(0, |last| last.index + 1);
+            log.append(vec![LogRecord { index: next_index, ..record(0, 1) }], done);
         }
     }
     assert_eq!(log.vote(), Some(Bytes::from("999")), "a vote can be read before it is durable");
+
     for expected in 0..1_000 {
         let (index, result) = results.recv().unwrap();
         assert_eq!(index, expected);
         result.unwrap();
     }
+
     assert_eq!(log.pending_bytes(), 0);
     assert!(log.syncs() < 1_000, "{} syncs for 1,000 calls", log.syncs());
     assert_eq!(log.bounds().last.map(|last| last.index), Some(899));

@@ -25,6 +25,7 @@ fn saved(dir: &TempDir) -> Vec<u8> {
         let input = Input { position: Position { index, term: 2, leader: 0 }, payload: Payload::Entry(entry) };
         machine.apply(&[input]).expect("applies");
     }
+
     let snapshot = home.snapshots.build().expect("builds");
     let (length, chunks) = backup(snapshot, Some("fingerprint".into()));
     let bytes: Vec<u8> = chunks.flat_map(|chunk| chunk.expect("reads").to_vec()).collect();
@@ -40,9 +41,13 @@ fn a_backup_is_restored() {
     let dir = TempDir::new().expect("a directory");
     let file = dir.path().join("backup");
     std::fs::write(&file, saved(&dir)).expect("writes");
+
     let manifest = inspect_backup(&file).expect("a backup");
-    assert_eq!((manifest.revision, manifest.live_keys, manifest.index), (49, 49, 49));
+    assert_eq!(manifest.revision, 49);
+    assert_eq!(manifest.live_keys, 49);
+    assert_eq!(manifest.index, 49);
     assert_eq!(manifest.root_key.as_deref(), Some("fingerprint"));
+
     let verified = verify_backup(&file, &dir.path().join("scratch")).expect("whole");
     assert_eq!(verified.problems, Vec::<String>::new());
     assert!(!dir.path().join("scratch").exists(), "the scratch directory is removed");
@@ -54,11 +59,15 @@ fn a_backup_is_restored() {
         state: EpochOptions { revision: Revision::new(epoch), position, membership: "m".into(), forget: &|_| false },
         vote: "vote".into(),
     };
+
     let new = dir.path().join("new");
     let summary = restore(&file, &new, &options(1_000)).expect("restores");
-    assert_eq!((summary.live_keys, summary.revision), (49, Revision::new(1_000)));
+    assert_eq!(summary.live_keys, 49);
+    assert_eq!(summary.revision, Revision::new(1_000));
+
     let again = restore(&file, &new, &options(1_000)).expect_err("the same epoch");
     assert!(matches!(again, HomeError::AlreadyRestored { epoch: 1_000, .. }), "{again}");
+
     restore(&file, &new, &options(2_000)).expect("a later epoch");
     assert!(previous_data_dir(&new, 2_000).join("state").is_dir(), "the old data is kept");
 
@@ -73,7 +82,8 @@ fn a_backup_is_restored() {
     assert_eq!(bounds.last, bounds.purged);
     assert_eq!(home.snapshots.newest().expect("a snapshot for new replicas").manifest().index, 60);
     let machine = Machine::open(Arc::new(home.state)).expect("opens");
-    assert_eq!((machine.position(), machine.live_keys()), (Some(position), 49));
+    assert_eq!(machine.position(), Some(position));
+    assert_eq!(machine.live_keys(), 49);
 }
 
 /// Any changed byte and any truncation of a backup is detected.
@@ -83,11 +93,13 @@ fn damage_is_detected() {
     let whole = saved(&dir);
     let file = dir.path().join("backup");
     let scratch = dir.path().join("scratch");
+
     for at in (0..whole.len()).step_by(97).chain([whole.len() - 1]) {
         let mut damaged = whole.clone();
         damaged[at] ^= 0x10;
         std::fs::write(&file, &damaged).expect("writes");
         assert!(verify_backup(&file, &scratch).is_err(), "a change of byte {at} was not detected");
+
         std::fs::write(&file, &whole[..at]).expect("writes");
         assert!(inspect_backup(&file).is_err(), "a truncation at {at} was not detected");
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::record::Placed;
+use super::record::PlacedRecord;
 use super::view::LogView;
 use super::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord};
 
@@ -28,8 +28,8 @@ impl MemoryLog {
     }
 }
 
-/// Unreachable: this log never evicts entries from memory.
-fn stored(index: u64) -> Result<Placed, LogError> {
+/// Stands in for reading an entry from disk. It is never called, since this log never evicts entries from memory.
+fn stored(index: u64) -> Result<PlacedRecord, LogError> {
     Err(LogError::Damaged { what: format!("log entry {index}"), reason: "it is not in memory".into() })
 }
 

@@ -5,6 +5,7 @@ use prost::Message;
 
 use super::{LogError, LogPosition, LogRecord, Loss};
 
+/// The replica's Raft vote.
 pub(super) const VOTE: &[u8] = b"vote";
 /// The last entry that is known to be committed.
 pub(super) const COMMITTED: &[u8] = b"committed";
@@ -58,12 +59,12 @@ struct StoredLoss {
 
 /// A record, and the offset at which it ends in the log.
 #[derive(Clone, Debug)]
-pub(super) struct Placed {
+pub(super) struct PlacedRecord {
     pub(super) record: LogRecord,
     pub(super) end_offset: u64,
 }
 
-pub(super) fn encode_entry(placed: &Placed, into: &mut Vec<u8>) {
+pub(super) fn encode_entry(placed: &PlacedRecord, into: &mut Vec<u8>) {
     into.clear();
     let record = &placed.record;
     StoredEntry {
@@ -75,11 +76,11 @@ pub(super) fn encode_entry(placed: &Placed, into: &mut Vec<u8>) {
     .encode_raw(into);
 }
 
-pub(super) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Placed, LogError> {
+pub(super) fn decode_entry(index: u64, bytes: &[u8]) -> Result<PlacedRecord, LogError> {
     let stored = StoredEntry::decode(bytes)
         .map_err(|error| LogError::Damaged { what: format!("log entry {index}"), reason: error.to_string() })?;
     let StoredEntry { term, leader, end_offset, payload } = stored;
-    Ok(Placed { record: LogRecord { index, term, leader, payload }, end_offset })
+    Ok(PlacedRecord { record: LogRecord { index, term, leader, payload }, end_offset })
 }
 
 pub(super) fn encode_purge(upto: LogPosition, end_offset: u64) -> Vec<u8> {
@@ -122,9 +123,10 @@ mod tests {
         #[test]
         fn damaged_rows_do_not_panic(noise in prop::collection::vec(any::<u8>(), 0..200), at: usize, byte: u8) {
             let payload = Bytes::from(noise.clone());
-            let placed = Placed { record: LogRecord { index: 7, term: 3, leader: 0, payload }, end_offset: 99 };
+            let placed = PlacedRecord { record: LogRecord { index: 7, term: 3, leader: 0, payload }, end_offset: 99 };
             let mut entry = Vec::new();
             encode_entry(&placed, &mut entry);
+
             let position = LogPosition { index: 7, term: 3, leader: 0 };
             for mut row in [entry, encode_purge(position, 99), encode_loss(Loss::Upto(7)), noise] {
                 let length = row.len().max(1);
@@ -135,7 +137,8 @@ mod tests {
                     if let Ok(placed) = decode_entry(7, row) {
                         prop_assert!(placed.record.payload.len() <= row.len());
                     }
-                    let _ = (decode_purge(row).is_ok(), decode_loss(row).is_ok());
+                    let _ = decode_purge(row);
+                    let _ = decode_loss(row);
                 }
             }
         }

@@ -1,4 +1,7 @@
-//! [`RocksLog`]: the log in a RocksDB database, with one writer thread.
+//! [`RocksLog`] keeps the Raft log in a RocksDB database.
+//!
+//! A call that changes the log updates a view in memory and queues the change. One writer thread takes the queued
+//! changes in groups, writes and syncs each group at once (group commit), and then calls their completions.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,7 +17,8 @@ use parking_lot::{Condvar, Mutex};
 use rocksdb::{DB, Direction, ErrorKind, IteratorMode, ReadOptions};
 
 use super::record::{
-    COMMITTED, ENTRIES_END, LOST, PURGED, Placed, VOTE, decode_entry, decode_loss, decode_purge, entry_index, entry_key,
+    COMMITTED, ENTRIES_END, LOST, PURGED, PlacedRecord, VOTE, decode_entry, decode_loss, decode_purge, entry_index,
+    entry_key,
 };
 use super::torn::{Tail, damage_in_manifest, damaged_at, inspect};
 use super::view::LogView;
@@ -26,13 +30,13 @@ use crate::db::{MARKS, Memory, marks};
 use crate::files;
 use crate::statistics::DatabaseStatistics;
 
-/// File in the directory of a damaged log whose entries are intact, but end too early.
+/// File that marks a log as reverted: its entries are intact, but end before entries that the replica has acknowledged.
 pub(super) const REVERTED: &str = "REVERTED";
 
 /// File in the directory of the log that says why the log is damaged. The next start repairs the log.
 const MARKER: &str = "DAMAGED";
 
-/// How long the committed entry waits for another write before it is written alone.
+/// How long the position of the committed entry waits for another write before it is written alone.
 const COMMITTED_DELAY: Duration = Duration::from_secs(1);
 
 /// The durable log of one replica.
@@ -41,11 +45,13 @@ pub struct RocksLog {
     thread: Option<JoinHandle<()>>,
 }
 
+/// The part of the log that its handle and the writer thread share.
 struct Inner {
     db: Arc<DB>,
     dir: PathBuf,
     damage: Mutex<Option<String>>,
     shared: Mutex<Shared>,
+    /// Wakes the writer thread.
     work: Condvar,
     syncs: AtomicU64,
     tail_bytes_max: u64,
@@ -53,13 +59,16 @@ struct Inner {
     lock: OnceLock<Arc<File>>,
 }
 
+/// The state that callers and the writer thread change under one lock.
 struct Shared {
     view: LogView,
     queue: VecDeque<Write>,
-    /// Number of the last queued write, and of the last one that is in the database.
+    /// The number of the last queued write.
     enqueued: u64,
+    /// The number of the last write that is in the database.
     written: u64,
     pending_bytes: u64,
+    /// Why the log has stopped, after a write has failed.
     stopped: Option<Arc<str>>,
     closing: bool,
 }
@@ -74,12 +83,17 @@ impl RocksLog {
         if let Some(reason) = read_marker(dir).map_err(failed)? {
             return Err(LogError::Lost { dir: dir.to_owned(), reason });
         }
+
         truncate_torn_write(dir)?;
         let db = crate::db::open_log(dir, memory);
-        let db = db.map_err(|error| match is_damage(&error) || error.kind() == ErrorKind::InvalidArgument {
-            true => LogError::Lost { dir: dir.to_owned(), reason: error.to_string() },
-            false => failed(std::io::Error::other(error)),
+        let db = db.map_err(|error| {
+            if is_damage(&error) || error.kind() == ErrorKind::InvalidArgument {
+                LogError::Lost { dir: dir.to_owned(), reason: error.to_string() }
+            } else {
+                failed(std::io::Error::other(error))
+            }
         })?;
+
         Self::start(dir, Arc::new(db), memory).map_err(|error| match error {
             LogError::Damaged { .. } | LogError::Hole { .. } | LogError::Read(_) => {
                 LogError::Lost { dir: dir.to_owned(), reason: error.to_string() }
@@ -94,7 +108,7 @@ impl RocksLog {
         self.inner.lock.get_or_init(|| lock);
     }
 
-    /// May block for as long as the disk hangs.
+    /// Reads RocksDB's statistics. May block for as long as the disk hangs.
     #[must_use]
     pub fn read_statistics(&self) -> DatabaseStatistics {
         DatabaseStatistics::read(&self.inner.db, &[rocksdb::DEFAULT_COLUMN_FAMILY_NAME, MARKS])
@@ -106,14 +120,17 @@ impl RocksLog {
         self.inner.shared.lock().view.tail_bytes
     }
 
+    /// Loads the view of an open database, and starts the writer thread.
     fn start(dir: &Path, db: Arc<DB>, memory: &Memory) -> Result<Self, LogError> {
         let view = load(&db)?;
         let kept = vote::read(dir).map_err(|error| LogError::Open(format!("{}: {error}", dir.display())))?;
-        if view.vote.is_none() && matches!(kept, vote::Found::Vote(Some(_))) {
+        if view.vote.is_none() && matches!(kept, vote::VoteCopy::Vote(Some(_))) {
             return Err(LogError::Damaged { what: "the vote in the log".into(), reason: "it is missing".into() });
         }
+
         let vote = VoteFile::open(dir, view.vote.as_deref());
         let vote = vote.map_err(|error| LogError::Open(format!("the vote file in {}: {error}", dir.display())))?;
+
         let inner = Arc::new(Inner {
             db: db.clone(),
             dir: dir.to_owned(),
@@ -132,6 +149,7 @@ impl RocksLog {
             tail_bytes_max: memory.log_tail_bytes as u64,
             lock: OnceLock::new(),
         });
+
         let writer = inner.clone();
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
@@ -167,6 +185,7 @@ fn truncate_torn_write(dir: &Path) -> Result<(), LogError> {
     if let Some(reason) = damage_in_manifest(dir).map_err(failed)? {
         return Err(LogError::Lost { dir: dir.to_owned(), reason });
     }
+
     match inspect(dir).map_err(failed)? {
         Tail::Whole => Ok(()),
         Tail::Torn(cut) => {
@@ -207,21 +226,24 @@ fn has_content(dir: &Path) -> std::io::Result<bool> {
     Ok(false)
 }
 
-/// Reads the first and the last entry, and all other rows.
+/// Builds the view of a log from its first and last entry, and from the rows that are not entries.
 fn load(db: &DB) -> Result<LogView, LogError> {
     let marks = marks(db).map_err(LogError::Read)?;
     let row = |key: &[u8]| db.get_cf(marks, key).map_err(read_error);
+
     let purged = row(PURGED)?.map(|bytes| decode_purge(&bytes)).transpose()?;
     let start = purged.map_or(0, |(position, _)| position.index + 1);
     let first = entry_from(db, IteratorMode::From(&entry_key(start), Direction::Forward))?;
     let last = entry_from(db, IteratorMode::From(&ENTRIES_END, Direction::Reverse))?;
     // Purged entries may still be stored, but are not part of the log.
     let last = last.filter(|placed| placed.record.index >= start);
+
     if let (Some((upto, _)), Some(first)) = (purged, &first)
         && first.record.index != upto.index + 1
     {
         return Err(LogError::Hole { expected: upto.index + 1, found: first.record.index });
     }
+
     let mut view = LogView::opened(purged, first.map(|placed| placed.record.index), last.as_ref());
     view.vote = row(VOTE)?.map(Bytes::from);
     view.committed = row(COMMITTED)?.map(Bytes::from);
@@ -251,6 +273,7 @@ pub(crate) fn damage_marker(dir: &Path) -> Option<String> {
 pub(crate) fn check_entries(db: &DB) -> Result<u64, LogError> {
     let view = load(db)?;
     let mut expected = view.first();
+
     for row in db.iterator(IteratorMode::From(&entry_key(expected), Direction::Forward)) {
         let (key, value) = row.map_err(read_error)?;
         let Some(index) = entry_index(&key) else { break };
@@ -264,7 +287,7 @@ pub(crate) fn check_entries(db: &DB) -> Result<u64, LogError> {
 }
 
 /// The first entry of an iterator.
-fn entry_from(db: &DB, mode: IteratorMode<'_>) -> Result<Option<Placed>, LogError> {
+fn entry_from(db: &DB, mode: IteratorMode<'_>) -> Result<Option<PlacedRecord>, LogError> {
     match db.iterator(mode).next().transpose().map_err(read_error)? {
         Some((key, value)) => entry_index(&key).map(|index| decode_entry(index, &value)).transpose(),
         None => Ok(None),
@@ -297,7 +320,8 @@ impl Inner {
                 Err(error) => {
                     let reason: Arc<str> = match error {
                         WriteError::Database(error) => {
-                            // Found by a compaction. After a failed sync, in contrast, the stored data may be intact.
+                            // A compaction has found corruption. After a failed sync, in contrast, the stored data may
+                            // be intact.
                             if error.kind() == ErrorKind::Corruption {
                                 self.mark_damaged(error.as_ref());
                             }
@@ -309,46 +333,54 @@ impl Inner {
                     shared.stopped = Some(reason.clone());
                     let waiting = std::mem::take(&mut shared.queue);
                     drop(shared);
-                    finish(group, &Err(LogError::Stopped(reason.clone())));
-                    finish(waiting, &Err(LogError::Stopped(reason)));
+                    complete_writes(group, &Err(LogError::Stopped(reason.clone())));
+                    complete_writes(waiting, &Err(LogError::Stopped(reason)));
                     return;
                 }
             };
-            finish(group, &written);
+
+            complete_writes(group, &written);
         }
     }
 
+    /// Waits for the next group of writes. Writes that are not urgent wait for up to [`COMMITTED_DELAY`]. Returns
+    /// `None` when the log is closing and the queue is empty.
     fn next_group(&self) -> Option<Vec<Write>> {
         let mut shared = self.shared.lock();
-        let mut delays = true;
+        let mut is_delaying = true;
         while !shared.queue.iter().any(Write::is_urgent) {
-            if shared.closing || (!delays && !shared.queue.is_empty()) {
+            if shared.closing || (!is_delaying && !shared.queue.is_empty()) {
                 break;
             }
-            if delays {
-                delays = !self.work.wait_for(&mut shared, COMMITTED_DELAY).timed_out();
+            if is_delaying {
+                is_delaying = !self.work.wait_for(&mut shared, COMMITTED_DELAY).timed_out();
             } else {
                 self.work.wait(&mut shared);
             }
         }
+
         let group = take_group(&mut shared.queue);
         (!group.is_empty()).then_some(group)
     }
 
-    /// Queues the committed entry. It changes with every commit and is only a hint, so it does not wake the writer: it
-    /// is written together with the next change, or alone after a delay. Only the latest one is written.
+    /// Queues the position of the committed entry. It changes with every commit and is only a hint, so it does not wake
+    /// the writer: it is written together with the next change, or alone after a delay. Only the latest position is
+    /// written.
     fn queue_committed(&self, committed: Bytes) {
         let mut shared = self.shared.lock();
         if shared.stopped.is_some() {
             return;
         }
+
         shared.view.committed = Some(committed.clone());
         shared.pending_bytes += committed.len() as u64;
+
         if let Some(Write { change: Change::Committed(before), .. }) = shared.queue.back_mut() {
             let before = std::mem::replace(before, committed);
             shared.pending_bytes -= before.len() as u64;
             return;
         }
+
         let number = shared.enqueued + 1;
         shared.enqueued = number;
         shared.queue.push_back(Write { number, change: Change::Committed(committed), done: None });
@@ -398,45 +430,46 @@ impl Inner {
         LogError::Read(error.to_string())
     }
 
-    fn damaged(&self, error: LogError) -> LogError {
+    /// Marks the log as damaged because of `error`, and returns the error.
+    fn report_damage(&self, error: LogError) -> LogError {
         self.mark_damaged(&error.to_string());
         error
     }
 
-    fn missing(&self, index: u64) -> LogError {
-        self.damaged(LogError::Damaged { what: format!("log entry {index}"), reason: "it is missing".into() })
+    fn report_missing(&self, index: u64) -> LogError {
+        self.report_damage(LogError::Damaged { what: format!("log entry {index}"), reason: "it is missing".into() })
     }
 
-    fn stored(&self, index: u64) -> Result<Placed, LogError> {
+    /// Reads one entry from the database.
+    fn read_stored(&self, index: u64) -> Result<PlacedRecord, LogError> {
         let bytes = self.db.get_pinned(entry_key(index)).map_err(|error| self.read_failed(index, &error))?;
-        let bytes = bytes.ok_or_else(|| self.missing(index))?;
-        decode_entry(index, &bytes).map_err(|error| self.damaged(error))
+        let bytes = bytes.ok_or_else(|| self.report_missing(index))?;
+        decode_entry(index, &bytes).map_err(|error| self.report_damage(error))
     }
 
     /// Reads entries from the database, up to `max_bytes`, but at least one.
-    fn stored_range(&self, range: Range<u64>, max_bytes: u64) -> Result<(Vec<LogRecord>, End), LogError> {
+    fn read_stored_range(&self, range: Range<u64>, max_bytes: u64) -> Result<(Vec<LogRecord>, ReadEnd), LogError> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(entry_key(range.end));
         // A replica that catches up reads each entry only once.
         options.fill_cache(false);
         let mode = IteratorMode::From(&entry_key(range.start), Direction::Forward);
+
         let mut records = Vec::new();
-        let mut next = range.start;
         let mut bytes = 0;
-        for row in self.db.iterator_opt(mode, options) {
+        for (next, row) in (range.start..).zip(self.db.iterator_opt(mode, options)) {
             let (key, value) = row.map_err(|error| self.read_failed(next, &error))?;
             if entry_index(&key) != Some(next) {
                 break;
             }
-            let placed = decode_entry(next, &value).map_err(|error| self.damaged(error))?;
+            let placed = decode_entry(next, &value).map_err(|error| self.report_damage(error))?;
             bytes += placed.record.size();
             if bytes > max_bytes && !records.is_empty() {
-                return Ok((records, End::Bytes));
+                return Ok((records, ReadEnd::Bytes));
             }
-            next += 1;
             records.push(placed.record);
         }
-        Ok((records, End::Rows))
+        Ok((records, ReadEnd::Rows))
     }
 
     /// Reads entries of a range, up to `max_bytes`, but at least one. Entries that are not in memory are read from the
@@ -455,10 +488,12 @@ impl Inner {
             let decoded_from = shared.view.decoded_from().clamp(range.start, range.end);
             let decoded = shared.view.decoded(decoded_from..range.end, max_bytes);
             drop(shared);
+
             if decoded_from == range.start {
                 return Ok(decoded);
             }
-            let (mut records, end) = self.stored_range(range.start..decoded_from, max_bytes)?;
+
+            let (mut records, end) = self.read_stored_range(range.start..decoded_from, max_bytes)?;
             let shared = self.shared.lock();
             // If the log was truncated meanwhile, the two parts may not belong together.
             if shared.view.truncations != truncations {
@@ -466,13 +501,15 @@ impl Inner {
             }
             shared.view.check_range(range)?;
             drop(shared);
-            if end == End::Bytes {
+
+            if end == ReadEnd::Bytes {
                 return Ok(records);
             }
             let next = range.start + records.len() as u64;
             if next < decoded_from {
-                return Err(self.missing(next));
+                return Err(self.report_missing(next));
             }
+
             let mut bytes: u64 = records.iter().map(LogRecord::size).sum();
             records.extend(decoded.into_iter().take_while(|record| {
                 bytes += record.size();
@@ -485,14 +522,15 @@ impl Inner {
 
 /// Why a read from the database ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ReadEnd {
     /// There are no more rows in the range.
     Rows,
     /// The limit of bytes was reached.
     Bytes,
 }
 
-fn finish(group: impl IntoIterator<Item = Write>, result: &Result<(), LogError>) {
+/// Calls the completions of a group of writes.
+fn complete_writes(group: impl IntoIterator<Item = Write>, result: &Result<(), LogError>) {
     for done in group.into_iter().filter_map(|write| write.done) {
         done(result.clone());
     }
@@ -512,7 +550,7 @@ impl LogEngine for RocksLog {
 
     fn truncate_after(&self, index: Option<u64>, done: Completion) {
         self.inner.enqueue(done, |shared, _| {
-            let cut = shared.view.cut_after(index, |index| self.inner.stored(index))?;
+            let cut = shared.view.cut_after(index, |index| self.inner.read_stored(index))?;
             shared.view.truncate(&cut);
             // Queued even if there is nothing to remove, so that completions run in the order of the calls.
             Ok(Change::TruncateFrom(shared.view.end()))
@@ -521,7 +559,7 @@ impl LogEngine for RocksLog {
 
     fn purge(&self, upto: LogPosition, done: Completion) {
         self.inner.enqueue(done, |shared, _| {
-            match shared.view.purged_offset(upto, |index| self.inner.stored(index))? {
+            match shared.view.purged_offset(upto, |index| self.inner.read_stored(index))? {
                 Some(end_offset) => {
                     shared.view.purge(upto, end_offset);
                     Ok(Change::Purge { upto, end_offset })
@@ -564,7 +602,7 @@ impl LogEngine for RocksLog {
     }
 
     fn purgeable(&self, keep_bytes: u64) -> Result<Option<u64>, LogError> {
-        self.inner.shared.lock().view.purgeable(keep_bytes, |index| self.inner.stored(index))
+        self.inner.shared.lock().view.purgeable(keep_bytes, |index| self.inner.read_stored(index))
     }
 
     fn syncs(&self) -> u64 {
@@ -577,7 +615,7 @@ impl LogEngine for RocksLog {
 
     fn resolve_loss(&self, at: LogPosition, done: Completion) {
         self.inner.enqueue(done, |shared, _| {
-            let end_offset = shared.view.resolved_offset(at, |index| self.inner.stored(index))?;
+            let end_offset = shared.view.resolved_offset(at, |index| self.inner.read_stored(index))?;
             shared.view.resolve_loss(at, end_offset);
             Ok(Change::ResolveLoss { at, end_offset })
         });
@@ -608,12 +646,14 @@ mod tests {
         drop(RocksLog::open(dir.path(), &Memory::default()).unwrap());
         let db = crate::db::open_log_read_only(dir.path()).unwrap();
         let log = RocksLog::start(dir.path(), Arc::new(db), &Memory::default()).unwrap();
+
         let (sender, results) = mpsc::channel();
         for vote in ["a", "b"] {
             let sender = sender.clone();
             log.save_vote(vote.into(), Box::new(move |result| sender.send(result).unwrap()));
             assert!(matches!(results.recv().unwrap(), Err(LogError::Stopped(_))));
         }
+
         let record = LogRecord { index: 0, term: 1, leader: 1, payload: Bytes::new() };
         log.append(vec![record], Box::new(move |result| sender.send(result).unwrap()));
         assert!(matches!(results.recv().unwrap(), Err(LogError::Stopped(_))));

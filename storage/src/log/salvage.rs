@@ -18,7 +18,7 @@ use super::record::{
 };
 use super::rocks::{REVERTED, lacks_write_ahead_log};
 use super::torn::{Tail, damage_in_manifest, inspect};
-use super::vote::{Found, VoteFile, read};
+use super::vote::{VoteCopy, VoteFile, read};
 use super::{LogError, LogPosition, Loss};
 use crate::db::{self, Memory, marks};
 use crate::files;
@@ -29,7 +29,8 @@ const NEW: &str = "log.new";
 /// Directory that keeps the last damaged log for investigation.
 const SET_ASIDE: &str = "damaged-log";
 
-/// A file in a log that has replaced a reverted one.
+/// File that marks a log as the replacement of a reverted log: one that ended before entries that the replica had
+/// acknowledged.
 const AFTER_REVERT: &str = "AFTER_REVERT";
 
 /// Bytes copied as one batch.
@@ -46,6 +47,7 @@ pub(crate) fn finish(home: &Path) -> io::Result<()> {
     if !new.exists() {
         return Ok(());
     }
+
     // The damaged log is moved away only after the new one is complete.
     if !log.exists() && home.join(SET_ASIDE).exists() {
         std::fs::rename(new, log)?;
@@ -54,7 +56,7 @@ pub(crate) fn finish(home: &Path) -> io::Result<()> {
     files::remove_dir(&new)
 }
 
-/// Whether the log that was last set aside was a reverted one.
+/// Whether the current log has replaced a reverted one. See [`AFTER_REVERT`].
 pub(crate) fn was_reverted(home: &Path) -> bool {
     log_of(home).join(AFTER_REVERT).exists()
 }
@@ -62,6 +64,7 @@ pub(crate) fn was_reverted(home: &Path) -> bool {
 /// The intact part of a damaged log.
 struct Salvaged {
     vote: Option<Bytes>,
+    /// The last purged entry, and the offset at which it ends.
     purged: Option<(LogPosition, u64)>,
     /// The first entry that is kept.
     first: Option<u64>,
@@ -77,17 +80,19 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
     let new = home.join(NEW);
     let aside = home.join(SET_ASIDE);
     let failed = |error: io::Error| LogError::Open(format!("{}: {error}", log.display()));
+
     let db = open_if_listed(&log).map_err(failed)?;
     let salvaged = match db.as_ref().and_then(|db| examine(db, &log)) {
         Some(salvaged) => salvaged,
         None => match read(&log).map_err(failed)? {
-            Found::Vote(vote) => Salvaged { vote, purged: None, first: None, loss: Some(Loss::Unknown) },
-            Found::Nothing => {
+            VoteCopy::Vote(vote) => Salvaged { vote, purged: None, first: None, loss: Some(Loss::Unknown) },
+            VoteCopy::Nothing => {
                 let reason = format!("{reason}, and its vote is lost as well");
                 return Err(LogError::Lost { dir: log, reason });
             }
         },
     };
+
     files::remove_dir(&new).map_err(failed)?;
     files::create_dir(&new).map_err(failed)?;
     build(&new, memory, &salvaged, db.as_ref())?;
@@ -101,6 +106,7 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
     files::sync_dir(home).map_err(failed)?;
     std::fs::rename(&new, &log).map_err(failed)?;
     files::sync_dir(home).map_err(failed)?;
+
     let kept_from = salvaged.first;
     let lost = salvaged.loss;
     let dir = aside.display();
@@ -111,7 +117,7 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
 /// Whether a log can be recovered, which needs one intact copy of its vote. Changes nothing.
 pub(crate) fn is_salvageable(log: &Path) -> io::Result<bool> {
     let salvageable = open_if_listed(log)?.is_some_and(|db| examine(&db, log).is_some());
-    Ok(salvageable || matches!(read(log)?, Found::Vote(_)))
+    Ok(salvageable || matches!(read(log)?, VoteCopy::Vote(_)))
 }
 
 /// Opens the database if its write-ahead log and its list of tables are intact. Otherwise it is unknown which entries
@@ -133,21 +139,25 @@ fn examine(db: &DB, log: &Path) -> Option<Salvaged> {
         Ok(Some(vote)) => Some(Bytes::from(vote)),
         // A missing vote may be part of the damage, so the file beside the database decides.
         Ok(None) | Err(_) => match read(log) {
-            Ok(Found::Vote(vote)) => vote,
+            Ok(VoteCopy::Vote(vote)) => vote,
             _ => return None,
         },
     };
+
     let unknown = Salvaged { vote: vote.clone(), purged: None, first: None, loss: Some(Loss::Unknown) };
     if log.join(REVERTED).exists() {
         return Some(unknown);
     }
 
     let purged = db.get_cf(marks, PURGED).ok().and_then(|row| row.map(|row| decode_purge(&row)).transpose().ok());
-    let known = db.get_cf(marks, LOST).ok().and_then(|row| row.map(|row| decode_loss(&row)).transpose().ok());
+    let earlier_loss = db.get_cf(marks, LOST).ok().and_then(|row| row.map(|row| decode_loss(&row)).transpose().ok());
     // The log may have lost entries before. If that row cannot be read, it is unknown which.
-    let Some(known) = known.filter(|known| *known != Some(Loss::Unknown)) else { return Some(unknown) };
+    let Some(earlier_loss) = earlier_loss.filter(|earlier_loss| *earlier_loss != Some(Loss::Unknown)) else {
+        return Some(unknown);
+    };
     let Some((first, mut lost)) = readable_end(db, purged) else { return Some(unknown) };
-    if let Some(Loss::Upto(index)) = known {
+
+    if let Some(Loss::Upto(index)) = earlier_loss {
         lost = Some(lost.map_or(index, |lost| lost.max(index)));
     }
     Some(Salvaged { vote, purged: purged.flatten(), first, loss: lost.map(Loss::Upto) })
@@ -157,8 +167,9 @@ fn examine(db: &DB, log: &Path) -> Option<Salvaged> {
 /// before it; `None` if the end of the log is unknown. `purged` is the purged position, if it can be read.
 fn readable_end(db: &DB, purged: Option<Option<(LogPosition, u64)>>) -> Option<(Option<u64>, Option<u64>)> {
     let start = purged.flatten().map_or(0, |(position, _)| position.index + 1);
+
     let mut first: Option<u64> = None;
-    let mut broken = false;
+    let mut has_gap = false;
     for row in db.iterator_opt(IteratorMode::From(&ENTRIES_END, Direction::Reverse), uncached()) {
         let entry = row.ok().and_then(|(key, value)| {
             let index = entry_index(&key)?;
@@ -171,20 +182,22 @@ fn readable_end(db: &DB, purged: Option<Option<(LogPosition, u64)>>) -> Option<(
             (Some(index), _) if index < start => break,
             (Some(index), next) if next.is_none_or(|next| index + 1 == next) => first = Some(index),
             _ => {
-                broken = true;
+                has_gap = true;
                 break;
             }
         }
     }
+
     match (first, purged) {
         (Some(first), None) => Some((Some(first), first.checked_sub(1))),
         (Some(first), Some(Some(_))) if first > start => Some((Some(first), Some(first - 1))),
-        (Some(first), Some(None)) if broken => Some((Some(first), first.checked_sub(1))),
+        (Some(first), Some(None)) if has_gap => Some((Some(first), first.checked_sub(1))),
         (None, None) => None,
         (first, Some(_)) => Some((first, None)),
     }
 }
 
+/// Returns options for a read that bypasses the block cache.
 fn uncached() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -194,9 +207,10 @@ fn uncached() -> ReadOptions {
 /// Writes the new log, which is durable when this returns.
 fn build(dir: &Path, memory: &Memory, salvaged: &Salvaged, old: Option<&DB>) -> Result<(), LogError> {
     let failed = |error: rocksdb::Error| LogError::Open(format!("{}: {error}", dir.display()));
-    let by_file = |error: io::Error| LogError::Open(format!("{}: {error}", dir.display()));
+    let io_failed = |error: io::Error| LogError::Open(format!("{}: {error}", dir.display()));
     let db = db::open_log(dir, memory).map_err(failed)?;
     let marks = marks(&db).map_err(LogError::Open)?;
+
     let mut batch = WriteBatch::default();
     if let Some(vote) = &salvaged.vote {
         batch.put_cf(marks, VOTE, vote);
@@ -204,31 +218,37 @@ fn build(dir: &Path, memory: &Memory, salvaged: &Salvaged, old: Option<&DB>) -> 
     if let Some(loss) = salvaged.loss {
         batch.put_cf(marks, LOST, encode_loss(loss));
     }
-    let mut purged = salvaged.purged.filter(|_| salvaged.loss != Some(Loss::Unknown));
+
+    let mut purged = if salvaged.loss == Some(Loss::Unknown) { None } else { salvaged.purged };
     if let (Some(old), Some(first)) = (old, salvaged.first) {
         let rows = old.iterator_opt(IteratorMode::From(&entry_key(first), Direction::Forward), uncached());
         for (next, row) in (first..).zip(rows) {
             let (key, value) = row.map_err(failed)?;
             let Some(index) = entry_index(&key).filter(|index| *index == next) else { break };
-            if let (true, Some(Loss::Upto(lost))) = (index == first, salvaged.loss) {
+            if index == first
+                && let Some(Loss::Upto(lost)) = salvaged.loss
+            {
                 // The log begins after the lost entries. Their term and leader are unknown until the loss is resolved.
                 let placed = decode_entry(index, &value)?;
                 let offset = placed.end_offset.saturating_sub(placed.record.size());
                 purged = Some((LogPosition { index: lost, term: 0, leader: 0 }, offset));
             }
+
             batch.put(&key, &value);
             if batch.size_in_bytes() > BATCH_BYTES {
                 db.write(std::mem::take(&mut batch)).map_err(failed)?;
             }
         }
     }
+
     if let Some((position, offset)) = purged {
         batch.put_cf(marks, PURGED, encode_purge(position, offset));
     }
+
     let mut options = WriteOptions::default();
     options.set_sync(true);
     db.write_opt(batch, &options).map_err(failed)?;
-    drop(VoteFile::open(dir, salvaged.vote.as_deref()).map_err(by_file)?);
+    drop(VoteFile::open(dir, salvaged.vote.as_deref()).map_err(io_failed)?);
     drop(db);
-    files::sync_dir(dir).map_err(by_file)
+    files::sync_dir(dir).map_err(io_failed)
 }

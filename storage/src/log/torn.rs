@@ -25,6 +25,7 @@ pub(crate) struct Cut {
     pub(crate) removed_bytes: u64,
 }
 
+/// How a write-ahead log ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Tail {
     Whole,
@@ -51,6 +52,7 @@ pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
         }
     }
     files.sort();
+
     let mut contents = Vec::new();
     for (_, path) in files {
         let content = std::fs::read(&path)?;
@@ -58,39 +60,44 @@ pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
             contents.push((path, content));
         }
     }
+
     let Some((file, content)) = contents.pop() else { return Ok(Tail::Whole) };
     // Older files were synced before the newest one was created, so they cannot end in a torn write.
     for (file, older) in contents {
-        if let Some(end) = whole_until(&older) {
+        if let Some(end) = first_damaged_offset(&older) {
             return Ok(Tail::Damaged { file, at: end as u64 });
         }
     }
-    Ok(tail_of(file, &content))
+
+    Ok(classify_tail(file, &content))
 }
 
-fn tail_of(file: PathBuf, content: &[u8]) -> Tail {
-    let Some(end) = whole_until(content) else { return Tail::Whole };
-    let followed = begins_anywhere(content.get(end + 1..).unwrap_or_default(), end + 1);
-    if followed || !looks_torn(content, end) {
+/// Classifies the end of one file in the format of a write-ahead log.
+fn classify_tail(file: PathBuf, content: &[u8]) -> Tail {
+    let Some(end) = first_damaged_offset(content) else { return Tail::Whole };
+    let has_later_record = has_record_start(content.get(end + 1..).unwrap_or_default(), end + 1);
+    if has_later_record || !looks_torn(content, end) {
         return Tail::Damaged { file, at: end as u64 };
     }
+
     Tail::Torn(Cut { file, end: end as u64, removed_bytes: (content.len() - end) as u64 })
 }
 
 /// Finds damage in RocksDB's manifest, the list of files of a database, which has the format of a write-ahead log.
 /// RocksDB ignores a damaged end of it, and would forget the tables or families listed there. It reports other damage
-/// itself.
+/// of the manifest itself.
 pub(crate) fn damage_in_manifest(database: &Path) -> io::Result<Option<String>> {
     let Some(current) = files::read_optional(&database.join("CURRENT"))? else { return Ok(None) };
     let Ok(name) = String::from_utf8(current) else { return Ok(None) };
     let file = database.join(name.trim());
     let Some(content) = files::read_optional(&file)?.filter(|content| !content.is_empty()) else { return Ok(None) };
-    Ok(match tail_of(file, &content) {
+    Ok(match classify_tail(file, &content) {
         Tail::Whole | Tail::Torn(_) => None,
         Tail::Damaged { file, at } => Some(damaged_at(&file, at)),
     })
 }
 
+/// Describes a corrupt record for a message.
 pub(crate) fn damaged_at(file: &Path, at: u64) -> String {
     format!("the record at offset {at} of {} is corrupt", file.display())
 }
@@ -102,6 +109,7 @@ const UNWRITTEN_BYTES: usize = 256;
 /// written. A record that is complete, but does not match its checksum, was changed later.
 fn looks_torn(content: &[u8], from: usize) -> bool {
     let mut at = from;
+    // Skip the intact fragments with which the record begins.
     loop {
         let left = BLOCK_BYTES - at % BLOCK_BYTES;
         if left < HEADER_BYTES {
@@ -113,6 +121,7 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
             None => break,
         }
     }
+
     let Some(rest) = content.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) else { return true };
     let zeros = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     // Sectors that were never written read as zeros. At both ends of the record, only part of a sector belongs to it.
@@ -121,16 +130,18 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
     if header.is_some_and(zeros) || end.is_some_and(zeros) || rest.chunks(UNWRITTEN_BYTES).any(zeros) {
         return true;
     }
+
     let &[c0, c1, c2, c3, l0, l1, kind, ref payload @ ..] = rest else { return true };
     if usize::from(u16::from_le_bytes([l0, l1])) <= payload.len() {
         return false;
     }
-    // It seems to be cut short. But if the rest of the file matches the checksum, the length was changed.
+    // The record seems to be cut short. But if the rest of the file matches the checksum, the length was changed.
     let checked = [&[kind], payload].concat();
     masked(crc32c(&checked)) != u32::from_le_bytes([c0, c1, c2, c3])
 }
 
 impl Cut {
+    /// Truncates the file and syncs it.
     pub(super) fn apply(&self) -> io::Result<()> {
         let opened = OpenOptions::new().write(true).open(&self.file)?;
         opened.set_len(self.end)?;
@@ -159,10 +170,12 @@ fn fragment(content: &[u8], at: usize) -> Option<(Kind, usize)> {
     if kind == 0 || at % BLOCK_BYTES + HEADER_BYTES + length > BLOCK_BYTES {
         return None;
     }
+
     let checked = content.get(at + HEADER_BYTES - 1..end)?;
     if masked(crc32c(checked)) != u32::from_le_bytes([c0, c1, c2, c3]) {
         return None;
     }
+
     let kind = match kind {
         1 | 5 => Kind::Full,
         2 | 6 => Kind::First,
@@ -174,7 +187,7 @@ fn fragment(content: &[u8], at: usize) -> Option<(Kind, usize)> {
 }
 
 /// The offset of the first damaged record; `None` if all records are intact and only unwritten space follows them.
-fn whole_until(content: &[u8]) -> Option<usize> {
+fn first_damaged_offset(content: &[u8]) -> Option<usize> {
     let mut at = 0;
     let mut whole = 0;
     loop {
@@ -193,12 +206,13 @@ fn whole_until(content: &[u8]) -> Option<usize> {
             None => break,
         }
     }
+
     content.get(whole..)?.iter().any(|byte| *byte != 0).then_some(whole)
 }
 
 /// Whether another record begins in `rest`, which is at `offset` in the file. Middle and last fragments do not count,
 /// because they belong to the damaged record.
-fn begins_anywhere(rest: &[u8], offset: usize) -> bool {
+fn has_record_start(rest: &[u8], offset: usize) -> bool {
     // Padded, so that offsets within blocks stay the same.
     let skipped = offset % BLOCK_BYTES;
     let padded = [&vec![0; skipped], rest].concat();
@@ -220,6 +234,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, step)
 }
 
+/// The lookup table of CRC-32C.
 const TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut at = 0;
@@ -257,6 +272,7 @@ mod tests {
                 content.extend(vec![0; left]);
                 continue;
             }
+
             let (now, later) = rest.split_at(rest.len().min(left - HEADER_BYTES));
             let kind = match (first, later.is_empty()) {
                 (true, true) => 1,
@@ -268,7 +284,8 @@ mod tests {
             content.extend(masked(crc32c(&checked)).to_le_bytes());
             content.extend(u16::try_from(now.len()).unwrap().to_le_bytes());
             content.extend(checked);
-            (rest, first) = (later, false);
+            rest = later;
+            first = false;
             if rest.is_empty() {
                 return;
             }
@@ -282,9 +299,9 @@ mod tests {
         for length in [10, 40_000, 0, 5] {
             add(&mut whole, &vec![b'x'; length]);
         }
-        assert_eq!(whole_until(&whole), None);
+        assert_eq!(first_damaged_offset(&whole), None);
         let unwritten = [whole.as_slice(), &[0; 5_000]].concat();
-        assert_eq!(whole_until(&unwritten), None);
+        assert_eq!(first_damaged_offset(&unwritten), None);
 
         let mut last = whole.clone();
         add(&mut last, &vec![b'y'; 90_000]);
@@ -293,10 +310,12 @@ mod tests {
             torn[sector * 512..(sector + 1) * 512].fill(0);
             torn
         };
+
         let mut longer = last.clone();
         add(&mut longer, b"acknowledged");
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("000012.log");
+
         for sector in (whole.len() / 512 + 1)..last.len() / 512 {
             std::fs::write(&path, lose(&last, sector)).unwrap();
             let Tail::Torn(cut) = inspect(dir.path()).unwrap() else { panic!("sector {sector}") };
@@ -309,11 +328,13 @@ mod tests {
                 assert_eq!(std::fs::read(&path).unwrap().len(), longer.len());
             }
         }
+
         // Damage in an older file is never a torn write.
         std::fs::write(dir.path().join("000011.log"), lose(&last, last.len() / 512 - 1)).unwrap();
         std::fs::write(&path, lose(&last, last.len() / 512 - 1)).unwrap();
         assert!(matches!(inspect(dir.path()).unwrap(), Tail::Damaged { .. }));
         std::fs::remove_file(dir.path().join("000011.log")).unwrap();
+
         // A flipped bit in a complete last record is damage.
         for at in [last.len() - 1, last.len() - 3_000, whole.len() + 5, whole.len()] {
             let mut flipped = last.clone();
@@ -321,16 +342,19 @@ mod tests {
             std::fs::write(&path, flipped).unwrap();
             assert!(matches!(inspect(dir.path()).unwrap(), Tail::Damaged { .. }), "{at}");
         }
+
         let mut short = whole.clone();
         add(&mut short, b"short");
         short[whole.len() + 5] ^= 0x10;
         std::fs::write(&path, short).unwrap();
         assert!(matches!(inspect(dir.path()).unwrap(), Tail::Damaged { .. }), "a changed length");
+
         // A record that is cut short anywhere is torn.
         for length in [whole.len() + 1, whole.len() + 6, whole.len() + 8, last.len() - 40_000, last.len() - 1] {
             std::fs::write(&path, &last[..length]).unwrap();
             assert!(matches!(inspect(dir.path()).unwrap(), Tail::Torn(_)), "{length}");
         }
+
         // A record whose corrupt length reaches beyond the file is damaged if others follow it.
         let mut damaged = longer.clone();
         damaged[5] ^= 0x10;

@@ -1,20 +1,22 @@
-//! [`LogView`]: the log as readers see it: its bounds, its vote, and the latest entries in memory.
+//! [`LogView`] is the Raft log as readers see it: its bounds, its vote, and the latest entries, which are kept in
+//! memory.
 //!
-//! It includes queued writes at once. Entries are evicted from memory only after they have been written to the
-//! database.
+//! The view includes a write as soon as it is queued. Entries are evicted from memory only after they have been written
+//! to the database. An *offset* is the total size of all entries that were ever appended before a point in the log.
+//! Methods that may need an evicted entry take a function `stored`, which reads it from the database.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::record::Placed;
+use super::record::PlacedRecord;
 use super::{Bounds, LogError, LogPosition, LogRecord, Loss};
 
 /// An entry in memory, and the number of the write that contains it.
 #[derive(Debug)]
 struct TailEntry {
-    placed: Placed,
+    placed: PlacedRecord,
     write: u64,
 }
 
@@ -26,32 +28,34 @@ pub(super) struct LogView {
     pub(super) loss: Option<Loss>,
     /// Index of the first entry, or of the next one if the log is empty.
     first: u64,
-    /// Offset at which the first entry begins, and at which the last one ends.
+    /// Offset at which the first entry begins.
     start_offset: u64,
+    /// Offset at which the last entry ends.
     end_offset: u64,
     /// Number of truncations, so that readers can detect one.
     pub(super) truncations: u64,
+    /// The latest entries.
     tail: VecDeque<TailEntry>,
     pub(super) tail_bytes: u64,
 }
 
-/// A truncation.
-pub(super) enum Cut {
+/// The entries that a truncation removes.
+pub(super) enum Truncation {
     Nothing,
     All,
     /// Everything after this entry, which ends at this offset.
     After(LogPosition, u64),
 }
 
-/// Where an entry is.
+/// Whether an entry is in memory, or has to be read from the database.
 enum Location<'a> {
-    Memory(&'a Placed),
+    Memory(&'a PlacedRecord),
     Database,
 }
 
 impl LogView {
     /// The view of a log that was just opened, with all entries in the database.
-    pub(super) fn opened(purged: Option<(LogPosition, u64)>, first: Option<u64>, last: Option<&Placed>) -> Self {
+    pub(super) fn opened(purged: Option<(LogPosition, u64)>, first: Option<u64>, last: Option<&PlacedRecord>) -> Self {
         let start = purged.map_or(0, |(_, offset)| offset);
         Self {
             bounds: Bounds {
@@ -112,19 +116,19 @@ impl LogView {
     pub(super) fn cut_after(
         &self,
         index: Option<u64>,
-        stored: impl FnOnce(u64) -> Result<Placed, LogError>,
-    ) -> Result<Cut, LogError> {
+        stored: impl FnOnce(u64) -> Result<PlacedRecord, LogError>,
+    ) -> Result<Truncation, LogError> {
         match (index, self.bounds.purged) {
-            (None, None) => Ok(Cut::All),
+            (None, None) => Ok(Truncation::All),
             (None, Some(purged)) => Err(LogError::Purged { index: 0, purged: purged.index }),
             (Some(index), Some(purged)) if index < purged.index => {
                 Err(LogError::Purged { index, purged: purged.index })
             }
-            (Some(index), Some(purged)) if index == purged.index => Ok(Cut::After(purged, self.start_offset)),
-            (Some(index), _) if index.saturating_add(1) >= self.end() => Ok(Cut::Nothing),
+            (Some(index), Some(purged)) if index == purged.index => Ok(Truncation::After(purged, self.start_offset)),
+            (Some(index), _) if index.saturating_add(1) >= self.end() => Ok(Truncation::Nothing),
             (Some(index), _) => {
                 let placed = self.entry(index, stored)?;
-                Ok(Cut::After(placed.record.position(), placed.end_offset))
+                Ok(Truncation::After(placed.record.position(), placed.end_offset))
             }
         }
     }
@@ -133,7 +137,7 @@ impl LogView {
     pub(super) fn purged_offset(
         &self,
         upto: LogPosition,
-        stored: impl FnOnce(u64) -> Result<Placed, LogError>,
+        stored: impl FnOnce(u64) -> Result<PlacedRecord, LogError>,
     ) -> Result<Option<u64>, LogError> {
         if self.bounds.purged.is_some_and(|purged| upto.index <= purged.index) {
             return Ok(None);
@@ -147,13 +151,14 @@ impl LogView {
         Ok(Some(self.entry(upto.index, stored)?.end_offset))
     }
 
-    /// See [`super::LogEngine::purgeable`].
+    /// The last entry up to which the log can be purged so that at least `keep_bytes` remain.
     pub(super) fn purgeable(
         &self,
         keep_bytes: u64,
-        stored: impl Fn(u64) -> Result<Placed, LogError>,
+        stored: impl Fn(u64) -> Result<PlacedRecord, LogError>,
     ) -> Result<Option<u64>, LogError> {
         let Some(limit) = self.end_offset.checked_sub(keep_bytes) else { return Ok(None) };
+
         // Binary search: offsets increase with the index.
         let mut low = self.first;
         let mut high = self.end();
@@ -165,10 +170,15 @@ impl LogView {
                 high = middle;
             }
         }
+
         Ok(low.checked_sub(1).filter(|index| *index >= self.first))
     }
 
-    fn entry(&self, index: u64, stored: impl FnOnce(u64) -> Result<Placed, LogError>) -> Result<Placed, LogError> {
+    fn entry(
+        &self,
+        index: u64,
+        stored: impl FnOnce(u64) -> Result<PlacedRecord, LogError>,
+    ) -> Result<PlacedRecord, LogError> {
         self.check_range(&(index..index + 1))?;
         match self.locate(index) {
             Location::Memory(placed) => Ok(placed.clone()),
@@ -185,40 +195,43 @@ impl LogView {
     }
 
     /// Appends entries. If their indexes are not consecutive, appends none of them.
-    pub(super) fn append(&mut self, records: Vec<LogRecord>, write: u64) -> Result<Vec<Placed>, LogError> {
+    pub(super) fn append(&mut self, records: Vec<LogRecord>, write: u64) -> Result<Vec<PlacedRecord>, LogError> {
         let Some(start) = records.first().map(|record| record.index) else { return Ok(Vec::new()) };
+
         // Only a log that has never had an entry can begin at any index.
         let next = if self.bounds == Bounds::default() { start } else { self.end() };
         if let Some((expected, record)) = (next..).zip(&records).find(|(expected, record)| record.index != *expected) {
             return Err(LogError::Hole { expected, found: record.index });
         }
+
         if self.bounds == Bounds::default() {
             self.first = start;
         }
+
         let mut written = Vec::with_capacity(records.len());
         for record in records {
             self.end_offset += record.size();
             self.tail_bytes += record.size();
             self.bounds.last = Some(record.position());
-            let placed = Placed { record, end_offset: self.end_offset };
+            let placed = PlacedRecord { record, end_offset: self.end_offset };
             written.push(placed.clone());
             self.tail.push_back(TailEntry { placed, write });
         }
         Ok(written)
     }
 
-    pub(super) fn truncate(&mut self, cut: &Cut) {
+    pub(super) fn truncate(&mut self, cut: &Truncation) {
         let (last, end_offset) = match cut {
-            Cut::Nothing => return,
-            Cut::All => (None, self.start_offset),
-            Cut::After(last, end_offset) => (Some(*last), *end_offset),
+            Truncation::Nothing => return,
+            Truncation::All => (None, self.start_offset),
+            Truncation::After(last, end_offset) => (Some(*last), *end_offset),
         };
+
         let end = last.map_or(self.first, |last| last.index + 1);
-        while self.tail.back().is_some_and(|entry| entry.placed.record.index >= end) {
-            if let Some(entry) = self.tail.pop_back() {
-                self.tail_bytes -= entry.placed.record.size();
-            }
+        while let Some(entry) = self.tail.pop_back_if(|entry| entry.placed.record.index >= end) {
+            self.tail_bytes -= entry.placed.record.size();
         }
+
         self.bounds.last = last;
         self.end_offset = end_offset;
         self.truncations += 1;
@@ -229,6 +242,7 @@ impl LogView {
         while self.tail.front().is_some_and(|entry| entry.placed.record.index <= upto.index) {
             self.pop_front();
         }
+
         if self.end() <= upto.index + 1 {
             self.bounds.last = Some(upto);
         }
@@ -241,7 +255,7 @@ impl LogView {
     pub(super) fn resolved_offset(
         &self,
         at: LogPosition,
-        stored: impl FnOnce(u64) -> Result<Placed, LogError>,
+        stored: impl FnOnce(u64) -> Result<PlacedRecord, LogError>,
     ) -> Result<u64, LogError> {
         match self.bounds.purged {
             Some(purged) if at.index < purged.index => Err(LogError::Purged { index: at.index, purged: purged.index }),

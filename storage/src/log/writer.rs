@@ -1,5 +1,5 @@
-//! [`Writer`]: writes all queued changes as one batch with one sync (group commit). It never waits for more changes: a
-//! group is what was queued while the previous one was synced.
+//! [`Writer`] writes the queued changes of the Raft log to RocksDB as one batch with one sync (group commit). It never
+//! waits for more changes: a group is what was queued while the previous group was synced.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 
-use super::record::{COMMITTED, ENTRIES_END, LOST, PURGED, Placed, VOTE, encode_entry, encode_purge, entry_key};
+use super::record::{COMMITTED, ENTRIES_END, LOST, PURGED, PlacedRecord, VOTE, encode_entry, encode_purge, entry_key};
 use super::vote::VoteFile;
 use super::{Completion, LogPosition};
 use crate::db::marks;
@@ -15,13 +15,14 @@ use crate::db::marks;
 /// Size of one group. It is limited so that a queued vote does not have to wait long.
 const GROUP_BYTES_MAX: u64 = 4 << 20;
 
-/// Purged bytes after which their tables are deleted. Each time costs a sync of RocksDB's manifest.
+/// The number of purged bytes after which their tables are deleted. Each deletion costs a sync of RocksDB's manifest.
 const DELETE_FILES_BYTES: u64 = 64 << 20;
 
 /// One change of the log.
 pub(super) enum Change {
-    Append(Vec<Placed>),
+    Append(Vec<PlacedRecord>),
     Vote(Bytes),
+    /// The position of the last entry that is known to be committed.
     Committed(Bytes),
     /// Removes this entry and all later ones.
     TruncateFrom(u64),
@@ -56,6 +57,7 @@ impl Change {
 
 /// A queued change.
 pub(super) struct Write {
+    /// Writes are numbered in the order in which they were queued.
     pub(super) number: u64,
     pub(super) change: Change,
     pub(super) done: Option<Completion>,
@@ -88,6 +90,7 @@ pub(super) fn take_group(queue: &mut VecDeque<Write>) -> Vec<Write> {
 pub(super) struct Writer {
     db: Arc<DB>,
     vote: VoteFile,
+    /// A buffer for encoding entries, which is reused.
     scratch: Vec<u8>,
     /// Offset up to which tables have been deleted.
     deleted_offset: u64,
@@ -117,6 +120,7 @@ impl Writer {
         // Allocated at once, since a growing batch would be copied several times.
         let bytes: u64 = group.iter().map(|write| write.change.size()).sum();
         let mut batch = WriteBatch::with_capacity_bytes(usize::try_from(bytes).unwrap_or(0) + BATCH_SPARE_BYTES);
+
         // Only the last committed entry of the group is written.
         let mut committed = None;
         let mut voted = None;
@@ -156,26 +160,30 @@ impl Writer {
         if let Some(mark) = committed {
             batch.put_cf(marks, COMMITTED, mark);
         }
+
         let mut options = WriteOptions::default();
         options.set_sync(sync == Sync::Done);
         self.db.write_opt(batch, &options).map_err(WriteError::Database)?;
-        // After the database, and before the completions: if a crash separates the two writes, nobody knows of the vote
-        // yet.
+
+        // The vote file is written after the database and before the completions. If a crash separates the two writes,
+        // the vote has not been reported yet.
         if let Some(vote) = voted {
             self.vote.write(Some(vote)).map_err(|error| WriteError::Other(format!("the vote's own file: {error}")))?;
         }
+
         if let Some((index, end_offset)) = purged {
             self.delete_files(index, end_offset);
         }
         Ok(sync)
     }
 
-    /// Frees the space of purged entries by deleting tables that have no others. After an error, the next call tries
-    /// again.
+    /// Frees the space of purged entries by deleting the tables that contain only purged entries. After an error, a
+    /// later call tries again.
     fn delete_files(&mut self, index: u64, end_offset: u64) {
         if end_offset - self.deleted_offset.min(end_offset) < DELETE_FILES_BYTES {
             return;
         }
+
         self.deleted_offset = end_offset;
         if let Err(error) = self.db.delete_file_in_range(entry_key(0), entry_key(index)) {
             tracing::warn!(%error, index, "cannot delete tables of purged log entries yet");

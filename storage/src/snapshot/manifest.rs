@@ -1,6 +1,6 @@
-//! [`Manifest`]: describes the content and the files of a snapshot. Sent before the files.
+//! [`Manifest`] describes the content and the files of a snapshot. It is sent before the files.
 //!
-//! It comes from another machine, so it has to pass [`Manifest::accept`] before it is used.
+//! A manifest comes from another machine, so it has to pass [`Manifest::accept`] before it is used.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,15 +9,15 @@ use quilt_proto::state::MachineState;
 use quilt_state::{Unsupported, feature};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use crate::format::{FORMAT, FORMAT_WITHOUT_LEVEL, Stored, format_at};
+use crate::format::{FORMAT, FORMAT_WITHOUT_LEVEL, IdentityFile, format_at};
 use crate::log::LogPosition;
 
 const MAGIC: &[u8; 8] = b"QLTSNAP1";
 
-/// Files of one snapshot. With 64 MiB each, that is more than 6 TB.
+/// The maximum number of files of one snapshot. With 64 MiB each, that is more than 6 TB.
 const FILES_MAX: usize = 100_000;
 
-/// Bytes of an encoded manifest: enough for [`FILES_MAX`] files.
+/// The maximum size of an encoded manifest: enough for [`FILES_MAX`] files.
 const BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -64,6 +64,7 @@ pub struct Manifest {
     pub root_key: Option<String>,
 }
 
+/// One file of a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ManifestFile {
     #[prost(string, tag = "1")]
@@ -102,9 +103,9 @@ pub enum ManifestError {
 
 impl Manifest {
     /// Describes a state, without its files.
-    pub(crate) fn of(machine: &MachineState, stored: &Stored) -> Self {
+    pub(crate) fn from_state(machine: &MachineState, stored: &IdentityFile) -> Self {
         Self {
-            format: format_at(machine.feature_level.as_ref().map_or(0, |of| of.level)),
+            format: format_at(machine.feature_level.as_ref().map_or(0, |stored| stored.level)),
             cluster: stored.identity.cluster.clone(),
             epoch: stored.epoch,
             revision: machine.revision,
@@ -146,8 +147,9 @@ impl Manifest {
 
     /// Whether both describe the same state. The files may differ.
     pub(crate) fn same_state(&self, other: &Self) -> bool {
-        let of = |m: &Self| (m.position(), m.revision, m.hash_high, m.hash_low);
-        of(self) == of(other) && self.membership == other.membership
+        let summarize =
+            |manifest: &Self| (manifest.position(), manifest.revision, manifest.hash_high, manifest.hash_low);
+        summarize(self) == summarize(other) && self.membership == other.membership
     }
 
     pub(crate) fn file(&self, file: usize) -> Result<&ManifestFile, ManifestError> {
@@ -162,6 +164,7 @@ impl Manifest {
             || name.strip_prefix("MANIFEST-").is_some_and(digits)
     }
 
+    /// Encodes the manifest after a magic number and its checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let body = self.encode_to_vec();
@@ -177,19 +180,25 @@ impl Manifest {
         if bytes.len() > BYTES_MAX {
             return Err(damaged("it is too long"));
         }
+
         let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| damaged("it does not begin with the magic number"))?;
         let (sum, body) = rest.split_at_checked(SHA256_OUTPUT_LEN).ok_or_else(|| damaged("it is too short"))?;
         if digest(&SHA256, body).as_ref() != sum {
             return Err(damaged("its checksum does not match"));
         }
+
         let manifest: Self = Message::decode(body).map_err(|error| ManifestError::Damaged(error.to_string()))?;
-        // No file can be longer, and sums of sizes stay far from overflowing.
-        let size = manifest.files.iter().try_fold(0_i64, |sum, file| sum.checked_add_unsigned(file.size));
-        size.map(|_| manifest).ok_or_else(|| damaged("the sizes of its files are impossible"))
+
+        // No file can be longer than `i64::MAX`, and with this limit later sums of sizes cannot overflow.
+        let total_size = manifest.files.iter().try_fold(0_i64, |sum, file| sum.checked_add_unsigned(file.size));
+        if total_size.is_none() {
+            return Err(damaged("the sizes of its files are impossible"));
+        }
+        Ok(manifest)
     }
 
     /// Checks that a replica may install this snapshot.
-    pub(crate) fn accept(&self, stored: &Stored) -> Result<(), ManifestError> {
+    pub(crate) fn accept(&self, stored: &IdentityFile) -> Result<(), ManifestError> {
         let expected = &stored.identity.cluster;
         if &self.cluster != expected {
             return Err(ManifestError::Foreign { found: self.cluster.clone(), expected: expected.clone() });
@@ -209,9 +218,11 @@ impl Manifest {
             return Err(ManifestError::Older { found: self.format });
         }
         feature::check(&self.level(), feature::SUPPORTED)?;
+
         if self.files.len() > FILES_MAX {
             return Err(ManifestError::Damaged("it has too many files".into()));
         }
+
         let mut names = std::collections::BTreeSet::new();
         for file in &self.files {
             if !Self::is_snapshot_file(&file.name) || !names.insert(&file.name) {
@@ -241,9 +252,10 @@ mod tests {
     /// A manifest with any changed byte, or without its end, is refused.
     #[test]
     fn damaged_manifests_are_refused() {
-        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
-        let whole = Manifest::of(&MachineState::default(), &stored).encode();
+        let stored = IdentityFile::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
+        let whole = Manifest::from_state(&MachineState::default(), &stored).encode();
         assert!(Manifest::decode(&whole).is_ok());
+
         for at in 0..whole.len() {
             let mut changed = whole.to_vec();
             changed[at] ^= 0x20;
@@ -265,16 +277,18 @@ mod tests {
     /// refused with an error that names the release to start.
     #[test]
     fn the_format_depends_on_the_feature_level() {
-        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
+        let stored = IdentityFile::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
         let at = |level| {
             let level = FeatureLevel { level, release: "0.9.0".into() };
             let machine =
                 MachineState { feature_level: Some(level).filter(|of| of.level > 0), ..MachineState::default() };
-            let manifest = Manifest::of(&machine, &stored);
+            let manifest = Manifest::from_state(&machine, &stored);
             (manifest.format, manifest.accept(&stored))
         };
+
         assert_eq!(at(0), (FORMAT_WITHOUT_LEVEL, Ok(())));
         assert_eq!(at(feature::SUPPORTED), (FORMAT, Ok(())));
+
         let (format, refused) = at(feature::SUPPORTED + 1);
         let Err(ManifestError::Unsupported(why)) = refused else { panic!("{refused:?}") };
         assert!(format == FORMAT, "{why}");

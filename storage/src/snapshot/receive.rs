@@ -18,8 +18,8 @@ use quilt_state::audit::audit;
 use rocksdb::DB;
 
 use super::{
-    DATA, Manifest, ManifestFile, Shared, Snapshot, SnapshotError, Snapshots, UNFINISHED, io_error, kept, raise_level,
-    staging,
+    DATA, Manifest, ManifestFile, Shared, Snapshot, SnapshotError, Snapshots, UNFINISHED, io_error, raise_level,
+    snapshots_dir, staging,
 };
 use crate::damage::DamageMarker;
 use crate::db::{self, Presence};
@@ -32,6 +32,7 @@ const PART: &str = ".part";
 pub struct SnapshotReceiver {
     snapshots: Snapshots,
     manifest: Manifest,
+    /// The number of this transfer. Only the newest transfer may write.
     transfer: u64,
     dir: PathBuf,
     /// Number of the file that is being written, the file, and its current length.
@@ -57,6 +58,7 @@ impl StagedState<'_> {
     pub(super) fn place_files(&self, from: impl Fn(&ManifestFile) -> PathBuf) -> Result<(), SnapshotError> {
         files::remove_dir(self.dir).map_err(io_error(self.dir))?;
         files::create_dir(self.dir).map_err(io_error(self.dir))?;
+
         for file in &self.manifest.files {
             let from = from(file);
             let to = self.dir.join(&file.name);
@@ -71,6 +73,7 @@ impl StagedState<'_> {
                 files::replace(&to, &content).map_err(io_error(&to))?;
             }
         }
+
         files::sync_dir(self.dir).map_err(io_error(self.dir))
     }
 
@@ -78,7 +81,7 @@ impl StagedState<'_> {
     /// rows that do not match the hash before the state is used.
     pub(super) fn verify(&self, shared: &Shared) -> Result<DB, SnapshotError> {
         let machine = super::machine_state(self.dir, &shared.memory)?;
-        let found = machine.map(|machine| Manifest::of(&machine, &shared.stored));
+        let found = machine.map(|machine| Manifest::from_state(&machine, &shared.stored));
         if !found.as_ref().is_some_and(|found| found.same_state(self.manifest)) {
             let describe = |manifest: &Manifest| format!("revision {} at {}", manifest.revision, manifest.id());
             return Err(SnapshotError::Content {
@@ -86,6 +89,7 @@ impl StagedState<'_> {
                 expected: describe(self.manifest),
             });
         }
+
         let db = db::open_state_read_only(self.dir, &shared.memory).map_err(crate::state::failed)?;
         let audit = audit(&RocksStore::new(db, DamageMarker::detached()))
             .map_err(|error| StoreError(format!("the snapshot is damaged: {error}")))?;
@@ -93,13 +97,15 @@ impl StagedState<'_> {
             let describe = |hash| format!("rows with the hash {hash}");
             return Err(SnapshotError::Content { found: describe(audit.found), expected: describe(audit.expected) });
         }
+
         let db = db::open_state(self.dir, &shared.memory, &shared.cache.0, Presence::Required);
         Ok(db.map_err(crate::state::failed)?)
     }
 }
 
 impl Shared {
-    /// Atomically replaces the current state with a prepared one. If that could not be opened, deletes its directory.
+    /// Atomically replaces the current state with a prepared one. If `opened` is an error, deletes the prepared state's
+    /// directory instead.
     pub(super) fn switch_state(
         &self,
         level: &FeatureLevel,
@@ -114,13 +120,14 @@ impl Shared {
                 return Err(error);
             }
         };
+
         // Must be first, so that a release that cannot read the new state refuses the directory.
         raise_level(&self.home, level)?;
         // From here on, a restart opens the new state.
         home::point_to_state(&self.home, name).map_err(io_error(dir))?;
         self.store.damage_marker().clear().map_err(io_error(dir))?;
         *self.missing.lock() = None;
-        retire(self.store.swap(db));
+        delete_replaced_state(self.store.swap(db));
         Ok(())
     }
 }
@@ -136,9 +143,10 @@ pub struct Wanted {
 impl SnapshotReceiver {
     pub(super) fn begin(snapshots: Snapshots, manifest: Manifest) -> Result<Self, SnapshotError> {
         let shared = snapshots.shared();
-        let _lock = shared.transfer.lock();
+        let lock = shared.transfer.lock();
         let transfer = shared.transfers.fetch_add(1, Ordering::SeqCst) + 1;
         let dir = staging(&shared.home);
+
         // Delete files of other snapshots that this one does not need.
         for name in files::names(&dir).map_err(io_error(&dir))? {
             let sum = name.strip_suffix(PART).unwrap_or(&name);
@@ -147,7 +155,8 @@ impl SnapshotReceiver {
                 std::fs::remove_file(&path).map_err(io_error(&path))?;
             }
         }
-        drop(_lock);
+
+        drop(lock);
         Ok(Self { snapshots, manifest, transfer, dir, open: None, verified: None })
     }
 
@@ -173,6 +182,7 @@ impl SnapshotReceiver {
             // Files with the same content are sent once.
             wanted.entry(file.sha256.clone()).or_insert(Wanted { file: number, offset });
         }
+
         let mut wanted: Vec<Wanted> = wanted.into_values().collect();
         wanted.sort_by_key(|wanted| wanted.file);
         Ok(wanted)
@@ -189,6 +199,7 @@ impl SnapshotReceiver {
         let file = self.manifest.file(number)?.clone();
         let refuse = |reason: String| SnapshotError::Chunk { file: file.name.clone(), reason };
         let part = self.part(&file);
+
         let (mut opened, at) = match self.open.take() {
             Some((open, opened, at)) if open == number => (opened, at),
             _ => open_part(&part, offset)?,
@@ -196,17 +207,21 @@ impl SnapshotReceiver {
         if at != offset {
             return Err(refuse(format!("received a chunk at offset {offset}, expected offset {at}")));
         }
+
         let end = at + chunk.len() as u64;
         if end > file.size {
             return Err(refuse(format!("received a chunk that ends at {end}, but the file has {} bytes", file.size)));
         }
+
         opened.write_all(chunk).map_err(io_error(&part))?;
         if end < file.size {
             self.open = Some((number, opened, end));
             return Ok(());
         }
+
         opened.sync_all().map_err(io_error(&part))?;
         drop(opened);
+
         let (found, _) = files::checksum(&part).map_err(io_error(&part))?;
         if found != file.sha256 {
             std::fs::remove_file(&part).map_err(io_error(&part))?;
@@ -216,6 +231,7 @@ impl SnapshotReceiver {
                 expected: file.checksum(),
             });
         }
+
         let staged = self.staged(&file);
         std::fs::rename(&part, &staged).map_err(io_error(&staged))
     }
@@ -231,12 +247,15 @@ impl SnapshotReceiver {
         let _lock = self.lock(&snapshots)?;
         self.open = None;
         let shared = snapshots.shared();
+
         let (name, dir, db) = match self.verified.take() {
             Some(verified) => verified,
             None => self.open_staged(&snapshots)?,
         };
+
         shared.switch_state(&self.manifest.level(), Ok(db), &name, &dir)?;
         let snapshot = self.keep_as_snapshot()?;
+
         for file in &self.manifest.files {
             let staged = self.staged(file);
             match std::fs::remove_file(&staged) {
@@ -250,7 +269,7 @@ impl SnapshotReceiver {
     /// Opens the received state and reads every row, so that a later [`SnapshotReceiver::install`] is quick. Blocks.
     ///
     /// # Errors
-    /// As [`SnapshotReceiver::install`]. The state is unchanged.
+    /// The errors of [`SnapshotReceiver::install`]. The state is unchanged.
     pub fn verify(&mut self) -> Result<(), SnapshotError> {
         let snapshots = self.snapshots.clone();
         let _lock = self.lock(&snapshots)?;
@@ -260,6 +279,7 @@ impl SnapshotReceiver {
         Ok(())
     }
 
+    /// Assembles the received files in a new state directory and verifies them. Returns its name, path and database.
     fn open_staged(&self, snapshots: &Snapshots) -> Result<(String, PathBuf, DB), SnapshotError> {
         let shared = snapshots.shared();
         let (name, dir) = home::next_state(&shared.home).map_err(io_error(&shared.home))?;
@@ -274,7 +294,7 @@ impl SnapshotReceiver {
     }
 
     fn keep_as_snapshot(&self) -> Result<Arc<Snapshot>, SnapshotError> {
-        let unfinished = kept(&self.snapshots.shared().home).join(format!("received{UNFINISHED}"));
+        let unfinished = snapshots_dir(&self.snapshots.shared().home).join(format!("received{UNFINISHED}"));
         files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
         files::create_dir(&unfinished).map_err(io_error(&unfinished))?;
         let data = unfinished.join(DATA);
@@ -289,10 +309,12 @@ impl SnapshotReceiver {
         if shared.transfers.load(Ordering::SeqCst) == self.transfer { Ok(lock) } else { Err(SnapshotError::Superseded) }
     }
 
+    /// The path of a file that has been received completely.
     fn staged(&self, file: &ManifestFile) -> PathBuf {
         self.dir.join(file.checksum())
     }
 
+    /// The path of a file while it is received.
     fn part(&self, file: &ManifestFile) -> PathBuf {
         self.dir.join(file.checksum() + PART)
     }
@@ -318,9 +340,10 @@ const READER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Closes and deletes a replaced state after its last reader has finished. If that takes too long, the next start
 /// deletes it.
-fn retire(mut old: Arc<DB>) {
+fn delete_replaced_state(mut old: Arc<DB>) {
     let path = old.path().to_owned();
     old.cancel_all_background_work(true);
+
     let step = Duration::from_millis(2);
     let mut waited = Duration::ZERO;
     loop {
@@ -340,6 +363,7 @@ fn retire(mut old: Arc<DB>) {
             }
         }
     }
+
     if let Err(error) = files::remove_dir(&path) {
         tracing::warn!(%error, path = %path.display(), "cannot delete the old state; the next start deletes it");
     }
