@@ -1,4 +1,5 @@
-//! Short constructors for the generated messages.
+//! Short constructors for the parts of a transaction, whose types are generated from `state.proto`. A transaction
+//! applies its operations only if all its *compares*, which are conditions on keys, hold.
 
 use bytes::Bytes;
 
@@ -7,19 +8,19 @@ use crate::revision::Revision;
 use crate::state::{Compare, Delete, DeleteRange, Op, Outcome, Put, Txn, compare, op, outcome};
 
 impl Compare {
-    /// The key's latest version is exactly `revision`.
+    /// The condition that the key's latest version is exactly `revision`.
     #[must_use]
     pub fn at(key: &Key, revision: Revision) -> Self {
         Self { key: key.bytes().clone(), condition: Some(compare::Condition::ModRevision(revision.get())) }
     }
 
-    /// The key does not exist.
+    /// The condition that the key does not exist.
     #[must_use]
     pub fn absent(key: &Key) -> Self {
         Self { key: key.bytes().clone(), condition: Some(compare::Condition::ModRevision(0)) }
     }
 
-    /// The key exists, at any revision.
+    /// The condition that the key exists, at any revision.
     #[must_use]
     pub fn exists(key: &Key) -> Self {
         Self { key: key.bytes().clone(), condition: Some(compare::Condition::Exists(true)) }
@@ -33,7 +34,7 @@ impl From<Put> for Op {
 }
 
 impl Op {
-    /// Stores `value` at `key` unchanged: no revision is spliced in, no field is sealed, and it never expires.
+    /// Stores `value` at `key` unchanged: no revision is inserted into it, no field is encrypted, and it never expires.
     #[must_use]
     pub fn put(key: &Key, value: impl Into<Bytes>) -> Self {
         Put { key: key.bytes().clone(), value: value.into(), ..Put::default() }.into()
@@ -69,7 +70,7 @@ impl Txn {
         Self { request_id: None, expires_at_ms: 0, compares, ops, user: String::new(), uses_reserve: false }
     }
 
-    /// Names the user for the history.
+    /// Sets the user that the history records as the author of the changes.
     #[must_use]
     pub fn by(self, user: impl Into<String>) -> Self {
         Self { user: user.into(), ..self }

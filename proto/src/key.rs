@@ -49,11 +49,13 @@ pub struct KeyParts<'a> {
 
 const PARTS: [&str; 5] = ["cluster", "group", "resource", "namespace", "name"];
 
+/// Encodes the leading parts of a key, each followed by a zero byte.
 fn encode(parts: &[&str]) -> Result<Bytes, KeyError> {
     let bytes = parts.iter().map(|part| part.len() + 1).sum();
     if bytes > Key::BYTES_MAX {
         return Err(KeyError::TooLong { bytes });
     }
+
     let mut out = Vec::with_capacity(bytes);
     for (part, name) in parts.iter().zip(PARTS) {
         if part.as_bytes().contains(&0) {
@@ -62,6 +64,7 @@ fn encode(parts: &[&str]) -> Result<Bytes, KeyError> {
         out.extend_from_slice(part.as_bytes());
         out.push(0);
     }
+
     Ok(out.into())
 }
 
@@ -101,13 +104,13 @@ impl Key {
         &self.0
     }
 
-    /// The first part. Much cheaper than all of them.
+    /// The id of the key's cluster. Much cheaper than [`Key::parts`].
     #[must_use]
     pub fn cluster(&self) -> &str {
         first_part(&self.0)
     }
 
-    /// The parts.
+    /// Splits the key into its five parts.
     #[must_use]
     pub fn parts(&self) -> KeyParts<'_> {
         // Both constructors check UTF-8 and the number of parts, so the fallbacks are unreachable.
@@ -137,7 +140,7 @@ impl KeyPrefix {
     /// All keys of one cluster (empty: the tenant range).
     ///
     /// # Errors
-    /// As [`Key::new`].
+    /// A part contains a zero byte, or the prefix is too long.
     pub fn cluster(cluster: &str) -> Result<Self, KeyError> {
         encode(&[cluster]).map(Self)
     }
@@ -145,7 +148,7 @@ impl KeyPrefix {
     /// All objects of one API group.
     ///
     /// # Errors
-    /// As [`Key::new`].
+    /// A part contains a zero byte, or the prefix is too long.
     pub fn group(cluster: &str, group: &str) -> Result<Self, KeyError> {
         encode(&[cluster, group]).map(Self)
     }
@@ -153,7 +156,7 @@ impl KeyPrefix {
     /// All objects of one resource, in every namespace.
     ///
     /// # Errors
-    /// As [`Key::new`].
+    /// A part contains a zero byte, or the prefix is too long.
     pub fn resource(cluster: &str, group: &str, resource: &str) -> Result<Self, KeyError> {
         encode(&[cluster, group, resource]).map(Self)
     }
@@ -161,7 +164,7 @@ impl KeyPrefix {
     /// All objects of one resource in one namespace.
     ///
     /// # Errors
-    /// As [`Key::new`].
+    /// A part contains a zero byte, or the prefix is too long.
     pub fn namespace(cluster: &str, group: &str, resource: &str, namespace: &str) -> Result<Self, KeyError> {
         encode(&[cluster, group, resource, namespace]).map(Self)
     }
@@ -221,6 +224,7 @@ mod tests {
         assert!(a < b, "namespace a sorts before a-b although '-' < 'z'");
         assert_eq!(a.parts().namespace, "a");
         assert_eq!(Key::from_bytes(b.bytes().clone()).expect("valid"), b);
+
         let prefix = KeyPrefix::namespace("c", "", "pods", "a").expect("valid");
         assert!(prefix.contains(&a));
         assert!(!prefix.contains(&b));

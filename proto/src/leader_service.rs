@@ -1,4 +1,5 @@
-//! Requests to services that only the leader offers, from its memory.
+//! Requests that a replica sends to the Raft leader, and their replies. These services keep their data only in the
+//! leader's memory, or run only on the leader.
 //!
 //! Replicas of two releases exchange them during a rolling upgrade. They travel as JSON, so a field may be added with a
 //! default, and none may be renamed or removed.
@@ -22,13 +23,13 @@ pub trait LeaderRequest: Serialize + DeserializeOwned + Send + Sync {
 /// The name of a Node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeName {
-    /// Id of its cluster.
+    /// Id of the Node's cluster.
     pub cluster: String,
-    /// Its name there.
+    /// The Node's name in that cluster.
     pub node: String,
 }
 
-/// Records heartbeats, and asks for the last ones.
+/// Reports heartbeats of nodes to the leader, and asks for the time of the last heartbeat of other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatsRequest {
     /// Nodes that have sent a heartbeat.
@@ -37,7 +38,7 @@ pub struct HeartbeatsRequest {
     /// Nodes whose last heartbeat is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last: Vec<NodeName>,
-    /// What nodes have measured. An earlier release ignores it.
+    /// The use of CPU and memory that nodes have measured. Earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usage: Vec<ReportedUsage>,
 }
@@ -56,12 +57,12 @@ pub struct HeartbeatsReply {
     pub last: Vec<Option<u64>>,
 }
 
-/// Has the leader write Events that nodes report about their Pods.
+/// Asks the leader to write the Events that nodes report about their Pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventsRequest {
     /// Id of the cluster that the nodes belong to.
     pub cluster: String,
-    /// What they report.
+    /// The reported Events.
     pub events: Vec<PodEvent>,
 }
 
@@ -73,7 +74,7 @@ impl LeaderRequest for EventsRequest {
 /// An Event about a Pod, as its node reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodEvent {
-    /// The container that it is about, or empty.
+    /// The container that the Event is about, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub field_path: String,
     /// What happened, for people.
@@ -90,7 +91,7 @@ pub struct PodEvent {
     pub uid: String,
 }
 
-/// Has the controllers and the scheduler of a cluster do all their work now.
+/// Asks the controllers and the scheduler of a cluster to do all their work now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileRequest {
     /// Id of the cluster.
@@ -122,7 +123,7 @@ impl LeaderRequest for SpreadRequest {
 /// The reply to [`SpreadRequest`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadReply {
-    /// Without the move that is under way.
+    /// The number of Pods that still have to move, not counting a move that is under way.
     pub moves: u32,
 }
 
@@ -145,7 +146,7 @@ impl LeaderRequest for RejectionsRequest {
 /// The reply to [`RejectionsRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectionsReply {
-    /// The reason of each node that does not take the Pod, by its name. Empty unless the Pod waits for a node.
+    /// Why each node rejects the Pod, keyed by the node's name. Empty unless the Pod waits for a node.
     pub nodes: BTreeMap<String, String>,
 }
 
@@ -161,12 +162,14 @@ impl LeaderRequest for DropClusterRequest {
     type Reply = Done;
 }
 
-/// Reports what a replica has spent of the request budgets of users, and asks for more.
+/// Reports what a replica has spent of the request budgets of users, and asks for more. A budget is a rate limit for
+/// all replicas together; the leader hands out parts of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetRequest {
-    /// Random, and another one after each start: what a process has spent is counted on after it has ended.
+    /// A random id of the replica's process, which is new after each start. What a process has spent still counts after
+    /// it has ended.
     pub process: u64,
-    /// One for each budget.
+    /// One report for each budget.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reports: Vec<BudgetReport>,
 }
@@ -181,7 +184,7 @@ impl LeaderRequest for BudgetRequest {
 pub struct BudgetReport {
     /// Identifies the user and the class of requests.
     pub budget: String,
-    /// Requests in one window.
+    /// The number of requests that are allowed in one window.
     pub limit: u32,
     /// Length of a window.
     pub window_ms: u64,
@@ -196,7 +199,7 @@ pub struct BudgetReport {
     pub held: u32,
     /// Increases with each report of this budget. Late reports are ignored.
     pub sequence: u64,
-    /// Whether the replica needs more.
+    /// Whether the replica needs a larger part of the budget.
     #[serde(default)]
     pub wants: bool,
 }
@@ -204,9 +207,9 @@ pub struct BudgetReport {
 /// The reply to [`BudgetRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetReply {
-    /// Identifies the leadership. A new leader knows only what was reported to it.
+    /// Identifies the current period of leadership. A new leader knows only what was reported to it.
     pub leader: u64,
-    /// In the order of the reports.
+    /// One grant for each report, in the order of the reports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<BudgetGrant>,
 }
@@ -216,16 +219,17 @@ pub struct BudgetReply {
 pub struct BudgetGrant {
     /// End of the window, in cluster time.
     pub ends_ms: u64,
-    /// What the leader counts as served by this replica in that window, of what was reported.
+    /// The number of requests that the leader counts as served by this replica in that window, according to its
+    /// reports.
     #[serde(default)]
     pub spent: u32,
     /// Further requests that the replica may serve.
     #[serde(default)]
     pub granted: u32,
-    /// What is left for others after this.
+    /// The number of requests that are left for other replicas after this grant.
     #[serde(default)]
     pub left: u32,
-    /// Whether nothing is left, but other replicas may give back some.
+    /// Whether the replica should wait: nothing is left, but other replicas may give back a part of their grants.
     #[serde(default)]
     pub wait: bool,
     /// Whether the replica has to give back what it holds, because little is left.
@@ -233,11 +237,11 @@ pub struct BudgetGrant {
     pub give_back: bool,
 }
 
-/// The reply of services that have nothing to say but that it is done.
+/// The empty reply of services that only confirm that the request is done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {}
 
-/// The bytes of a request or reply.
+/// Encodes a request or reply as JSON.
 #[must_use]
 pub fn encode(message: &impl Serialize) -> Bytes {
     serde_json::to_vec(message).expect("plain data with texts as keys has a JSON form").into()
@@ -270,6 +274,7 @@ mod tests {
         let beat = HeartbeatsRequest { beat: vec![node("n1"), node("n2")], ..HeartbeatsRequest::default() };
         travels_as(&beat, r#"{"beat":[{"cluster":"default","node":"n1"},{"cluster":"default","node":"n2"}]}"#);
         travels_as(&HeartbeatsReply::default(), "{}");
+
         let last = HeartbeatsRequest { last: vec![node("n1")], ..HeartbeatsRequest::default() };
         travels_as(&last, r#"{"last":[{"cluster":"default","node":"n1"}]}"#);
         travels_as(&HeartbeatsReply { last: vec![Some(1_767_866_400), None] }, r#"{"last":[1767866400,null]}"#);
@@ -288,12 +293,14 @@ mod tests {
             &events,
             r#"{"cluster":"default","events":[{"message":"Started container main","name":"web-1","namespace":"default","reason":"Started","type":"Normal","uid":"u1"}]}"#,
         );
+
         travels_as(&ReconcileRequest { cluster: "default".into() }, r#"{"cluster":"default"}"#);
         let spread = SpreadRequest { cluster: "default".into(), workload: "w1".into(), revision: 7 };
         travels_as(&spread, r#"{"cluster":"default","workload":"w1","revision":7}"#);
         travels_as(&SpreadReply { moves: 2 }, r#"{"moves":2}"#);
         travels_as(&DropClusterRequest { cluster: "default".into() }, r#"{"cluster":"default"}"#);
         travels_as(&Done {}, "{}");
+
         let names = [
             HeartbeatsRequest::SERVICE,
             EventsRequest::SERVICE,
@@ -309,6 +316,7 @@ mod tests {
     fn unknown_fields_are_ignored_and_wrong_types_refused() {
         let later = br#"{"cluster":"default","force":true}"#;
         assert_eq!(decode::<ReconcileRequest>(later).expect("readable").cluster, "default");
+
         let event = r#"{"message":"m","name":1,"namespace":"d","reason":"Started","type":"Normal","uid":"u"}"#;
         assert!(decode::<PodEvent>(event.as_bytes()).is_err());
         assert!(decode::<PodEvent>(event.replace('1', "null").as_bytes()).is_err());

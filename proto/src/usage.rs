@@ -1,7 +1,7 @@
 //! CPU and memory that nodes and their Pods use: what agents measure, and how replicas ask the leader for it.
 //!
-//! As other requests to the leader, these travel as JSON, so a field may be added with a default, and none may be
-//! renamed or removed.
+//! Like all requests to the leader, these messages travel as JSON between replicas of two releases. So a field may be
+//! added with a default, and none may be renamed or removed.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,14 +25,14 @@ pub struct NodeUsage {
 pub struct PodUsage {
     /// Uid of the Pod.
     pub uid: String,
-    /// Its running containers.
+    /// The usage of each running container.
     pub containers: Vec<ContainerUsage>,
 }
 
 /// What a container uses, in the units of [`NodeUsage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerUsage {
-    /// Its name in the Pod.
+    /// The container's name in the Pod.
     pub name: String,
     /// Average use of CPU.
     pub cpu_nano: u64,
@@ -41,21 +41,21 @@ pub struct ContainerUsage {
 }
 
 impl NodeUsage {
-    /// The number of containers, which determines the size of this.
+    /// The number of containers, which determines the size of this message.
     #[must_use]
     pub fn containers(&self) -> usize {
         self.pods.iter().map(|pod| pod.containers.len()).sum()
     }
 }
 
-/// What a node has reported.
+/// The usage that one node has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedUsage {
     /// Id of the cluster.
     pub cluster: String,
     /// Name of the Node.
     pub node: String,
-    /// What it has measured.
+    /// The node's measurements.
     pub usage: NodeUsage,
 }
 
@@ -67,7 +67,7 @@ pub struct UsageRequest {
     /// Names of nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// Pods.
+    /// The Pods whose usage is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pods: Vec<PodOnNode>,
 }
@@ -89,11 +89,11 @@ pub struct PodOnNode {
 /// The reply to [`UsageRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReply {
-    /// For each node of the request, its latest values. They have no Pods.
+    /// The latest values of each node of the request, without their lists of Pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<Option<Measured<NodeUsage>>>,
-    /// For each Pod of the request, its latest values. The list ends early if it would become too long, but never before
-    /// the first.
+    /// The latest values of each Pod of the request. The list ends early if it would become too long, but it includes
+    /// at least the first Pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pods: Vec<Option<Measured<PodUsage>>>,
 }
