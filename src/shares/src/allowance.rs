@@ -1,12 +1,13 @@
-//! The memory and the CPU time that one request may use.
+//! Limits the memory and the CPU time that one request may use, which are its *allowance*.
 //!
-//! The gate gives each request a [`Meter`], which is current on the thread that works for the request. The meter reads the
-//! counters of the allocator and the thread's clock, so no code has to estimate what it builds. Shared primitives, and loops
-//! whose length a tenant chooses, only call [`charge`] now and then. Outside of a request, that does nothing.
+//! The gate, which is the layer of the API server that runs every request, gives each request a [`Meter`]. The meter is
+//! stored in a thread-local variable while a thread works for the request. It reads the counters of the allocator and
+//! the thread's clock, so no code has to estimate what it builds. Shared primitives, and loops whose length a tenant
+//! chooses, only call [`charge`] now and then. Outside of a request, that call does nothing.
 //!
 //! A refusal is final: later charges and writes of the request fail too, and the gate sends the refusal in place of the
-//! response. So code that takes the error for something else, such as a missing object, cannot cause a wrong answer. It must
-//! not keep such a result for other requests, though: see [`exempt`].
+//! response. So code that mistakes the error for something else, such as a missing object, cannot cause a wrong answer.
+//! Such code must not keep its result for other requests, though: see [`exempt`].
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ thread_local! {
     static STEPS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// [`charge_step`] charges once in so many calls.
+/// The number of calls of [`charge_step`] after which it charges the meter.
 const STEPS_PER_CHARGE: u32 = 256;
 
 /// Why a request has to stop.
@@ -38,21 +39,23 @@ pub enum Exceeded {
 
 /// Measures the work of one request.
 pub trait Meter: Send + Sync {
+    /// Returns the holder against which pools count the request.
     fn holder(&self) -> Holder;
 
-    /// Checks what the request has used so far, with `bytes_ahead` more of memory.
+    /// Checks that the request is within its allowance, even if it allocates `bytes_ahead` more.
     ///
     /// # Errors
     /// The request has to stop.
     fn charge(&self, bytes_ahead: usize) -> Result<(), Exceeded>;
 
+    /// Notifies the meter of an event.
     fn note(&self, event: Event);
 }
 
 /// What a [`Meter`] has to know besides the charges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// See [`exempt`]. Exemptions can be nested.
+    /// Work that does not count against the request has begun: see [`exempt`]. Exemptions can be nested.
     ExemptionBegan,
     ExemptionEnded,
     /// The request has proposed a transaction.
@@ -69,7 +72,7 @@ pub fn enter<T>(meter: Arc<dyn Meter>, work: impl FnOnce() -> T) -> T {
     output
 }
 
-/// Whom this thread works for, if it works for a request.
+/// Returns the holder of the request that this thread works for, if there is such a request.
 pub fn holder() -> Option<Holder> {
     CURRENT.with_borrow(|meter| meter.as_deref().map(Meter::holder))
 }
@@ -82,7 +85,7 @@ pub fn charge() -> Result<(), Exceeded> {
     charge_ahead(0)
 }
 
-/// As [`charge`], before a step that allocates about `bytes` and cannot be interrupted.
+/// Charges like [`charge`], before a step that allocates about `bytes` and cannot be interrupted.
 ///
 /// # Errors
 /// The request has to stop.
@@ -90,7 +93,8 @@ pub fn charge_ahead(bytes: usize) -> Result<(), Exceeded> {
     CURRENT.with_borrow(|meter| meter.as_ref().map_or(Ok(()), |meter| meter.charge(bytes)))
 }
 
-/// As [`charge`], for steps that take nanoseconds, such as one value of a document. Most calls only count.
+/// A cheaper [`charge`] for steps that take nanoseconds, such as one value of a document. Most calls only increment a
+/// counter.
 ///
 /// # Errors
 /// The request has to stop.
@@ -108,8 +112,8 @@ pub fn charge_step() -> Result<(), Exceeded> {
     Ok(())
 }
 
-/// Runs work whose result other requests use too, such as an index or the entry of a cache. It is neither refused nor paused,
-/// and the memory that it keeps is not the request's. So it needs a bound of its own.
+/// Runs work whose result other requests use too, such as an index or the entry of a cache. The work is neither refused
+/// nor paused, and the memory that it keeps does not count against the request. So the work needs a bound of its own.
 pub fn exempt<T>(work: impl FnOnce() -> T) -> T {
     note(Event::ExemptionBegan);
     let output = work();
@@ -117,6 +121,7 @@ pub fn exempt<T>(work: impl FnOnce() -> T) -> T {
     output
 }
 
+/// Notifies the meter of the current request, if there is one, of an event.
 pub fn note(event: Event) {
     CURRENT.with_borrow(|meter| {
         if let Some(meter) = meter {

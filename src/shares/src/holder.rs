@@ -1,21 +1,26 @@
-//! [`Holder`]: whom a pool counts a claim against.
+//! [`Holder`] is the party against which a pool of shared resources counts usage: a tenant, the operators, or all
+//! anonymous clients.
+//!
+//! A pool has a *share* for each holder, a *common part* from which holders borrow beyond their shares, and a
+//! *reserve*, which is half for operators and half for the heartbeats of nodes.
 
 use std::sync::{Arc, LazyLock};
 
-/// The id of a tenant has no parentheses.
+/// The names of holders that are not tenants. They cannot collide with the id of a tenant, which has no parentheses.
 static OPERATORS: LazyLock<Arc<str>> = LazyLock::new(|| "(operators)".into());
 static ANONYMOUS: LazyLock<Arc<str>> = LazyLock::new(|| "(anonymous)".into());
 
-/// It is cheap to clone.
+/// A user of a pool. It is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holder {
     pub(crate) name: Arc<str>,
-    /// The half of the reserve that the holder may use when it gets nothing else.
+    /// The half of the reserve that the holder may use when its share and the common part have no room.
     pub(crate) reserve: Option<Reserve>,
     /// Whether the holder may use the common part.
     pub(crate) may_borrow: bool,
 }
 
+/// One of the two halves of a pool's reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Reserve {
     Operators,
@@ -28,7 +33,7 @@ impl Holder {
         Self { name: id.into(), reserve: None, may_borrow: true }
     }
 
-    /// A tenant while one of its nodes shows that it is alive.
+    /// A tenant while one of its nodes sends a heartbeat. It may use the reserve for heartbeats.
     pub fn heartbeats_of(tenant: impl Into<Arc<str>>) -> Self {
         Self { name: tenant.into(), reserve: Some(Reserve::Heartbeats), may_borrow: true }
     }
@@ -43,7 +48,7 @@ impl Holder {
         Self { name: Arc::clone(&ANONYMOUS), reserve: None, may_borrow: false }
     }
 
-    /// The id of the tenant, or a word in parentheses.
+    /// The id of the tenant. Other holders have a word in parentheses, such as `(operators)`.
     pub const fn name(&self) -> &Arc<str> {
         &self.name
     }

@@ -1,6 +1,7 @@
-//! `quilt-shares`: how the tenants of a replica share it (decision 80).
+//! `quilt-shares`: divides the memory, threads and streams of a replica fairly among its tenants (decision 80).
 //!
-//! Read [`Size`] first, which has the rule of every [`Pool`], and then [`allowance`], which bounds the work of one request.
+//! Read [`Size`] first, which explains how a [`Pool`] is divided, and then [`allowance`], which bounds the work of one
+//! request.
 //! The crate has no runtime and starts no thread, so every layer can use it.
 #![forbid(unsafe_code)]
 

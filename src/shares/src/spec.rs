@@ -1,19 +1,20 @@
-//! [`PoolSpec`]: the name, the size and the description of a pool. The table in the manual is generated from these.
+//! [`PoolSpec`] has the name, the size and the description of a pool: a resource, such as memory, that the tenants of a
+//! replica share. The manual's table of pools is generated from these specifications.
 
 use crate::holder::Holder;
 
-/// So many tenants can use the reserve for their heartbeats at once, if it has that many units.
+/// The number of tenants that can use the reserve for their heartbeats at once, if the reserve has that many units.
 const HEARTBEAT_SHARES: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
 pub struct PoolSpec {
     /// Metrics, alarms and refusals quote this name.
     pub name: &'static str,
-    /// What the pool holds, as a cell of the table.
+    /// What the pool holds, as text for the manual's table.
     pub holds: &'static str,
     pub unit: Unit,
     pub size: Size,
-    /// What happens to a tenant that gets no more, as a cell of the table.
+    /// What happens to a tenant that gets no more, as text for the manual's table.
     pub beyond: &'static str,
 }
 
@@ -25,17 +26,17 @@ pub enum Unit {
 
 /// The parts of a pool.
 ///
-/// Memory or a stream cannot be taken away from a tenant, so a pool never lends all that is free. What tenants hold beyond
-/// their shares comes from the common part, and the rest stays available for the shares of others.
+/// Memory or a stream cannot be taken away from a tenant, so a pool never lends all that is free. What tenants hold
+/// beyond their shares comes from the common part, and the rest stays available for the shares of other tenants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
     /// The whole pool, with the common part and the reserve.
     pub total: usize,
-    /// What a tenant gets even if others have taken the common part.
+    /// The amount that each tenant gets even if other tenants have taken the common part.
     pub share: usize,
     /// What all tenants together may hold beyond their shares.
     pub common: usize,
-    /// One half is for operators, and the other for heartbeats.
+    /// The amount that is kept for emergencies: one half is for operators, and the other for the heartbeats of nodes.
     pub reserve: usize,
 }
 
@@ -49,12 +50,12 @@ impl Size {
         if holder.may_borrow { self.most() } else { self.share }
     }
 
-    /// How many tenants can hold their whole share while the common part is taken. It is `None` without shares.
+    /// How many tenants can hold their whole share while the common part is taken. `None` if the pool has no shares.
     pub const fn count_shares(&self) -> Option<usize> {
         self.total.saturating_sub(self.common + self.reserve).checked_div(self.share)
     }
 
-    /// The same pool with each part multiplied by `numerator / denominator`, rounded up.
+    /// Returns this size with each part multiplied by `numerator / denominator`, rounded up.
     #[must_use]
     pub const fn scale(self, numerator: usize, denominator: usize) -> Self {
         Self {
@@ -72,7 +73,7 @@ impl Size {
 }
 
 impl Unit {
-    /// Writes an amount for people.
+    /// Formats an amount for a message.
     pub fn describe(self, amount: usize) -> String {
         match self {
             Self::Bytes if amount >= 1 << 20 => format!("{} MiB", amount >> 20),

@@ -1,4 +1,5 @@
-//! What all TLS connections have in common: the cryptography, and the part of a verifier that does not decide on trust.
+//! `quilt-tls`: the cryptography of all TLS connections, and a certificate verifier for clients that leaves only the
+//! decision about trust to its caller.
 #![forbid(unsafe_code)]
 
 use std::fmt::Debug;
@@ -28,16 +29,18 @@ pub fn tls_client() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error>
     ClientConfig::builder_with_provider(Arc::new(crypto_provider())).with_safe_default_protocol_versions()
 }
 
-/// Adds the likely cause and its cure to the error of a client that may not support the algorithms of a server.
+/// Adds the likely cause and its remedy to the text of a rustls error, if the error suggests that the client does not
+/// support the algorithms of the server.
 #[must_use]
 pub fn explain_algorithms(error: &str) -> String {
-    const SIGNS: [&str; 4] =
+    const SYMPTOMS: [&str; 4] =
         ["UnsupportedSignatureAlgorithm", "BadSignature", "HandshakeFailure", "peer is incompatible"];
-    let Some(sign) = SIGNS.into_iter().find(|sign| error.contains(sign)) else { return error.to_owned() };
-    // Hundreds of hexadecimal digits may follow.
-    let start = error.split(sign).next().unwrap_or_default();
+    let Some(symptom) = SYMPTOMS.into_iter().find(|symptom| error.contains(symptom)) else { return error.to_owned() };
+
+    // The text after the symptom is dropped, since it may have hundreds of hexadecimal digits.
+    let start = error.split(symptom).next().unwrap_or_default();
     format!(
-        "{start}{sign}: the server may use an algorithm that quiltd does not support. Its certificate and its CA need a key of \
+        "{start}{symptom}: the server may use an algorithm that quiltd does not support. Its certificate and its CA need a key of \
          RSA with at least 2048 bits, Ed25519, or ECDSA P-256 or P-384 with SHA-256 or SHA-384, and it has to offer TLS 1.3, \
          or TLS 1.2 with ECDHE and AES-GCM or ChaCha20"
     )
@@ -45,6 +48,8 @@ pub fn explain_algorithms(error: &str) -> String {
 
 /// Decides which certificates of servers a client accepts.
 pub trait ServerTrust: Debug + Send + Sync {
+    /// Checks the certificate chain of a server.
+    ///
     /// # Errors
     /// Why the certificate is not accepted for the server `name`.
     fn check(
@@ -56,22 +61,24 @@ pub trait ServerTrust: Debug + Send + Sync {
     ) -> Result<(), Error>;
 }
 
-/// Begins the configuration of a client that accepts what `trust` does. A server still has to prove that it has the private key.
+/// Begins the configuration of a client that accepts the certificates that `trust` accepts. A server still has to prove
+/// that it has the private key.
 ///
 /// # Errors
 /// The provider supports no safe version of TLS.
 pub fn tls_client_with(trust: Arc<dyn ServerTrust>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-    let verifier = Verifier { trust, algorithms: crypto_provider().signature_verification_algorithms };
+    let verifier = TrustVerifier { trust, algorithms: crypto_provider().signature_verification_algorithms };
     Ok(tls_client()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
+/// Verifies the signatures of a handshake as rustls does, and asks a [`ServerTrust`] about the certificate.
 #[derive(Debug)]
-struct Verifier {
+struct TrustVerifier {
     trust: Arc<dyn ServerTrust>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for TrustVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -116,11 +123,13 @@ mod tests {
             supported_algorithms: Vec::new(),
         };
         let failure = Error::AlertReceived(AlertDescription::HandshakeFailure);
+
         for error in [unsupported.into(), CertificateError::BadSignature.into(), failure] {
             let text = super::explain_algorithms(&error.to_string());
             assert!(text.contains("RSA with at least 2048 bits"), "{text}");
             assert!(text.len() < 400, "{text}");
         }
+
         assert_eq!(super::explain_algorithms("UnknownIssuer"), "UnknownIssuer");
     }
 }

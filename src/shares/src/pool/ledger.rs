@@ -1,4 +1,8 @@
-//! [`Ledger`]: who holds how much of a pool, and whether a holder may have more.
+//! [`Ledger`] records how much of a pool each holder (usually a tenant) has, and decides whether a holder may have
+//! more.
+//!
+//! Each holder has a guaranteed *share*. Beyond that it *borrows* from the pool's *common part*. Operators and
+//! heartbeats may also use one half each of the *reserve*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,8 +13,9 @@ use crate::spec::Size;
 /// Units of a pool, by the part that they are from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Units {
-    /// From the holder's share or the common part.
+    /// Units from the holder's share or from the common part.
     pub(super) ordinary: usize,
+    /// Units from the reserve.
     pub(super) reserved: usize,
 }
 
@@ -30,18 +35,21 @@ impl Units {
     }
 }
 
-/// The limit that keeps a holder from getting more. A later one affects more holders.
+/// The limit that keeps a holder from getting more. The variants are ordered: a later one affects more holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lack {
     /// The holder would have more than its share and the whole common part.
     Own,
+    /// The common part has no room.
     Common,
+    /// The pool as a whole has no room.
     Total,
 }
 
 /// How much of the common part several tenants get together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lending {
+    /// Tenants together may borrow the whole common part.
     Whole,
     /// What tenants borrow counts twice, except for the tenant that borrows most.
     WithHeadroom,
@@ -56,7 +64,7 @@ pub(super) struct Ledger {
     within_shares: usize,
     /// The sum of what they have beyond their shares.
     borrowed: usize,
-    /// By [`Reserve`].
+    /// The used amount of each half of the reserve, indexed by [`Reserve`].
     reserved: [usize; 2],
 }
 
@@ -77,7 +85,8 @@ impl Ledger {
         self.held.iter().map(|(name, units)| (name, units.sum()))
     }
 
-    /// Finds the part from which `holder` can have `amount` more. `awaited` is what an earlier request waits for.
+    /// Finds the part of the pool from which `holder` can have `amount` more. `awaited` is the limit at which an
+    /// earlier request in the queue waits; this request must not take room under that limit from it.
     pub(super) fn find_room(&self, holder: &Holder, amount: usize, awaited: Option<Lack>) -> Result<Units, Lack> {
         let held = self.held_by(holder);
         let Some(lack) = self.find_lack(holder, held.ordinary, amount, awaited) else {
@@ -96,6 +105,7 @@ impl Ledger {
         Ok(Units { ordinary: 0, reserved: amount })
     }
 
+    /// Returns the limit that keeps a holder with `held` ordinary units from getting `amount` more, if there is one.
     fn find_lack(&self, holder: &Holder, held: usize, amount: usize, awaited: Option<Lack>) -> Option<Lack> {
         let Size { total, share, common, reserve } = self.size;
         if held.saturating_add(amount) > self.size.most_for(holder) {
@@ -110,7 +120,7 @@ impl Ledger {
             }
         }
 
-        // An overdraft of the common part takes nothing from the shares of others.
+        // An overdraft of the common part takes nothing from the shares of other holders.
         let used = self.within_shares + self.borrowed.min(common);
         if used + amount + reserve > total || awaited == Some(Lack::Total) {
             return Some(Lack::Total);
@@ -118,7 +128,8 @@ impl Ledger {
         None
     }
 
-    /// Returns how much of the common part must stay free once `holder` has borrowed `more`, and so `in_all`.
+    /// Returns how much of the common part must stay free after `holder` has borrowed `more`, which makes `in_all` in
+    /// total.
     fn find_headroom(&self, holder: &Holder, in_all: usize, more: usize) -> usize {
         if self.lending == Lending::Whole || holder.has_reserve() {
             return 0;
@@ -143,6 +154,7 @@ impl Ledger {
         self.replace(holder, before, after);
     }
 
+    /// Changes the units of a holder from `before` to `after`, and updates the sums.
     fn replace(&mut self, holder: &Holder, before: Units, after: Units) {
         let share = self.size.share;
         self.within_shares = self.within_shares + after.ordinary.min(share) - before.ordinary.min(share);

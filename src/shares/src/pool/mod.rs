@@ -1,4 +1,9 @@
-//! [`Pool`]: something of which a replica has a fixed amount for all tenants, such as memory, threads or streams.
+//! [`Pool`] divides a resource of which a replica has a fixed amount, such as memory, threads or streams, among its
+//! tenants.
+//!
+//! A *holder* is a tenant, the operators, or all anonymous clients. A holder takes a [`Claim`] on a part of the pool,
+//! and returns that part by dropping the claim. The pool's ledger decides whether there is room, and its queue orders
+//! the requests that wait.
 
 mod ledger;
 mod queue;
@@ -26,11 +31,11 @@ pub struct Pools(Arc<Mutex<Vec<Weak<Pool>>>>);
 #[derive(Debug)]
 pub struct Pool {
     spec: PoolSpec,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct PoolState {
     ledger: Ledger,
     queue: Queue,
     refusals: u64,
@@ -45,7 +50,7 @@ pub struct Claim {
     units: Units,
 }
 
-/// A pool has no more for a holder. The text is for that holder, so it names no other.
+/// The error when a pool has no room for a holder. That holder sees the text, so it names no other holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the pool '{pool}' of this replica is full: your tenant holds {} of it, and its share is {}",
@@ -59,21 +64,22 @@ pub struct Full {
     share: usize,
 }
 
-/// A refusal as the operator sees it.
+/// The record of a refusal for the operator: when it happened, and which holder had most of the pool.
 #[derive(Clone, Debug)]
 pub struct Shortage {
     pub at: Instant,
     /// The name of the holder that had most of the pool.
     pub largest_holder: Arc<str>,
-    /// What that holder had.
+    /// The amount that the largest holder had.
     pub held: usize,
 }
 
+/// The current usage of a pool, for metrics and alarms.
 #[derive(Clone, Debug)]
 pub struct PoolUsage {
     pub spec: PoolSpec,
     pub used: usize,
-    /// The name of each holder with what it has, the largest first.
+    /// The name of each holder with the amount that it has, the largest first.
     pub holders: Vec<(Arc<str>, usize)>,
     pub waiting: usize,
     pub refusals: u64,
@@ -83,16 +89,17 @@ pub struct PoolUsage {
 impl Pools {
     /// Creates a pool that is listed for as long as it exists.
     pub fn open(&self, spec: PoolSpec) -> Arc<Pool> {
-        self.list(Pool::new(spec))
+        self.register(Pool::new(spec))
     }
 
-    /// As [`Pools::open`], where each tenant that borrows also causes a use that the pool cannot count. What tenants hold
-    /// beyond their shares counts twice, except for the tenant with most. So a single tenant still gets the whole common part.
+    /// Creates a listed pool for a resource of which each tenant that borrows also causes a use that the pool cannot
+    /// count. The amount that tenants hold beyond their shares counts twice, except for the tenant with most. So a
+    /// single tenant still gets the whole common part.
     pub fn open_with_headroom(&self, spec: PoolSpec) -> Arc<Pool> {
-        self.list(Pool::with_lending(spec, Lending::WithHeadroom))
+        self.register(Pool::with_lending(spec, Lending::WithHeadroom))
     }
 
-    fn list(&self, pool: Arc<Pool>) -> Arc<Pool> {
+    fn register(&self, pool: Arc<Pool>) -> Arc<Pool> {
         let mut pools = self.0.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         pools.push(Arc::downgrade(&pool));
@@ -105,14 +112,14 @@ impl Pools {
 }
 
 impl Pool {
-    /// Creates a pool without metrics. What tenants share is created by [`Pools::open`].
+    /// Creates a pool without metrics. A pool that tenants share is created with [`Pools::open`].
     pub fn new(spec: PoolSpec) -> Arc<Self> {
         Self::with_lending(spec, Lending::Whole)
     }
 
     fn with_lending(spec: PoolSpec, lending: Lending) -> Arc<Self> {
         let ledger = Ledger::new(spec.size, lending);
-        let state = State { ledger, queue: Queue::default(), refusals: 0, last_shortage: None };
+        let state = PoolState { ledger, queue: Queue::default(), refusals: 0, last_shortage: None };
         Arc::new(Self { spec, state: Mutex::new(state) })
     }
 
@@ -135,10 +142,11 @@ impl Pool {
         Ok(claim)
     }
 
-    /// As [`Pool::try_take`], for a caller that can do without it. A failure does not count as a refusal.
+    /// Takes `amount` like [`Pool::try_take`], for a caller that can do without it. A failure does not count as a
+    /// refusal.
     pub fn take_if_free(self: &Arc<Self>, holder: &Holder, amount: usize) -> Option<Claim> {
         let mut claim = self.begin_claim(holder);
-        claim.grow_if_free(amount).then_some(claim)
+        if claim.grow_if_free(amount) { Some(claim) } else { None }
     }
 
     /// Waits for `amount`, or for the most that a holder can have if that is less. The caller must not wait while it has a
@@ -149,20 +157,24 @@ impl Pool {
 
         let ticket = {
             let mut state = self.state.lock();
-            if state.queue.is_empty() && claim.take_more(&mut state.ledger, amount).is_ok() {
-                return claim;
+            if state.queue.is_empty() {
+                let taken = claim.take_more(&mut state.ledger, amount);
+                if taken.is_ok() {
+                    return claim;
+                }
             }
+
             let ticket = state.queue.join(holder, amount);
             serve_queue(state);
             ticket
         };
 
-        let mut waiting = Waiting { pool: self, holder, ticket: Some(ticket) };
+        let mut waiting = QueuedRequest { pool: self, holder, ticket: Some(ticket) };
         claim.units = poll_fn(|context| waiting.poll_units(context)).await;
         claim
     }
 
-    /// As [`Pool::take`], until `timeout` completes.
+    /// Waits like [`Pool::take`], but only until `timeout` completes.
     ///
     /// # Errors
     /// The pool had no room in time. That counts as a refusal.
@@ -222,24 +234,24 @@ impl Pool {
     }
 }
 
-/// Serves the requests that have room now, and wakes them without the lock.
-fn serve_queue(mut state: MutexGuard<'_, State>) {
-    let State { ledger, queue, .. } = &mut *state;
+/// Serves the waiting requests that have room now, and wakes them after releasing the lock.
+fn serve_queue(mut state: MutexGuard<'_, PoolState>) {
+    let PoolState { ledger, queue, .. } = &mut *state;
     let wakers = queue.serve(ledger);
     drop(state);
 
     wakers.into_iter().for_each(Waker::wake);
 }
 
-/// A request in the queue. It leaves when it is dropped.
-struct Waiting<'a> {
+/// A request in the queue. Dropping it removes it from the queue, and returns any units that it was granted meanwhile.
+struct QueuedRequest<'a> {
     pool: &'a Pool,
     holder: &'a Holder,
     /// `None` once the request has its units.
     ticket: Option<Ticket>,
 }
 
-impl Waiting<'_> {
+impl QueuedRequest<'_> {
     fn poll_units(&mut self, context: &Context<'_>) -> Poll<Units> {
         let collect = |ticket| self.pool.state.lock().queue.collect(self.holder, ticket, context.waker());
         let Some(units) = self.ticket.and_then(collect) else { return Poll::Pending };
@@ -249,7 +261,7 @@ impl Waiting<'_> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
 
@@ -277,7 +289,8 @@ impl Claim {
         if self.grow_if_free(amount) { Ok(()) } else { Err(self.pool.refuse(&self.holder)) }
     }
 
-    /// As [`Claim::grow`], for a caller that can wait or do without it. A failure does not count as a refusal.
+    /// Takes `amount` more like [`Claim::grow`], for a caller that can wait or do without it. A failure does not count
+    /// as a refusal.
     pub fn grow_if_free(&mut self, amount: usize) -> bool {
         let pool = Arc::clone(&self.pool);
         self.take_more(&mut pool.state.lock().ledger, amount).is_ok()

@@ -1,5 +1,6 @@
-//! [`Queue`]: the requests that wait for a part of a pool. The holder that has least is served next (max-min fairness), and
-//! holders that have the same take turns, however many requests each has.
+//! [`Queue`] orders the requests that wait for a part of a pool. The holder (usually a tenant) that has least of the
+//! pool is served next (max-min fairness). Holders that have the same amount take turns, however many requests each
+//! has.
 
 use std::collections::BTreeMap;
 use std::task::Waker;
@@ -12,16 +13,16 @@ pub(super) type Ticket = u64;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    /// No line is empty.
-    lines: BTreeMap<Holder, Line>,
-    /// What requests have been given and have not collected yet.
+    /// The waiting requests of each holder. No line is empty.
+    lines: BTreeMap<Holder, HolderLine>,
+    /// The units that were granted to requests, and that these have not collected yet.
     granted: BTreeMap<Ticket, Units>,
     last_ticket: Ticket,
 }
 
 /// The requests of one holder.
 #[derive(Debug)]
-struct Line {
+struct HolderLine {
     /// When the holder began to wait, or was last served.
     since: Ticket,
     requests: BTreeMap<Ticket, Request>,
@@ -51,12 +52,12 @@ impl Queue {
         let ticket = self.last_ticket;
 
         let line =
-            self.lines.entry(holder.clone()).or_insert_with(|| Line { since: ticket, requests: BTreeMap::new() });
+            self.lines.entry(holder.clone()).or_insert_with(|| HolderLine { since: ticket, requests: BTreeMap::new() });
         line.requests.insert(ticket, Request { amount, waker: None });
         ticket
     }
 
-    /// Returns what the request has been given. Until then, it notes whom to wake.
+    /// Returns the units that were granted to a request. While the request still waits, stores its waker.
     pub(super) fn collect(&mut self, holder: &Holder, ticket: Ticket, waker: &Waker) -> Option<Units> {
         if let Some(request) = self.lines.get_mut(holder).and_then(|line| line.requests.get_mut(&ticket)) {
             request.waker = Some(waker.clone());
@@ -64,20 +65,23 @@ impl Queue {
         self.granted.remove(&ticket)
     }
 
-    /// Removes a request, and returns what it has been given meanwhile.
+    /// Removes a request, and returns any units that were granted to it meanwhile.
     pub(super) fn leave(&mut self, holder: &Holder, ticket: Ticket) -> Units {
         self.remove(holder, ticket);
         self.granted.remove(&ticket).unwrap_or_default()
     }
 
-    /// Serves all requests for which `ledger` has room, and returns whom to wake.
+    /// Serves all requests for which `ledger` has room, and returns their wakers.
     pub(super) fn serve(&mut self, ledger: &mut Ledger) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some((holder, ticket, units)) = self.find_next(ledger) {
             ledger.add(&holder, units);
             self.granted.insert(ticket, units);
-            wakers.extend(self.remove(&holder, ticket));
+            if let Some(waker) = self.remove(&holder, ticket) {
+                wakers.push(waker);
+            }
 
+            // The holder goes behind the other holders that have the same amount.
             self.last_ticket += 1;
             if let Some(line) = self.lines.get_mut(&holder) {
                 line.since = self.last_ticket;
@@ -86,6 +90,7 @@ impl Queue {
         wakers
     }
 
+    /// Finds the next request that `ledger` has room for. Only the oldest request of each holder is considered.
     fn find_next(&self, ledger: &Ledger) -> Option<(Holder, Ticket, Units)> {
         let mut lines = Vec::from_iter(&self.lines);
         lines.sort_by_cached_key(|(holder, line)| (ledger.held_by(holder).sum(), line.since));

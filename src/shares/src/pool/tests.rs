@@ -1,4 +1,4 @@
-//! The rule of a pool, and the order in which it serves those who wait.
+//! Tests how a pool is divided among tenants, and the order in which it serves waiting requests.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::spec::Size;
 
-/// Five tenants have their share.
+/// A pool with room for the shares of five tenants.
 const SIZE: Size = Size { total: 154, share: 10, common: 40, reserve: 64 };
 const ONLY_COMMON: Size = Size { total: 4, share: 0, common: 4, reserve: 0 };
 
@@ -145,12 +145,18 @@ proptest! {
             let tenant = tenant.to_string();
             let holder = if is_heartbeat { Holder::heartbeats_of(tenant) } else { Holder::tenant(tenant) };
             match action {
-                0 => claims.extend(pool.try_take(&holder, amount)),
-                1 => claims.extend(pool.try_take(&holder, 1)),
+                0 | 1 => {
+                    let amount = if action == 0 { amount } else { 1 };
+                    if let Ok(claim) = pool.try_take(&holder, amount) {
+                        claims.push(claim);
+                    }
+                }
                 2 => {
                     let pool = Arc::clone(&pool);
                     let mut request = async move { pool.take(&holder, amount).await }.boxed();
-                    claims.extend((&mut request).now_or_never());
+                    if let Some(claim) = (&mut request).now_or_never() {
+                        claims.push(claim);
+                    }
                     requests.push(request);
                 }
                 3 if !claims.is_empty() => drop(claims.swap_remove(amount % claims.len())),
