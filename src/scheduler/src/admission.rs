@@ -1,4 +1,5 @@
-//! [`Attempt`]: has webhooks and policies review the writes for one Pod, as the requests that upstream's scheduler makes.
+//! Passes the scheduler's writes for one Pod through admission webhooks and policies. They see the same requests that
+//! upstream's scheduler would make.
 
 use std::sync::Arc;
 
@@ -15,10 +16,11 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use crate::bind::Read;
+use crate::bind::ReadRecord;
 use crate::pod::Pod;
 
-/// The scheduler only updates objects, and nothing that it changes has a default or a level of security.
+/// The settings of the admission chain. The scheduler only updates objects, and no field that it changes has a default
+/// or is checked by Pod Security.
 const SETTINGS: Settings = Settings {
     pod_checks: false,
     service_account_tokens: false,
@@ -27,12 +29,15 @@ const SETTINGS: Settings = Settings {
     rules: Rules::LEVEL_1,
 };
 
-/// What stays the same while a Pod is decided again for the answers of a reviewer.
-pub(crate) struct Attempt {
+/// The state of one attempt to schedule a Pod. It is kept while the Pod is decided again after each answer of a
+/// webhook.
+pub(crate) struct SchedulingAttempt {
     pub(crate) reviews: Reviews,
-    /// The time in conditions. With another one they would be another question.
+    /// The timestamp for conditions. A new timestamp would change the request, and the webhook would have to be asked
+    /// again.
     pub(crate) now: Timestamp,
-    /// Why no node takes the Pod, as it was first put. In a busy cluster the text changes faster than a webhook answers.
+    /// The first explanation of why no node takes the Pod. In a busy cluster the text changes faster than a webhook
+    /// answers.
     pub(crate) explanation: Option<String>,
     /// Why admission has refused the Pod's node. Only the Pod's condition is then left to write.
     pub(crate) failure: Option<String>,
@@ -40,46 +45,50 @@ pub(crate) struct Attempt {
 
 /// Why a write is not made.
 #[derive(Debug)]
-pub(crate) enum Hindrance {
+pub(crate) enum WriteBlocked {
+    /// Admission has refused the write, with this message.
     Refused(String),
+    /// A webhook has not answered yet.
     Unanswered,
     /// An object has changed since the decision.
     Outdated,
 }
 
-impl From<Status> for Hindrance {
+impl From<Status> for WriteBlocked {
     fn from(status: Status) -> Self {
         Self::Refused(status.message)
     }
 }
 
-impl From<Unanswered> for Hindrance {
+impl From<Unanswered> for WriteBlocked {
     fn from(Unanswered: Unanswered) -> Self {
         Self::Unanswered
     }
 }
 
-impl Attempt {
+impl SchedulingAttempt {
     pub(crate) fn new(reviewer: Option<Arc<dyn Reviewer>>, now: Timestamp) -> Self {
         Self { reviews: Reviews::new(reviewer), now, explanation: None, failure: None }
     }
 
-    /// Returns the request, if the reviewer may want to see it.
+    /// Returns the action for an admission request, if a webhook or policy may want to review it.
     fn find_action(&self, operation: Operation, key: &Key, subresource: &'static str) -> Option<Action<'static>> {
         if !self.reviews.are_on() {
             return None;
         }
+
         let parts = key.parts();
         let action = Action { operation, kind: registry().stored(parts.group, parts.resource)?, subresource };
         self.reviews.are_wanted(action).then_some(action)
     }
 
+    /// Whether a webhook or policy may want to review updates of the object's status.
     pub(crate) fn reviews_status(&self, key: &Key) -> bool {
         self.find_action(Operation::Update, key, "status").is_some()
     }
 
-    /// Returns the Binding with its mutations, or null if nobody reviews it.
-    pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: Read<'_>) -> Result<Value, Hindrance> {
+    /// Returns the Binding with its mutations, or null if no webhook or policy reviews it.
+    pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: ReadRecord<'_>) -> Result<Value, WriteBlocked> {
         let key = &pod.summary.meta.key;
         let Some(action) = self.find_action(Operation::Create, key, "binding") else { return Ok(Value::Null) };
 
@@ -91,7 +100,8 @@ impl Attempt {
         self.ask_about_body(key, &describe_request(action, key), binding, read)
     }
 
-    pub(crate) fn admit_deletion(&self, pod: &StoredObject, read: Read<'_>) -> Result<(), Hindrance> {
+    /// Asks admission whether a Pod may be deleted.
+    pub(crate) fn admit_deletion(&self, pod: &StoredObject, read: ReadRecord<'_>) -> Result<(), WriteBlocked> {
         let Some(action) = self.find_action(Operation::Delete, &pod.key, "") else { return Ok(()) };
 
         let options = json!({});
@@ -99,20 +109,23 @@ impl Attempt {
         self.ask_about_body(&pod.key, &subject, Value::Null, read).map(drop)
     }
 
-    /// Changes a part of an object as admission allows it. Returns whether the object is different now.
+    /// Applies `change` to a part of an object, and passes the result through admission. Returns whether the object is
+    /// different now.
     pub(crate) fn update_object(
         &self,
         object: &mut StoredObject,
         part: Part,
-        read: Read<'_>,
+        read: ReadRecord<'_>,
         change: impl FnOnce(&mut Value),
-    ) -> Result<bool, Hindrance> {
+    ) -> Result<bool, WriteBlocked> {
         let mut new = object.value.clone();
         change(&mut new);
 
         let (subresource, fixed) = if part == Part::Status { ("status", "spec") } else { ("", "status") };
         let action = self.find_action(Operation::Update, &object.key, subresource);
-        if let Some(action) = action.filter(|_| new != object.value) {
+        if let Some(action) = action
+            && new != object.value
+        {
             let parts = object.key.parts();
             let request = Request {
                 cluster: parts.cluster,
@@ -141,8 +154,8 @@ impl Attempt {
         key: &Key,
         subject: &Subject<'_>,
         body: Value,
-        read: Read<'_>,
-    ) -> Result<Value, Hindrance> {
+        read: ReadRecord<'_>,
+    ) -> Result<Value, WriteBlocked> {
         let host = SchedulerHost { cluster: key.parts().cluster, read };
         let namespace =
             || Ok(host.get(Resource::new("", "namespaces"), "", subject.namespace)?.map(|found| found.value));
@@ -155,29 +168,30 @@ fn describe_request<'a>(action: Action<'a>, key: &'a Key) -> Subject<'a> {
     Subject { action, namespace: parts.namespace, name: parts.name, old: None, options: None, is_dry_run: false }
 }
 
-/// No write of the scheduler concerns quotas, limit ranges, Pod Security or priority classes, so it shows the chain none.
+/// The view of the cluster that the admission chain gets. No write of the scheduler concerns quotas, limit ranges, Pod
+/// Security or priority classes, so this view has none of them.
 struct SchedulerHost<'a> {
     cluster: &'a str,
-    read: Read<'a>,
+    read: ReadRecord<'a>,
 }
 
 impl Host for SchedulerHost<'_> {
-    type Error = Hindrance;
+    type Error = WriteBlocked;
 
-    fn get(&self, resource: Resource<'_>, namespace: &str, name: &str) -> Result<Option<StoredObject>, Hindrance> {
+    fn get(&self, resource: Resource<'_>, namespace: &str, name: &str) -> Result<Option<StoredObject>, WriteBlocked> {
         let Ok(key) = Key::new(self.cluster, resource.group, resource.plural, namespace, name) else { return Ok(None) };
         Ok((self.read)(&key).and_then(|record| StoredObject::parse(key, &record).ok()))
     }
 
-    fn list(&self, _resource: Resource<'_>, _namespace: &str) -> Result<Vec<StoredObject>, Hindrance> {
+    fn list(&self, _resource: Resource<'_>, _namespace: &str) -> Result<Vec<StoredObject>, WriteBlocked> {
         Ok(Vec::new())
     }
 
-    fn pod_security_policy(&self, _namespace: &str) -> Result<Policy, Hindrance> {
+    fn pod_security_policy(&self, _namespace: &str) -> Result<Policy, WriteBlocked> {
         Ok(Policy::read(|_| None))
     }
 
-    fn default_classes(&self) -> Result<Vec<Class>, Hindrance> {
+    fn default_classes(&self) -> Result<Vec<Class>, WriteBlocked> {
         Ok(Vec::new())
     }
 }

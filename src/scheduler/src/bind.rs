@@ -1,5 +1,8 @@
-//! Bindings as one transaction: Pods get their nodes, replaced Pods are deleted and slots get their new Pods. The
-//! preconditions are the versions that the decisions were made on.
+//! Builds the transaction that binds Pods to their nodes. Its preconditions (*compares*) are the versions of the
+//! objects that the decisions were made on.
+//!
+//! A Pod of a Quilt Workload may replace another Pod. The same transaction then deletes the replaced Pod, and names the
+//! new Pod in the Workload's *slot*, which is the entry of its status for one replica.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -27,21 +30,23 @@ const BOUND_FIELDS: [[&str; 2]; 5] = [
     ["status", "nominatedNodeName"],
 ];
 
+/// The decision to bind one Pod to a node.
 #[derive(Clone, Debug)]
 pub struct Binding {
     /// The Pod, as in the snapshot.
     pub pod: Pod,
     pub node: String,
+    /// The ids of the GPUs that the Pod gets.
     pub gpus: Vec<String>,
-    /// Its index among its owner's Pods, if it has none yet.
+    /// The replica index that the Pod gets among its owner's Pods, if it has no index yet.
     pub index: Option<u32>,
     /// The metadata that admission has given the Binding, or null. The Pod gets its labels and annotations.
     pub metadata: Value,
 }
 
-/// What a compare of the transaction is about, which tells whose binding was rejected.
+/// The object that a compare of the transaction checks. If the compare fails, this shows which bindings are affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Basis {
+pub enum CompareSubject {
     Pod(Key),
     /// A node or Workload, which several bindings may share.
     Shared(Key),
@@ -50,17 +55,19 @@ pub enum Basis {
 /// Collects bindings for one transaction.
 #[derive(Debug, Default)]
 pub struct Batch {
-    bases: Vec<Basis>,
+    /// The subject of each element of `compares`.
+    subjects: Vec<CompareSubject>,
+    /// The keys that have a compare.
     known: HashSet<Key>,
     compares: Vec<Compare>,
     ops: Vec<Op>,
-    /// Objects that several changes may be about. They are written once.
+    /// Objects that several changes may modify. Each is written once, when the batch is finished.
     shared: BTreeMap<Key, StoredObject>,
     bytes: usize,
 }
 
 /// Reads whole objects from the replica's state at the revision of the snapshot.
-pub type Read<'a> = &'a dyn Fn(&Key) -> Option<Record>;
+pub type ReadRecord<'a> = &'a dyn Fn(&Key) -> Option<Record>;
 
 impl Batch {
     #[must_use]
@@ -74,11 +81,12 @@ impl Batch {
     }
 
     /// Adds a binding. Returns `false`, and adds nothing, when the Pod has changed since the decision.
-    pub fn add(&mut self, binding: &Binding, snapshot: &Snapshot, read: Read<'_>, now: Timestamp) -> bool {
+    pub fn add(&mut self, binding: &Binding, snapshot: &Snapshot, read: ReadRecord<'_>, now: Timestamp) -> bool {
         let Some(key) = &binding.pod.key else { return false };
         let Some(record) = read_at(read, key, binding.pod.revision) else { return false };
         let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
+
         field::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
         for part in ["labels", "annotations"] {
             let entries = field::map(&binding.metadata, &[part]).into_iter().flatten();
@@ -86,9 +94,11 @@ impl Batch {
                 field::set(&mut pod.value, &["metadata", part, name], value.clone());
             }
         }
+
         copy_topology_labels(&mut pod.value, |label| node.labels.get(label).map(String::as_str));
-        scheduled(&mut pod.value, now);
+        mark_scheduled(&mut pod.value, now);
         field::remove(&mut pod.value, &["status", "nominatedNodeName"]);
+
         let annotations = ["metadata", "annotations"];
         if let Some(index) = binding.index {
             field::set(&mut pod.value, &["metadata", "annotations", REPLICA_INDEX], index.to_string());
@@ -100,33 +110,35 @@ impl Batch {
         if field::map(&pod.value, &annotations).is_some_and(serde_json::Map::is_empty) {
             field::remove(&mut pod.value, &annotations);
         }
+
         let placement = field::text(&pod.value, &["metadata", "annotations", PLACEMENT_ID]).map(str::to_owned);
-        self.compare(Basis::Pod(key.clone()), key, binding.pod.revision);
+        self.compare(CompareSubject::Pod(key.clone()), key, binding.pod.revision);
         if let Some(node_key) = &node.key {
-            self.compare(Basis::Shared(node_key.clone()), node_key, node.revision);
+            self.compare(CompareSubject::Shared(node_key.clone()), node_key, node.revision);
         }
         self.push(pod.put());
+
         if let Some(uid) = &binding.pod.replaces {
-            self.replace(binding, uid, placement.as_deref(), snapshot, read, now);
+            self.replace_pod(binding, uid, placement.as_deref(), snapshot, read, now);
         }
         true
     }
 
-    /// Deletes the replaced Pod, and puts the new one into its slot.
-    fn replace(
+    /// Deletes the replaced Pod, and names the new Pod in its Workload's slot.
+    fn replace_pod(
         &mut self,
         binding: &Binding,
         replaced: &str,
         placement: Option<&str>,
         snapshot: &Snapshot,
-        read: Read<'_>,
+        read: ReadRecord<'_>,
         now: Timestamp,
     ) {
         if let Some(old) = snapshot.pod_by_uid(replaced).filter(|old| !old.terminating)
             && let Some(key) = &old.key
             && let Some(mut pod) = load(read, key, old.revision)
         {
-            self.compare(Basis::Pod(key.clone()), key, old.revision);
+            self.compare(CompareSubject::Pod(key.clone()), key, old.revision);
             let node_exists = snapshot.node(&old.node).is_some();
             let is_held = !field::items(&pod.value, &["metadata", "finalizers"]).is_empty();
             if (old.node.is_empty() || old.ended || !node_exists) && !is_held {
@@ -136,36 +148,43 @@ impl Batch {
                 self.put(&pod);
             }
         }
+
         let Some((owner, pod)) = binding.pod.owner.as_ref().zip(binding.pod.key.as_ref()) else { return };
-        let Some(placement) = placement.filter(|_| owner.kind == "Workload") else { return };
+        let Some(placement) = placement else { return };
+        if owner.kind != "Workload" {
+            return;
+        }
         let parts = pod.parts();
         let Ok(key) = Key::new(parts.cluster, "quilt.sh", "workloads", parts.namespace, &owner.name) else { return };
         let Some(workload) = self.shared(&key, read) else { return };
+
         let mut slots = field::items_mut(&mut workload.value, &["status", "slots"]).iter_mut();
         if let Some(slot) = slots.find(|slot| slot["placementId"] == placement) {
             slot["podName"] = json!(parts.name);
         }
     }
 
-    /// An object that other changes may be about too. It is written in the end.
-    pub(crate) fn shared(&mut self, key: &Key, read: Read<'_>) -> Option<&mut StoredObject> {
+    /// Loads an object that other changes of the batch may modify too. It is written when the batch is finished.
+    pub(crate) fn shared(&mut self, key: &Key, read: ReadRecord<'_>) -> Option<&mut StoredObject> {
         if !self.shared.contains_key(key) {
             let record = read(key)?;
             let object = StoredObject::parse(key.clone(), &record).ok()?;
             self.bytes += record.value.len();
-            self.compare(Basis::Shared(key.clone()), key, object.revision);
+            self.compare(CompareSubject::Shared(key.clone()), key, object.revision);
             self.shared.insert(key.clone(), object);
         }
         self.shared.get_mut(key)
     }
 
+    /// Whether the batch has a compare on `key`.
     pub(crate) fn relies_on(&self, key: &Key) -> bool {
         self.known.contains(key)
     }
 
-    pub(crate) fn compare(&mut self, basis: Basis, key: &Key, at: Revision) {
+    /// Requires that `key` is at revision `at`, unless the batch has a compare on that key already.
+    pub(crate) fn compare(&mut self, subject: CompareSubject, key: &Key, at: Revision) {
         if self.known.insert(key.clone()) {
-            self.bases.push(basis);
+            self.subjects.push(subject);
             self.compares.push(Compare::at(key, at));
         }
     }
@@ -179,22 +198,22 @@ impl Batch {
         self.ops.push(put.into());
     }
 
-    /// The transaction, and what each of its compares is about.
+    /// Returns the transaction, and the subject of each of its compares.
     #[must_use]
-    pub fn finish(mut self) -> (Txn, Vec<Basis>) {
+    pub fn finish(mut self) -> (Txn, Vec<CompareSubject>) {
         for object in std::mem::take(&mut self.shared).into_values() {
             self.put(&object);
         }
-        (Txn::new(self.compares, self.ops), self.bases)
+        (Txn::new(self.compares, self.ops), self.subjects)
     }
 }
 
 /// The object at `key`, if it is still at `revision`.
-pub(crate) fn load(read: Read<'_>, key: &Key, revision: Revision) -> Option<StoredObject> {
+pub(crate) fn load(read: ReadRecord<'_>, key: &Key, revision: Revision) -> Option<StoredObject> {
     StoredObject::parse(key.clone(), &read_at(read, key, revision)?).ok()
 }
 
-pub(crate) fn read_at(read: Read<'_>, key: &Key, revision: Revision) -> Option<Record> {
+pub(crate) fn read_at(read: ReadRecord<'_>, key: &Key, revision: Revision) -> Option<Record> {
     read(key).filter(|record| record.mod_revision == revision.get())
 }
 
@@ -205,31 +224,32 @@ pub(crate) fn end_gracefully(pod: &mut Value, now: Timestamp) {
 }
 
 /// Sets the condition `PodScheduled` of a bound Pod.
-fn scheduled(pod: &mut Value, now: Timestamp) {
+fn mark_scheduled(pod: &mut Value, now: Timestamp) {
     let condition =
         json!({ "type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": now });
     condition::set(pod, condition);
     set_observed_generation(pod, "PodScheduled", None);
 }
 
-/// Sets the condition `PodScheduled` of a Pod that fits no node; returns whether that is news.
+/// Sets the condition `PodScheduled` of a Pod that fits no node. Returns whether the condition has changed.
 pub fn unschedulable(pod: &mut Value, message: &str, now: Timestamp) -> bool {
     mark_pending(pod, UNSCHEDULABLE, message, now)
 }
 
-/// Sets the condition `PodScheduled` of a Pod that stays pending; returns whether that is news.
+/// Sets the condition `PodScheduled` of a Pod that stays pending. Returns whether the condition has changed.
 pub(crate) fn mark_pending(pod: &mut Value, reason: &str, message: &str, now: Timestamp) -> bool {
     let condition = json!({
         "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
         "lastProbeTime": null, "lastTransitionTime": now,
     });
-    let is_news = condition::set(pod, condition);
-    if is_news {
+    let is_changed = condition::set(pod, condition);
+    if is_changed {
         set_observed_generation(pod, "PodScheduled", field::int(pod, &GENERATION));
     }
-    is_news
+    is_changed
 }
 
+/// Sets or removes `observedGeneration` in the Pod's condition of type `kind`.
 pub(crate) fn set_observed_generation(pod: &mut Value, kind: &str, generation: Option<i64>) {
     if let Some(known) = condition::get_mut(pod, kind) {
         field::set_or_remove(known, &["observedGeneration"], generation.map(Value::from));

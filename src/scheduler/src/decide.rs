@@ -1,21 +1,21 @@
-//! [`decide`]: the only place that decides where a Pod goes. Its condition, its Event and the answer to "why is it
-//! pending" are made from this decision.
+//! [`decide`] is the only place that decides on which node a Pod runs. The Pod's condition, its Event and the answer to
+//! "why is it pending" are all made from this decision.
 
 use std::collections::BTreeMap;
 
 use crate::filter::{Candidate, FILTERS, gpu};
 use crate::node::Node;
-use crate::others::Others;
+use crate::others::OtherObjects;
 use crate::pod::Pod;
 use crate::search::Search;
-use crate::snapshot::{Ledger, Snapshot};
+use crate::snapshot::{NodeLedger, Snapshot};
 use crate::volumes::is_about_a_claim;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Bind {
         node: String,
-        /// The devices it gets there.
+        /// The ids of the GPUs that the Pod gets on the node.
         gpus: Vec<String>,
     },
     Unschedulable(Refusal),
@@ -45,16 +45,18 @@ impl Refusal {
         for rejection in &self.nodes {
             *counts.entry(&rejection.reason).or_default() += 1;
         }
-        sentence(self.nodes.len(), counts.into_iter())
+        format_refusal(self.nodes.len(), counts.into_iter())
     }
 }
 
-/// Why none of `nodes` nodes takes a Pod, from the number of nodes for each reason.
-pub(crate) fn sentence<'a>(nodes: usize, counts: impl Iterator<Item = (&'a str, usize)>) -> String {
+/// Formats why none of `nodes` nodes takes a Pod, from the number of nodes for each reason.
+pub(crate) fn format_refusal<'a>(nodes: usize, counts: impl Iterator<Item = (&'a str, usize)>) -> String {
     if nodes == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
+
     let counts: Vec<_> = counts.collect();
+    // A problem with a claim is the same for all nodes, so it is the only reason that is shown.
     let mut reasons: Vec<String> = match counts.iter().find(|(reason, _)| is_about_a_claim(reason)) {
         Some((reason, _)) => vec![(*reason).to_owned()],
         None => counts.iter().map(|(reason, count)| format!("{count} {reason}")).collect(),
@@ -63,25 +65,26 @@ pub(crate) fn sentence<'a>(nodes: usize, counts: impl Iterator<Item = (&'a str, 
     format!("0/{nodes} nodes are available: {}.", reasons.join(", "))
 }
 
-/// The first filter that refuses the node, and its reason.
+/// Returns the name of the first filter that refuses the node, and its reason.
 pub(crate) fn check(candidate: &Candidate<'_>) -> Option<(&'static str, String)> {
     FILTERS.iter().find_map(|filter| Some((filter.name, (filter.refuse)(candidate)?)))
 }
 
-/// The first filter that refuses `node` to `pod`, and its reason, if the Pods in `without` were gone. `ledger` is what the
-/// others use there.
+/// Returns the name of the first filter that would refuse `node` to `pod` if the Pods in `without` were gone, and its
+/// reason. `ledger` is what the remaining Pods use on the node.
 #[must_use]
 pub fn refuse(
     snapshot: &Snapshot,
     pod: &Pod,
     node: &Node,
-    ledger: &Ledger,
+    ledger: &NodeLedger,
     without: &[&Pod],
 ) -> Option<(&'static str, String)> {
-    check(&Candidate { pod, node, ledger, others: &Others::of(snapshot, pod, without) })
+    check(&Candidate { pod, node, ledger, others: &OtherObjects::for_pod(snapshot, pod, without) })
 }
 
-/// Finds the node for `pod`. A Pod that is moved to spread it goes only where that makes a difference.
+/// Finds the node for `pod`. A Pod that is moved to spread its owner's Pods goes only to a node that improves the
+/// spread.
 #[must_use]
 pub fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
     let search = Search::new(snapshot, pod);

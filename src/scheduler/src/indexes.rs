@@ -1,28 +1,33 @@
-//! [`Indexes`]: which indexes the Pods of one owner have, so that the lowest free one is found without a look at them.
+//! [`Indexes`] records which replica indexes the Pods of one owner have, so that the lowest free index is found without
+//! reading all those Pods. It stores runs of consecutive indexes as intervals.
 
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Indexes {
-    /// How many Pods have each index. Two Pods have the same one if somebody has copied a Pod.
+    /// How many Pods have each index. Two Pods have the same index if a user has copied a Pod.
     holders: BTreeMap<u32, usize>,
     /// The first and the last index of each run without a gap.
     runs: BTreeMap<u32, u32>,
 }
 
 impl Indexes {
+    /// Records that one more Pod has `index`.
     pub(crate) fn hold(&mut self, index: u32) {
         let holders = self.holders.entry(index).or_default();
         *holders += 1;
         if *holders > 1 {
             return;
         }
+
+        // Merge the index with the runs that end just before it and begin just after it.
         let before = self.runs.range(..index).next_back().filter(|(_, last)| **last + 1 == index);
         let first = before.map_or(index, |(first, _)| *first);
         let after = index.checked_add(1).and_then(|next| self.runs.remove(&next));
         self.runs.insert(first, after.unwrap_or(index));
     }
 
+    /// Records that one Pod fewer has `index`.
     pub(crate) fn release(&mut self, index: u32) {
         let Some(holders) = self.holders.get_mut(&index) else { return };
         *holders -= 1;
@@ -30,6 +35,8 @@ impl Indexes {
             return;
         }
         self.holders.remove(&index);
+
+        // Split the run that contains the index.
         let Some((first, last)) = self.runs.range(..=index).next_back().map(|(first, last)| (*first, *last)) else {
             return;
         };
@@ -73,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// Whatever is held and released, the lowest free index is that of a search through all.
+    /// After any sequence of holds and releases, the lowest free index is the one that a linear search finds.
     #[test]
     fn the_lowest_free_index_is_found() {
         let mut rng = Rng::new(3);
@@ -88,10 +95,12 @@ mod tests {
                 indexes.hold(index);
                 list.push(index);
             }
+
             let all: BTreeSet<u32> = held.iter().flat_map(|(_, list)| list).copied().collect();
             let expected = (0..).find(|index| !all.contains(index));
             assert_eq!(Some(Indexes::lowest_free(&held.iter().map(|(indexes, _)| indexes))), expected, "{held:?}");
         }
+
         for (indexes, list) in &mut held {
             list.drain(..).for_each(|index| indexes.release(index));
             assert!(indexes.is_empty());

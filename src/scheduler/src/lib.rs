@@ -1,7 +1,11 @@
-//! `quilt-scheduler`: finds nodes for Pods, on the leader, over its own applied state.
+//! `quilt-scheduler`: finds nodes for Pods. It runs on the Raft leader, and reads the leader's applied state.
 //!
 //! `decide` is pure: `(snapshot, pod) → decision with reasons`. The runtime owns queue, leadership and writes. This
 //! crate must not know HTTP, the API, the controllers or the storage.
+//!
+//! Read `pod`, `node` and `snapshot` first (the scheduler's view of a cluster), then `decide`, which runs `filter` and
+//! `score` through `search`. `preempt` makes room for a Pod that fits nowhere, `bind` builds the writes, and `runtime`
+//! drives all of it.
 #![forbid(unsafe_code)]
 
 mod admission;

@@ -1,4 +1,4 @@
-//! [`Node`]: what the scheduler knows of one Node.
+//! [`Node`] has the fields of a Kubernetes Node that the scheduler needs, parsed once.
 
 use std::sync::Arc;
 
@@ -11,31 +11,32 @@ use serde_json::Value;
 
 use crate::resources::{PODS, Resources};
 
-/// Pods that an agent's node takes when it does not report a number.
+/// The number of Pods that a node with quiltd's agent takes if it does not report a number.
 const AGENT_PODS: i64 = 110;
 
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// What is stored. Controllers hold the same.
+    /// The summary of the stored object. The controllers share it.
     pub summary: Arc<Summary<NodeFacts>>,
     /// `None` only for hypothetical Nodes.
     pub key: Option<Key>,
     pub revision: Revision,
-    /// Revision at which it was created.
+    /// The revision at which the Node was created.
     pub created: Revision,
     pub name: String,
     pub labels: Arc<Labels>,
     pub taints: Vec<Taint>,
     /// `spec.unschedulable`.
     pub cordoned: bool,
-    /// Condition Ready is True.
+    /// Whether the condition `Ready` is true.
     pub ready: bool,
     pub allocatable: Resources,
-    /// Resources that it does not report are unlimited, not absent: its agent may not report any.
+    /// Whether resources that the node does not report are unlimited instead of absent. That holds for nodes of
+    /// quiltd's agent, which may report none.
     pub unreported_is_unlimited: bool,
-    /// Ids of its devices.
+    /// The ids of the node's GPUs.
     pub gpus: Vec<String>,
-    /// Its agent runs containers, not processes of the host.
+    /// Whether the node's agent runs containers, and so cannot run a program of the host without an image.
     pub needs_images: bool,
 }
 
@@ -48,7 +49,7 @@ pub struct Taint {
 }
 
 impl Taint {
-    /// Whether it keeps Pods away, rather than only preferring others.
+    /// Whether the taint keeps Pods away, rather than only making them prefer other nodes.
     #[must_use]
     pub fn is_hard(&self) -> bool {
         self.effect == "NoSchedule" || self.effect == "NoExecute"
@@ -62,7 +63,7 @@ impl Taint {
 }
 
 impl Node {
-    /// The amount of `resource` that it has for Pods; `None` when that is unlimited.
+    /// The amount of `resource` that the node has for Pods; `None` when that is unlimited.
     #[inline]
     #[must_use]
     pub fn has(&self, resource: &str) -> Option<i64> {
@@ -80,7 +81,7 @@ impl Node {
         self.taints.iter().find(|taint| taint.is_hard() && !taint.is_tolerated(tolerations))
     }
 
-    /// Whether the same Pods fit on both, as far as it depends on the nodes.
+    /// Whether two versions of a node accept the same Pods, apart from what is in use on the node.
     #[must_use]
     pub fn offers_the_same(&self, other: &Self) -> bool {
         let conditions = |node: &Self| (node.ready, node.cordoned, node.unreported_is_unlimited, node.needs_images);
@@ -98,10 +99,12 @@ impl Node {
     pub fn read(key: &Key, record: &Record) -> Result<Self, serde_json::Error> {
         let summary = NodeFacts::read(key, Revision::new(record.mod_revision), &record.value)?;
         let meta = &summary.meta;
+
         let devices: Vec<Value> =
             meta.annotation(GPU_INVENTORY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
         let gpus: Vec<String> =
             devices.iter().filter_map(|device| device.get("id")?.as_str().map(str::to_owned)).collect();
+
         let mut allocatable = match &summary.allocatable {
             Some(amounts) => Resources::read(&serde_json::from_str(amounts)?),
             None => Resources::default(),
@@ -109,6 +112,7 @@ impl Node {
         if !gpus.is_empty() {
             allocatable.set(GPU, i64::try_from(gpus.len()).unwrap_or(i64::MAX));
         }
+
         let taints = summary.taints.iter().chain(&summary.soft_taints).map(|taint| Taint {
             key: taint.key.clone(),
             value: (!taint.value.is_empty()).then(|| taint.value.clone()),

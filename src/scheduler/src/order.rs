@@ -1,4 +1,7 @@
-//! [`Order`]: the nodes in the orders in which decisions look at them, so that most need to look at few.
+//! [`Order`] keeps the nodes sorted in the orders in which the scheduler examines them. The most promising nodes come
+//! first, so that most decisions examine only a few.
+//!
+//! A node's *placements* are its Pods that are not being deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
@@ -12,55 +15,57 @@ use crate::node::{Node, Taint};
 use crate::peers::ZONE;
 use crate::resources::Resources;
 use crate::score::{balanced_allocation, least_allocated};
-use crate::snapshot::Ledger;
+use crate::snapshot::NodeLedger;
 use quilt_values::labels::Labels;
 
-/// More groups than a decision looks at.
+/// The number of groups above which a decision does not examine all of them.
 const MANY_GROUPS: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Order {
-    ranks: HashMap<Arc<str>, Rank>,
-    /// By the number of placements and then by creation, which decides between equal nodes.
+    /// The current position of each node, by its name.
+    ranks: HashMap<Arc<str>, NodeRank>,
+    /// The nodes, sorted by the number of placements and then by creation.
     by_load: BTreeSet<(u32, Revision, Arc<str>)>,
-    /// Of each group, the least used and most evenly used nodes first, then as above.
-    by_group: BTreeMap<Group, BTreeMap<Place, LabelFilter>>,
+    /// The nodes of each group: the least used and most evenly used first, then by placements and creation.
+    by_group: BTreeMap<NodeGroup, BTreeMap<SortKey, LabelFilter>>,
     /// The number of nodes in each zone.
     zones: BTreeMap<Arc<str>, usize>,
 }
 
-/// Nodes that are alike in what keeps many Pods away, of which the least used ones would otherwise always come first. They
-/// also have a similar size, as a large Pod changes more on a small node.
+/// A group of nodes with the same zone, readiness and taints. These properties exclude many Pods, so such nodes stay
+/// empty, and without groups they would always come first. The nodes of a group also have a similar size, since a large
+/// Pod changes the usage of a small node more.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Group {
-    /// Empty for nodes without one.
+pub struct NodeGroup {
+    /// Empty for nodes without a zone.
     pub(crate) zone: Arc<str>,
-    /// They are cordoned, or not ready.
+    /// Whether the nodes are cordoned or not ready.
     pub(crate) closed: bool,
     pub(crate) taints: Vec<Taint>,
-    /// The binary logarithm of their CPU.
+    /// The binary logarithm of the nodes' CPU.
     size: u32,
 }
 
-/// When a decision looks at the nodes of a group.
+/// When a decision examines the nodes of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum GroupVisit {
     First,
-    /// If there are not enough others.
+    /// Only if the other groups do not have enough suitable nodes.
     Last,
     Never,
 }
 
-/// What is in use, the placements and the creation of a node, and its name.
-type Place = (i64, u32, Revision, Arc<str>);
+/// The sort key of a node within its group: its usage, its placements, its creation and its name.
+type SortKey = (i64, u32, Revision, Arc<str>);
 
-/// A Bloom filter of labels with their values. Nodes that a selector is about fill up faster than others and so come late:
-/// this skips most of the others without looking at them.
+/// A Bloom filter of labels with their values. Nodes that selectors ask for fill up faster than the rest, and so come
+/// late in the order. The filter skips most nodes that do not match without reading their labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LabelFilter(u128);
 
 impl LabelFilter {
-    pub(crate) fn of(labels: &Labels) -> Self {
+    pub(crate) fn from_labels(labels: &Labels) -> Self {
         let bits = |hash: u64| 1_u128 << (hash % 128) | 1 << (hash / 128 % 128);
         Self(labels.iter().fold(0, |all, label| all | bits(FixedState::default().hash_one(label))))
     }
@@ -71,17 +76,17 @@ impl LabelFilter {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Rank {
-    group: Group,
-    /// From 0 for an empty node to 200.
+struct NodeRank {
+    group: NodeGroup,
+    /// The node's usage, from 0 for an empty node to 200.
     used: i64,
     placements: u32,
     created: Revision,
 }
 
 impl Order {
-    /// Gives a node its place, or another one.
-    pub(crate) fn put(&mut self, name: &Arc<str>, node: &Node, ledger: &Ledger) {
+    /// Inserts a node, or moves it to the position that its current state and usage give it.
+    pub(crate) fn put(&mut self, name: &Arc<str>, node: &Node, ledger: &NodeLedger) {
         let zone = node.labels.get(ZONE).map_or("", String::as_str);
         let size = node.has("cpu").and_then(i64::checked_ilog2).unwrap_or_default();
         let closed = node.cordoned || !node.ready;
@@ -89,32 +94,37 @@ impl Order {
         let used = 200 - free - balanced_allocation::balance(node, ledger, &Resources::default());
         let placements = ledger.placements;
         let created = node.created;
-        let labels = LabelFilter::of(&node.labels);
+        let labels = LabelFilter::from_labels(&node.labels);
+
         if let Some(rank) = self.ranks.get_mut(name) {
             let group = &rank.group;
             let is_in_group =
-                *group.zone == *zone && (group.closed, group.size) == (closed, size) && group.taints == node.taints;
+                *group.zone == *zone && group.closed == closed && group.size == size && group.taints == node.taints;
             if is_in_group && let Some(nodes) = self.by_group.get_mut(group) {
                 self.by_load.remove(&(rank.placements, rank.created, Arc::clone(name)));
                 self.by_load.insert((placements, created, Arc::clone(name)));
                 nodes.remove(&(rank.used, rank.placements, rank.created, Arc::clone(name)));
                 nodes.insert((used, placements, created, Arc::clone(name)), labels);
-                (rank.used, rank.placements, rank.created) = (used, placements, created);
+                rank.used = used;
+                rank.placements = placements;
+                rank.created = created;
                 return;
             }
             self.remove(name);
         }
+
         let zone = self.zones.get_key_value(zone).map_or_else(|| zone.into(), |(zone, _)| Arc::clone(zone));
         *self.zones.entry(Arc::clone(&zone)).or_default() += 1;
         self.by_load.insert((placements, created, Arc::clone(name)));
-        let group = Group { zone, closed, taints: node.taints.clone(), size };
+        let group = NodeGroup { zone, closed, taints: node.taints.clone(), size };
         let nodes = self.by_group.entry(group.clone()).or_default();
         nodes.insert((used, placements, created, Arc::clone(name)), labels);
-        self.ranks.insert(Arc::clone(name), Rank { group, used, placements, created });
+        self.ranks.insert(Arc::clone(name), NodeRank { group, used, placements, created });
     }
 
     pub(crate) fn remove(&mut self, name: &Arc<str>) {
-        let Some(Rank { group, used, placements, created }) = self.ranks.remove(name) else { return };
+        let Some(NodeRank { group, used, placements, created }) = self.ranks.remove(name) else { return };
+
         self.by_load.remove(&(placements, created, Arc::clone(name)));
         if let Some(nodes) = self.by_group.get_mut(&group) {
             nodes.remove(&(used, placements, created, Arc::clone(name)));
@@ -134,17 +144,17 @@ impl Order {
         self.zones.keys().map(|zone| &**zone)
     }
 
-    /// Those with the fewest placements first, and the oldest first of those.
+    /// The names of the nodes: those with the fewest placements first, and among equals the oldest first.
     pub(crate) fn by_load(&self) -> impl Iterator<Item = &Arc<str>> {
         self.by_load.iter().map(|(_, _, name)| name)
     }
 
-    /// One node of each group after the other, the least used first. `seed` chooses the first group if there are many: a
-    /// decision does not look at all of them then, and not always at the same ones. Most nodes without the labels of
-    /// `selector` are left out.
+    /// Returns node names round-robin from the groups, the least used node of each group first. If there are many
+    /// groups, a decision does not reach all of them, so `seed` chooses the group to start with. Most nodes without the
+    /// labels of `selector` are left out.
     pub(crate) fn in_turns(
         &self,
-        turn: impl Fn(&Group) -> Turn,
+        turn: impl Fn(&NodeGroup) -> GroupVisit,
         selector: LabelFilter,
         seed: u64,
     ) -> impl Iterator<Item = &Arc<str>> {
@@ -153,20 +163,22 @@ impl Order {
         let groups = self.by_group.iter().skip(start).chain(self.by_group.iter().take(start));
         let mut last = Vec::new();
         let mut first = Vec::with_capacity(self.by_group.len());
+
         for (group, nodes) in groups {
             let nodes =
                 nodes.iter().filter(move |(_, labels)| labels.may_include(selector)).map(|((.., name), _)| name);
             match turn(group) {
-                Turn::First => first.push(nodes),
-                Turn::Last => last.push(nodes),
-                Turn::Never => {}
+                GroupVisit::First => first.push(nodes),
+                GroupVisit::Last => last.push(nodes),
+                GroupVisit::Never => {}
             }
         }
+
         alternate(first).chain(alternate(last))
     }
 }
 
-/// One node of each list after the other.
+/// Takes items from the lists round-robin, until all lists have ended.
 fn alternate<I: Iterator>(mut lists: Vec<I>) -> impl Iterator<Item = I::Item> {
     let mut turn = 0;
     std::iter::from_fn(move || {

@@ -1,5 +1,8 @@
-//! [`Others`]: what other objects mean for a decision: the required rules of the Pod about other Pods, and theirs about
-//! it, with the numbers of Pods that these refer to; and where its volumes are.
+//! [`OtherObjects`] gathers the requirements that other objects place on the node of one Pod: the Pod's required affinity,
+//! anti-affinity and spread constraints, the anti-affinity of other Pods against it, and the location of its volumes.
+//!
+//! A *domain* is the set of nodes with the same value of a topology label, such as a zone. A *nominee* is a pending Pod
+//! for which other Pods were evicted from a node.
 
 use std::borrow::Cow;
 
@@ -8,45 +11,49 @@ use crate::peers::{Tally, ZONE};
 use crate::pod::Pod;
 use crate::rules::{PodTerm, Topology};
 use crate::snapshot::Snapshot;
-use crate::volumes::Usable;
+use crate::volumes::VolumeDemands;
 
 #[derive(Debug, Default)]
-pub struct Others<'a> {
-    /// The required terms.
-    affinity: Vec<Counted<'a>>,
-    /// No Pod matches its affinity except itself, so it may go anywhere.
+pub struct OtherObjects<'a> {
+    /// For each term of the Pod's required affinity, the matching Pods.
+    affinity: Vec<DomainCounts<'a>>,
+    /// Whether no Pod matches the affinity except the Pod itself, which may then go anywhere.
     is_first: bool,
-    anti_affinity: Vec<Counted<'a>>,
-    /// The Pods whose anti-affinity is about this one.
-    keep_away: Vec<Counted<'a>>,
-    spread: Vec<Skew<'a>>,
-    /// The snapshot and the Pod, if anti-affinity may keep the Pod away from a nominated one.
+    /// For each term of the Pod's required anti-affinity, the matching Pods.
+    anti_affinity: Vec<DomainCounts<'a>>,
+    /// The Pods whose required anti-affinity matches this Pod.
+    keep_away: Vec<DomainCounts<'a>>,
+    spread: Vec<SpreadLimit<'a>>,
+    /// The snapshot and the Pod, if anti-affinity may keep the Pod away from a nominee.
     nominations: Option<(&'a Snapshot, &'a Pod)>,
-    pub(crate) volumes: Usable<'a>,
+    pub(crate) volumes: VolumeDemands<'a>,
 }
 
-/// Numbers of Pods by the value of a label of their node.
+/// The number of certain Pods in each domain.
 #[derive(Debug)]
-pub(crate) struct Counted<'a> {
+pub(crate) struct DomainCounts<'a> {
+    /// The topology label.
     key: &'a str,
     pods: Cow<'a, Tally>,
-    /// The domains of Pods that do not count, once for each.
+    /// The domains of Pods that must not be counted, with one element for each such Pod.
     without: Vec<&'a str>,
 }
 
-/// A constraint that must not be violated.
+/// A topology spread constraint with `DoNotSchedule`.
 #[derive(Debug)]
-struct Skew<'a> {
-    pods: Counted<'a>,
+struct SpreadLimit<'a> {
+    pods: DomainCounts<'a>,
+    /// `maxSkew`.
     max: i64,
-    /// Whether the Pod counts itself.
+    /// Whether the Pod matches the constraint's selector, and so counts itself.
     itself: bool,
     /// The lowest number of Pods in a domain.
     least: u32,
 }
 
-impl<'a> Counted<'a> {
-    /// The Pods that `term` is about, without some.
+impl<'a> DomainCounts<'a> {
+    /// Counts the Pods that match `term`, except those in `without`. `terminating` says whether Pods that are being
+    /// deleted count.
     pub(crate) fn new(snapshot: &'a Snapshot, term: &'a PodTerm, terminating: bool, without: &[&Pod]) -> Self {
         let pods = snapshot.peers().count(snapshot.nodes_by_name(), term, terminating);
         let counts = |pod: &&&Pod| (terminating || !pod.terminating) && snapshot.is_peer(pod, &term.peers);
@@ -54,6 +61,7 @@ impl<'a> Counted<'a> {
         Self { key: &term.topology.key, pods, without }
     }
 
+    /// Wraps Pods that have been counted already.
     pub(crate) fn known(key: &'a str, pods: Cow<'a, Tally>) -> Self {
         Self { key, pods, without: Vec::new() }
     }
@@ -68,11 +76,11 @@ impl<'a> Counted<'a> {
         node.labels.get(self.key).map(|domain| self.in_domain(domain))
     }
 
-    fn are_at(&self, node: &Node) -> bool {
+    fn has_pods_at(&self, node: &Node) -> bool {
         self.at(node).is_some_and(|pods| pods > 0)
     }
 
-    fn are_none(&self) -> bool {
+    fn has_no_pods(&self) -> bool {
         self.pods.is_empty() || (!self.without.is_empty() && self.pods.total() == self.without.len())
     }
 }
@@ -87,35 +95,38 @@ fn domains<'a, 'p>(
     counted.filter_map(|pod| topology.domain(snapshot.node(&pod.node)?)).collect()
 }
 
-impl<'a> Others<'a> {
-    /// What the other Pods, without some, mean for `pod`.
+impl<'a> OtherObjects<'a> {
+    /// Gathers the requirements for `pod`, as if the Pods in `without` were gone.
     #[must_use]
-    pub fn of(snapshot: &'a Snapshot, pod: &'a Pod, without: &[&Pod]) -> Self {
+    pub fn for_pod(snapshot: &'a Snapshot, pod: &'a Pod, without: &[&Pod]) -> Self {
         let rules = &pod.rules;
-        let count = |term: &'a PodTerm| Counted::new(snapshot, term, true, without);
-        let affinity: Vec<Counted<'a>> = rules.affinity.iter().map(count).collect();
+        let count = |term: &'a PodTerm| DomainCounts::new(snapshot, term, true, without);
+        let affinity: Vec<DomainCounts<'a>> = rules.affinity.iter().map(count).collect();
         let matches_itself = || rules.affinity.iter().all(|term| snapshot.is_peer(pod, &term.peers));
+
         let keep_away = snapshot.peers().concerning(pod).filter(|(_, holders)| holders.weight.is_none());
         let keep_away = keep_away.map(|(peers, holders)| {
             let holds = |other: &&&Pod| {
                 let mut held = other.rules.anti_affinity.iter();
                 held.any(|term| term.peers == *peers && term.topology == holders.topology)
             };
-            Counted {
+            DomainCounts {
                 key: &holders.topology.key,
                 pods: Cow::Borrowed(&holders.pods),
                 without: domains(snapshot, &holders.topology, without.iter().filter(holds)),
             }
         });
+
         let skews = rules.spread.iter().filter(|constraint| constraint.required).map(|constraint| {
-            let pods = Counted::new(snapshot, &constraint.on, false, without);
+            let pods = DomainCounts::new(snapshot, &constraint.on, false, without);
             let domains = snapshot.peers().domains(snapshot.nodes_by_name(), &constraint.on.topology);
             let least = if domains < constraint.min_domains { 0 } else { pods.pods.least(domains) };
             let least = pods.without.iter().map(|domain| pods.in_domain(domain)).fold(least, u32::min);
-            Skew { pods, max: constraint.max_skew, itself: snapshot.is_peer(pod, &constraint.on.peers), least }
+            SpreadLimit { pods, max: constraint.max_skew, itself: snapshot.is_peer(pod, &constraint.on.peers), least }
         });
+
         Self {
-            is_first: !affinity.is_empty() && affinity.iter().all(Counted::are_none) && matches_itself(),
+            is_first: !affinity.is_empty() && affinity.iter().all(DomainCounts::has_no_pods) && matches_itself(),
             affinity,
             anti_affinity: rules.anti_affinity.iter().map(count).collect(),
             keep_away: keep_away.collect(),
@@ -125,7 +136,7 @@ impl<'a> Others<'a> {
         }
     }
 
-    /// Whether they make no difference, except by what Pods use on a node.
+    /// Whether there are no requirements, so that other Pods matter only through the resources they use on a node.
     #[must_use]
     pub const fn make_no_difference(&self) -> bool {
         self.affinity.is_empty()
@@ -136,23 +147,25 @@ impl<'a> Others<'a> {
             && self.volumes.are_everywhere()
     }
 
-    /// Whether the Pods that its affinity requires are in all domains of the node.
-    pub(crate) fn are_near(&self, node: &Node) -> bool {
+    /// Whether, for each term of the Pod's required affinity, a matching Pod runs in the node's domain.
+    pub(crate) fn satisfy_affinity(&self, node: &Node) -> bool {
         self.affinity.iter().all(|term| term.at(node).is_some_and(|pods| pods > 0 || self.is_first))
     }
 
-    pub(crate) fn violate_its_anti_affinity(&self, node: &Node) -> bool {
-        self.anti_affinity.iter().any(|term| term.are_at(node))
+    /// Whether a Pod that this Pod's anti-affinity matches runs in the node's domain, or is nominated for the node.
+    pub(crate) fn violate_pod_anti_affinity(&self, node: &Node) -> bool {
+        self.anti_affinity.iter().any(|term| term.has_pods_at(node))
             || self.clash_with_nominee(node, |pod, nominee| [pod, nominee])
     }
 
-    pub(crate) fn keep_it_away(&self, node: &Node) -> bool {
-        self.keep_away.iter().any(|holders| holders.are_at(node))
+    /// Whether a Pod whose anti-affinity matches this Pod runs in the node's domain, or is nominated for the node.
+    pub(crate) fn repel_pod(&self, node: &Node) -> bool {
+        self.keep_away.iter().any(|holders| holders.has_pods_at(node))
             || self.clash_with_nominee(node, |pod, nominee| [nominee, pod])
     }
 
-    /// Whether anti-affinity keeps the Pod apart from one that will go to the node, and is at least as important. `order`
-    /// puts first the one whose terms count.
+    /// Whether anti-affinity keeps the Pod apart from a nominee of the node that has at least the same priority.
+    /// `order` gets the Pod and the nominee, and returns first the one whose terms are checked.
     fn clash_with_nominee(&self, node: &Node, order: impl Fn(&'a Pod, &'a Pod) -> [&'a Pod; 2]) -> bool {
         let Some((snapshot, pod)) = self.nominations else { return false };
         let nominees = snapshot.nominated_on(&node.name);
@@ -164,26 +177,27 @@ impl<'a> Others<'a> {
         })
     }
 
-    /// Whether a spread constraint has no domain for the node.
-    pub(crate) fn have_no_domain(&self, node: &Node) -> bool {
+    /// Whether the node lacks the topology label of one of the spread constraints.
+    pub(crate) fn lack_topology_label(&self, node: &Node) -> bool {
         self.spread.iter().any(|skew| !node.labels.contains_key(skew.pods.key))
     }
 
+    /// Whether the Pod would violate a spread constraint on the node.
     pub(crate) fn would_be_skewed(&self, node: &Node) -> bool {
         self.spread.iter().any(|skew| node.labels.get(skew.pods.key).is_some_and(|domain| skew.is_violated_in(domain)))
     }
 
     /// Whether a node in this zone can take the Pod, as far as it depends on the zone.
     pub(crate) fn permit_zone(&self, zone: &str) -> bool {
-        let by_zone = |counted: &&Counted<'_>| counted.key == ZONE;
-        let is_skewed = |skew: &Skew<'_>| skew.pods.key == ZONE && skew.is_violated_in(zone);
+        let by_zone = |counted: &&DomainCounts<'_>| counted.key == ZONE;
+        let is_skewed = |skew: &SpreadLimit<'_>| skew.pods.key == ZONE && skew.is_violated_in(zone);
         !self.spread.iter().any(is_skewed)
             && self.affinity.iter().filter(by_zone).all(|term| self.is_first || term.in_domain(zone) > 0)
             && self.anti_affinity.iter().chain(&self.keep_away).filter(by_zone).all(|term| term.in_domain(zone) == 0)
     }
 }
 
-impl Skew<'_> {
+impl SpreadLimit<'_> {
     fn is_violated_in(&self, domain: &str) -> bool {
         let after = i64::from(self.pods.in_domain(domain)) + i64::from(self.itself);
         after - i64::from(self.least) > self.max

@@ -1,4 +1,5 @@
-//! [`Pod`]: a Pod as the scheduler sees it: its summary, and what decisions may assume to be different.
+//! [`Pod`] has the fields of a Kubernetes Pod that the scheduler needs, parsed once. The scheduler may change some of
+//! them in its own copy, to assume that a decision has been written.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -15,70 +16,72 @@ use serde_json::Value;
 
 use crate::requests::{RawContainer, RawResources, Requests};
 use crate::resources::{Footprint, Resources};
-use crate::rules::{Hashed, RawAffinity, RawConstraint, Reader, Rules};
+use crate::rules::{Hashed, RawAffinity, RawConstraint, Rules, RulesReader};
 
 #[derive(Clone, Debug)]
 pub struct Pod {
-    /// What is stored. Controllers and indexes hold the same.
+    /// The summary of the stored object. The controllers and the API's indexes share it.
     pub summary: Arc<Summary<PodFacts>>,
     pub template: Arc<Template>,
     /// `None` only for hypothetical Pods.
     pub key: Option<Key>,
     pub revision: Revision,
-    /// Revision at which it was created.
+    /// The revision at which the Pod was created.
     pub created: Revision,
     /// `metadata.uid`.
     pub uid: Arc<str>,
     /// `spec.nodeName`, empty while unbound.
     pub node: Text,
-    /// `status.nominatedNodeName`: the node where Pods were evicted for it.
+    /// `status.nominatedNodeName`: the node from which other Pods were evicted for this Pod.
     pub nominated: Option<String>,
-    /// All its containers have ended.
+    /// Whether all containers of the Pod have ended.
     pub ended: bool,
-    /// It is being deleted.
+    /// Whether the Pod is being deleted.
     pub terminating: bool,
-    /// Ids of devices that it requests, or has.
+    /// The ids of the GPUs that the Pod requests, or has.
     pub gpu_ids: Vec<String>,
-    /// Uid of the Pod it replaces.
+    /// The uid of the Pod that this Pod replaces.
     pub replaces: Option<String>,
-    /// It replaces that Pod only to spread the Pods of their owner more evenly.
+    /// Whether the only purpose of the replacement is to spread the owner's Pods more evenly.
     pub spreads: bool,
-    /// Index among its owner's Pods, once assigned.
+    /// The Pod's index among its owner's Pods, once assigned.
     pub replica_index: Option<u32>,
-    /// `spec.priority`. A running Pod of an earlier release may have a class without its value: it has the highest, so that
-    /// it is not evicted for Pods that may be less important.
+    /// `spec.priority`. A running Pod of an earlier release may have a priority class but no value. It gets the highest
+    /// priority, so that it is not evicted for Pods that may be less important.
     pub priority: i64,
 }
 
-/// What most Pods of one owner have in common. It is read once for all of them.
+/// The fields that most Pods of one owner have in common. They are parsed once, and shared by these Pods.
 #[derive(Debug)]
 pub struct Template {
     pub owner: Option<Arc<Owner>>,
     pub labels: Arc<Labels>,
     pub requests: Arc<Resources>,
+    /// The CPU and memory that scores count for the Pod.
     pub footprint: Footprint,
     pub tolerations: Arc<[Toleration]>,
-    /// Labels its node must have.
+    /// The labels that the Pod's node must have.
     pub node_selector: Arc<Labels>,
     /// Required node affinity: any of these terms must hold, if there are any.
     pub node_terms: Option<Arc<[Term]>>,
-    /// What it asks of other Pods, and what it prefers.
+    /// The Pod's rules about other Pods, and its preferred node affinity.
     pub rules: Arc<Hashed<Rules>>,
     /// Host ports: protocol, address, port.
     pub host_ports: Box<[(String, String, i64)]>,
-    /// The claims whose volumes it uses.
+    /// The claims whose volumes the Pod uses.
     pub claims: Arc<[Key]>,
-    /// So many of these, from the first, are those of its `ephemeral` volumes.
+    /// How many of the first `claims` belong to the Pod's `ephemeral` volumes.
     pub ephemeral_claims: usize,
-    /// Another scheduler binds it.
+    /// Whether the Pod names another scheduler.
     pub foreign: bool,
-    /// It has scheduling gates.
+    /// Whether the Pod has scheduling gates.
     pub gated: bool,
-    /// Pods of lower priority may be evicted for it: `spec.preemptionPolicy` is not `Never`.
+    /// Whether Pods of lower priority may be evicted for this Pod: `spec.preemptionPolicy` is not `Never`.
     pub preempts: bool,
-    /// It is that of a Workload without an image.
+    /// Whether the Pod belongs to a Quilt Workload without an image, and so runs a program of the host.
     pub runs_on_host: bool,
     declared_priority: Option<i64>,
+    /// Whether the Pod names a priority class.
     has_class: bool,
 }
 
@@ -99,25 +102,25 @@ pub struct Owner {
 }
 
 impl Pod {
-    /// Whether it is pending and this scheduler's to bind.
+    /// Whether the Pod is pending, and this scheduler has to find a node for it.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.node.is_empty() && !self.terminating && !self.ended && !self.gated && !self.foreign
     }
 
-    /// The node where Pods were evicted for it, as long as it waits for a node.
+    /// The node from which other Pods were evicted for this Pod, as long as it waits for a node.
     #[must_use]
     pub fn nomination(&self) -> Option<&str> {
-        self.nominated.as_deref().filter(|_| self.is_waiting())
+        if self.is_waiting() { self.nominated.as_deref() } else { None }
     }
 
-    /// Empty for hypothetical Pods.
+    /// The Pod's namespace. Empty for hypothetical Pods.
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.key.as_ref().map_or("", |key| key.parts().namespace)
     }
 
-    /// The uid of its owner, if Pods of such owners are spread without a constraint that says so.
+    /// The uid of the Pod's owner, if the Pods of such owners are spread by default, without a spread constraint.
     #[must_use]
     pub fn spread_owner(&self) -> Option<&str> {
         let spread =
@@ -125,13 +128,14 @@ impl Pod {
         self.owner.as_ref().filter(spread).map(|owner| &*owner.uid)
     }
 
-    /// The names of the nodes that its required affinity permits, if it names them, as for Pods of a `DaemonSet`.
+    /// The names of the nodes that the Pod's required affinity permits, if it lists them by name, as in Pods of a
+    /// `DaemonSet`.
     #[must_use]
     pub fn only_nodes(&self) -> Option<Vec<&str>> {
         self.node_terms.as_ref()?.iter().map(Term::only_node).collect()
     }
 
-    /// The number of devices it requests.
+    /// The number of GPUs that the Pod requests.
     #[must_use]
     pub fn gpus(&self) -> usize {
         usize::try_from(self.requests.get(GPU).unwrap_or_default()).unwrap_or_default()
@@ -145,7 +149,8 @@ impl Pod {
         Self::read_with(key, record, |_| None)
     }
 
-    /// `similar` finds a Pod that may have the same template, by the uid of the owner.
+    /// Reads a stored Pod, and shares the template of a similar Pod if possible. `similar` gets the uid of the owner,
+    /// and returns a Pod that may have the same template.
     ///
     /// # Errors
     /// The record is corrupt.
@@ -156,8 +161,11 @@ impl Pod {
     ) -> Result<Self, serde_json::Error> {
         let summary = PodFacts::read(key, Revision::new(record.mod_revision), &record.value)?;
         let meta = &summary.meta;
+
         let is_alike = |other: &Summary<PodFacts>| {
-            (&other.spec, &other.meta.labels, &other.meta.owners) == (&summary.spec, &meta.labels, &meta.owners)
+            other.spec == summary.spec
+                && other.meta.labels == meta.labels
+                && other.meta.owners == meta.owners
                 && other.meta.namespace() == meta.namespace()
         };
         let template = match similar(meta.controller().map(|owner| owner.uid.as_str())) {
@@ -170,6 +178,7 @@ impl Pod {
                 Arc::new(template)
             }
         };
+
         let unknown_priority = if template.has_class && !summary.node.is_empty() { i64::MAX } else { 0 };
         Ok(Self {
             key: Some(meta.key.clone()),
@@ -198,9 +207,10 @@ impl Template {
         let mut affinity = affinity.transpose()?.unwrap_or_default();
         let node_terms = affinity.required_node_terms().map(Arc::from);
         let node_selector = Arc::new(spec.node_selector.unwrap_or_default());
+
         let at = pod.meta.key.parts();
         let labels = &pod.meta.labels;
-        let reader = Reader {
+        let reader = RulesReader {
             namespace: at.namespace,
             labels,
             node_selector: &node_selector,
@@ -209,10 +219,12 @@ impl Template {
         };
         let constraints = spec.topology_spread_constraints.unwrap_or_default();
         let rules = reader.rules(affinity, constraints);
+
         let claims = || {
             let names = pod.claims.iter();
             names.map(|name| Key::new(at.cluster, "", "persistentvolumeclaims", at.namespace, name).ok())
         };
+
         let containers = spec.containers.unwrap_or_default();
         let init_containers = spec.init_containers.unwrap_or_default();
         let mut host_ports = Vec::new();
@@ -223,6 +235,7 @@ impl Template {
                 host_ports.push((protocol, port.host_ip.clone().unwrap_or_default(), number));
             }
         }
+
         let requests = Requests {
             containers: &containers,
             init_containers: &init_containers,
@@ -253,7 +266,8 @@ impl Template {
         })
     }
 
-    /// Uses the memory of `other` for what is the same in both, as in the Pods of a `StatefulSet` or a `DaemonSet`.
+    /// Shares the memory of `other` for the fields that are equal in both, as most are in the Pods of a `StatefulSet`
+    /// or a `DaemonSet`.
     fn share(&mut self, other: &Self) {
         share(&mut self.owner, &other.owner);
         share(&mut self.requests, &other.requests);
@@ -264,7 +278,7 @@ impl Template {
     }
 }
 
-/// See [`quilt_values::summary::PodSpec::scheduling`].
+/// The fields of a Pod that affect scheduling, as JSON. See [`quilt_values::summary::PodSpec::scheduling`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawSpec {

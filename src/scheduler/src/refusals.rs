@@ -1,28 +1,29 @@
-//! [`Refusals`]: remembers why no node takes a Pod, so that after a change only the changed nodes are checked again.
+//! [`Refusals`] caches why each node refuses a Pod, for all Pods with the same demands. After a change of the cluster,
+//! only the changed nodes are checked again.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use crate::decide::{Decision, check, decide, sentence};
+use crate::decide::{Decision, check, decide, format_refusal};
 use crate::filter::Candidate;
-use crate::others::Others;
+use crate::others::OtherObjects;
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 
-/// Different demands that are remembered. Pods of one owner mostly have the same.
+/// The number of different demands that are cached. The Pods of one owner mostly have the same demands.
 const REMEMBERED_MAX: usize = 16;
 
 /// Whether all filters treat two pending Pods the same.
 pub(crate) fn same_demands(a: &Pod, b: &Pod) -> bool {
-    need_the_same(a, b)
+    same_node_demands(a, b)
         && a.labels == b.labels
         && a.rules == b.rules
         && a.claims == b.claims
         && a.namespace() == b.namespace()
 }
 
-/// The same for Pods to which others make no difference, except by what they use on a node.
-fn need_the_same(a: &Pod, b: &Pod) -> bool {
+/// Whether all filters treat two pending Pods the same, provided that neither depends on other Pods or on volumes.
+fn same_node_demands(a: &Pod, b: &Pod) -> bool {
     a.node == b.node
         && a.requests == b.requests
         && a.tolerations == b.tolerations
@@ -36,43 +37,49 @@ fn need_the_same(a: &Pod, b: &Pod) -> bool {
 
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
-    /// The last used first.
+    /// An LRU cache: the most recently used demand comes first.
     demands: VecDeque<Demand>,
 }
 
 /// Which nodes refuse Pods with the same demands, and why.
 #[derive(Debug)]
 struct Demand {
-    /// One of these Pods.
+    /// One example of these Pods.
     pod: Pod,
-    /// Whether other Pods make no difference to them, except by what they use on a node.
-    alone: bool,
-    /// The last change of the snapshot that is included.
+    /// Whether other Pods affect these Pods only through the resources that they use on a node.
+    is_independent: bool,
+    /// The number of the snapshot's last change that is included.
     seen: u64,
     /// How many nodes had been removed by then.
     removed: u64,
-    /// By node.
+    /// The reason of each refusing node, keyed by the node's name.
     reasons: HashMap<Arc<str>, Arc<str>>,
     /// The number of nodes for each reason.
     counts: BTreeMap<Arc<str>, usize>,
 }
 
 impl Refusals {
-    /// Finds the node for `pod` and its devices there, as [`decide`].
+    /// Finds the node for `pod` and its GPUs there, with the same result as [`decide`].
     ///
     /// # Errors
-    /// Why no node takes it, in one sentence.
+    /// Why no node takes the Pod, in one sentence.
     pub(crate) fn decide(&mut self, snapshot: &Snapshot, pod: &Pod) -> Result<(String, Vec<String>), String> {
-        // What a replacement may use depends on the Pod that it replaces, and others were evicted for a nominated one.
-        // The claim of an ephemeral volume is for the Pod with its uid only.
-        let is_usual = pod.replaces.is_none() && pod.nominated.is_none() && pod.ephemeral_claims == 0;
-        let is_alone = || Others::of(snapshot, pod, &[]).make_no_difference();
-        let alone = is_usual && !self.demands.is_empty() && is_alone();
-        let known = self.demands.iter().position(|demand| demand.is_of(pod, alone)).filter(|_| is_usual);
-        if let Some(mut demand) = known.and_then(|place| self.demands.remove(place))
+        // Three kinds of Pod are not cached. What a replacement may use depends on the Pod that it replaces. A
+        // nominated Pod has room reserved for it. The claim of an ephemeral volume is valid only for one Pod's uid.
+        let is_cacheable = pod.replaces.is_none() && pod.nominated.is_none() && pod.ephemeral_claims == 0;
+        let check_independence = || OtherObjects::for_pod(snapshot, pod, &[]).make_no_difference();
+        let is_independent = is_cacheable && !self.demands.is_empty() && check_independence();
+
+        let cached_at = if is_cacheable {
+            self.demands.iter().position(|demand| demand.covers_pod(pod, is_independent))
+        } else {
+            None
+        };
+        let cached = cached_at.and_then(|place| self.demands.remove(place));
+        if let Some(mut demand) = cached
             && demand.removed == snapshot.removed_nodes()
-            // Otherwise any change may make a difference to all nodes.
-            && (demand.alone || demand.seen == snapshot.last_change())
+            // If the Pods depend on other Pods, any change may affect all nodes.
+            && (demand.is_independent || demand.seen == snapshot.last_change())
         {
             demand.check_changed(snapshot);
             let refused = demand.reasons.len() == snapshot.node_count();
@@ -82,12 +89,13 @@ impl Refusals {
                 return Err(message);
             }
         }
+
         match decide(snapshot, pod) {
             Decision::Bind { node, gpus } => Ok((node, gpus)),
             Decision::Unschedulable(refusal) => {
-                let alone = is_usual && is_alone();
-                if is_usual && !self.demands.iter().any(|demand| demand.is_of(pod, alone)) {
-                    let mut demand = Demand::new(pod, alone, snapshot);
+                let is_independent = is_cacheable && check_independence();
+                if is_cacheable && !self.demands.iter().any(|demand| demand.covers_pod(pod, is_independent)) {
+                    let mut demand = Demand::new(pod, is_independent, snapshot);
                     for rejection in &refusal.nodes {
                         demand.set(&rejection.node.as_str().into(), Some(&rejection.reason));
                     }
@@ -101,11 +109,11 @@ impl Refusals {
 }
 
 impl Demand {
-    fn new(pod: &Pod, alone: bool, snapshot: &Snapshot) -> Self {
+    fn new(pod: &Pod, is_independent: bool, snapshot: &Snapshot) -> Self {
         Self {
-            // Without its uid, so that it remains one of many when it is nominated.
+            // The uid is cleared, so that the example still stands for all these Pods after the real Pod is nominated.
             pod: Pod { uid: Arc::default(), ..pod.clone() },
-            alone,
+            is_independent,
             seen: snapshot.last_change(),
             removed: snapshot.removed_nodes(),
             reasons: HashMap::new(),
@@ -113,12 +121,16 @@ impl Demand {
         }
     }
 
-    fn is_of(&self, pod: &Pod, alone: bool) -> bool {
-        self.alone == alone && if alone { need_the_same(&self.pod, pod) } else { same_demands(&self.pod, pod) }
+    fn covers_pod(&self, pod: &Pod, is_independent: bool) -> bool {
+        if self.is_independent != is_independent {
+            return false;
+        }
+        if is_independent { same_node_demands(&self.pod, pod) } else { same_demands(&self.pod, pod) }
     }
 
+    /// Runs the filters again for the nodes that have changed since the last check.
     fn check_changed(&mut self, snapshot: &Snapshot) {
-        let others = Others::default();
+        let others = OtherObjects::default();
         for name in snapshot.changed_nodes(self.seen) {
             let Some(node) = snapshot.node(name) else { continue };
             let ledger = snapshot.ledger_for(&self.pod, name);
@@ -138,6 +150,7 @@ impl Demand {
                 self.counts.remove(&before);
             }
         }
+
         if let Some(reason) = reason {
             let known = self.counts.get_key_value(reason).map(|(known, _)| Arc::clone(known));
             let reason = known.unwrap_or_else(|| reason.into());
@@ -147,6 +160,6 @@ impl Demand {
     }
 
     fn message(&self) -> String {
-        sentence(self.reasons.len(), self.counts.iter().map(|(reason, count)| (&**reason, *count)))
+        format_refusal(self.reasons.len(), self.counts.iter().map(|(reason, count)| (&**reason, *count)))
     }
 }

@@ -1,7 +1,7 @@
-//! [`Requests`]: what a Pod requests, from its containers and its own resources.
+//! [`Requests`] computes the resources that a Pod requests, from its containers and its Pod-level resources.
 //!
-//! The rule is that of [`quilt_values::amounts::List`]. This copy works on integers and on the few fields that the scheduler
-//! parses of every Pod, and a property test holds both together.
+//! [`quilt_values::amounts::List`] implements the same rule for quotas. This copy works on integers and on the few
+//! fields that the scheduler parses of every Pod. A property test checks that both agree.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::resources::{Footprint, Resources};
 
-/// What scores count for a container that requests no CPU or no memory: a tenth of a CPU, and 200 MiB.
+/// The amounts that scores count for a container that requests no CPU or no memory: a tenth of a CPU, and 200 MiB.
 const UNREQUESTED: Footprint = Footprint { cpu: 100, memory: 200 << 20 };
 
 pub(crate) struct Requests<'a> {
@@ -37,8 +37,9 @@ impl Requests<'_> {
         self.sum(|container| container.resources.as_ref().map(RawResources::requested).unwrap_or_default())
     }
 
-    /// The same during a resize: what the node has `allocated` to the Pod or its containers stays taken until the node
-    /// says otherwise, and a resize that `is_infeasible` takes nothing more.
+    /// Returns the total requests, taking an in-place resize into account. What the node has `allocated` to the Pod or
+    /// its containers stays taken until the node reports otherwise, and a resize that `is_infeasible` takes nothing
+    /// more.
     pub(crate) fn total_with(&self, allocated: Option<&BTreeMap<String, Value>>, is_infeasible: bool) -> Resources {
         let mut taken = self.sum(|container| match (&container.allocated, &container.resources) {
             (Some(allocated), _) => Resources::read(allocated),
@@ -51,6 +52,7 @@ impl Requests<'_> {
         taken
     }
 
+    /// Returns the CPU and memory that scores count for the Pod.
     pub(crate) fn footprint(&self) -> Footprint {
         let sum = self.sum(|container| {
             let mut requested = container.resources.as_ref().map(RawResources::requested).unwrap_or_default();
@@ -61,20 +63,24 @@ impl Requests<'_> {
             }
             requested
         });
+
         let amount = |resource| sum.get(resource).unwrap_or_default();
         Footprint { cpu: amount("cpu"), memory: amount("memory") }
     }
 
-    fn sum(&self, of: impl Fn(&RawContainer) -> Resources) -> Resources {
+    /// Adds up the requests of the containers, which `requests_of` returns, by the rule of [`Requests::total`], and
+    /// adds the overhead.
+    fn sum(&self, requests_of: impl Fn(&RawContainer) -> Resources) -> Resources {
         let mut running = Resources::default();
         for container in self.containers {
-            running.add(&of(container));
+            running.add(&requests_of(container));
         }
+
         let mut sidecars = Resources::default();
         let mut largest = Resources::default();
         for container in self.init_containers {
             let mut together = sidecars.clone();
-            together.add(&of(container));
+            together.add(&requests_of(container));
             largest.at_least(&together);
             if container.is_sidecar() {
                 sidecars = together;
@@ -82,8 +88,9 @@ impl Requests<'_> {
         }
         running.add(&sidecars);
         running.at_least(&largest);
+
         if let Some(pod) = self.pod {
-            self.replace(&mut running, pod);
+            self.apply_pod_level(&mut running, pod);
         }
         if let Some(overhead) = self.overhead {
             running.add(&Resources::read(overhead));
@@ -91,9 +98,9 @@ impl Requests<'_> {
         running
     }
 
-    /// Replaces what the containers request by what the Pod does. Its limit counts as its request if neither it nor a
-    /// container requests anything.
-    fn replace(&self, sum: &mut Resources, pod: &RawResources) {
+    /// Replaces the containers' requests in `sum` with the Pod-level requests. A Pod-level limit counts as the request
+    /// if neither the Pod nor a container requests that resource.
+    fn apply_pod_level(&self, sum: &mut Resources, pod: &RawResources) {
         let read = |map: &Option<BTreeMap<String, Value>>| map.as_ref().map(Resources::read).unwrap_or_default();
         let mut replaced = read(&pod.limits);
         let is_requested = |resource: &str| {
@@ -102,6 +109,7 @@ impl Requests<'_> {
                 .filter_map(|one| one.resources.as_ref())
                 .any(|resources| resources.requested().get(resource).is_some())
         };
+
         replaced.retain(|resource| !is_requested(resource));
         replaced.put_all(&read(&pod.requests));
         replaced.retain(is_pod_level);
@@ -126,7 +134,7 @@ pub(crate) struct RawResources {
 }
 
 impl RawResources {
-    /// A limit without a request counts as the request.
+    /// Returns the requests. A limit without a request counts as the request.
     fn requested(&self) -> Resources {
         let mut requested = self.limits.as_ref().map(Resources::read).unwrap_or_default();
         requested.put_all(&self.requests.as_ref().map(Resources::read).unwrap_or_default());

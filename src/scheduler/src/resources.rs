@@ -1,4 +1,5 @@
-//! [`Resources`]: amounts by resource name, as integers. CPU is in thousandths, everything else in its unit.
+//! [`Resources`] holds amounts of resources as integers, keyed by resource name. CPU is in thousandths; every other
+//! resource is in its own unit.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +13,16 @@ const COMMON: [&str; 3] = ["cpu", "memory", PODS];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
-    /// In the order of [`COMMON`].
+    /// The amounts of the [`COMMON`] resources, in that order.
     common: [Option<i64>; COMMON.len()],
     others: BTreeMap<String, i64>,
 }
 
-/// What scores count for Pods: also those that request nothing use something.
+/// The CPU and memory that scores count for Pods. Unlike with requests, a Pod that requests nothing counts with a
+/// default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
-    /// In thousandths.
+    /// Thousandths of a CPU.
     pub cpu: i64,
     pub memory: i64,
 }
@@ -38,15 +40,18 @@ impl Footprint {
 }
 
 impl Resources {
-    /// Reads a map of quantities. Malformed ones, which validation does not let in, count as 0.
+    /// Reads a map of quantities. A malformed quantity, which validation rejects, counts as 0.
     #[must_use]
     pub fn read(map: &BTreeMap<String, Value>) -> Self {
         let amount = |name: &str, value: &Value| {
             let quantity = Quantity::from_value(value).unwrap_or(Quantity::ZERO);
             if name == "cpu" { quantity.milli_value() } else { quantity.value() }
         };
+
         let mut resources = Self::default();
-        map.iter().for_each(|(name, value)| resources.set(name, amount(name, value)));
+        for (name, value) in map {
+            resources.set(name, amount(name, value));
+        }
         resources
     }
 
@@ -66,15 +71,17 @@ impl Resources {
         }
     }
 
-    /// Takes over all amounts of `other`.
+    /// Sets every resource that `other` has to its amount there.
     pub fn put_all(&mut self, other: &Self) {
         self.combine(other, |_, amount| amount);
     }
 
-    /// Keeps the resources whose names pass.
+    /// Keeps only the resources for whose names `keep` returns true.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         for (name, amount) in COMMON.iter().zip(&mut self.common) {
-            *amount = amount.filter(|_| keep(name));
+            if amount.is_some() && !keep(name) {
+                *amount = None;
+            }
         }
         self.others.retain(|name, _| keep(name));
     }
@@ -102,8 +109,11 @@ impl Resources {
         self.combine(other, i64::max);
     }
 
-    /// Changes the resources that `other` has. Those that are absent here count as 0.
+    /// Combines each amount of `other` with the amount here, which counts as 0 if it is absent.
     fn combine(&mut self, other: &Self, combine: impl Fn(i64, i64) -> i64) {
-        other.all().for_each(|(name, amount)| self.set(name, combine(self.get(name).unwrap_or_default(), amount)));
+        for (name, amount) in other.all() {
+            let combined = combine(self.get(name).unwrap_or_default(), amount);
+            self.set(name, combined);
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! [`Snapshot`]: nodes, Pods, and what the Pods use on each node. Kept up to date change by change.
+//! [`Snapshot`] is the scheduler's in-memory view of one cluster: nodes, Pods, and what the Pods use on each node. It
+//! is kept up to date change by change.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use crate::indexes::Indexes;
 use crate::node::Node;
-use crate::order::{Group, LabelFilter, Order, Turn};
+use crate::order::{GroupVisit, LabelFilter, NodeGroup, Order};
 use crate::peers::PeerIndex;
 use crate::pod::{Owner, Pod};
 use crate::resources::{Footprint, Resources};
@@ -20,19 +21,20 @@ use quilt_values::labels::Labels;
 
 /// What the Pods bound to one node use, whether the node exists or not.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
+pub struct NodeLedger {
     /// Requests of Pods that have not ended.
     pub requested: Resources,
-    /// The same for scores.
+    /// The CPU and memory that scores count for those Pods.
     pub footprint: Footprint,
     /// Pods that have not ended.
     pub pods: i64,
     /// Pods that are not being deleted.
     pub placements: u32,
+    /// The number of Pods of each owner that are not being deleted, keyed by the owner's uid.
     pub by_owner: HashMap<Arc<str>, u32>,
-    /// Devices in use, and the uids of their Pods.
+    /// The ids of the GPUs in use, each with the uid of its Pod.
     pub gpus: BTreeMap<String, String>,
-    /// Devices in use whose ids are not known.
+    /// The number of GPUs in use whose ids are not known.
     pub gpus_unnamed: usize,
     /// Host ports in use: protocol, address, port.
     pub ports: Vec<(String, String, i64)>,
@@ -43,11 +45,12 @@ pub struct Ledger {
 pub struct Snapshot {
     nodes: HashMap<Arc<str>, Node>,
     order: Order,
-    /// What the rules of Pods about others refer to.
+    /// The counts of Pods that affinity rules and spread constraints need.
     peers: PeerIndex,
     volumes: VolumeIndex,
-    /// The nodes by their last change, and the numbers of these changes.
+    /// The nodes, keyed by the number of their last change.
     by_change: BTreeMap<u64, Arc<str>>,
+    /// The number of each node's last change.
     changes: HashMap<Arc<str>, u64>,
     last_change: u64,
     /// How many nodes have been removed.
@@ -57,24 +60,24 @@ pub struct Snapshot {
     recent: Option<Arc<Key>>,
     by_uid: HashMap<Arc<str>, Arc<Key>>,
     by_owner: HashMap<Arc<str>, BTreeSet<Arc<Key>>>,
-    /// The indexes that the Pods of each owner have.
+    /// The replica indexes that the Pods of each owner have.
     indexes: HashMap<Arc<str>, Indexes>,
     /// The Pods that are bound to each node.
     by_node: HashMap<String, BTreeSet<Arc<Key>>>,
-    /// The pending Pods for which others were evicted, by the node where that was.
+    /// The pending Pods for which other Pods were evicted, keyed by their nominated node.
     nominated: HashMap<String, BTreeSet<Arc<Key>>>,
-    /// How many of these have required anti-affinity.
+    /// How many of the nominated Pods have required anti-affinity.
     repelling_nominees: usize,
     /// The number of bound Pods of each priority, without ended ones.
     priorities: BTreeMap<i64, usize>,
-    ledgers: HashMap<String, Ledger>,
-    /// Uids of each `ReplicaSet`'s Deployment, and of each Deployment's sets: all Pods of a Deployment share one
-    /// sequence of indexes.
+    ledgers: HashMap<String, NodeLedger>,
+    /// The uid of each `ReplicaSet`'s Deployment. All Pods of a Deployment share one sequence of replica indexes.
     parents: HashMap<String, String>,
+    /// The uids of each Deployment's `ReplicaSet`s.
     children: HashMap<String, BTreeSet<String>>,
 }
 
-static EMPTY: LazyLock<Ledger> = LazyLock::new(Ledger::default);
+static EMPTY: LazyLock<NodeLedger> = LazyLock::new(NodeLedger::default);
 
 impl Snapshot {
     pub fn put_node(&mut self, node: Node) {
@@ -82,6 +85,7 @@ impl Snapshot {
             Some((name, known)) => (name, Some(known)),
             None => (node.name.as_str().into(), None),
         };
+
         self.note_change(&name);
         self.order.put(&name, &node, self.ledgers.get(node.name.as_str()).unwrap_or(&EMPTY));
         self.count_peers_again(&name, known.as_ref(), Some(&node));
@@ -93,6 +97,7 @@ impl Snapshot {
         let Some((name, node)) = self.nodes.remove_entry(name) else { return };
         self.order.remove(&name);
         self.count_peers_again(&name, Some(&node), None);
+
         self.removed += 1;
         if let Some(change) = self.changes.remove(&name) {
             self.by_change.remove(&change);
@@ -104,6 +109,7 @@ impl Snapshot {
         if old.zip(new).is_some_and(|(old, new)| old.labels == new.labels && old.taints == new.taints) {
             return;
         }
+
         self.peers.change_node(old, new);
         let pods = self.by_node.get(&**name).into_iter().flatten().filter_map(|key| self.pods.get(key));
         for pod in pods.filter(|pod| !pod.ended) {
@@ -121,9 +127,11 @@ impl Snapshot {
         if self.peers.namespace(name) == labels.as_ref() {
             return false;
         }
+
         let counted = self.pods.values().filter(|pod| !pod.ended && pod.namespace() == name);
         let counted = counted.filter_map(|pod| Some((pod, self.nodes.get_key_value(pod.node.as_str())?)));
         let counted: Vec<_> = counted.collect();
+
         for (pod, (node_name, node)) in &counted {
             self.peers.remove(pod, node_name, node);
         }
@@ -131,6 +139,7 @@ impl Snapshot {
         for (pod, (node_name, node)) in &counted {
             self.peers.add(pod, node_name, node);
         }
+
         self.last_change += 1;
         true
     }
@@ -145,9 +154,16 @@ impl Snapshot {
     /// A copy without what depends on the order of the changes, or on the feature level.
     #[cfg(test)]
     pub(crate) fn forget_history(&self) -> Self {
-        let (by_change, changes, last_change, removed, recent) = Default::default();
-        let mut copy = Self { by_change, changes, last_change, removed, recent, ..self.clone() };
-        (copy.volumes.shares_all_claims, copy.volumes.binds_at_once) = (false, false);
+        let mut copy = Self {
+            by_change: BTreeMap::new(),
+            changes: HashMap::default(),
+            last_change: 0,
+            removed: 0,
+            recent: None,
+            ..self.clone()
+        };
+        copy.volumes.shares_all_claims = false;
+        copy.volumes.binds_at_once = false;
         copy
     }
 
@@ -186,7 +202,7 @@ impl Snapshot {
         self.order.zones()
     }
 
-    /// The Pod that most likely has the same template as that at `key` with this owner.
+    /// Returns the Pod that most likely has the same template as the Pod at `key`, whose owner has the uid `owner`.
     pub(crate) fn similar_pod(&self, key: &Key, owner: Option<&str>) -> Option<&Pod> {
         let sibling = || self.pods_of(owner?).next();
         self.pod(key).or_else(sibling).or_else(|| self.pod(self.recent.as_ref()?))
@@ -196,6 +212,7 @@ impl Snapshot {
         self.remove_pod(key);
         let handle = &pod.summary.meta.handle;
         let key = if **handle == *key { Arc::clone(handle) } else { Arc::new(key.clone()) };
+
         self.by_uid.insert(Arc::clone(&pod.uid), Arc::clone(&key));
         self.recent = Some(Arc::clone(&key));
         if let Some(owner) = &pod.owner {
@@ -204,6 +221,7 @@ impl Snapshot {
                 self.indexes.entry(Arc::clone(&owner.uid)).or_default().hold(index);
             }
         }
+
         if !pod.node.is_empty() {
             insert(&mut self.by_node, &pod.node, &key);
             if !pod.ended {
@@ -215,13 +233,17 @@ impl Snapshot {
             self.repelling_nominees += usize::from(!pod.rules.anti_affinity.is_empty());
             self.note_change_of(node);
         }
+
         self.peers.register(&pod.rules);
-        if let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str()).filter(|_| !pod.ended) {
+        if !pod.ended
+            && let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str())
+        {
             self.peers.add(&pod, name, node);
         }
         if !pod.node.is_empty() && !pod.ended {
             self.volumes.add(&pod);
         }
+
         self.pods.insert(key, Box::new(pod));
     }
 
@@ -229,6 +251,7 @@ impl Snapshot {
     pub fn remove_pod(&mut self, key: &Key) -> Option<Pod> {
         let pod = *self.pods.remove(key)?;
         self.by_uid.remove(&pod.uid);
+
         if let Some(owner) = &pod.owner
             && let Some(keys) = self.by_owner.get_mut(&owner.uid)
         {
@@ -245,6 +268,7 @@ impl Snapshot {
                 self.indexes.remove(&owner.uid);
             }
         }
+
         if !pod.node.is_empty() {
             remove(&mut self.by_node, &pod.node, key);
             if !pod.ended
@@ -261,12 +285,16 @@ impl Snapshot {
             self.repelling_nominees -= usize::from(!pod.rules.anti_affinity.is_empty());
             self.note_change_of(node);
         }
-        if let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str()).filter(|_| !pod.ended) {
+
+        if !pod.ended
+            && let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str())
+        {
             self.peers.remove(&pod, name, node);
         }
         if !pod.node.is_empty() && !pod.ended {
             self.volumes.remove(&pod);
         }
+
         self.peers.release(&pod.rules);
         Some(pod)
     }
@@ -278,13 +306,14 @@ impl Snapshot {
         }
     }
 
-    /// Changes what Pods use on a node, and keeps the order of the nodes.
-    fn change_ledger(&mut self, node: &str, change: impl FnOnce(&mut Ledger)) {
+    /// Changes what Pods use on a node, and updates the node's position in the order.
+    fn change_ledger(&mut self, node: &str, change: impl FnOnce(&mut NodeLedger)) {
         let ledger = self.ledgers.entry(node.to_owned()).or_default();
         change(ledger);
         if let Some((name, node)) = self.nodes.get_key_value(node) {
             self.order.put(name, node, ledger);
         }
+
         if ledger.pods == 0 && ledger.placements == 0 && ledger.by_owner.is_empty() {
             self.ledgers.remove(node);
         }
@@ -326,15 +355,16 @@ impl Snapshot {
         self.pods.values().map(|pod| &**pod)
     }
 
-    /// All nodes: those with the fewest placements first, and the oldest first of those.
+    /// All nodes: those with the fewest Pods first, and among equals the oldest first.
     pub fn nodes_by_load(&self) -> impl Iterator<Item = &Node> {
         self.order.by_load().filter_map(|name| self.nodes.get(name))
     }
 
-    /// One node of each group after the other, the least used first. Those that the Pod does not select may be left out.
-    pub fn nodes_in_turns(&self, pod: &Pod, turn: impl Fn(&Group) -> Turn) -> impl Iterator<Item = &Node> {
+    /// Returns nodes round-robin from the groups of similar nodes, the least used first. Nodes that the Pod's
+    /// `nodeSelector` does not match may be left out.
+    pub fn nodes_in_turns(&self, pod: &Pod, turn: impl Fn(&NodeGroup) -> GroupVisit) -> impl Iterator<Item = &Node> {
         self.order
-            .in_turns(turn, LabelFilter::of(&pod.node_selector), self.last_change)
+            .in_turns(turn, LabelFilter::from_labels(&pod.node_selector), self.last_change)
             .filter_map(|name| self.nodes.get(name))
     }
 
@@ -354,7 +384,7 @@ impl Snapshot {
         &mut self.volumes
     }
 
-    /// Whether a rule about `peers` is about `pod`.
+    /// Whether `pod` is one of the Pods that `peers` selects.
     pub(crate) fn is_peer(&self, pod: &Pod, peers: &Peers) -> bool {
         peers.include(pod.namespace(), self.peers.namespace(pod.namespace()), &pod.labels)
     }
@@ -373,14 +403,14 @@ impl Snapshot {
 
     /// What Pods use on the node named `name`.
     #[must_use]
-    pub fn ledger(&self, name: &str) -> &Ledger {
+    pub fn ledger(&self, name: &str) -> &NodeLedger {
         self.ledgers.get(name).unwrap_or(&EMPTY)
     }
 
-    /// What the node named `name` has no more for `pod`: what its Pods use, and what those Pods will use for which others
-    /// were evicted there, unless their priority is lower.
+    /// Returns what `pod` cannot use on the node named `name`: what the node's Pods use, and what its nominated Pods
+    /// will use, unless their priority is lower than that of `pod`.
     #[must_use]
-    pub fn ledger_for(&self, pod: &Pod, name: &str) -> Cow<'_, Ledger> {
+    pub fn ledger_for(&self, pod: &Pod, name: &str) -> Cow<'_, NodeLedger> {
         let mut ledger = Cow::Borrowed(self.ledger(name));
         for other in self.nominated_on(name) {
             if other.uid != pod.uid && other.priority >= pod.priority {
@@ -395,25 +425,25 @@ impl Snapshot {
         self.by_node.get(name).into_iter().flatten().filter_map(|key| self.pod(key))
     }
 
-    /// The lowest priority among the Pods that use something on a node.
+    /// The lowest priority among the Pods that are bound and have not ended.
     #[must_use]
     pub fn lowest_priority(&self) -> Option<i64> {
         self.priorities.first_key_value().map(|(priority, _)| *priority)
     }
 
-    /// The pending Pods for which others were evicted on the node named `name`.
+    /// The pending Pods for which other Pods were evicted from the node named `name`.
     pub fn nominated_on(&self, name: &str) -> impl Iterator<Item = &Pod> {
         self.nominated.get(name).into_iter().flatten().filter_map(|key| self.pod(key))
     }
 
-    /// Whether anti-affinity may keep `pod` apart from a Pod for which others were evicted.
+    /// Whether anti-affinity may keep `pod` apart from a nominated Pod.
     pub(crate) fn may_clash_with_nominees(&self, pod: &Pod) -> bool {
         self.repelling_nominees > 0 || (!self.nominated.is_empty() && !pod.rules.anti_affinity.is_empty())
     }
 
-    /// The lowest index that no other Pod of the same owner has. For Pods of a Deployment the owner is the Deployment,
-    /// not the `ReplicaSet`; a `StatefulSet`'s Pod has the ordinal in its name as its index. Ended Pods of a Job stay
-    /// beside those that follow, so they keep theirs.
+    /// The lowest replica index that no other Pod of the same owner has. For Pods of a Deployment the owner is the
+    /// Deployment, not the `ReplicaSet`. A `StatefulSet`'s Pod has the ordinal in its name as its index. Ended Pods of
+    /// a Job stay beside their successors, so they keep their indexes.
     #[must_use]
     pub fn free_index(&self, pod: &Pod) -> u32 {
         let Some(owner) = &pod.owner else { return 0 };
@@ -422,10 +452,12 @@ impl Snapshot {
         {
             return ordinal;
         }
+
         let owners = self.owner_uids(owner);
         Indexes::lowest_free(&owners.iter().filter_map(|uid| self.indexes.get(*uid)))
     }
 
+    /// Returns the uids of all owners whose Pods share a sequence of indexes with the Pods of `owner`.
     fn owner_uids<'a>(&'a self, owner: &'a Owner) -> Vec<&'a str> {
         let sets = self.parents.get(&*owner.uid).and_then(|deployment| self.children.get(deployment));
         sets.map_or_else(|| vec![&*owner.uid], |sets| sets.iter().map(String::as_str).collect())
@@ -445,17 +477,20 @@ fn remove(index: &mut HashMap<String, BTreeSet<Arc<Key>>>, node: &str, key: &Key
     }
 }
 
-/// The index that no other Pod of its owner can get.
+/// The replica index that a Pod occupies, so that no other Pod of its owner can get it.
 fn held_index(pod: &Pod) -> Option<u32> {
+    let index = pod.replica_index?;
     let is_of_job = || pod.owner.as_ref().is_some_and(|owner| owner.kind == "Job");
-    pod.replica_index.filter(|_| !pod.terminating && (!pod.ended || is_of_job()))
+    let keeps_index = !pod.terminating && (!pod.ended || is_of_job());
+    keeps_index.then_some(index)
 }
 
+/// The number at the end of a Pod's name.
 fn ordinal(pod: &Pod) -> Option<u32> {
     pod.key.as_ref()?.parts().name.rsplit_once('-')?.1.parse().ok()
 }
 
-impl Ledger {
+impl NodeLedger {
     /// How many Pods of the owner `uid` the node holds.
     #[must_use]
     pub fn held(&self, uid: &str) -> u32 {
@@ -467,12 +502,15 @@ impl Ledger {
             self.requested.add(&pod.requests);
             self.footprint = self.footprint.plus(pod.footprint);
             self.pods += 1;
-            for id in pod.gpu_ids.iter().filter(|_| pod.gpus() > 0) {
-                self.gpus.insert(id.clone(), pod.uid.to_string());
+            if pod.gpus() > 0 {
+                for id in &pod.gpu_ids {
+                    self.gpus.insert(id.clone(), pod.uid.to_string());
+                }
             }
             self.gpus_unnamed += pod.gpus().saturating_sub(pod.gpu_ids.len());
             self.ports.extend(pod.host_ports.iter().cloned());
         }
+
         if !pod.terminating {
             self.placements += 1;
             if let Some(owner) = &pod.owner {
@@ -494,6 +532,7 @@ impl Ledger {
                 }
             }
         }
+
         if !pod.terminating {
             self.placements = self.placements.saturating_sub(1);
             if let Some(owner) = &pod.owner

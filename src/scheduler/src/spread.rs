@@ -9,47 +9,54 @@ use quilt_values::well_known::TAINT_DRAINING;
 use crate::decide::check;
 use crate::filter::Candidate;
 use crate::node::Node;
-use crate::others::Others;
+use crate::others::OtherObjects;
 use crate::pod::Pod;
 use crate::score::soft_taints;
-use crate::snapshot::{Ledger, Snapshot};
+use crate::snapshot::{NodeLedger, Snapshot};
 
-/// Whether a move from a node with `home` Pods of the owner to one with `target` makes a difference.
+/// Whether moving a Pod from a node with `home` Pods of the owner to a node with `target` such Pods improves the
+/// spread.
 const fn improves(home: u32, target: u32) -> bool {
     home > target.saturating_add(1)
 }
 
-/// Why a Pod that leaves the node of `home` to be spread does not go to the candidate.
-pub(crate) fn refuse(candidate: &Candidate<'_>, home: &Ledger) -> Option<String> {
+/// Returns why a Pod that is moved to improve the spread must not go to the candidate. `home` is the usage of the node
+/// that it leaves.
+pub(crate) fn refuse(candidate: &Candidate<'_>, home: &NodeLedger) -> Option<String> {
     let owner = &candidate.pod.owner.as_ref()?.uid;
     let is_better = improves(home.held(owner), candidate.ledger.held(owner)) && has_no_soft_taint(candidate);
     (!is_better).then(|| "node(s) would not spread the pods more evenly".to_owned())
 }
 
-/// A node that prefers not to get the Pod gets none only for the sake of the spread.
+/// Whether the Pod tolerates the node's `PreferNoSchedule` taints. A Pod is not moved to such a node only for the
+/// spread.
 fn has_no_soft_taint(candidate: &Candidate<'_>) -> bool {
     soft_taints::cost(candidate, None) == 0
 }
 
-/// How many Pods of `owner` have to move until they are spread evenly over the nodes that take them, without a move that
-/// is under way.
+/// How many Pods of `owner` have to move until they are spread evenly over the nodes that take them, not counting moves
+/// that are under way.
 #[must_use]
 pub fn moves(snapshot: &Snapshot, owner: &str) -> u32 {
     let active = || snapshot.pods_of(owner).filter(|pod| !pod.terminating && !pod.ended);
-    // They all request the same, so one stands for each. Its GPUs are those of its present node.
+    // All Pods of the owner request the same, so the newest stands for all. Its GPU ids belong to its current node, and
+    // are cleared.
     let Some(newest) = active().max_by_key(|pod| pod.created) else { return 0 };
     let pod = Pod { node: "".into(), gpu_ids: Vec::new(), ..newest.clone() };
-    let others = Others::of(snapshot, &pod, &[]);
-    let mut nodes: Vec<(&Node, Cow<'_, Ledger>)> =
+    let others = OtherObjects::for_pod(snapshot, &pod, &[]);
+    let mut nodes: Vec<(&Node, Cow<'_, NodeLedger>)> =
         snapshot.nodes().map(|node| (node, Cow::Borrowed(snapshot.ledger(&node.name)))).collect();
-    // Numbers of Pods, with the index of their node.
+
+    // Returns the number of the owner's Pods on each accepted node, with the node's index, in ascending order.
     let counts = |accepts: fn(&Node) -> bool| {
         let accepted = nodes.iter().enumerate().filter(move |(_, (node, _))| accepts(node));
         accepted.map(|(index, (_, ledger))| (ledger.held(owner), index)).collect::<BTreeSet<_>>()
     };
-    // The Pods of other nodes move anyway.
+    // Nodes that are not ready or are being drained are not sources, since their Pods move anyway.
     let mut homes = counts(|node| node.ready && !node.taints.iter().any(|taint| taint.key == TAINT_DRAINING));
     let mut targets = counts(|_| true);
+
+    // Simulate moves from the fullest node to the emptiest, until no move improves the spread.
     let mut moves = 0_u32;
     while let (Some(&(most, home)), Some(&(least, target))) = (homes.last(), targets.first())
         && improves(most, least)
@@ -60,6 +67,7 @@ pub fn moves(snapshot: &Snapshot, owner: &str) -> u32 {
             targets.remove(&(least, target));
             continue;
         }
+
         ledger.to_mut().add(&pod);
         for nodes in [&mut homes, &mut targets] {
             for (index, before, after) in [(home, most, most - 1), (target, least, least + 1)] {
@@ -70,6 +78,7 @@ pub fn moves(snapshot: &Snapshot, owner: &str) -> u32 {
         }
         moves += 1;
     }
+
     let under_way = active().filter(|pod| pod.spreads && pod.is_waiting()).count();
     moves.saturating_sub(u32::try_from(under_way).unwrap_or(u32::MAX))
 }

@@ -1,4 +1,5 @@
-//! [`VolumeIndex`]: the claims of a cluster, on which nodes their volumes can be used, and where they can get one.
+//! [`VolumeIndex`] tracks the PersistentVolumeClaims, PersistentVolumes and storage classes of a cluster. It answers on
+//! which nodes a Pod can use the volumes of its bound claims, and where its unbound claims can get a volume.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
@@ -17,7 +18,8 @@ use crate::pod::Pod;
 
 const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
-/// The labels by which a volume without node affinity says where it is, each with the label that may stand for it on a node.
+/// The labels by which a volume without node affinity says where it is. Each is paired with its current name, which a
+/// node may have instead.
 const ZONE_LABELS: [(&str, &str); 4] = [
     (ZONE, ZONE),
     (REGION, REGION),
@@ -28,26 +30,26 @@ const REGION: &str = "topology.kubernetes.io/region";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeIndex {
-    /// Whether `Feature::SinglePodClaims` is inactive.
+    /// Whether `Feature::SinglePodClaims` is inactive, so that `ReadWriteOncePod` is not enforced.
     pub(crate) shares_all_claims: bool,
     /// Whether `Feature::StorageProtocol` is inactive: Pods do not wait for their volumes.
     pub(crate) binds_at_once: bool,
     claims: HashMap<Key, Claim>,
-    /// By name, as all that follows.
+    /// Keyed by name, like the other maps with a `String` key.
     volumes: HashMap<String, Volume>,
     /// The labels of volumes that name a zone or a region.
     zones: HashMap<String, Labels>,
-    /// The volumes that are not in the phase `Bound`, which they get together with their claim.
+    /// The names of the volumes that are not in the phase `Bound`. A volume gets that phase together with its claim.
     unbound: BTreeSet<String>,
     classes: HashMap<String, Class>,
-    /// The drivers that report their capacity.
+    /// The CSI drivers that report their capacity.
     reporting: HashMap<String, ()>,
     capacities: HashMap<Key, Capacity>,
-    /// How many volumes of each driver a node takes.
+    /// For each node, how many volumes of each driver it takes.
     limits: HashMap<String, BTreeMap<String, i64>>,
     /// The nodes of the bound Pods that use each claim, once for each Pod.
     users: HashMap<Key, Vec<String>>,
-    /// The same by node.
+    /// The claims that the Pods of each node use, once for each Pod.
     used: HashMap<String, Vec<Key>>,
 }
 
@@ -59,37 +61,38 @@ struct Capacity {
     bytes_max: i64,
 }
 
-/// Where a Pod can use its volumes.
+/// What the volumes of one Pod demand of its node.
 #[derive(Debug, Default)]
-pub(crate) struct Usable<'a> {
-    /// Why it can do so nowhere.
+pub(crate) struct VolumeDemands<'a> {
+    /// Why the Pod can use its volumes on no node.
     nowhere: Option<String>,
-    /// Those of its volumes that not every node can use.
+    /// The Pod's bound volumes that have node affinity.
     bound: Vec<&'a Volume>,
-    /// The zones and regions of its volumes.
+    /// The zones and regions of the Pod's volumes.
     zones: Vec<&'a Labels>,
-    /// Without the protocol, a claim is bound where the first Pod that uses it runs.
+    /// The nodes on which other Pods already use the Pod's unbound claims. Only used with `binds_at_once`, where a
+    /// claim is bound on the node of the first Pod that uses it.
     nodes: Vec<&'a str>,
-    /// The smallest first.
-    unbound: Vec<Unbound<'a>>,
-    /// Its claims with the CSI drivers of their volumes, if any node has limits.
+    /// The Pod's unbound claims, the smallest first.
+    unbound: Vec<UnboundClaim<'a>>,
+    /// The Pod's claims with the CSI drivers of their volumes, if any node has limits.
     limited: Vec<(&'a Key, &'a str)>,
     /// The claims of the Pods that count as gone, each with its node, if any node has limits.
     freed: Vec<(String, Key)>,
     index: Option<&'a VolumeIndex>,
-    /// Another Pod uses one of its claims that is for one Pod only.
+    /// Whether another Pod uses one of the Pod's claims with the access mode `ReadWriteOncePod`.
     pub(crate) is_taken: bool,
 }
 
 /// A claim that waits for the node of a Pod.
 #[derive(Debug)]
-struct Unbound<'a> {
+struct UnboundClaim<'a> {
     key: &'a Key,
     claim: &'a Claim,
     class: &'a Class,
-    /// The volumes that suit it, the best first.
+    /// The volumes that suit the claim, the best first.
     volumes: Vec<&'a Volume>,
-    /// Those that are large enough, if its driver reports any.
+    /// The reported capacities that are large enough for the claim. `None` if its driver reports no capacity.
     capacities: Option<Vec<&'a Capacity>>,
 }
 
@@ -97,11 +100,11 @@ struct Unbound<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Choice {
     pub(crate) claim: Key,
-    /// `None` if one is to be provisioned.
+    /// The name of an existing volume, or `None` if a volume is to be provisioned.
     pub(crate) volume: Option<String>,
 }
 
-/// Returns whether the entry has changed.
+/// Sets or removes an entry of a map. Returns whether the entry has changed.
 fn replace<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, T>, key: K, value: Option<T>) -> bool {
     let is_changed = map.get(&key) != value.as_ref();
     match value {
@@ -111,6 +114,7 @@ fn replace<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, T>, key: K, value: O
     is_changed
 }
 
+/// Removes one occurrence of `item` from the list at `key`, and the list itself if it becomes empty.
 fn remove_one<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, Vec<T>>, key: &K, item: &T) {
     let Some(items) = map.get_mut(key) else { return };
     if let Some(place) = items.iter().position(|known| known == item) {
@@ -132,7 +136,8 @@ impl VolumeIndex {
                     object.is_some_and(|volume| field::text(volume, &["status", "phase"]) != Some("Bound"));
                 let has_moved = if is_unbound { self.unbound.insert(name.clone()) } else { self.unbound.remove(&name) };
                 replace(&mut self.zones, name.clone(), object.and_then(read_zones));
-                replace(&mut self.volumes, name, object.map(Volume::read)) || has_moved
+                let is_changed = replace(&mut self.volumes, name, object.map(Volume::read));
+                is_changed || has_moved
             }
             "storageclasses" => replace(&mut self.classes, name, object.map(Class::read)),
             "csidrivers" => {
@@ -161,35 +166,41 @@ impl VolumeIndex {
         }
     }
 
-    /// Where `pod` could use its volumes if the Pods in `without` were gone.
-    pub(crate) fn usable<'a>(&'a self, pod: &Pod, without: &[&Pod]) -> Usable<'a> {
-        let mut usable = Usable { index: Some(self), ..Usable::default() };
+    /// Returns what the volumes of `pod` would demand of a node if the Pods in `without` were gone.
+    pub(crate) fn usable<'a>(&'a self, pod: &Pod, without: &[&Pod]) -> VolumeDemands<'a> {
+        let mut usable = VolumeDemands { index: Some(self), ..VolumeDemands::default() };
         for (position, key) in pod.claims.iter().enumerate() {
             let is_ephemeral = position < pod.ephemeral_claims;
             if is_ephemeral && self.binds_at_once {
                 continue;
             }
-            let added = self.find(key, pod, is_ephemeral).and_then(|(key, claim)| {
-                let is_for_one_pod = !self.shares_all_claims && claim.storage.has_mode("ReadWriteOncePod");
-                usable.is_taken |= is_for_one_pod && self.is_used(key, without);
-                self.add_demands(key, claim, &mut usable)
-            });
+
+            let added = match self.find(key, pod, is_ephemeral) {
+                Ok((key, claim)) => {
+                    let is_for_one_pod = !self.shares_all_claims && claim.storage.has_mode("ReadWriteOncePod");
+                    usable.is_taken |= is_for_one_pod && self.is_used(key, without);
+                    self.add_demands(key, claim, &mut usable)
+                }
+                Err(reason) => Err(reason),
+            };
             if let Err(reason) = added {
                 usable.nowhere = Some(reason);
                 break;
             }
         }
+
         if !usable.limited.is_empty() {
             for gone in without.iter().filter(|gone| !gone.ended) {
                 usable.freed.extend(gone.claims.iter().map(|claim| (gone.node.to_string(), claim.clone())));
             }
         }
+
         usable.unbound.sort_by_key(|unbound| (unbound.claim.storage.bytes, unbound.key));
         usable.unbound.dedup_by_key(|unbound| unbound.key);
         usable
     }
 
-    /// The error is why the Pod cannot use the claim.
+    /// Finds one of the Pod's claims. The error says why the Pod cannot use the claim.
     fn find(&self, key: &Key, pod: &Pod, is_ephemeral: bool) -> Result<(&Key, &Claim), String> {
         let name = key.parts().name;
         let Some((key, claim)) = self.claims.get_key_value(key) else {
@@ -199,6 +210,7 @@ impl VolumeIndex {
                 format!("persistentvolumeclaim \"{name}\" not found")
             });
         };
+
         if claim.is_lost {
             Err(format!("persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{}\"", claim.volume))
         } else if claim.is_terminating {
@@ -212,34 +224,45 @@ impl VolumeIndex {
         }
     }
 
-    /// Adds what a claim demands of a node. The error is why no node will do.
-    fn add_demands<'a>(&'a self, key: &'a Key, claim: &'a Claim, usable: &mut Usable<'a>) -> Result<(), String> {
-        if !self.binds_at_once && !self.limits.is_empty() {
-            usable.limited.extend(self.driver(key).map(|driver| (key, driver)));
+    /// Adds what a claim demands of a node. The error says why no node can meet the demands.
+    fn add_demands<'a>(&'a self, key: &'a Key, claim: &'a Claim, usable: &mut VolumeDemands<'a>) -> Result<(), String> {
+        if !self.binds_at_once
+            && !self.limits.is_empty()
+            && let Some(driver) = self.driver(key)
+        {
+            usable.limited.push((key, driver));
         }
+
         if claim.is_bound || (self.binds_at_once && !claim.volume.is_empty()) {
             let lost = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
             let volume = self.volumes.get(&claim.volume).ok_or(lost)?;
-            usable.bound.extend(volume.node_terms.is_some().then_some(volume));
-            usable.zones.extend(self.zones.get(&claim.volume));
+            if volume.node_terms.is_some() {
+                usable.bound.push(volume);
+            }
+            if let Some(zones) = self.zones.get(&claim.volume) {
+                usable.zones.push(zones);
+            }
         } else if self.binds_at_once {
-            usable.nodes.extend(self.users.get(key).and_then(|nodes| nodes.first()).map(String::as_str));
+            if let Some(node) = self.users.get(key).and_then(|nodes| nodes.first()) {
+                usable.nodes.push(node);
+            }
         } else {
             let class = self.classes.get(&claim.storage.class);
             let class = class.filter(|class| class.needs_node() && claim.volume.is_empty()).ok_or(UNBOUND)?;
             let unbound = self.unbound.iter().filter_map(|name| self.volumes.get(name));
             let mut volumes: Vec<&Volume> = unbound.filter(|volume| volume.suits(claim)).collect();
             volumes.sort_by_key(|volume| volume.rank());
+
             let has_room =
                 |room: &&Capacity| room.class == claim.storage.class && room.bytes_max >= claim.storage.bytes;
             let reports = self.reporting.contains_key(&class.provisioner);
             let capacities = reports.then(|| self.capacities.values().filter(has_room).collect());
-            usable.unbound.push(Unbound { key, claim, class, volumes, capacities });
+            usable.unbound.push(UnboundClaim { key, claim, class, volumes, capacities });
         }
         Ok(())
     }
 
-    /// Whether the claim or its volume says so already.
+    /// Whether a choice is already recorded in the claim or in its volume.
     pub(crate) fn has_taken(&self, choice: &Choice) -> bool {
         match &choice.volume {
             Some(volume) => self.volumes.get(volume).is_some_and(|volume| volume.claim.is_some()),
@@ -254,6 +277,7 @@ impl VolumeIndex {
         self.volumes.get(&claim.volume).map(|volume| volume.driver.as_str()).or_else(of_class)
     }
 
+    /// Whether a bound Pod other than those in `without` uses the claim.
     fn is_used(&self, claim: &Key, without: &[&Pod]) -> bool {
         let counted = without.iter().filter(|pod| !pod.node.is_empty() && !pod.ended);
         let gone = counted.flat_map(|pod| &*pod.claims).filter(|used| *used == claim).count();
@@ -287,7 +311,8 @@ fn read_zones(volume: &Value) -> Option<Labels> {
     (!zones.is_empty()).then_some(zones)
 }
 
-/// Whether a node is where the labels of a volume say. A node without any such label is everywhere.
+/// Whether a node is in the zone and region that the labels of a volume name. A node without any such label matches
+/// every volume.
 fn is_in_zones(node: &Node, volume: &Labels) -> bool {
     let matches = |(label, successor): (&str, &str)| {
         let Some(wanted) = volume.get(label).filter(|wanted| !wanted.is_empty()) else { return true };
@@ -317,7 +342,7 @@ pub(crate) fn is_about_a_claim(reason: &str) -> bool {
     ["persistentvolumeclaim ", "waiting for ephemeral ", "PVC ", UNBOUND].iter().any(|start| reason.starts_with(start))
 }
 
-impl Usable<'_> {
+impl VolumeDemands<'_> {
     /// Whether the Pod has no volumes that limit where it can run.
     pub(crate) const fn are_everywhere(&self) -> bool {
         self.nowhere.is_none()
@@ -334,39 +359,49 @@ impl Usable<'_> {
         if self.nowhere.is_some() {
             return self.nowhere.clone();
         }
+
         if !self.limited.is_empty()
             && self.index.is_some_and(|index| index.exceeds_limits(&node.name, &self.limited, &self.freed))
         {
             return Some("node(s) exceed max volume count".to_owned());
         }
+
         let is_there = self.bound.iter().all(|volume| volume.is_usable_on(&node.name, &node.labels))
             && self.nodes.iter().all(|name| *name == node.name);
         if !is_there {
             return Some("node(s) didn't match PersistentVolume's node affinity".to_owned());
         }
+
         if !self.zones.iter().all(|zones| is_in_zones(node, zones)) {
             return Some("node(s) had no available volume zone".to_owned());
         }
+
         self.choose(node).err().map(str::to_owned)
     }
 
-    /// How the Pod's unbound claims get their volumes on this node, or why one does not.
+    /// Chooses how the Pod's unbound claims get their volumes on this node. The error says why one of them cannot get a
+    /// volume.
     pub(crate) fn choose(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
         let mut choices: Vec<Choice> = Vec::new();
-        for Unbound { key, claim, class, volumes, capacities } in &self.unbound {
+        for UnboundClaim { key, claim, class, volumes, capacities } in &self.unbound {
             let is_provisioned = !claim.selected_node.is_empty();
             if is_provisioned && claim.selected_node != node.name {
                 return Err(NO_VOLUME);
             }
+
             let is_usable = |volume: &Volume| volume.is_usable_on(&node.name, &node.labels);
             let is_chosen = |volume: &Volume| choices.iter().any(|choice| choice.volume.as_ref() == Some(&volume.name));
             let volume = match volumes.first() {
                 Some(&reserved) if reserved.claim.is_some() => {
-                    Some(is_usable(reserved).then_some(reserved).ok_or(NO_VOLUME)?)
+                    if !is_usable(reserved) {
+                        return Err(NO_VOLUME);
+                    }
+                    Some(reserved)
                 }
                 _ if is_provisioned => None,
                 _ => volumes.iter().copied().find(|volume| is_usable(volume) && !is_chosen(volume)),
             };
+
             if volume.is_none() && !is_provisioned {
                 if !class.provisions_for(&node.labels) {
                     return Err(NO_VOLUME);
@@ -374,13 +409,14 @@ impl Usable<'_> {
                 if class.is_local() && !node.labels.contains_key(AGENT) {
                     return Err("node(s) have no Quilt agent, which the StorageClass of a claim needs");
                 }
-                if capacities
+                let has_room = capacities
                     .as_ref()
-                    .is_some_and(|all| !all.iter().any(|room| room.nodes.matches_labels(&node.labels)))
-                {
+                    .is_none_or(|all| all.iter().any(|room| room.nodes.matches_labels(&node.labels)));
+                if !has_room {
                     return Err("node(s) did not have enough free storage");
                 }
             }
+
             choices.push(Choice { claim: (*key).clone(), volume: volume.map(|volume| volume.name.clone()) });
         }
         Ok(choices)

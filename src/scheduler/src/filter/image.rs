@@ -1,4 +1,5 @@
-//! A Workload without an image runs a program of its host, which a node that runs containers does not allow.
+//! The filter for Quilt Workloads without an image. Such a Workload runs a program of the host, which a node that runs
+//! containers does not allow.
 
 use super::Candidate;
 

@@ -1,4 +1,5 @@
-//! Filters: each lets a node pass for a Pod, or returns the reason why not.
+//! The scheduler's filters. Each filter checks one requirement of a Pod against one node, and either lets the node pass
+//! or returns the reason why not.
 
 pub(crate) mod affinity;
 mod cordon;
@@ -16,18 +17,19 @@ mod topology_spread;
 mod volumes;
 
 use crate::node::Node;
-use crate::others::Others;
+use crate::others::OtherObjects;
 use crate::pod::Pod;
-use crate::snapshot::Ledger;
+use crate::snapshot::NodeLedger;
 
-/// A Pod, a node that it may go to, and what other Pods use there, without the one that it replaces.
+/// A Pod and a node that it may go to.
 #[derive(Clone, Copy)]
 pub struct Candidate<'a> {
     pub pod: &'a Pod,
     pub node: &'a Node,
-    pub ledger: &'a Ledger,
-    /// What other Pods and its volumes mean for it.
-    pub others: &'a Others<'a>,
+    /// What other Pods use on the node, not counting a Pod that this Pod replaces.
+    pub ledger: &'a NodeLedger,
+    /// The requirements that follow from other Pods and from the Pod's volumes.
+    pub others: &'a OtherObjects<'a>,
 }
 
 #[derive(Clone, Copy)]
@@ -35,7 +37,7 @@ pub struct Filter {
     pub name: &'static str,
     /// The reason why the Pod cannot go to the node; `None` lets it pass.
     pub refuse: fn(&Candidate<'_>) -> Option<String>,
-    /// Whether the node may take the Pod once other Pods have gone.
+    /// Whether other Pods cause the refusal, so that the node may take the Pod once they have gone.
     pub by_pods: bool,
 }
 

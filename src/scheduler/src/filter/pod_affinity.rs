@@ -1,9 +1,10 @@
-//! Required Pod affinity: the Pods that it names must run in the domains of the node. The first Pod of a group that
-//! matches itself may go to any node that is in a domain.
+//! The filter for required Pod affinity: the Pods that each term selects must run in the node's topology domain, such
+//! as its zone. If no Pod matches yet and the Pod matches its own terms, it may go to any node that has the topology
+//! labels.
 
 use super::Candidate;
 
 pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
-    let are_near = candidate.others.are_near(candidate.node);
-    (!are_near).then(|| "node(s) didn't match pod affinity rules".to_owned())
+    let is_satisfied = candidate.others.satisfy_affinity(candidate.node);
+    (!is_satisfied).then(|| "node(s) didn't match pod affinity rules".to_owned())
 }

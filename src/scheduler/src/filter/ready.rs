@@ -1,5 +1,5 @@
-//! The node of an agent that is not ready counts as tainted even before it has the taint. For other nodes only their taints
-//! count, as in Kubernetes.
+//! The filter for readiness. A node that runs quiltd's agent and is not ready counts as tainted even before it has the
+//! taint. For nodes of kubelets only the taints count, as in Kubernetes.
 
 use quilt_values::summary::Ready;
 use quilt_values::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};

@@ -1,4 +1,4 @@
-//! A claim with the access mode `ReadWriteOncePod` is used by one Pod in the whole cluster.
+//! The filter for the access mode `ReadWriteOncePod`: only one Pod in the whole cluster may use such a claim.
 
 use super::Candidate;
 

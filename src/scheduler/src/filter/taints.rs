@@ -1,4 +1,4 @@
-//! Nodes with taints of effect `NoSchedule` or `NoExecute` take only Pods that tolerate them.
+//! The filter for taints: nodes with taints of effect `NoSchedule` or `NoExecute` take only Pods that tolerate them.
 
 use super::Candidate;
 

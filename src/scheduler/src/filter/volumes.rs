@@ -1,4 +1,4 @@
-//! The claims of the Pod must exist, and their volumes must be usable on the node.
+//! The filter for volumes: the Pod's PersistentVolumeClaims must exist, and their volumes must be usable on the node.
 
 use super::Candidate;
 

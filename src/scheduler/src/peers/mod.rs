@@ -1,5 +1,8 @@
-//! [`PeerIndex`]: how many Pods run in each topology domain, for the rules of all known Pods. It is kept up to date Pod by
-//! Pod. What a rule refers to is counted once, when a Pod with that rule is first decided on.
+//! [`PeerIndex`] counts Pods by topology domain, for the affinity, anti-affinity and spread rules of all known Pods.
+//!
+//! A *domain* is the set of nodes with the same value of a topology label, such as a zone. The *peers* of a rule are
+//! the Pods that it selects; they form a *group*. The *holders* of a rule are the Pods that have it. A group is counted
+//! once, when a Pod with such a rule is first scheduled, and then kept up to date Pod by Pod.
 
 mod tally;
 
@@ -24,61 +27,66 @@ type Groups = Vec<Arc<Hashed<Peers>>>;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerIndex {
-    lookup: Lookup,
+    lookup: GroupLookup,
     /// Pods on existing nodes, by namespace and labels.
-    classes: HashMap<String, HashMap<Arc<Labels>, Class>>,
-    /// The rules of known Pods, and how many have each.
+    classes: HashMap<String, HashMap<Arc<Labels>, LabelClass>>,
+    /// The rules of known Pods, each with the number of Pods that have it.
     rules: HashMap<Arc<Hashed<Rules>>, usize>,
-    groups: HashMap<Arc<Hashed<Peers>>, Group>,
-    /// The numbers of nodes in the domains of spread constraints, and how many rules refer to them.
+    groups: HashMap<Arc<Hashed<Peers>>, PeerGroup>,
+    /// For each topology of a spread constraint: how many rules refer to it, and the number of nodes in each domain.
     topologies: HashMap<Arc<Hashed<Topology>>, (usize, OnceLock<Tally>)>,
-    /// Pods by the uid of their owner, if it is one whose Pods are spread by default, and by zone.
+    /// The number of Pods in each zone, keyed by the uid of their owner. Only owners whose Pods are spread by default
+    /// are listed.
     zones_of_owners: HashMap<String, Tally>,
 }
 
 /// Finds the groups to which a Pod belongs.
 #[derive(Clone, Debug, Default)]
-struct Lookup {
+struct GroupLookup {
+    /// The labels of each namespace.
     namespaces: HashMap<String, Labels>,
-    /// By a label and its value that all Pods of the group have.
+    /// Groups whose selector requires one value of a label, keyed by that label and value.
     pinned: HashMap<String, HashMap<String, Groups>>,
+    /// All other groups.
     unpinned: Groups,
 }
 
-/// Pods with the same namespace and labels: all of them on each node, and those that are being deleted.
+/// The Pods with the same namespace and labels.
 #[derive(Clone, Debug, Default)]
-struct Class {
+struct LabelClass {
+    /// For each node: the number of these Pods, and how many of them are being deleted.
     nodes: HashMap<Arc<str>, (u32, u32)>,
 }
 
-/// The Pods that some rules are about.
+/// The counts of the Pods that one selector matches, and of the Pods with rules about them.
 #[derive(Clone, Debug, Default)]
-struct Group {
-    counts: Vec<Count>,
-    holders: Vec<Holders>,
+struct PeerGroup {
+    counts: Vec<GroupCount>,
+    holders: Vec<RuleHolders>,
 }
 
-/// The Pods of a group by domain.
+/// The number of a group's Pods in each domain of one topology.
 #[derive(Clone, Debug)]
-struct Count {
+struct GroupCount {
     topology: Arc<Hashed<Topology>>,
     /// Whether Pods that are being deleted count.
     terminating: bool,
+    /// The number of registered rules that need this count.
     users: usize,
     pods: OnceLock<Tally>,
 }
 
-/// The Pods that have a rule about a group, by domain.
+/// The number of Pods in each domain that have a rule about a group.
 #[derive(Clone, Debug)]
-pub(crate) struct Holders {
+pub(crate) struct RuleHolders {
     pub(crate) topology: Arc<Hashed<Topology>>,
-    /// `None` if they keep the group away, else how much they attract it.
+    /// `None` for required anti-affinity. Otherwise the weight with which the holders attract the group's Pods.
     pub(crate) weight: Option<i64>,
     users: usize,
     pub(crate) pods: Tally,
 }
 
-impl Lookup {
+impl GroupLookup {
     fn add(&mut self, peers: &Arc<Hashed<Peers>>) {
         self.list(peers).push(Arc::clone(peers));
     }
@@ -96,6 +104,7 @@ impl Lookup {
         }
     }
 
+    /// Returns the list in which a group belongs.
     fn list(&mut self, peers: &Peers) -> &mut Groups {
         match peers.pinned() {
             Some((key, value)) => self.pinned.entry(key.to_owned()).or_default().entry(value.to_owned()).or_default(),
@@ -103,29 +112,32 @@ impl Lookup {
         }
     }
 
+    /// Returns the groups to which a Pod with these labels in this namespace belongs.
     fn matching<'a>(&'a self, namespace: &'a str, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Hashed<Peers>>> {
-        let of_namespace = self.namespaces.get(namespace);
+        let namespace_labels = self.namespaces.get(namespace);
         let pinned = labels.iter().filter_map(|(key, value)| self.pinned.get(key)?.get(value)).flatten();
-        pinned.chain(&self.unpinned).filter(move |peers| peers.include(namespace, of_namespace, labels))
+        pinned.chain(&self.unpinned).filter(move |peers| peers.include(namespace, namespace_labels, labels))
     }
 }
 
 impl PeerIndex {
-    /// Keeps what the rules refer to up to date from now on.
+    /// Registers the rules of a Pod, so that the counts that they need are kept up to date from now on.
     pub(crate) fn register(&mut self, rules: &Arc<Hashed<Rules>>) {
         if rules.are_about_nodes_only() {
             return;
         }
+
         let users = self.rules.entry(Arc::clone(rules)).or_default();
         *users += 1;
         if *users > 1 {
             return;
         }
+
         for (term, terminating) in rules.counted() {
             let counts = &mut self.group(&term.peers).counts;
-            match counts.iter_mut().find(|count| count.is_of(term, terminating)) {
+            match counts.iter_mut().find(|count| count.is_for_term(term, terminating)) {
                 Some(count) => count.users += 1,
-                None => counts.push(Count {
+                None => counts.push(GroupCount {
                     topology: Arc::clone(&term.topology),
                     terminating,
                     users: 1,
@@ -133,11 +145,12 @@ impl PeerIndex {
                 }),
             }
         }
+
         for (weight, term) in rules.held() {
             let holders = &mut self.group(&term.peers).holders;
-            match holders.iter_mut().find(|holders| holders.are_of(weight, term)) {
+            match holders.iter_mut().find(|holders| holders.is_for_term(weight, term)) {
                 Some(holders) => holders.users += 1,
-                None => holders.push(Holders {
+                None => holders.push(RuleHolders {
                     topology: Arc::clone(&term.topology),
                     weight,
                     users: 1,
@@ -145,22 +158,24 @@ impl PeerIndex {
                 }),
             }
         }
+
         for constraint in &rules.spread {
             self.topologies.entry(Arc::clone(&constraint.on.topology)).or_default().0 += 1;
         }
     }
 
-    /// Ends one [`PeerIndex::register`].
+    /// Undoes one [`PeerIndex::register`].
     pub(crate) fn release(&mut self, rules: &Arc<Hashed<Rules>>) {
         let Some(users) = self.rules.get_mut(rules) else { return };
         *users -= 1;
         if *users > 0 {
             return;
         }
+
         self.rules.remove(rules);
         for (term, terminating) in rules.counted() {
             if let Some(group) = self.groups.get_mut(&term.peers)
-                && let Some(place) = group.counts.iter().position(|count| count.is_of(term, terminating))
+                && let Some(place) = group.counts.iter().position(|count| count.is_for_term(term, terminating))
                 && let Some(count) = group.counts.get_mut(place)
             {
                 count.users -= 1;
@@ -170,9 +185,10 @@ impl PeerIndex {
             }
             self.drop_unused(&term.peers);
         }
+
         for (weight, term) in rules.held() {
             if let Some(group) = self.groups.get_mut(&term.peers)
-                && let Some(place) = group.holders.iter().position(|holders| holders.are_of(weight, term))
+                && let Some(place) = group.holders.iter().position(|holders| holders.is_for_term(weight, term))
                 && let Some(holders) = group.holders.get_mut(place)
             {
                 holders.users -= 1;
@@ -182,6 +198,7 @@ impl PeerIndex {
             }
             self.drop_unused(&term.peers);
         }
+
         for constraint in &rules.spread {
             if let Some((users, _)) = self.topologies.get_mut(&constraint.on.topology) {
                 *users -= 1;
@@ -192,7 +209,7 @@ impl PeerIndex {
         }
     }
 
-    fn group(&mut self, peers: &Arc<Hashed<Peers>>) -> &mut Group {
+    fn group(&mut self, peers: &Arc<Hashed<Peers>>) -> &mut PeerGroup {
         if !self.groups.contains_key(peers) {
             self.lookup.add(peers);
         }
@@ -206,7 +223,7 @@ impl PeerIndex {
         }
     }
 
-    /// Counts a Pod on the node `name`. Its rules are registered.
+    /// Counts a Pod on the node `name`. The Pod's rules must be registered.
     pub(crate) fn add(&mut self, pod: &Pod, name: &Arc<str>, node: &Node) {
         let namespace = pod.namespace();
         let labels = &pod.labels;
@@ -219,6 +236,7 @@ impl PeerIndex {
             *all += 1;
             *terminating += u32::from(pod.terminating);
         }
+
         self.change(pod, node, Tally::add);
     }
 
@@ -242,9 +260,11 @@ impl PeerIndex {
                 self.classes.remove(namespace);
             }
         }
+
         self.change(pod, node, Tally::remove);
     }
 
+    /// Adds a Pod to all counts that include it, or removes it from them, depending on `change`.
     fn change(&mut self, pod: &Pod, node: &Node, change: fn(&mut Tally, &str, u32)) {
         for peers in self.lookup.matching(pod.namespace(), &pod.labels) {
             let Some(group) = self.groups.get_mut(peers) else { continue };
@@ -256,15 +276,18 @@ impl PeerIndex {
                 }
             }
         }
+
         for (weight, term) in pod.rules.held() {
             let Some(group) = self.groups.get_mut(&term.peers) else { continue };
-            if let Some(holders) = group.holders.iter_mut().find(|holders| holders.are_of(weight, term))
+            if let Some(holders) = group.holders.iter_mut().find(|holders| holders.is_for_term(weight, term))
                 && let Some(domain) = term.topology.domain(node)
             {
                 change(&mut holders.pods, domain, 1);
             }
         }
-        if let Some(owner) = pod.spread_owner().filter(|_| !pod.terminating)
+
+        if !pod.terminating
+            && let Some(owner) = pod.spread_owner()
             && let Some(zone) = node.labels.get(ZONE)
         {
             if !self.zones_of_owners.contains_key(owner) {
@@ -279,7 +302,7 @@ impl PeerIndex {
         }
     }
 
-    /// Counts a changed node in its domains. Its Pods are added again by the caller.
+    /// Moves a changed node to its new domains. The caller has to count the node's Pods again.
     pub(crate) fn change_node(&mut self, old: Option<&Node>, new: Option<&Node>) {
         for (topology, (_, nodes)) in &mut self.topologies {
             let Some(nodes) = nodes.get_mut() else { continue };
@@ -304,20 +327,22 @@ impl PeerIndex {
         };
     }
 
-    /// The Pods that a term is about, by domain.
+    /// Returns the number of Pods that match a term in each domain. `terminating` says whether Pods that are being
+    /// deleted count.
     pub(crate) fn count(&self, nodes: &Nodes, term: &PodTerm, terminating: bool) -> Cow<'_, Tally> {
         let group = self.groups.get(&term.peers);
-        match group.and_then(|group| group.counts.iter().find(|count| count.is_of(term, terminating))) {
+        match group.and_then(|group| group.counts.iter().find(|count| count.is_for_term(term, terminating))) {
             Some(count) => Cow::Borrowed(count.pods.get_or_init(|| self.count_anew(nodes, term, terminating))),
             None => Cow::Owned(self.count_anew(nodes, term, terminating)),
         }
     }
 
+    /// Counts the Pods that match a term from scratch.
     pub(crate) fn count_anew(&self, nodes: &Nodes, term: &PodTerm, terminating: bool) -> Tally {
         let mut pods = Tally::default();
-        let mut add = |namespace: &str, classes: &HashMap<Arc<Labels>, Class>| {
-            let of_namespace = self.namespace(namespace);
-            let matching = classes.iter().filter(|(labels, _)| term.peers.include(namespace, of_namespace, labels));
+        let mut add = |namespace: &str, classes: &HashMap<Arc<Labels>, LabelClass>| {
+            let namespace_labels = self.namespace(namespace);
+            let matching = classes.iter().filter(|(labels, _)| term.peers.include(namespace, namespace_labels, labels));
             for (name, (all, being_deleted)) in matching.flat_map(|(_, class)| &class.nodes) {
                 let number = if terminating { *all } else { all.saturating_sub(*being_deleted) };
                 if let Some(domain) = nodes.get(name).and_then(|node| term.topology.domain(node)) {
@@ -325,7 +350,9 @@ impl PeerIndex {
                 }
             }
         };
+
         let nowhere_else = LabelSelector::nothing();
+        // If a scope names its namespaces and selects no further ones, only those have to be searched.
         match term.peers.scopes.iter().find(|scope| scope.namespace_selector == nowhere_else) {
             Some(scope) => {
                 for namespace in &scope.namespaces {
@@ -336,6 +363,7 @@ impl PeerIndex {
             }
             None => self.classes.iter().for_each(|(namespace, classes)| add(namespace, classes)),
         }
+
         pods
     }
 
@@ -348,17 +376,18 @@ impl PeerIndex {
             }
             domains
         };
+
         match self.topologies.get(topology) {
             Some((_, known)) => known.get_or_init(count).domains(),
             None => count().domains(),
         }
     }
 
-    /// The Pods with rules about `pod`, and what these rules are about.
+    /// Returns the holders of all rules that select `pod`, each with the rule's selector.
     pub(crate) fn concerning<'a>(
         &'a self,
         pod: &'a Pod,
-    ) -> impl Iterator<Item = (&'a Arc<Hashed<Peers>>, &'a Holders)> {
+    ) -> impl Iterator<Item = (&'a Arc<Hashed<Peers>>, &'a RuleHolders)> {
         let groups = self.lookup.matching(pod.namespace(), &pod.labels);
         let holders = groups.filter_map(|peers| Some((peers, self.groups.get(peers)?)));
         let holders = holders.flat_map(|(peers, group)| group.holders.iter().map(move |holders| (peers, holders)));
@@ -373,7 +402,7 @@ impl PeerIndex {
 
 #[cfg(test)]
 impl PeerIndex {
-    /// Whether it has forgotten all Pods and their rules.
+    /// Whether the index has forgotten all Pods and their rules.
     pub(crate) fn keeps_nothing(&self) -> bool {
         let Self { lookup, classes, rules, groups, topologies, zones_of_owners } = self;
         lookup.pinned.is_empty()
@@ -386,14 +415,14 @@ impl PeerIndex {
     }
 }
 
-impl Count {
-    fn is_of(&self, term: &PodTerm, terminating: bool) -> bool {
+impl GroupCount {
+    fn is_for_term(&self, term: &PodTerm, terminating: bool) -> bool {
         self.terminating == terminating && self.topology == term.topology
     }
 }
 
-impl Holders {
-    fn are_of(&self, weight: Option<i64>, term: &PodTerm) -> bool {
+impl RuleHolders {
+    fn is_for_term(&self, weight: Option<i64>, term: &PodTerm) -> bool {
         self.weight == weight && self.topology == term.topology
     }
 }

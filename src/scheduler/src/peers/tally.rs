@@ -1,10 +1,10 @@
-//! [`Tally`]: numbers of Pods, or of nodes, by topology domain.
+//! [`Tally`] counts Pods, or nodes, by topology domain. A domain is one value of a node label, such as a zone.
 
 use std::collections::BTreeMap;
 
 use foldhash::HashMap;
 
-/// Domains with none are not in it.
+/// A number for each domain. Domains whose number is 0 are not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     numbers: HashMap<String, u32>,
@@ -21,7 +21,7 @@ impl Tally {
         self.numbers.is_empty()
     }
 
-    /// In how many domains there are any.
+    /// The number of domains whose count is above 0.
     pub(crate) fn domains(&self) -> usize {
         self.numbers.len()
     }
@@ -30,7 +30,7 @@ impl Tally {
         self.by_number.iter().map(|(number, domains)| usize::try_from(*number).unwrap_or(usize::MAX) * domains).sum()
     }
 
-    /// The lowest number in one of `domains` domains, of which some may have none.
+    /// The lowest count among `domains` domains. It is 0 if fewer domains are stored.
     pub(crate) fn least(&self, domains: usize) -> u32 {
         let lowest = self.by_number.first_key_value().map_or(0, |(number, _)| *number);
         if self.numbers.len() < domains { 0 } else { lowest }
@@ -50,12 +50,14 @@ impl Tally {
         if before == after {
             return;
         }
+
         if let Some(domains) = self.by_number.get_mut(&before) {
             *domains -= 1;
             if *domains == 0 {
                 self.by_number.remove(&before);
             }
         }
+
         if after == 0 {
             self.numbers.remove(domain);
             return;

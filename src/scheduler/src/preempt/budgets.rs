@@ -1,4 +1,4 @@
-//! [`Budgets`]: how many Pods the disruption budgets of a cluster still let go.
+//! [`Budgets`] tracks how many more Pods each PodDisruptionBudget of a cluster allows to be evicted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,13 +24,14 @@ impl Budget {
     fn read(record: &Record) -> Result<Self, serde_json::Error> {
         let value: Value = serde_json::from_slice(&record.value)?;
         let number = |path: &[&str]| field::int(&value, path).unwrap_or_default();
-        // Until the status is about the present spec, nothing is known to be allowed.
+        // Until the status has observed the current spec, no disruption is known to be allowed.
         let is_current = number(&["status", "observedGeneration"]) >= number(&["metadata", "generation"]);
         let disrupted = field::map(&value, &["status", "disruptedPods"]);
         let selector = LabelSelector::from_object(field::get(&value, &["spec", "selector"]));
+
         Ok(Self {
             revision: Revision::new(record.mod_revision),
-            // Validation does not let in any other.
+            // Validation rejects malformed selectors, so the fallback is not reached.
             selector: Arc::new(selector.unwrap_or_else(|_| LabelSelector::nothing())),
             allowed: if is_current { number(&["status", "disruptionsAllowed"]) } else { 0 },
             disrupted: Arc::new(disrupted.into_iter().flatten().map(|(name, _)| name.clone()).collect()),
@@ -43,7 +44,7 @@ impl Budget {
 pub struct Budgets(HashMap<String, BTreeMap<Key, Budget>>);
 
 impl Budgets {
-    /// Takes the stored version of a budget.
+    /// Adds or replaces a budget from its stored version.
     ///
     /// # Errors
     /// The record is corrupt.
@@ -73,7 +74,7 @@ impl Budgets {
         })
     }
 
-    /// For each of these Pods, whether its eviction violates a budget when those before it are evicted too.
+    /// Returns for each of these Pods whether its eviction violates a budget, if the Pods before it are evicted too.
     #[must_use]
     pub fn violated(&self, pods: &[&Pod]) -> Vec<bool> {
         let mut evicted: HashMap<&Key, i64> = HashMap::new();

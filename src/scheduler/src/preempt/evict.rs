@@ -1,5 +1,6 @@
-//! Evictions as one transaction with the nomination of the Pod for which they are made. A scheduler that finds the
-//! nomination waits for them, so nothing is evicted twice for one Pod, whatever stops in between.
+//! Builds the writes of a preemption. The evictions of the victims are in one transaction with the *nomination*, which
+//! records the freed node in the status of the Pod that needs the room. A scheduler that finds a nomination waits for
+//! the victims to leave, so nothing is evicted twice for one Pod, even if the leader changes in between.
 
 use quilt_objects::admission::Part;
 use quilt_values::disruption::Disruption;
@@ -8,55 +9,60 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
-use crate::admission::{Attempt, Hindrance};
+use crate::admission::{SchedulingAttempt, WriteBlocked};
 use crate::bind::{
-    Basis, Batch, GENERATION, NOMINATED, Read, end_gracefully, load, set_observed_generation, unschedulable,
+    Batch, CompareSubject, GENERATION, NOMINATED, ReadRecord, end_gracefully, load, set_observed_generation,
+    unschedulable,
 };
 use crate::pod::Pod;
 use crate::preempt::Eviction;
 use crate::preempt::budgets::Budgets;
 
-/// What admission has left of an eviction. Each Pod is reviewed, and refused, by itself.
+/// The part of an eviction that admission has allowed. Each Pod is reviewed, and may be refused, separately.
 pub(crate) struct AdmittedEviction {
-    /// Its victims are only those that leave.
+    /// The eviction, with only the victims whose deletion was allowed.
     pub(crate) eviction: Eviction,
+    /// The changed Pods that have to be written.
     pub(crate) changed: Vec<StoredObject>,
     /// Why a victim stays, or why the Pod is not nominated.
     pub(crate) refusal: Option<String>,
 }
 
 impl Eviction {
-    /// Changes the Pods for the sake of `pod`, which is pending for the reason in `message`. Grace periods begin `now`.
+    /// Nominates `pod` and marks the victims as deleted, as far as admission allows. `message` says why `pod` is
+    /// pending. Grace periods begin `now`.
     pub(crate) fn admit_changes(
         mut self,
         pod: &Pod,
         message: &str,
-        attempt: &Attempt,
-        read: Read<'_>,
+        attempt: &SchedulingAttempt,
+        read: ReadRecord<'_>,
         now: Timestamp,
-    ) -> Result<AdmittedEviction, Hindrance> {
+    ) -> Result<AdmittedEviction, WriteBlocked> {
         let load = |pod: &Pod| load(read, pod.key.as_ref()?, pod.revision);
         let mut changed = Vec::new();
         let mut refusal = None;
-        let mut note_refusal = |hindrance| {
-            if let Hindrance::Refused(why) = hindrance {
+        let mut note_refusal = |blocked| {
+            if let WriteBlocked::Refused(why) = blocked {
                 refusal = Some(why);
             }
         };
 
-        let mut nominated = load(pod).ok_or(Hindrance::Outdated)?;
+        let mut nominated = load(pod).ok_or(WriteBlocked::Outdated)?;
         let nominate = |pod: &mut Value| {
             field::set(pod, &NOMINATED, self.node.as_str());
             unschedulable(pod, message, attempt.now);
         };
         let nomination = attempt.update_object(&mut nominated, Part::Status, read, nominate);
         // Without the nomination, the successors of the victims would take the room, and be evicted in turn.
-        if matches!(nomination, Err(Hindrance::Refused(_))) {
+        if matches!(nomination, Err(WriteBlocked::Refused(_))) {
             self.victims.clear();
             self.displaced.clear();
         }
-        if nomination.map_err(&mut note_refusal) == Ok(true) {
-            changed.push(nominated);
+        match nomination {
+            Ok(true) => changed.push(nominated),
+            Ok(false) => {}
+            Err(blocked) => note_refusal(blocked),
         }
 
         let mark = |pod: &mut Value| {
@@ -64,11 +70,21 @@ impl Eviction {
             set_observed_generation(pod, "DisruptionTarget", field::int(pod, &GENERATION));
         };
         for victim in std::mem::take(&mut self.victims) {
-            let mut object = load(&victim).ok_or(Hindrance::Outdated)?;
+            let mut object = load(&victim).ok_or(WriteBlocked::Outdated)?;
             let marked = attempt.update_object(&mut object, Part::Status, read, mark);
-            let Ok(is_changed) = marked.map_err(&mut note_refusal) else { continue };
+            let is_changed = match marked {
+                Ok(is_changed) => is_changed,
+                Err(blocked) => {
+                    note_refusal(blocked);
+                    continue;
+                }
+            };
 
-            let leaves = attempt.admit_deletion(&object, read).map_err(&mut note_refusal).is_ok();
+            let deletion = attempt.admit_deletion(&object, read);
+            let leaves = deletion.is_ok();
+            if let Err(blocked) = deletion {
+                note_refusal(blocked);
+            }
             if leaves {
                 end_gracefully(&mut object.value, now);
                 self.victims.push(victim);
@@ -78,16 +94,17 @@ impl Eviction {
             }
         }
 
-        // Those that have changed meanwhile, or must not change, keep their nomination, which then only delays them.
+        // A displaced Pod that has changed meanwhile, or must not change, keeps its nomination, which only delays it.
         for mut displaced in self.displaced.iter().filter_map(load) {
             let withdraw = |pod: &mut Value| drop(field::remove(pod, &NOMINATED));
-            if matches!(attempt.update_object(&mut displaced, Part::Status, read, withdraw), Ok(true)) {
+            let withdrawn = attempt.update_object(&mut displaced, Part::Status, read, withdraw);
+            if matches!(withdrawn, Ok(true)) {
                 changed.push(displaced);
             }
         }
 
         if attempt.reviews.are_incomplete() {
-            return Err(Hindrance::Unanswered);
+            return Err(WriteBlocked::Unanswered);
         }
         Ok(AdmittedEviction { eviction: self, changed, refusal })
     }
@@ -96,18 +113,25 @@ impl Eviction {
 impl Batch {
     /// Adds the eviction for `pod`, and counts its victims in their budgets. Returns `false`, and adds nothing, if the batch
     /// writes one of the Pods already.
-    pub(crate) fn evict(&mut self, pod: &Pod, admitted: &AdmittedEviction, budgets: &Budgets, read: Read<'_>) -> bool {
+    pub(crate) fn evict(
+        &mut self,
+        pod: &Pod,
+        admitted: &AdmittedEviction,
+        budgets: &Budgets,
+        read: ReadRecord<'_>,
+    ) -> bool {
         let AdmittedEviction { eviction, changed, .. } = admitted;
         if changed.iter().any(|object| self.relies_on(&object.key)) {
             return false;
         }
 
         let key = &pod.summary.meta.key;
-        self.compare(Basis::Pod(key.clone()), key, pod.revision);
+        self.compare(CompareSubject::Pod(key.clone()), key, pod.revision);
         for object in changed {
-            self.compare(Basis::Pod(object.key.clone()), &object.key, object.revision);
+            self.compare(CompareSubject::Pod(object.key.clone()), &object.key, object.revision);
             self.put(object);
         }
+
         for (key, _) in eviction.victims.iter().flat_map(|victim| budgets.covering(victim)) {
             let Some(budget) = self.shared(key, read) else { continue };
             let allowed = field::int(&budget.value, &["status", "disruptionsAllowed"]).unwrap_or_default();

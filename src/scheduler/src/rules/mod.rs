@@ -1,4 +1,8 @@
-//! [`Rules`]: what a Pod asks of other Pods, and what it prefers. Selectors are parsed once, when the Pod is read.
+//! [`Rules`] holds a Pod's affinity and anti-affinity to other Pods, its topology spread constraints, and its preferred
+//! node affinity. Selectors are parsed once, when the Pod is read.
+//!
+//! The *peers* of a rule are the Pods that it selects. A *domain* is the set of nodes with the same value of a topology
+//! label, such as a zone.
 
 mod read;
 
@@ -12,7 +16,7 @@ use quilt_values::node_rules::{Term, Toleration};
 
 use crate::node::Node;
 
-pub(crate) use read::{RawAffinity, RawConstraint, Reader};
+pub(crate) use read::{RawAffinity, RawConstraint, RulesReader};
 
 /// A value with its hash, so that looking it up costs the same whatever its size.
 #[derive(Clone, Debug)]
@@ -59,20 +63,20 @@ impl<T> Hash for Hashed<T> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rules {
-    /// Required affinity. All have the same peers: those that match every term.
+    /// Required affinity. All terms have the same peers: the Pods that match every term.
     pub affinity: Vec<PodTerm>,
     /// Required anti-affinity.
     pub anti_affinity: Vec<PodTerm>,
     /// Preferred affinity with its weight, which is negative for anti-affinity.
     pub preferred: Vec<(i64, PodTerm)>,
-    /// The terms of required affinity, one by one: they also attract other Pods a little.
+    /// The terms of required affinity, each with its own peers. They also attract those peers, with a weight of 1.
     pub attracts: Vec<PodTerm>,
     pub spread: Vec<Constraint>,
     /// Preferred node affinity with its weight.
     pub nodes: Vec<(i64, Term)>,
 }
 
-/// Pods, and how to divide the nodes on which they run.
+/// A selection of Pods, and the topology by which they are counted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodTerm {
     pub peers: Arc<Hashed<Peers>>,
@@ -84,7 +88,7 @@ pub struct PodTerm {
 pub struct Constraint {
     pub max_skew: i64,
     pub min_domains: usize,
-    /// `DoNotSchedule`
+    /// Whether `whenUnsatisfiable` is `DoNotSchedule`.
     pub required: bool,
     pub on: PodTerm,
 }
@@ -95,33 +99,35 @@ impl Rules {
         self.affinity.is_empty() && self.anti_affinity.is_empty() && self.preferred.is_empty() && self.spread.is_empty()
     }
 
-    /// Whether a Pod with these rules may fit somewhere once others have been bound.
+    /// Whether a Pod with these rules may fit somewhere once other Pods have been bound.
     #[must_use]
     pub fn wait_for_others(&self) -> bool {
         !self.affinity.is_empty() || self.spread.iter().any(|constraint| constraint.required)
     }
 
-    /// The terms that also concern Pods that come later: those that keep them away, without a weight, and those that
-    /// attract them or, with a negative weight, are avoided.
+    /// The terms that also affect Pods that are scheduled later. Required anti-affinity has no weight. A positive
+    /// weight attracts those Pods, and a negative weight makes them avoid this Pod.
     pub(crate) fn held(&self) -> impl Iterator<Item = (Option<i64>, &PodTerm)> {
         let anti_affinity = self.anti_affinity.iter().map(|term| (None, term));
         let attracts = self.attracts.iter().map(|term| (Some(1), term));
         anti_affinity.chain(attracts).chain(self.preferred.iter().map(|(weight, term)| (Some(*weight), term)))
     }
 
-    /// What is counted for a Pod with these rules, and whether Pods that are being deleted count.
+    /// The terms whose peers have to be counted to schedule a Pod with these rules, each with whether Pods that are
+    /// being deleted count.
     pub(crate) fn counted(&self) -> impl Iterator<Item = (&PodTerm, bool)> {
         let terms = self.affinity.iter().chain(&self.anti_affinity).chain(self.preferred.iter().map(|(_, term)| term));
         terms.map(|term| (term, true)).chain(self.spread.iter().map(|constraint| (&constraint.on, false)))
     }
 }
 
-/// The Pods that a rule is about: those in every scope.
+/// The Pods that a rule selects: those that match every scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peers {
     pub scopes: Vec<Scope>,
 }
 
+/// A label selector, and the namespaces in which it applies.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Scope {
     pub namespaces: Vec<String>,
@@ -131,12 +137,12 @@ pub struct Scope {
 }
 
 impl Peers {
-    /// Whether a Pod with these labels in this namespace, which has the labels `of_namespace`, is one of them.
+    /// Whether a Pod with these labels is one of the peers. `namespace_labels` are the labels of its namespace.
     #[must_use]
-    pub fn include(&self, namespace: &str, of_namespace: Option<&Labels>, labels: &Labels) -> bool {
-        let label = |key: &str| match of_namespace.and_then(|labels| labels.get(key)) {
+    pub fn include(&self, namespace: &str, namespace_labels: Option<&Labels>, labels: &Labels) -> bool {
+        let label = |key: &str| match namespace_labels.and_then(|labels| labels.get(key)) {
             Some(value) => Some(value.as_str()),
-            // Every namespace has it.
+            // Every namespace has the label with its name.
             None => (key == "kubernetes.io/metadata.name").then_some(namespace),
         };
         self.scopes.iter().all(|scope| {
@@ -146,13 +152,13 @@ impl Peers {
         })
     }
 
-    /// A label with its value that all of them have.
+    /// A label and its value that all peers must have, if the selectors require one.
     pub(crate) fn pinned(&self) -> Option<(&str, &str)> {
         self.scopes.iter().find_map(|scope| scope.selector.pinned())
     }
 }
 
-/// Divides nodes into domains: those with the same value of a label.
+/// Divides nodes into domains: sets of nodes with the same value of the label `key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Topology {
     pub key: String,
@@ -161,18 +167,18 @@ pub struct Topology {
     pub nodes: Arc<Hashed<NodeFilter>>,
 }
 
-/// Which nodes count.
+/// Selects the nodes that a spread constraint counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NodeFilter {
     pub selector: Arc<Labels>,
-    /// Any of them must hold, if there are any.
+    /// Terms of node affinity. If there are any, one of them must hold.
     pub terms: Option<Arc<[Term]>>,
-    /// Nodes with taints that these do not tolerate do not count.
+    /// If set, nodes with a taint that these tolerations do not tolerate do not count.
     pub tolerations: Option<Arc<[Toleration]>>,
 }
 
 impl Topology {
-    /// By the values of one label of all nodes.
+    /// Returns the topology that divides all nodes by the values of one label.
     #[must_use]
     pub fn by(key: &str) -> Self {
         Self { key: key.to_owned(), ..Self::default() }

@@ -1,4 +1,4 @@
-//! Reads [`Rules`] from a Pod's spec. Malformed selectors match nothing.
+//! Parses a Pod's affinity and topology spread constraints into [`Rules`]. Malformed selectors match nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use serde_json::Value;
 
 use super::{Constraint, Hashed, NodeFilter, Peers, PodTerm, Rules, Scope, Topology};
 
-/// Each spread constraint has a copy of the keys of the others. Further keys do not decide which nodes it counts.
+/// Each spread constraint keeps a copy of the topology keys of the Pod's other constraints, up to this number. Further
+/// keys do not affect which nodes it counts.
 const OTHER_KEYS_MAX: usize = 16;
-/// No label is this long, so what follows makes no difference.
+/// The length at which a copied key is cut. No label is this long, so the rest makes no difference.
 const KEY_BYTES_MAX: usize = 324;
 
-/// What the rules of a Pod refer to besides their own fields.
-pub(crate) struct Reader<'a> {
+/// Parses the rules of one Pod. It holds the other fields of that Pod to which the rules refer.
+pub(crate) struct RulesReader<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) labels: &'a Labels,
     pub(crate) node_selector: &'a Arc<Labels>,
@@ -25,17 +26,18 @@ pub(crate) struct Reader<'a> {
     pub(crate) tolerations: &'a Arc<[Toleration]>,
 }
 
-impl Reader<'_> {
+impl RulesReader<'_> {
     pub(crate) fn rules(&self, raw: RawAffinity, constraints: Vec<RawConstraint>) -> Rules {
         let affinity = raw.pod_affinity.unwrap_or_default();
         let anti_affinity = raw.pod_anti_affinity.unwrap_or_default();
         let terms = |terms: Option<Vec<RawTerm>>| -> Vec<PodTerm> {
             terms.unwrap_or_default().into_iter().map(|term| self.term(term)).collect()
         };
+
         let attracts = terms(affinity.required);
         let nodes = raw.node_affinity.and_then(|nodes| nodes.preferred).unwrap_or_default();
         Rules {
-            affinity: together(&attracts),
+            affinity: intersect_peers(&attracts),
             anti_affinity: terms(anti_affinity.required),
             preferred: self.weighted(affinity.preferred, 1).chain(self.weighted(anti_affinity.preferred, -1)).collect(),
             attracts,
@@ -44,6 +46,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Parses preferred terms. `sign` is 1 for affinity and -1 for anti-affinity.
     fn weighted(&self, terms: Option<Vec<RawWeighted>>, sign: i64) -> impl Iterator<Item = (i64, PodTerm)> {
         let terms = terms.unwrap_or_default().into_iter();
         terms.map(move |one| (one.weight.saturating_mul(sign), self.term(one.pod_affinity_term)))
@@ -57,6 +60,7 @@ impl Reader<'_> {
         }
         namespaces.sort();
         namespaces.dedup();
+
         let selector = self.selector(raw.label_selector.as_ref(), raw.match_label_keys, raw.mismatch_label_keys);
         let namespace_selector = namespace_selector.unwrap_or_else(|_| LabelSelector::nothing());
         PodTerm {
@@ -67,13 +71,15 @@ impl Reader<'_> {
 
     fn constraints(&self, raw: Vec<RawConstraint>) -> Vec<Constraint> {
         let is_required = |one: &RawConstraint| one.when_unsatisfiable.as_deref() != Some("ScheduleAnyway");
-        // Only nodes with the labels of all constraints of the same kind count.
+        // A constraint counts only nodes that have the topology keys of all constraints with the same
+        // `whenUnsatisfiable`.
         let keys = |required: bool| -> Vec<String> {
             let same = raw.iter().filter(|one| is_required(one) == required);
             let cut = |key: &str| key[..key.floor_char_boundary(KEY_BYTES_MAX)].to_owned();
             same.take(OTHER_KEYS_MAX).map(|one| cut(&one.topology_key)).collect()
         };
         let keys_of = [keys(false), keys(true)];
+
         // A filter may be large, so it is hashed once for all constraints with the same policies.
         let mut filters = BTreeMap::new();
         let read = |one: RawConstraint| {
@@ -84,16 +90,18 @@ impl Reader<'_> {
             let honors_taints = one.node_taints_policy.as_deref() == Some("Honor");
             let filter = || NodeFilter {
                 selector: if honors_affinity { Arc::clone(self.node_selector) } else { Arc::default() },
-                terms: self.node_terms.filter(|_| honors_affinity).cloned(),
+                terms: if honors_affinity { self.node_terms.cloned() } else { None },
                 tolerations: honors_taints.then(|| Arc::clone(self.tolerations)),
             };
             let nodes =
                 filters.entry((honors_affinity, honors_taints)).or_insert_with(|| Arc::new(Hashed::new(filter())));
+
             let topology = Topology {
                 also: others.iter().filter(|key| **key != one.topology_key).cloned().collect(),
                 key: one.topology_key,
                 nodes: Arc::clone(nodes),
             };
+
             let selector = self.selector(one.label_selector.as_ref(), one.match_label_keys, None);
             let scope = Scope {
                 namespaces: vec![self.namespace.to_owned()],
@@ -101,6 +109,7 @@ impl Reader<'_> {
                 // Kubernetes counts no Pod for an empty selector.
                 selector: if selector.is_everything() { LabelSelector::nothing() } else { selector },
             };
+
             Constraint {
                 max_skew: one.max_skew,
                 min_domains: one.min_domains.and_then(|domains| domains.try_into().ok()).unwrap_or(1),
@@ -114,7 +123,8 @@ impl Reader<'_> {
         raw.into_iter().map(read).collect()
     }
 
-    /// The selector, limited to Pods with the same values as this one for some labels, and with others for `differ`.
+    /// Parses a selector, and limits it to Pods that have this Pod's values for the labels in `same` (`matchLabelKeys`)
+    /// and other values for those in `differ` (`mismatchLabelKeys`).
     fn selector(
         &self,
         selector: Option<&Value>,
@@ -126,15 +136,19 @@ impl Reader<'_> {
             let value = self.labels.get(&key)?.clone();
             Some(Requirement { key, test: test(vec![value]) })
         };
+
         let same = same.unwrap_or_default().into_iter().filter_map(|key| requirement(key, Test::In));
         let differ = differ.unwrap_or_default().into_iter().filter_map(|key| requirement(key, Test::NotIn));
         selector.and(same.chain(differ))
     }
 }
 
-/// The same terms for the Pods that match all of them.
-fn together(terms: &[PodTerm]) -> Vec<PodTerm> {
-    let [_, _, ..] = terms else { return terms.to_vec() };
+/// Returns the terms, each changed to select only the Pods that match all of them.
+fn intersect_peers(terms: &[PodTerm]) -> Vec<PodTerm> {
+    if terms.len() < 2 {
+        return terms.to_vec();
+    }
+
     let scopes = terms.iter().flat_map(|term| term.peers.scopes.iter().cloned()).collect();
     let peers = Arc::new(Hashed::new(Peers { scopes }));
     terms.iter().map(|term| PodTerm { peers: Arc::clone(&peers), topology: Arc::clone(&term.topology) }).collect()

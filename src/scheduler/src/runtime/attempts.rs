@@ -1,4 +1,5 @@
-//! [`Attempts`]: the Pods that wait for webhooks and policies, or that these have refused. Other Pods do not wait for them.
+//! [`Attempts`] tracks the Pods whose writes wait for admission webhooks and policies, or were refused by them. The
+//! reviews run concurrently, so other Pods do not wait for them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,39 +13,40 @@ use quilt_proto::Key;
 use quilt_values::timestamp::Timestamp;
 use tokio::time::Instant;
 
-use crate::admission::Attempt;
+use crate::admission::SchedulingAttempt;
 
-/// Pods of one cluster that are reviewed at once. Further ones stay in the queue.
+/// The number of Pods of one cluster that are reviewed at once. Further Pods stay in the queue.
 const IN_REVIEW_MAX: usize = 256;
-/// The pause after a refusal doubles between these, as in Kubernetes.
+/// The bounds of the exponential backoff after a refusal, as in Kubernetes.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Attempts {
-    /// The reviewer of this turn, if the cluster has webhooks or policies.
+    /// The reviewer for the current round of decisions, if the cluster has webhooks or policies.
     pub(super) reviewer: Option<Arc<dyn Reviewer>>,
-    /// A review gives no attempt back if its questions kept changing.
-    reviews: FuturesUnordered<BoxFuture<'static, (Key, Option<Attempt>)>>,
+    /// The running reviews. A review returns no attempt if its admission requests kept changing.
+    reviews: FuturesUnordered<BoxFuture<'static, (Key, Option<SchedulingAttempt>)>>,
     in_review: HashSet<Key>,
-    answered: HashMap<Key, Attempt>,
-    /// The end and the length of each Pod's last pause. No change in the cluster shortens it.
+    /// Attempts that have their answers, and continue when the Pod is decided again.
+    answered: HashMap<Key, SchedulingAttempt>,
+    /// The end and the length of each Pod's last pause. No change in the cluster shortens a pause.
     pauses: HashMap<Key, (Instant, Duration)>,
 }
 
 impl Attempts {
     /// Continues the attempt that has got its answers, or begins a new one.
-    pub(super) fn take_attempt(&mut self, pod: &Key, now: Timestamp) -> Attempt {
+    pub(super) fn take_attempt(&mut self, pod: &Key, now: Timestamp) -> SchedulingAttempt {
         let answered = if self.answered.is_empty() { None } else { self.answered.remove(pod) };
-        answered.unwrap_or_else(|| Attempt::new(self.reviewer.clone(), now))
+        answered.unwrap_or_else(|| SchedulingAttempt::new(self.reviewer.clone(), now))
     }
 
-    pub(super) fn start_review(&mut self, pod: Key, attempt: Attempt) {
+    pub(super) fn start_review(&mut self, pod: Key, attempt: SchedulingAttempt) {
         self.in_review.insert(pod.clone());
         self.reviews.push(Box::pin(async move { (pod, attempt.reviews.fetch().await.ok().map(|()| attempt)) }));
     }
 
-    /// Waits until a review has ended, and returns the Pods of all that have. It may be cancelled.
+    /// Waits until a review has ended, and returns the Pods of all reviews that have ended. It is cancel-safe.
     pub(super) async fn receive_answers(&mut self) -> Vec<Key> {
         let mut pods = Vec::new();
         let mut next = self.reviews.next().await;
@@ -74,7 +76,7 @@ impl Attempts {
         IN_REVIEW_MAX.saturating_sub(self.reviews.len())
     }
 
-    /// Returns the end of the pause.
+    /// Begins a pause for a Pod, twice as long as its last one, and returns when it ends.
     pub(super) fn begin_pause(&mut self, pod: &Key, now: Instant) -> Instant {
         let length = self.pauses.get(pod).map_or(PAUSE_MIN, |(_, last)| (*last * 2).min(PAUSE_MAX));
         self.pauses.insert(pod.clone(), (now + length, length));
@@ -86,7 +88,7 @@ impl Attempts {
         self.pauses.get(pod).map(|(until, _)| *until).filter(|until| *until > Instant::now())
     }
 
-    /// Forgets a Pod that waits no longer.
+    /// Forgets a Pod that is no longer pending.
     pub(super) fn forget_pod(&mut self, pod: &Key) {
         if !self.answered.is_empty() || !self.pauses.is_empty() {
             self.answered.remove(pod);

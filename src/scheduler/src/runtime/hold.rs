@@ -1,5 +1,5 @@
-//! Pods that have a node but wait for their volumes. The scheduler reserves a volume for each unbound claim, or names the
-//! node in it, and binds the Pod when all claims are bound.
+//! *Holds* Pods that have been assigned a node but wait for their volumes. The scheduler reserves a volume for each
+//! unbound claim, or names the node in the claim, and binds the Pod when all claims are bound.
 //!
 //! Until then the snapshot shows the Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod
 //! sleeps in the queue, and is decided again whenever something changes. A new leader finds the node from the claims.
@@ -12,8 +12,8 @@ use quilt_values::volumes::{self, Claim, SELECTED_NODE};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::admission::{Attempt, Hindrance};
-use crate::bind::{Batch, Binding, Read};
+use crate::admission::{SchedulingAttempt, WriteBlocked};
+use crate::bind::{Batch, Binding, ReadRecord};
 use crate::pod::Pod;
 use crate::runtime::runner::Runner;
 use crate::volumes::Choice;
@@ -26,42 +26,47 @@ pub(super) struct Reservations {
 }
 
 impl Runner {
-    /// How the unbound claims of a Pod get their volumes on the node that was found for it.
+    /// Chooses how each unbound claim of a Pod gets its volume on the Pod's node.
     pub(super) fn choose_volumes(&self, binding: &Binding) -> Vec<Choice> {
-        let node = self.snapshot.node(&binding.node).filter(|_| !binding.pod.claims.is_empty());
-        node.and_then(|node| self.snapshot.volumes().usable(&binding.pod, &[]).choose(node).ok()).unwrap_or_default()
+        if binding.pod.claims.is_empty() {
+            return Vec::new();
+        }
+        let Some(node) = self.snapshot.node(&binding.node) else { return Vec::new() };
+
+        self.snapshot.volumes().usable(&binding.pod, &[]).choose(node).unwrap_or_default()
     }
 
-    /// Writes the choices that are not written yet, all or none, and has the snapshot show them.
+    /// Adds the choices that are not written yet to `batch`, all or none, and applies them to the snapshot.
     pub(super) fn reserve(
         &mut self,
         choices: &[Choice],
         node: &str,
-        attempt: &Attempt,
+        attempt: &SchedulingAttempt,
         batch: &mut Batch,
-        read: Read<'_>,
-    ) -> Result<(), Hindrance> {
+        read: ReadRecord<'_>,
+    ) -> Result<(), WriteBlocked> {
         let load = |key: &Key| StoredObject::parse(key.clone(), &read(key)?).ok();
         let load_volume = |name: &str| load(&Key::new(&self.cluster, "", "persistentvolumes", "", name).ok()?);
 
         let mut changed = Vec::new();
         for choice in choices.iter().filter(|choice| !self.snapshot.volumes().has_taken(choice)) {
-            let claim = load(&choice.claim).ok_or(Hindrance::Outdated)?;
+            let claim = load(&choice.claim).ok_or(WriteBlocked::Outdated)?;
             let reference = Claim::read(&claim.value).reference;
-            let mut object = choice.volume.as_deref().map_or(Some(claim), load_volume).ok_or(Hindrance::Outdated)?;
+            let mut object = choice.volume.as_deref().map_or(Some(claim), load_volume).ok_or(WriteBlocked::Outdated)?;
+
             let take = |object: &mut Value| match choice.volume {
                 Some(_) => volumes::reserve(object, &reference),
                 None => field::set(object, &["metadata", "annotations", SELECTED_NODE], node),
             };
             match attempt.update_object(&mut object, Part::Whole, read, take) {
                 Ok(true) => changed.push(object),
-                // All questions are asked in one round.
-                Ok(false) | Err(Hindrance::Unanswered) => {}
-                Err(hindrance) => return Err(hindrance),
+                // Continue, so that all admission requests are sent in one round.
+                Ok(false) | Err(WriteBlocked::Unanswered) => {}
+                Err(blocked) => return Err(blocked),
             }
         }
         if attempt.reviews.are_incomplete() {
-            return Err(Hindrance::Unanswered);
+            return Err(WriteBlocked::Unanswered);
         }
 
         for StoredObject { key, value, .. } in changed {
@@ -73,7 +78,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Keeps the room of a Pod on its node.
+    /// Holds a Pod: the snapshot shows it on its node, although it is not bound yet.
     pub(super) fn hold(&mut self, key: &Key, binding: Binding) {
         let pod = &binding.pod;
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
@@ -82,7 +87,7 @@ impl Runner {
         self.held.insert(key.clone(), binding);
     }
 
-    /// Has the snapshot show a Pod as it is stored. Returns the node on which it was held.
+    /// Ends the hold of a Pod, so that the snapshot shows it as it is stored. Returns the node on which it was held.
     pub(super) fn release(&mut self, key: &Key) -> Option<String> {
         let Binding { pod, node, .. } = self.held.remove(key)?;
         self.snapshot.put_pod(key, pod);

@@ -5,7 +5,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// As kube-scheduler calls what `Queue::count_pods` counts.
+/// kube-scheduler's names for the three numbers that `Queue::count_pods` returns.
 const QUEUES: [&str; 3] = ["active", "backoff", "unschedulable"];
 
 #[derive(Debug, Default)]
@@ -31,6 +31,7 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+
         let pending = Family::<_, Gauge>::default();
         for (queue, gauge) in QUEUES.into_iter().zip(&self.pending) {
             pending.get_or_create(&[("queue", queue)]).set(gauge.get());
@@ -39,7 +40,7 @@ impl Metrics {
     }
 }
 
-/// The share of one cluster in the pending Pods. It ends with the cluster's scheduler.
+/// The contribution of one cluster to the gauges of pending Pods. Dropping it subtracts that contribution.
 pub(super) struct PendingPods([(Gauge, i64); QUEUES.len()]);
 
 impl PendingPods {
@@ -50,7 +51,8 @@ impl PendingPods {
     pub(super) fn set(&mut self, counts: [usize; QUEUES.len()]) {
         for ((gauge, share), count) in self.0.iter_mut().zip(counts) {
             let count = i64::try_from(count).unwrap_or_default();
-            gauge.inc_by(count - std::mem::replace(share, count));
+            let previous = std::mem::replace(share, count);
+            gauge.inc_by(count - previous);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! Where the scheduler runs: every replica keeps a snapshot of each cluster that is not idle, and the leader acts on it.
-//! All writes go through `propose_local`, which fails once the leadership has ended.
+//! Runs the scheduler on a replica. Every replica keeps a snapshot of each cluster that is not idle, and only the Raft
+//! leader acts on it. All writes go through `propose_local`, which fails once the leadership has ended.
+//!
+//! `runner` has the loop of one cluster, and `turn` one round of decisions and writes. The other modules keep the state
+//! of pending Pods between turns.
 
 mod attempts;
 mod explanations;
@@ -31,7 +34,7 @@ use crate::spread;
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(2);
-/// Questions that may wait at the scheduler of one cluster.
+/// The number of questions that may wait at the scheduler of one cluster.
 const QUESTIONS_MAX: usize = 16;
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
@@ -46,31 +49,34 @@ pub struct Scheduler {
     reviewers: Reviewers,
 }
 
-/// A request that is answered from the snapshot, between two turns.
+/// A request that is answered from the snapshot, between two rounds of decisions.
 struct Question {
-    /// What the requester has seen.
+    /// The revision that the requester has seen, which the snapshot must reach first.
     revision: Revision,
     answer: Box<dyn FnOnce(&Snapshot) + Send + Sync>,
 }
 
 impl Scheduler {
-    /// The scheduler of `replica`; registers the services for [`SpreadRequest`] and [`RejectionsRequest`].
+    /// Creates the scheduler of `replica`, and registers the services for [`SpreadRequest`] and [`RejectionsRequest`].
     #[must_use]
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX, memory));
+
         let asked = Arc::clone(&runners);
         replica.serve_requests(move |SpreadRequest { cluster, workload, revision }: SpreadRequest| {
             let count = move |snapshot: &Snapshot| SpreadReply { moves: spread::moves(snapshot, &workload) };
             read_snapshot(Arc::clone(&asked), cluster, revision, count)
         });
+
         let asked = Arc::clone(&runners);
         replica.serve_requests(move |RejectionsRequest { cluster, pod, revision }: RejectionsRequest| {
             read_snapshot(Arc::clone(&asked), cluster, revision, move |snapshot| list_rejections(snapshot, &pod))
         });
+
         Self { replica, metrics: Arc::default(), runners, reviewers: Arc::new(|_| Ok(None)) }
     }
 
-    /// Has all writes reviewed by the reviewer that `reviewers` returns for their cluster.
+    /// Makes admission review all writes. `reviewers` returns the reviewer of a cluster's webhooks and policies.
     #[must_use]
     pub fn reviewed_by(self, reviewers: impl Fn(&str) -> FoundReviewer + Send + Sync + 'static) -> Self {
         Self { reviewers: Arc::new(reviewers), ..self }
@@ -96,6 +102,7 @@ impl Scheduler {
             metrics: Arc::clone(&self.metrics),
             reviewers: Arc::clone(&self.reviewers),
         };
+
         let new = move |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         tokio::select! {
             () = self.runners.keep_running(&self.replica, new, |_| {}) => {}
@@ -109,7 +116,7 @@ impl Scheduler {
     }
 }
 
-/// What `read` finds in the snapshot of a cluster, once that has reached `revision`.
+/// Runs `read` on the snapshot of a cluster, once the snapshot has reached `revision`.
 async fn read_snapshot<T: Send + 'static>(
     runners: Arc<ClusterRunners<Question>>,
     cluster: String,
@@ -118,16 +125,19 @@ async fn read_snapshot<T: Send + 'static>(
 ) -> Result<T, String> {
     let runner = runners.messages(&cluster).map_err(|error| error.to_string())?;
     let stopped = || "the scheduler has stopped".to_owned();
+
     let (sender, answered) = oneshot::channel();
-    // Who asked may have stopped waiting.
+    // The requester may have stopped waiting, so a failed send is ignored.
     let answer = Box::new(move |snapshot: &Snapshot| drop(sender.send(read(snapshot))));
     runner.send(Question { revision: Revision::new(revision), answer }).await.map_err(|_| stopped())?;
+
     match tokio::time::timeout(RUN_DEADLINE, answered).await {
         Ok(found) => found.map_err(|_| stopped()),
         Err(_) => Err("the scheduler is busy".into()),
     }
 }
 
+/// Returns why each node refuses the Pod with this uid, if that Pod is pending.
 fn list_rejections(snapshot: &Snapshot, uid: &str) -> RejectionsReply {
     let pod = snapshot.pod_by_uid(uid).filter(|pod| pod.is_waiting());
     let refusal = pod.map(|pod| Search::new(snapshot, pod).refusal()).unwrap_or_default();

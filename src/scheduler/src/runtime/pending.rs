@@ -1,4 +1,4 @@
-//! Writes into the Pods that stay pending why they do.
+//! Writes the reason why a Pod stays pending into its `PodScheduled` condition, and records an Event.
 
 use quilt_objects::admission::Part;
 use quilt_proto::{Compare, Key, Put, Txn};
@@ -9,27 +9,28 @@ use quilt_values::partial::PartialObject;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::admission::{Attempt, Hindrance};
-use crate::bind::{GENERATION, NOMINATED, Read, UNSCHEDULABLE, load, mark_pending, read_at};
+use crate::admission::{SchedulingAttempt, WriteBlocked};
+use crate::bind::{GENERATION, NOMINATED, ReadRecord, UNSCHEDULABLE, load, mark_pending, read_at};
 use crate::pod::Pod;
 use crate::runtime::runner::Runner;
 use crate::runtime::turn::BATCH_BYTES;
 
-/// The fields of a Pod that a refusal reads or changes, and the one that its record is tagged with.
+/// The fields of a Pod that a refusal reads or changes, and `spec.nodeName`, from which the tags of its record are
+/// made.
 const REFUSAL_FIELDS: [[&str; 2]; 4] = [GENERATION, ["status", "conditions"], NOMINATED, ["spec", "nodeName"]];
 
 /// A Pod that stays pending.
 pub(super) struct Refused {
     pub(super) pod: Pod,
     pub(super) message: String,
-    /// Nothing leaves the node any more that it was nominated for.
+    /// Whether the Pod has a nomination that must be withdrawn, because no victim is leaving that node any more.
     pub(super) is_stranded: bool,
-    pub(super) attempt: Attempt,
+    pub(super) attempt: SchedulingAttempt,
 }
 
 impl Refused {
     /// Returns the write of the Pod's status, unless that would change nothing.
-    fn plan_status(&self, key: &Key, read: Read<'_>) -> Result<Option<Put>, Hindrance> {
+    fn plan_status(&self, key: &Key, read: ReadRecord<'_>) -> Result<Option<Put>, WriteBlocked> {
         let Self { pod, message, is_stranded, attempt } = self;
         let reason = if attempt.failure.is_some() { "SchedulerError" } else { UNSCHEDULABLE };
         let explain = |pod: &mut Value| {
@@ -38,15 +39,15 @@ impl Refused {
         };
 
         if attempt.reviews_status(key) {
-            let mut object = load(read, key, pod.revision).ok_or(Hindrance::Outdated)?;
+            let mut object = load(read, key, pod.revision).ok_or(WriteBlocked::Outdated)?;
             let is_changed = attempt.update_object(&mut object, Part::Status, read, |pod| {
                 explain(pod);
             })?;
             return Ok(is_changed.then(|| object.put_built_in()));
         }
 
-        let record = read_at(read, key, pod.revision).ok_or(Hindrance::Outdated)?;
-        let mut object = PartialObject::parse(key, &record, &REFUSAL_FIELDS).ok().ok_or(Hindrance::Outdated)?;
+        let record = read_at(read, key, pod.revision).ok_or(WriteBlocked::Outdated)?;
+        let mut object = PartialObject::parse(key, &record, &REFUSAL_FIELDS).ok().ok_or(WriteBlocked::Outdated)?;
         Ok(explain(&mut object.value).then(|| object.put()))
     }
 }
@@ -67,7 +68,7 @@ impl Runner {
                 continue;
             }
 
-            let planned = is_due.then(|| refused.plan_status(&key, &read));
+            let planned = if is_due { Some(refused.plan_status(&key, &read)) } else { None };
             let Refused { pod, message, attempt, .. } = refused;
             match planned {
                 Some(Ok(Some(put))) => {
@@ -78,14 +79,14 @@ impl Runner {
                     self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
                 }
                 Some(Ok(None)) => self.explanations.note(key, &message),
-                Some(Err(Hindrance::Refused(_))) => {
+                Some(Err(WriteBlocked::Refused(_))) => {
                     self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
                 }
-                Some(Err(Hindrance::Unanswered)) => {
+                Some(Err(WriteBlocked::Unanswered)) => {
                     self.attempts.start_review(key, attempt);
                     continue;
                 }
-                Some(Err(Hindrance::Outdated)) | None => {}
+                Some(Err(WriteBlocked::Outdated)) | None => {}
             }
             if attempt.failure.is_some() {
                 self.pause_pod(&pod);
@@ -96,20 +97,25 @@ impl Runner {
         while !ops.is_empty() {
             let txn = Txn::new(compares.clone(), ops.clone());
             let outcome = self.propose_local(txn).await;
-            let has_too_large = matches!(outcome, Err(ProposeError::Invalid(_)));
+            let is_invalid = matches!(outcome, Err(ProposeError::Invalid(_)));
             let Some(failed) = self.failed_compare(outcome)? else {
                 for (key, reason) in reasons {
                     self.explanations.note(key, &reason);
                 }
                 break;
             };
+
             if failed >= ops.len() {
-                // If there is no room, the Pods are explained when they are decided again.
-                for (compare, op) in compares.into_iter().zip(ops).filter(|_| has_too_large) {
-                    self.propose(Txn::new(vec![compare], vec![op])).await?;
+                // No compare has failed, so the transaction was refused as a whole. If it was too large, write each Pod
+                // separately. If there is no room, the Pods are explained when they are decided again.
+                if is_invalid {
+                    for (compare, op) in compares.into_iter().zip(ops) {
+                        self.propose(Txn::new(vec![compare], vec![op])).await?;
+                    }
                 }
                 break;
             }
+
             // One of the Pods has changed meanwhile. The other refusals still hold.
             compares.remove(failed);
             ops.remove(failed);

@@ -1,5 +1,5 @@
-//! [`Queue`]: pending Pods. Those that may fit now are ordered by priority, then by age; those that no node takes sleep
-//! until a change may help them.
+//! [`Queue`] holds the pending Pods of a cluster. Pods that may fit now are *ready*, and are ordered by priority and
+//! then by age. Pods that no node takes *sleep* until a change may help them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -8,37 +8,43 @@ use std::time::Duration;
 use quilt_proto::{Key, Revision};
 use tokio::time::Instant;
 
+/// The bounds of the exponential backoff after a failed binding.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// A Pod that no node takes is retried after this time even without a change.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
-/// When more Pods than this sleep, there is a pause before they are woken again, which is longer the more they are: all are
-/// decided again, and other Pods end all the time.
+/// When more Pods than this sleep, wake-ups are separated by a pause that grows with the number of Pods. Each wake-up
+/// decides all of them again, and in a large cluster other Pods end all the time.
 const WOKEN_AT_ONCE: usize = 1_000;
+/// The length of that pause for each sleeping Pod.
 const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);
 
-/// Room for Pods that an empty queue keeps.
+/// The capacity that an empty queue keeps allocated.
 const KEPT_CAPACITY: usize = 1_000;
 
-/// Order of Pods: higher priority first, then those that no earlier leader has refused, then older, then by key.
+/// The sort key of a Pod: higher priority first, then Pods that no earlier leader has refused, then older Pods, then by
+/// key.
 type Rank = ((Reverse<i64>, bool), Revision, Key);
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: BTreeMap<Rank, ()>,
     sleeping: BTreeMap<(Instant, Key), Rank>,
-    places: HashMap<Key, Place>,
+    places: HashMap<Key, QueueEntry>,
+    /// How often the binding of each Pod has failed.
     failures: HashMap<Key, u32>,
-    /// Those of the sleeping Pods whose binding has failed.
+    /// The sleeping Pods whose binding has failed.
     backing_off: HashSet<Key>,
+    /// When all sleeping Pods were last woken.
     woken: Option<Instant>,
     /// When all sleeping Pods are to be woken.
     wake_due: Option<Instant>,
 }
 
+/// Where in the queue a Pod is.
 #[derive(Debug)]
-enum Place {
+enum QueueEntry {
     Ready(Rank),
     Sleeping(Instant),
 }
@@ -49,12 +55,13 @@ impl Queue {
         self.push_inherited(key, priority, created, false);
     }
 
-    /// Queues a Pod for the time when this replica leads. New Pods will not wait for those that were refused before.
+    /// Queues a Pod for the time when this replica leads. Pods that were refused before (`is_refused`) come after new
+    /// Pods of the same priority.
     pub(super) fn push_inherited(&mut self, key: &Key, priority: i64, created: Revision, is_refused: bool) {
         self.take_out(key);
         let rank = ((Reverse(priority), is_refused), created, key.clone());
         self.ready.insert(rank.clone(), ());
-        self.places.insert(key.clone(), Place::Ready(rank));
+        self.places.insert(key.clone(), QueueEntry::Ready(rank));
     }
 
     pub(super) fn remove(&mut self, key: &Key) {
@@ -64,10 +71,10 @@ impl Queue {
 
     fn take_out(&mut self, key: &Key) {
         match self.places.remove(key) {
-            Some(Place::Ready(rank)) => {
+            Some(QueueEntry::Ready(rank)) => {
                 self.ready.remove(&rank);
             }
-            Some(Place::Sleeping(until)) => {
+            Some(QueueEntry::Sleeping(until)) => {
                 self.sleeping.remove(&(until, key.clone()));
                 self.backing_off.remove(key);
             }
@@ -80,21 +87,24 @@ impl Queue {
         if self.wake_due.is_some_and(|due| due <= now) {
             self.wake_all(now);
         }
+
         while let Some(entry) = self.sleeping.first_entry() {
             if entry.key().0 > now {
                 break;
             }
             let rank = entry.remove();
             self.backing_off.remove(&rank.2);
-            self.places.insert(rank.2.clone(), Place::Ready(rank.clone()));
+            self.places.insert(rank.2.clone(), QueueEntry::Ready(rank.clone()));
             self.ready.insert(rank, ());
         }
+
         let mut keys = Vec::new();
         while keys.len() < limit {
             let Some(((_, _, key), ())) = self.ready.pop_first() else { break };
             self.places.remove(&key);
             keys.push(key);
         }
+
         if self.places.is_empty() && self.places.capacity() > KEPT_CAPACITY {
             self.places = HashMap::new();
         }
@@ -114,7 +124,7 @@ impl Queue {
         self.back_off(key, priority, created, now + pause);
     }
 
-    /// Queues a Pod that has failed, for a given time.
+    /// Queues a Pod whose write has failed, to be tried again at `until`.
     pub(super) fn back_off(&mut self, key: &Key, priority: i64, created: Revision, until: Instant) {
         self.sleep_until(key, priority, created, until);
         self.backing_off.insert(key.clone());
@@ -123,10 +133,10 @@ impl Queue {
     fn sleep_until(&mut self, key: &Key, priority: i64, created: Revision, until: Instant) {
         self.take_out(key);
         self.sleeping.insert((until, key.clone()), ((Reverse(priority), false), created, key.clone()));
-        self.places.insert(key.clone(), Place::Sleeping(until));
+        self.places.insert(key.clone(), QueueEntry::Sleeping(until));
     }
 
-    /// To be called after a change that may help: all sleeping Pods are tried again, at once or soon.
+    /// Makes all sleeping Pods ready, at once or soon. Call it after a change that may help them.
     pub(super) fn wake(&mut self, now: Instant) {
         let pause = WAKE_PAUSE_EACH.saturating_mul(u32::try_from(self.sleeping.len()).unwrap_or(u32::MAX));
         let next = self.woken.map(|woken| woken + pause).filter(|next| *next > now);
@@ -137,10 +147,11 @@ impl Queue {
     }
 
     pub(super) fn wake_all(&mut self, now: Instant) {
-        (self.woken, self.wake_due) = (Some(now), None);
+        self.woken = Some(now);
+        self.wake_due = None;
         self.backing_off.clear();
         for (_, rank) in std::mem::take(&mut self.sleeping) {
-            self.places.insert(rank.2.clone(), Place::Ready(rank.clone()));
+            self.places.insert(rank.2.clone(), QueueEntry::Ready(rank.clone()));
             self.ready.insert(rank, ());
         }
     }
@@ -151,7 +162,7 @@ impl Queue {
         first.into_iter().chain(self.wake_due).min()
     }
 
-    /// How many Pods may fit now, wait after a failure, and are taken by no node.
+    /// Returns the numbers of Pods that are ready, that back off after a failure, and that no node takes.
     pub(super) fn count_pods(&self) -> [usize; 3] {
         [self.ready.len(), self.backing_off.len(), self.sleeping.len().saturating_sub(self.backing_off.len())]
     }
@@ -178,18 +189,23 @@ mod tests {
         let key = |name: &str| Key::new("c", "", "pods", "default", name).expect("valid");
         let mut queue = Queue::default();
         let now = Instant::now();
+
         queue.push(&key("late"), 0, Revision::new(9));
         queue.push(&key("early"), 0, Revision::new(3));
         queue.push(&key("vip"), 10, Revision::new(20));
         assert_eq!(queue.pop(2, now), [key("vip"), key("early")]);
+
         queue.sleep(&key("early"), 0, Revision::new(3), now);
         assert_eq!(queue.pop(9, now), [key("late")]);
         assert!(queue.pop(9, now).is_empty());
+
         queue.wake(now);
         assert_eq!(queue.pop(9, now), [key("early")]);
+
         queue.retry(&key("early"), 0, Revision::new(3), now);
         assert!(queue.pop(9, now).is_empty());
         assert_eq!(queue.pop(9, now + RETRY_MIN), [key("early")]);
+
         queue.push_inherited(&key("early"), 0, Revision::new(3), true);
         queue.push_inherited(&key("vip"), 10, Revision::new(20), true);
         queue.push(&key("late"), 0, Revision::new(9));
@@ -205,6 +221,7 @@ mod tests {
             .map(|name| Key::new("c", "", "pods", "default", &format!("p{name:04}")).expect("valid"))
             .collect();
         let mut counts = Vec::new();
+
         for wait in [0, 10, 20, 1_000] {
             for key in &keys {
                 queue.sleep(key, 0, Revision::new(1), now);
@@ -213,6 +230,7 @@ mod tests {
             queue.wake(now);
             counts.push(queue.pop(keys.len(), now).len());
         }
+
         assert_eq!(counts, [1_500, 0, 0, 1_500]);
         queue.sleep(&keys[0], 0, Revision::new(1), now);
         queue.wake(now + Duration::from_millis(1_001));

@@ -1,4 +1,6 @@
-//! The scheduler of one cluster. Every replica keeps its snapshot and its queue current; the leader decides and binds.
+//! [`Runner`] is the scheduler of one cluster. On every replica it keeps the snapshot and the queue of pending Pods
+//! current from the watch. On the leader it also runs *turns*, each of which decides some Pods and writes the
+//! decisions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,10 +32,10 @@ use crate::snapshot::Snapshot;
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
-/// How the history names the scheduler.
+/// The user that the history of changes records for the scheduler's writes.
 const USER: &str = "system:controller:scheduler";
 const STORAGE: &str = "storage.k8s.io";
-/// What the snapshot is made of, in the order in which it is listed.
+/// The API groups and resources of which the snapshot consists, in the order in which they are listed.
 const KINDS: [(&str, &str); 11] = [
     ("apps", "replicasets"),
     ("policy", "poddisruptionbudgets"),
@@ -48,6 +50,7 @@ const KINDS: [(&str, &str); 11] = [
     ("", "pods"),
 ];
 
+/// The handles that the runners of all clusters share.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub(super) replica: Replica,
@@ -70,13 +73,14 @@ pub(super) struct Runner {
     pub(super) attempts: Attempts,
     /// The Pods that wait for their volumes, or for the review of their binding.
     pub(super) held: HashMap<Key, Binding>,
-    /// A Pod waits because of where others are, not only because of what they use.
+    /// Whether a Pod is pending because of its affinity or spread constraints, so that binding other Pods may help it.
     pub(super) waits_for_others: bool,
-    /// Every change up to here is in the snapshot.
+    /// Every change up to this revision is in the snapshot.
     pub(super) reached: Revision,
     pub(super) queue: Queue,
     recorder: Recorder,
-    /// Events about writes that the tenant's budget has refused. They are accepted beyond it, if they are written alone.
+    /// Records Events about writes that the tenant's budget has refused. Such Events are accepted beyond the budget,
+    /// but only in a transaction of their own.
     budget_recorder: Recorder,
     /// The write of Events that is in flight.
     writing_events: Option<BoxFuture<'static, Result<(), ProposeError>>>,
@@ -99,7 +103,9 @@ impl ClusterRunner for Runner {
     }
 
     fn follow(&mut self, batch: &Batch) {
-        batch.events.iter().for_each(|event| self.take(event));
+        for event in &batch.events {
+            self.apply_event(event);
+        }
         self.reached = self.reached.max(batch.upto);
     }
 
@@ -109,15 +115,17 @@ impl ClusterRunner for Runner {
 
     async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
         if self.leader.is_some() {
-            // An error has ended a turn.
+            // An error has ended the last turn, and may have left assumptions in the snapshot.
             self.stand_down()?;
         }
+
         self.leader = Some(leader);
         self.read_features();
         let mut pending = PendingPods::new(&self.shared.metrics);
+
         loop {
             self.reached = self.reached.max(changes.position());
-            // Nothing is decided on a snapshot without the last own write.
+            // Nothing is decided on a snapshot that lacks the scheduler's last write.
             if self.is_current() {
                 self.turn().await?;
                 if self.queue.is_quiet() && !self.attempts.has_reviews() {
@@ -125,18 +133,28 @@ impl ClusterRunner for Runner {
                 }
                 self.answer_questions();
             }
+
             pending.set(self.queue.count_pods());
             self.write_events();
+
             let events_due = self.events_due();
             let has_room = self.attempts.count_room() > 0;
             let ready = has_room && self.is_current() && !self.queue.is_quiet();
-            let due = if ready { Some(Instant::now()) } else { self.queue.next_due().filter(|_| has_room) };
+            let due = if ready {
+                Some(Instant::now())
+            } else if has_room {
+                self.queue.next_due()
+            } else {
+                None
+            };
             let wake = [due, events_due].into_iter().flatten().min();
+
             let is_awaited = self.inbox.run_requests.is_waiting() || !self.questions.is_empty();
             let is_busy = wake.is_some() || self.writing_events.is_some() || is_awaited;
             if changes.is_idle() && !is_busy && !self.has_timed_objects() {
                 return Ok(());
             }
+
             tokio::select! {
                 biased;
                 pods = self.attempts.receive_answers(), if self.attempts.has_reviews() => self.queue_again(&pods),
@@ -168,11 +186,19 @@ impl ClusterRunner for Runner {
         for (key, held) in std::mem::take(&mut self.held) {
             self.snapshot.put_pod(&key, held.pod);
         }
-        (self.leader, self.writing_events, self.waits_for_others) = (None, None, false);
-        (self.queue, self.refusals, self.explanations, self.questions) = Default::default();
-        (self.recorder, self.budget_recorder) = (Recorder::new(&self.cluster), Recorder::new(&self.cluster));
+
+        self.leader = None;
+        self.writing_events = None;
+        self.waits_for_others = false;
+        self.queue = Queue::default();
+        self.refusals = Refusals::default();
+        self.explanations = Explanations::default();
+        self.questions = Vec::new();
+        self.recorder = Recorder::new(&self.cluster);
+        self.budget_recorder = Recorder::new(&self.cluster);
         self.attempts = Attempts::default();
         self.preemptor.forget();
+
         for pod in self.snapshot.pods().filter(|pod| pod.is_waiting()) {
             self.queue.push_inherited(&pod.summary.meta.key, pod.priority, pod.created, pod.summary.unschedulable);
         }
@@ -212,12 +238,12 @@ impl Runner {
         }
     }
 
-    /// Whether the snapshot has the last own write, and all that had happened when a run was requested.
+    /// Whether the snapshot has the scheduler's last write, and all changes from before the last requested run.
     fn is_current(&self) -> bool {
         self.inbox.run_requests.is_reached(self.reached)
     }
 
-    /// Answers the questions of those who have seen nothing newer than the snapshot.
+    /// Answers the questions whose revision the snapshot has reached.
     fn answer_questions(&mut self) {
         let Self { questions, snapshot, reached, .. } = self;
         for question in questions.extract_if(.., |question| question.revision <= *reached) {
@@ -225,13 +251,15 @@ impl Runner {
         }
     }
 
-    /// Decides by the rules of the present feature level.
+    /// Switches to the rules for volumes that the current feature level has.
     fn read_features(&mut self) {
-        let [shares, binds] =
-            [Feature::SinglePodClaims, Feature::StorageProtocol].map(|feature| !self.shared.replica.is_active(feature));
+        let shares_all_claims = !self.shared.replica.is_active(Feature::SinglePodClaims);
+        let binds_at_once = !self.shared.replica.is_active(Feature::StorageProtocol);
+
         let volumes = self.snapshot.volumes_mut();
-        if (volumes.shares_all_claims, volumes.binds_at_once) != (shares, binds) {
-            (volumes.shares_all_claims, volumes.binds_at_once) = (shares, binds);
+        if volumes.shares_all_claims != shares_all_claims || volumes.binds_at_once != binds_at_once {
+            volumes.shares_all_claims = shares_all_claims;
+            volumes.binds_at_once = binds_at_once;
             self.refusals = Refusals::default();
             self.wake();
         }
@@ -244,7 +272,7 @@ impl Runner {
         async move { replica.propose_local(leader.ok_or(ProposeError::NotLeader)?, txn.by(USER)).await }
     }
 
-    fn take(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         if is_listed(&event.key) {
             self.inbox.cache_size.replace(event.previous.as_deref(), event.record.as_deref());
         }
@@ -254,6 +282,7 @@ impl Runner {
         }
     }
 
+    /// Adds a new version of an object to the snapshot, and wakes the pending Pods that it may help.
     fn put(&mut self, key: &Key, record: &Record) {
         let parts = key.parts();
         match (parts.group, parts.resource) {
@@ -312,10 +341,11 @@ impl Runner {
             Some(_) => self.wake(),
             None => {}
         }
+
         let known = self.snapshot.pod(key);
-        let gives_back = known.is_some_and(|known| releases(known, &pod));
+        let gives_back = known.is_some_and(|known| may_free_room(known, &pod));
         if pod.is_waiting() {
-            // A change of the condition alone, which is our own, must not wake the Pod.
+            // A change of only the condition, which the scheduler has written itself, must not wake the Pod.
             let is_same = |known: &Pod| {
                 known.is_waiting() && !gives_back && known.replaces == pod.replaces && same_demands(known, &pod)
             };
@@ -329,8 +359,9 @@ impl Runner {
             self.explanations.forget(key);
             self.attempts.forget_pod(key);
         }
+
         let is_elsewhere = !known.is_some_and(|known| {
-            (&known.node, known.terminating) == (&pod.node, pod.terminating) && known.labels == pod.labels
+            known.node == pod.node && known.terminating == pod.terminating && known.labels == pod.labels
         });
         let helps_others = self.waits_for_others && !pod.node.is_empty() && is_elsewhere;
         self.snapshot.put_pod(key, pod);
@@ -340,14 +371,15 @@ impl Runner {
         }
     }
 
-    /// Wakes pending Pods if the change makes a difference.
+    /// Applies a change to the snapshot, and wakes pending Pods if `change` returns true.
     fn wake_if(&mut self, change: impl FnOnce(&mut Snapshot) -> bool) {
-        if change(&mut self.snapshot) {
+        let is_changed = change(&mut self.snapshot);
+        if is_changed {
             self.wake();
         }
     }
 
-    /// To be called after a change that may help pending Pods.
+    /// Wakes the pending Pods, after a change that may help them.
     pub(super) fn wake(&mut self) {
         self.queue.wake(Instant::now());
         self.preemptor.forget();
@@ -367,7 +399,7 @@ impl Runner {
                 }
             }
             ("", "nodes") => {
-                // Its domain and its Pods no longer count for the rules of others.
+                // The node's domain and its Pods no longer count for the rules of other Pods.
                 self.snapshot.remove_node(parts.name);
                 self.wake();
             }
@@ -400,19 +432,23 @@ impl Runner {
         recorder.add("default-scheduler", PendingEvent { regarding, kind, reason, message });
     }
 
-    /// When Events are to be written, unless some are being written.
+    /// When the next Events are due. `None` while Events are being written or Pods are ready.
     fn events_due(&mut self) -> Option<Instant> {
         let now = self.shared.replica.cluster_time_ms();
-        let due = [self.budget_recorder.due_ms(now), self.recorder.due_ms(now)].into_iter().flatten().min();
-        let due = due.filter(|_| self.writing_events.is_none() && self.queue.is_quiet())?;
+        let due = [self.budget_recorder.due_ms(now), self.recorder.due_ms(now)].into_iter().flatten().min()?;
+        if self.writing_events.is_some() || !self.queue.is_quiet() {
+            return None;
+        }
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
     }
 
     /// Writes Events in the background, after all bindings.
     fn write_events(&mut self) {
-        let Some(leader) = self.leader.filter(|_| self.writing_events.is_none() && self.queue.is_quiet()) else {
+        let Some(leader) = self.leader else { return };
+        if self.writing_events.is_some() || !self.queue.is_quiet() {
             return;
-        };
+        }
+
         let replica = self.shared.replica.clone();
         let mut draw = || uuid::Uuid::new_v4().as_u128();
         let now = replica.cluster_time_ms();
@@ -427,13 +463,15 @@ impl Runner {
     }
 }
 
+/// Whether the snapshot includes objects of this key's resource.
 fn is_listed(key: &Key) -> bool {
     let parts = key.parts();
     KINDS.contains(&(parts.group, parts.resource))
 }
 
-/// Whether a Pod no longer uses what it has used on a node, or would have used there, or may no longer repel others.
-fn releases(before: &Pod, after: &Pod) -> bool {
+/// Whether a change of a Pod may make room for other Pods: it has ended, has lost its nomination, or has other requests
+/// or labels.
+fn may_free_room(before: &Pod, after: &Pod) -> bool {
     let has_left = before.nomination().is_some_and(|node| after.nomination() != Some(node) && after.node != node);
     let has_changed = !before.node.is_empty()
         && !Arc::ptr_eq(&before.template, &after.template)
@@ -441,6 +479,7 @@ fn releases(before: &Pod, after: &Pod) -> bool {
     (!before.ended && after.ended) || has_left || has_changed
 }
 
+/// The labels of a Namespace.
 #[derive(Deserialize)]
 struct NamespaceRaw {
     metadata: NamespaceMeta,
@@ -451,6 +490,7 @@ struct NamespaceMeta {
     labels: Option<Labels>,
 }
 
+/// The fields of a `ReplicaSet` that say which Deployment it belongs to.
 #[derive(Deserialize)]
 struct SetRaw {
     metadata: SetMeta,

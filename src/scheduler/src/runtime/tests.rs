@@ -1,4 +1,4 @@
-//! The snapshot through changes of the leader.
+//! Tests that the snapshot which a runner keeps up to date stays correct through changes of the leader.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Op, ReplicaId};
@@ -19,7 +19,8 @@ const KINDS: [(&str, &str); 7] = [
     ("policy", "poddisruptionbudgets"),
 ];
 
-/// Pods that compete for few nodes, evict each other, and wait for volumes.
+/// Returns a random object. Together these objects make Pods compete for few nodes, evict each other, and wait for
+/// volumes.
 fn draw_object(rng: &mut Rng) -> (Key, Value) {
     let (group, resource) = *rng.one(&KINDS);
     let name = format!("{resource}-{}", rng.below(if resource == "pods" { 8 } else { 2 }));
@@ -39,14 +40,15 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
         "replicasets" => json!({"metadata": {"ownerReferences": owner("Deployment", rng.below(2).to_string())}}),
         _ => json!({"spec": {"selector": {}}, "status": {"disruptionsAllowed": rng.below(3)}}),
     };
+
     value["metadata"]["name"] = json!(name);
     value["metadata"]["uid"] = json!(name);
     let namespace = if resource == "nodes" { "" } else { "default" };
     (Key::new("default", group, resource, namespace, &name).expect("valid"), value)
 }
 
-/// After any history, in which the scheduler writes too, and wherever in a turn a leadership ends, the snapshot, the budgets
-/// and the queue equal those that are built anew.
+/// After any history, in which the scheduler writes too, and wherever in a turn a leadership ends, the snapshot, the
+/// budgets and the queue equal those that are built from a fresh list.
 #[tokio::test]
 async fn a_kept_snapshot_equals_a_listed_one() {
     let metrics = Arc::new(Metrics::default());
@@ -54,6 +56,7 @@ async fn a_kept_snapshot_equals_a_listed_one() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let replica = Replica::memory(ReplicaId(1)).await;
+
         let class = json!({"metadata": {"name": "late"}, "provisioner": "example", "volumeBindingMode": "WaitForFirstConsumer"});
         let mut steps =
             vec![write(&Key::new("default", "storage.k8s.io", "storageclasses", "", "late").expect("valid"), &class)];
@@ -62,6 +65,7 @@ async fn a_kept_snapshot_equals_a_listed_one() {
             (2, (key, _)) => AuditStep::Write(Op::delete(&key)),
             (_, (key, value)) => write(&key, &value),
         }));
+
         let shared =
             Shared { replica: replica.clone(), metrics: Arc::clone(&metrics), reviewers: Arc::new(|_| Ok(None)) };
         let audit = Audit {
@@ -71,10 +75,12 @@ async fn a_kept_snapshot_equals_a_listed_one() {
                 (*reached, sort_debug(&(snapshot.forget_history(), &preemptor.budgets, held.len(), queue.list_ready())))
             },
         };
+
         let compared = audit.run(steps).await;
         assert!(compared.len() > 4, "seed {seed}");
         compared.iter().for_each(|[kept, listed]| assert_eq!(kept, listed, "seed {seed}"));
         replica.shutdown().await;
     }
+
     assert!(metrics.decisions.get() > 100, "{metrics:?}");
 }

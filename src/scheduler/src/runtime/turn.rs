@@ -1,4 +1,7 @@
-//! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes the decisions in batches.
+//! Runs one *turn* of the scheduler: it decides the ready Pods in order, and writes the decisions in batches.
+//!
+//! Each decision is *assumed*, which means applied to the snapshot before it is written, so that the next decision sees
+//! it. At the end of the turn all assumptions are taken back, and the watch delivers what was really written.
 
 use std::time::Duration;
 
@@ -12,8 +15,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::admission::{Attempt, Hindrance};
-use crate::bind::{Basis, Batch, Binding, Read, load};
+use crate::admission::{SchedulingAttempt, WriteBlocked};
+use crate::bind::{Batch, Binding, CompareSubject, ReadRecord, load};
 use crate::pod::Pod;
 use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
@@ -24,23 +27,24 @@ use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 /// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
 pub(super) const BATCH_BYTES: usize = 512 << 10;
-/// Batches of one turn. The snapshot takes no changes until it ends.
+/// The number of batches in one turn. The snapshot takes no changes from the watch until the turn ends.
 const BATCHES: usize = 8;
-/// After deciding for this long, a runner lets those of other clusters have the thread.
+/// After deciding for this long, a runner yields the thread to the runners of other clusters.
 const YIELD_AFTER: Duration = Duration::from_millis(5);
 
-/// What was decided.
+/// The decisions of one batch, and the transactions that write them.
 #[derive(Default)]
 struct Decisions {
     bindings: Vec<Binding>,
     bound: Batch,
     reserved: Reservations,
+    /// Each Pod that preempts, with its eviction and the reason why it is pending.
     evictions: Vec<(Pod, Eviction, String)>,
     evicted: Batch,
     refused: Vec<Refused>,
 }
 
-/// What the snapshot showed before it was changed as if the decisions of a turn had been written.
+/// The original state of everything that this turn's assumptions have changed in the snapshot.
 #[derive(Default)]
 pub(super) struct Assumed {
     pods: Vec<(Key, Pod)>,
@@ -67,9 +71,11 @@ impl Runner {
         if keys.is_empty() {
             return Ok(());
         }
+
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = newest.at(self.reached)?;
         self.attempts.reviewer = (self.shared.reviewers)(&self.cluster)?;
+
         let written = self.write_batches(keys, &view).await;
         self.take_back()?;
         written
@@ -79,12 +85,13 @@ impl Runner {
         self.queue.pop(BATCH_PODS.min(self.attempts.count_room()), Instant::now())
     }
 
-    /// Takes back what was assumed: the watch brings what was written, and the barrier waits for it.
+    /// Takes back all assumptions. The watch delivers what was written, and the next turn waits for that.
     pub(super) fn take_back(&mut self) -> Result<(), RunnerError> {
         let Assumed { pods, budgets, storage } = std::mem::take(&mut self.assumed);
         for (key, pod) in pods.into_iter().rev() {
             self.snapshot.put_pod(&key, pod);
         }
+
         for key in storage {
             let stored = self.shared.replica.own_view().at(self.reached)?.get(&key)?;
             let stored = stored.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
@@ -96,8 +103,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Decides each batch while the bindings of the one before it are replicated. It is written only if they were applied,
-    /// since it relies on them.
+    /// Decides each batch while the bindings of the previous batch are replicated. A batch is written only if those
+    /// bindings were applied, since it relies on them.
     async fn write_batches(&mut self, keys: Vec<Key>, view: &View) -> Result<(), RunnerError> {
         let now = Timestamp(self.shared.replica.wall_ms());
         let mut batch = self.decide(keys, view, now).await;
@@ -105,7 +112,7 @@ impl Runner {
             let Decisions { bindings, bound, reserved, evictions, evicted, refused } = std::mem::take(&mut batch);
             let has_next = number < BATCHES && reserved.batch.is_empty() && evictions.is_empty() && refused.is_empty();
             if !bound.is_empty() {
-                let (txn, bases) = bound.finish();
+                let (txn, subjects) = bound.finish();
                 let proposal = self.propose_local(txn);
                 let keys = if has_next { self.pop_batch() } else { Vec::new() };
                 let deciding = self.decide(keys.clone(), view, now);
@@ -115,19 +122,30 @@ impl Runner {
                     self.report_refusal(&first.pod, &outcome);
                 }
                 let rejected = self.failed_compare(outcome)?;
-                self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
+                self.settle_bindings(bindings, rejected.map(|compare| subjects.get(compare).cloned()));
                 match rejected {
                     None => batch = next,
                     Some(_) => self.queue_again(&keys),
                 }
             }
-            if !reserved.batch.is_empty() && self.propose(reserved.batch.finish().0).await?.is_some() {
-                for key in &reserved.pods {
-                    let Some(pod) = self.snapshot.pod(key) else { continue };
-                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
+
+            if !reserved.batch.is_empty() {
+                let (txn, _) = reserved.batch.finish();
+                let failed_compare = self.propose(txn).await?;
+                if failed_compare.is_some() {
+                    for key in &reserved.pods {
+                        let Some(pod) = self.snapshot.pod(key) else { continue };
+                        self.queue.retry(key, pod.priority, pod.created, Instant::now());
+                    }
                 }
             }
-            let is_rejected = !evicted.is_empty() && self.propose(evicted.finish().0).await?.is_some();
+
+            let mut is_rejected = false;
+            if !evicted.is_empty() {
+                let (txn, _) = evicted.finish();
+                is_rejected = self.propose(txn).await?.is_some();
+            }
+
             self.remove_graceless_victims(&evictions).await?;
             self.settle_evictions(evictions, is_rejected);
             self.write_refusals(refused, view).await?;
@@ -146,7 +164,7 @@ impl Runner {
         }
     }
 
-    /// Decides in order, each Pod on what the ones before it leave.
+    /// Decides the Pods in order. Each decision sees the assumptions of the decisions before it.
     async fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut decisions = Decisions::default();
@@ -162,7 +180,7 @@ impl Runner {
                 self.queue_again(&[key]);
                 continue;
             }
-            // The end of its review queues a Pod again.
+            // A Pod that is in review is queued again when its review ends.
             if !self.attempts.is_in_review(&key) {
                 self.decide_pod(key, &mut decisions, &read, now);
             }
@@ -170,7 +188,8 @@ impl Runner {
         decisions
     }
 
-    fn decide_pod(&mut self, key: Key, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
+    /// Decides one Pod, and adds the resulting writes to `decisions`.
+    fn decide_pod(&mut self, key: Key, decisions: &mut Decisions, read: ReadRecord<'_>, now: Timestamp) {
         let mut attempt = self.attempts.take_attempt(&key, now);
         let held = self.release(&key);
         let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { return };
@@ -218,12 +237,12 @@ impl Runner {
                 });
                 decisions.bindings.push(binding);
             }
-            Ok(()) | Err(Hindrance::Outdated) => self.queue.retry(&key, pod.priority, pod.created, Instant::now()),
-            Err(Hindrance::Unanswered) => {
+            Ok(()) | Err(WriteBlocked::Outdated) => self.queue.retry(&key, pod.priority, pod.created, Instant::now()),
+            Err(WriteBlocked::Unanswered) => {
                 self.hold(&key, binding);
                 self.attempts.start_review(key, attempt);
             }
-            Err(Hindrance::Refused(why)) => {
+            Err(WriteBlocked::Refused(why)) => {
                 let step = if choices.is_empty() {
                     r#"Bind plugin "DefaultBinder""#
                 } else {
@@ -232,20 +251,27 @@ impl Runner {
                 let message = format!("running {step}: {why}");
                 attempt.failure = Some(message.clone());
                 decisions.refused.push(Refused { is_stranded: pod.nominated.is_some(), pod, message, attempt });
-                // Others may have waited for the room that was held.
+                // Other Pods may have waited for the room that was held.
                 self.wake();
             }
         }
     }
 
-    /// Has the binding reviewed, and the deletion of the Pod that it replaces. A webhook may choose another node.
-    fn admit_binding(&self, binding: &mut Binding, attempt: &Attempt, read: Read<'_>) -> Result<(), Hindrance> {
+    /// Passes a binding through admission, and also the deletion of the Pod that it replaces. A webhook may choose
+    /// another node.
+    fn admit_binding(
+        &self,
+        binding: &mut Binding,
+        attempt: &SchedulingAttempt,
+        read: ReadRecord<'_>,
+    ) -> Result<(), WriteBlocked> {
         if !attempt.reviews.are_on() {
             return Ok(());
         }
+
         let replaced = binding.pod.replaces.as_deref().and_then(|uid| self.snapshot.pod_by_uid(uid));
         if let Some(old) = replaced.filter(|old| !old.terminating) {
-            let old = load(read, &old.summary.meta.key, old.revision).ok_or(Hindrance::Outdated)?;
+            let old = load(read, &old.summary.meta.key, old.revision).ok_or(WriteBlocked::Outdated)?;
             attempt.admit_deletion(&old, read)?;
         }
 
@@ -253,10 +279,11 @@ impl Runner {
         if let Some(node) = field::text(&admitted, &["target", "name"]).filter(|node| *node != binding.node) {
             if self.snapshot.node(node).is_none() || !binding.gpus.is_empty() {
                 let why = format!("a webhook has chosen node {node:?}, which does not exist or lacks the Pod's GPUs");
-                return Err(Hindrance::Refused(why));
+                return Err(WriteBlocked::Refused(why));
             }
             node.clone_into(&mut binding.node);
         }
+
         binding.metadata = field::remove(&mut admitted, &["metadata"]).unwrap_or_default();
         Ok(())
     }
@@ -268,7 +295,7 @@ impl Runner {
         self.queue.back_off(key, pod.priority, pod.created, until);
     }
 
-    /// Has the snapshot show `pod` as it will be.
+    /// Puts `pod` into the snapshot as it will be after the write, and remembers its previous state.
     fn assume(&mut self, pod: Pod) {
         let Some(key) = pod.key.clone() else { return };
         if let Some(before) = self.snapshot.pod(&key) {
@@ -277,14 +304,15 @@ impl Runner {
         self.snapshot.put_pod(&key, pod);
     }
 
-    /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
+    /// Evicts other Pods for a Pod that no node takes, if that helps. In any case the Pod sleeps until something
+    /// changes.
     fn make_room(
         &mut self,
         pod: Pod,
         mut message: String,
-        mut attempt: Attempt,
+        mut attempt: SchedulingAttempt,
         decisions: &mut Decisions,
-        read: Read<'_>,
+        read: ReadRecord<'_>,
         now: Timestamp,
     ) {
         let Some(key) = &pod.key else { return };
@@ -311,7 +339,7 @@ impl Runner {
                         }
                         decisions.evictions.push((pod, admitted.eviction, message));
                     }
-                    Err(Hindrance::Unanswered) => self.attempts.start_review(key.clone(), attempt),
+                    Err(WriteBlocked::Unanswered) => self.attempts.start_review(key.clone(), attempt),
                     _ => self.queue.retry(key, pod.priority, pod.created, Instant::now()),
                 }
                 return;
@@ -339,13 +367,13 @@ impl Runner {
         self.assume(Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
     }
 
-    /// Returns the index of the compare that failed, if one did.
+    /// Proposes a transaction. Returns the result of [`Runner::failed_compare`].
     pub(super) async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
         let outcome = self.propose_local(txn).await;
         self.failed_compare(outcome)
     }
 
-    /// Says why the binding of a Pod, and of those after it, cannot be written.
+    /// Records an Event if a batch of bindings was refused as a whole. `pod` is the first Pod of the batch.
     fn report_refusal(&mut self, pod: &Pod, outcome: &Result<quilt_raft::Decision, ProposeError>) {
         let (reason, why) = match outcome {
             Err(ProposeError::OverBudget(over)) => (BUDGET_EXCEEDED, over.message.clone()),
@@ -355,6 +383,8 @@ impl Runner {
         self.record_event(pod, EventType::Warning, reason, why);
     }
 
+    /// Returns `None` if a transaction was applied, and otherwise the index of the compare that failed. The index is
+    /// `usize::MAX` if the transaction was refused for another reason.
     pub(super) fn failed_compare(
         &mut self,
         outcome: Result<quilt_raft::Decision, ProposeError>,
@@ -374,8 +404,10 @@ impl Runner {
         }
     }
 
-    /// Reports the bindings, or queues their Pods again: at once those that were not the reason for the rejection.
-    fn settle(&mut self, bindings: Vec<Binding>, rejected: Option<Option<Basis>>) {
+    /// Reports the bindings, or queues their Pods again if the transaction was rejected. `rejected` then has the
+    /// subject of the failed compare, if there is one. Pods that it does not affect are queued at once, and the rest
+    /// after a backoff.
+    fn settle_bindings(&mut self, bindings: Vec<Binding>, rejected: Option<Option<CompareSubject>>) {
         let metrics = &self.shared.metrics;
         let Some(reason) = rejected else {
             metrics.bound.inc_by(bindings.len() as u64);
@@ -384,12 +416,13 @@ impl Runner {
             }
             return;
         };
+
         metrics.rejected.inc();
         for Binding { pod, node, .. } in bindings {
             let Some(key) = pod.key.clone() else { continue };
             let is_unaffected = match &reason {
-                Some(Basis::Pod(changed)) => *changed != key && pod.replaces.is_none(),
-                Some(Basis::Shared(changed)) => {
+                Some(CompareSubject::Pod(changed)) => *changed != key && pod.replaces.is_none(),
+                Some(CompareSubject::Shared(changed)) => {
                     let changed = changed.parts();
                     changed.resource == "nodes" && changed.name != node
                 }
@@ -403,8 +436,8 @@ impl Runner {
         }
     }
 
-    /// Removes the victims that have no grace period, now that watchers have seen why they go. If this fails, their nodes
-    /// remove them.
+    /// Removes the victims that have no grace period, now that watchers have seen why they are evicted. If this fails,
+    /// their nodes remove them.
     async fn remove_graceless_victims(&mut self, evictions: &[(Pod, Eviction, String)]) -> Result<(), RunnerError> {
         for victim in evictions.iter().flat_map(|(_, eviction, _)| &eviction.victims) {
             let key = &victim.summary.meta.key;
@@ -418,7 +451,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Reports the evictions, or queues the Pods for which they were to be made again.
+    /// Reports the evictions. If their transaction was rejected, queues the preempting Pods again instead.
     fn settle_evictions(&mut self, evictions: Vec<(Pod, Eviction, String)>, is_rejected: bool) {
         if is_rejected {
             self.shared.metrics.rejected.inc();
@@ -430,6 +463,7 @@ impl Runner {
                 }
                 continue;
             }
+
             for victim in &eviction.victims {
                 let message = format!("Preempted by pod {} on node {}", pod.uid, eviction.node);
                 self.record_event(victim, EventType::Normal, "Preempted", message);

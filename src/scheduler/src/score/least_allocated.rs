@@ -1,4 +1,4 @@
-//! Prefers nodes with more free CPU and memory.
+//! The score that prefers nodes with more free CPU and memory.
 
 use crate::filter::Candidate;
 use crate::node::Node;
@@ -9,14 +9,14 @@ pub(super) fn value(candidate: &Candidate<'_>, _soft_rules: &SoftRules<'_>) -> i
     free_percent(candidate.node, candidate.ledger.footprint.plus(candidate.pod.footprint))
 }
 
-/// What is free of a node with this footprint, from 0 to 100: the mean of CPU and memory.
+/// Returns the free percentage of a node on which `footprint` is used: the mean of CPU and memory.
 pub(crate) fn free_percent(node: &Node, footprint: Footprint) -> i64 {
     let free = |resource: &str, used: i64| match node.has(resource) {
         None => Some(100),
         Some(has) => has.saturating_sub(used).max(0).saturating_mul(100).checked_div(has),
     };
-    let [cpu, memory] = [free("cpu", footprint.cpu), free("memory", footprint.memory)];
-    match (cpu, memory) {
+
+    match (free("cpu", footprint.cpu), free("memory", footprint.memory)) {
         (Some(cpu), Some(memory)) => i64::midpoint(cpu, memory),
         (one, other) => one.or(other).unwrap_or(0),
     }

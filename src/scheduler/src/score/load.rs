@@ -1,4 +1,4 @@
-//! Prefers nodes with fewer Pods.
+//! The cost that prefers nodes with fewer Pods. Pods that are being deleted do not count.
 
 use crate::filter::Candidate;
 

@@ -1,4 +1,5 @@
-//! Scores: which of the nodes that pass gets the Pod. Workloads have [`COSTS`], all other Pods [`PREFERENCES`].
+//! Scores choose which of the nodes that pass the filters gets a Pod. Pods of Quilt Workloads are compared by
+//! [`COSTS`], and all other Pods by [`PREFERENCES`].
 
 pub(crate) mod balanced_allocation;
 pub(crate) mod least_allocated;
@@ -17,23 +18,24 @@ use crate::soft_rules::SoftRules;
 pub struct Cost {
     pub name: &'static str,
     /// The cost of this candidate; less is better. The second argument is the node of the replaced Pod.
-    pub of: fn(&Candidate<'_>, Option<&str>) -> u64,
+    pub compute: fn(&Candidate<'_>, Option<&str>) -> u64,
 }
 
-/// For Pods of Workloads: the node with the lowest costs wins, compared in this order, the most important first. Of equal
-/// nodes the oldest wins. On an empty cluster of `n` equal nodes slot `i` therefore goes to node `i mod n`.
+/// The costs for Pods of Workloads. They are compared in this order, the most important first, and the node with the
+/// lowest costs wins. Among equal nodes the oldest wins. On an empty cluster of `n` equal nodes, replica `i` therefore
+/// goes to node `i mod n`.
 pub const COSTS: [Cost; 4] = [
-    Cost { name: "Staying", of: staying::cost },
-    Cost { name: "SoftTaints", of: soft_taints::cost },
-    Cost { name: "SameOwner", of: same_owner::cost },
-    Cost { name: "Load", of: load::cost },
+    Cost { name: "Staying", compute: staying::cost },
+    Cost { name: "SoftTaints", compute: soft_taints::cost },
+    Cost { name: "SameOwner", compute: same_owner::cost },
+    Cost { name: "Load", compute: load::cost },
 ];
 
 #[derive(Clone, Copy)]
 pub struct Preference {
     pub name: &'static str,
     pub weight: i64,
-    /// What is compared between the candidates.
+    /// The raw value of a candidate, which `scale` turns into points.
     pub value: fn(&Candidate<'_>, &SoftRules<'_>) -> i64,
     pub scale: Scale,
 }
@@ -41,15 +43,15 @@ pub struct Preference {
 /// How values become points from 0 to 100.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// They are points.
+    /// The values are points already.
     Points,
-    /// In proportion to the highest value.
+    /// Higher values are better, in proportion to the highest value.
     More,
-    /// The fewer, the better.
+    /// Lower values are better: 0 gets all points, and the highest value none.
     Fewer,
-    /// From the lowest value to the highest.
+    /// The points rise linearly from the lowest value to the highest.
     Between,
-    /// The fewer, the better, with all points for the lowest. Negative ones get none.
+    /// Lower values are better, and the lowest gets all points. Negative values get none.
     Evenness,
 }
 
@@ -80,7 +82,8 @@ impl Scale {
     }
 }
 
-/// For all other Pods: the node with the most weighted points wins, as in the default profile of Kubernetes' scheduler.
+/// The preferences for Pods that do not belong to a Workload. The node with the most weighted points wins, as in the
+/// default profile of Kubernetes' scheduler.
 pub const PREFERENCES: [Preference; 6] = [
     Preference { name: "TaintToleration", weight: 3, value: soft_taints::value, scale: Scale::Fewer },
     Preference { name: "NodeAffinity", weight: 2, value: node_affinity::value, scale: Scale::More },

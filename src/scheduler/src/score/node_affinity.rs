@@ -1,4 +1,4 @@
-//! Preferred node affinity.
+//! The score for a Pod's preferred node affinity: the sum of the weights of the terms that a node matches.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +14,18 @@ pub(super) fn value(candidate: &Candidate<'_>, _soft_rules: &SoftRules<'_>) -> i
     weight(candidate.pod, candidate.node)
 }
 
-/// The weights of the terms that hold for the node.
+/// Returns the sum of the weights of the Pod's terms that hold for the node.
 pub(crate) fn weight(pod: &Pod, node: &Node) -> i64 {
     let met = pod.rules.nodes.iter().filter(|(_, term)| term.holds(&node.name, &node.labels));
     met.map(|(weight, _)| *weight).fold(0, i64::saturating_add)
 }
 
-/// The zones that a Pod prefers, if each of its terms prefers some of these zones to the others.
+/// Returns the zones that a Pod prefers, provided that each of its terms matches some of the zones but not all.
 pub(crate) fn preferred_zones<'z>(pod: &Pod, zones: impl Iterator<Item = &'z str>) -> Option<BTreeSet<&'z str>> {
-    pod.rules.nodes.first()?;
+    if pod.rules.nodes.is_empty() {
+        return None;
+    }
+
     let zones: Vec<_> = zones.map(|zone| (zone, Labels::from_iter([(ZONE.to_owned(), zone.to_owned())]))).collect();
     let mut preferred = BTreeSet::new();
     for (_, term) in &pod.rules.nodes {

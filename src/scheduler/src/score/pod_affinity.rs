@@ -1,4 +1,5 @@
-//! Preferred Pod affinity and anti-affinity, that of the Pod and that of the Pods which are there already.
+//! The score for preferred Pod affinity and anti-affinity. It counts both the terms of the new Pod and the terms of the
+//! Pods that already run.
 
 use crate::filter::Candidate;
 use crate::soft_rules::SoftRules;

@@ -1,4 +1,4 @@
-//! Spreads the Pods of one owner over the nodes.
+//! The cost that spreads the Pods of one owner over the nodes: the number of the owner's Pods on a node.
 
 use crate::filter::Candidate;
 

@@ -1,4 +1,5 @@
-//! Avoids nodes with taints of effect `PreferNoSchedule`.
+//! The cost and the score that avoid nodes with taints of effect `PreferNoSchedule`: the number of such taints that the
+//! Pod does not tolerate.
 
 use crate::filter::Candidate;
 use crate::soft_rules::SoftRules;

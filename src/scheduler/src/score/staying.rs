@@ -1,4 +1,4 @@
-//! Prefers the node of the replaced Pod for its replacement.
+//! The cost that keeps a replacement Pod on the node of the Pod that it replaces, which is its `home`.
 
 use crate::filter::Candidate;
 

@@ -1,4 +1,4 @@
-//! The scheduler under a webhook.
+//! Tests the scheduler on a replica whose cluster has an admission webhook.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::rows::{key, put};
 use super::runtime::{Running, list, node, pod, propose, until};
 use crate::Scheduler;
 
-/// Answers by the name of the Pod.
+/// A webhook that hangs, refuses, mutates or accepts, depending on the name of the Pod.
 #[derive(Debug)]
 struct Webhook;
 
@@ -41,7 +41,7 @@ impl Reviewer for Webhook {
     }
 }
 
-/// Starts a scheduler for one node with room for some Pods.
+/// Starts a scheduler with one node that has room for `room` Pods, and with these pending Pods.
 async fn start_scheduler(room: usize, pods: &[&str]) -> (Replica, Running) {
     let replica = Replica::memory(ReplicaId(1)).await;
     let mut small = node();
@@ -64,8 +64,10 @@ async fn await_field(replica: &Replica, name: &str, pointer: &str, text: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pod_in_review_keeps_its_room_and_holds_up_no_other() {
     let (replica, running) = start_scheduler(2, &["hanging", "mutated", "third"]).await;
+
     await_field(&replica, "mutated", "/metadata/annotations/seen", "yes").await;
     await_field(&replica, "third", "/status/conditions/0/reason", "Unschedulable").await;
+
     running.stop().await;
     replica.shutdown().await;
 }
@@ -74,8 +76,10 @@ async fn a_pod_in_review_keeps_its_room_and_holds_up_no_other() {
 async fn a_refused_binding_is_reported_and_gives_up_its_room() {
     let (replica, running) = start_scheduler(1, &["refused"]).await;
     await_field(&replica, "refused", "/status/conditions/0/reason", "SchedulerError").await;
+
     propose(&replica, vec![put(&key("pods", "second"), pod("web"))]).await;
     await_field(&replica, "second", "/spec/nodeName", "n").await;
+
     running.stop().await;
     replica.shutdown().await;
 }
@@ -91,6 +95,7 @@ async fn preemption_deletes_only_what_admission_allows() {
         propose(&replica, vec![put(&key("pods", "urgent"), urgent)]).await;
         await_field(&replica, "urgent", "/status/nominatedNodeName", "n").await;
         assert_eq!(read_pod(&replica, victim).await["metadata"]["deletionTimestamp"].is_string(), leaves);
+
         running.stop().await;
         replica.shutdown().await;
     }
@@ -108,6 +113,7 @@ async fn a_pod_whose_nomination_is_refused_evicts_no_other() {
     until("an Event names the refusal", async || list(&replica, "events").await.iter().any(names_refusal)).await;
 
     assert!(read_pod(&replica, "victim").await["metadata"]["deletionTimestamp"].is_null());
+
     running.stop().await;
     replica.shutdown().await;
 }

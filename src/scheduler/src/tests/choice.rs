@@ -1,4 +1,4 @@
-//! Decisions look at few of the nodes, and choose the one that a look at all of them would have chosen.
+//! Tests that a decision, which examines only a few nodes, chooses the same node as an exhaustive search.
 
 use quilt_test_support::Rng;
 use serde_json::{Value, json};
@@ -6,30 +6,33 @@ use serde_json::{Value, json};
 use super::{chosen, cluster, node, owned, pod_key};
 use crate::decide::decide;
 use crate::filter::{Candidate, FILTERS};
-use crate::others::Others;
+use crate::others::OtherObjects;
 use crate::pod::Pod;
 use crate::score::COSTS;
 use crate::snapshot::Snapshot;
 
-/// The best of all nodes, by looking at each.
+/// Finds the best node by examining every node.
 fn best(snapshot: &Snapshot, pod: &Pod) -> Option<String> {
     let replaced = pod.replaces.as_deref().and_then(|uid| snapshot.pod_by_uid(uid));
     let home = replaced.map(|replaced| replaced.node.as_str());
+
     let mut ranked = Vec::new();
     for node in snapshot.nodes_by_load() {
         let mut ledger = snapshot.ledger(&node.name).clone();
         if let Some(replaced) = replaced.filter(|replaced| replaced.node == node.name) {
             ledger.remove(replaced);
         }
-        let candidate = Candidate { pod, node, ledger: &ledger, others: &Others::default() };
+        let candidate = Candidate { pod, node, ledger: &ledger, others: &OtherObjects::default() };
         if FILTERS.iter().all(|filter| (filter.refuse)(&candidate).is_none()) {
-            ranked.push((COSTS.map(|cost| (cost.of)(&candidate, home)), node.created, node.name.clone()));
+            ranked.push((COSTS.map(|cost| (cost.compute)(&candidate, home)), node.created, node.name.clone()));
         }
     }
+
     ranked.into_iter().min().map(|(_, _, name)| name)
 }
 
-/// Pods of several owners come, move and go on nodes of which some are cordoned, avoided or almost full.
+/// Pods of several owners are added, replaced and removed, on nodes of which some are cordoned, softly tainted or
+/// almost full.
 #[test]
 fn the_best_of_all_nodes_is_chosen() {
     let nodes = (0..40_u64).map(|number| {
@@ -44,12 +47,14 @@ fn the_best_of_all_nodes_is_chosen() {
     let mut snapshot = cluster(nodes);
     let mut rng = Rng::new(1);
     let mut live = Vec::<String>::new();
+
     for step in 0..600 {
         let name = format!("p{step}");
         let mut pod = owned(&name, &format!("w{}", rng.index(5)));
         if !live.is_empty() && rng.index(4) == 0 {
             pod.replaces = Some(format!("uid-{}", live[rng.index(live.len())]));
         }
+
         let expected = best(&snapshot, &pod);
         let found = chosen(decide(&snapshot, &pod));
         let Some(expected) = expected else {
@@ -58,11 +63,13 @@ fn the_best_of_all_nodes_is_chosen() {
             continue;
         };
         assert_eq!(found, expected, "step {step}");
+
         super::put(&mut snapshot, &name, pod, &found);
         live.push(name);
         if rng.index(3) == 0 {
             snapshot.remove_pod(&pod_key(&live.swap_remove(rng.index(live.len()))));
         }
     }
+
     assert!(live.len() > 200, "{}", live.len());
 }

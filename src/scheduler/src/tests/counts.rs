@@ -1,4 +1,4 @@
-//! The numbers of Pods that are kept up to date are those that counting all Pods would give.
+//! Tests that the counts of Pods by topology domain, which the snapshot updates change by change, equal a full recount.
 
 use quilt_proto::Key;
 use quilt_test_support::Rng;
@@ -20,11 +20,12 @@ fn by_domain<'a>(snapshot: &Snapshot, topology: &Topology, pods: impl Iterator<I
     tally
 }
 
-/// Checks everything that the rules of known Pods refer to. Returns how many numbers were not zero.
+/// Compares every count that the rules of known Pods need with a recount. Returns how many counts were not zero.
 fn check(snapshot: &Snapshot, step: usize) -> usize {
     let mut counted = 0;
     let index = snapshot.peers();
     let nodes = snapshot.nodes_by_name();
+
     for pod in snapshot.pods() {
         for (term, terminating) in pod.rules.counted() {
             let peers = snapshot.pods().filter(|other| terminating || !other.terminating);
@@ -33,6 +34,7 @@ fn check(snapshot: &Snapshot, step: usize) -> usize {
             assert_eq!(*index.count(nodes, term, terminating), expected, "step {step}: {term:?}");
             counted += expected.domains();
         }
+
         for constraint in &pod.rules.spread {
             let topology = &constraint.on.topology;
             let mut domains: Vec<&str> = snapshot.nodes().filter_map(|node| topology.domain(node)).collect();
@@ -40,6 +42,7 @@ fn check(snapshot: &Snapshot, step: usize) -> usize {
             domains.dedup();
             assert_eq!(index.domains(nodes, topology), domains.len(), "step {step}: {topology:?}");
         }
+
         for (weight, term) in pod.rules.held() {
             let is_same = |(other, held): &(Option<i64>, &PodTerm)| *other == weight && *held == term;
             let holders = snapshot.pods().flat_map(|other| other.rules.held().filter(is_same).map(move |_| other));
@@ -56,7 +59,7 @@ fn check(snapshot: &Snapshot, step: usize) -> usize {
     counted
 }
 
-/// Rules of several kinds. Some Pods have the same.
+/// Returns random affinity rules or spread constraints. There are few variants, so that some Pods have the same.
 fn rules(rng: &mut Rng) -> Value {
     let selector =
         [json!({"matchLabels": {"app": "a"}}), json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]})];
@@ -68,6 +71,7 @@ fn rules(rng: &mut Rng) -> Value {
         1 => term["namespaces"] = json!(["shop", "default", "shop"]),
         _ => {}
     }
+
     let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
     let preferred =
         json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 5, "podAffinityTerm": term}]});
@@ -90,6 +94,7 @@ fn indexed_numbers_are_those_of_a_count() {
     let mut rng = Rng::new(11);
     let mut snapshot = Snapshot::default();
     let mut counted = 0;
+
     for step in 0..1_500 {
         let name = format!("n{}", rng.index(5));
         let namespace = ["default", "shop"][rng.index(2)];
@@ -124,9 +129,12 @@ fn indexed_numbers_are_those_of_a_count() {
                 );
             }
         }
+
         counted += check(&snapshot, step);
     }
+
     assert!(counted > 5_000, "{counted}");
+
     for key in snapshot.pods().filter_map(|pod| pod.key.clone()).collect::<Vec<_>>() {
         snapshot.remove_pod(&key);
     }

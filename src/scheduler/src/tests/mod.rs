@@ -1,4 +1,5 @@
-//! Tests of decisions and bindings; the scheduler on a replica, and planted bugs, are in modules of their own.
+//! Tests of the scheduler's decisions and bindings, and the builders of Nodes, Pods and snapshots that the submodules
+//! share.
 
 mod admission;
 mod affinity;
@@ -38,6 +39,7 @@ fn record(value: &Value, revision: u64) -> Record {
     }
 }
 
+/// Builds a ready node of quiltd's agent, with the fields of `extra` merged in.
 fn node(name: &str, revision: u64, extra: &Value) -> Node {
     let key = Key::new("c", "", "nodes", "", name).expect("valid");
     let mut value = json!({
@@ -48,6 +50,7 @@ fn node(name: &str, revision: u64, extra: &Value) -> Node {
     Node::read(&key, &record(&value, revision)).expect("a node")
 }
 
+/// Merges the JSON object `from` into `into`, recursively.
 fn merge(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -76,6 +79,7 @@ fn pod(name: &str, extra: &Value) -> Pod {
     Pod::read(&pod_key(name), &record(&pod_value(name, extra), 100)).expect("a pod")
 }
 
+/// Builds a Pod of the Quilt Workload `owner`.
 fn owned(name: &str, owner: &str) -> Pod {
     let owner = json!({"kind": "Workload", "name": owner, "uid": owner, "controller": true});
     pod(name, &json!({"metadata": {"ownerReferences": [owner]}}))
@@ -89,10 +93,12 @@ fn cluster(nodes: impl IntoIterator<Item = Node>) -> Snapshot {
     snapshot
 }
 
+/// Adds a Pod to the snapshot, bound to `node`. An empty name leaves it pending.
 fn put(snapshot: &mut Snapshot, name: &str, pod: Pod, node: &str) {
     snapshot.put_pod(&pod_key(name), Pod { node: node.into(), ..pod });
 }
 
+/// Returns the chosen node, or the message that says why no node fits.
 fn chosen(decision: Decision) -> String {
     match decision {
         Decision::Bind { node, .. } => node,
@@ -100,11 +106,12 @@ fn chosen(decision: Decision) -> String {
     }
 }
 
-/// On an empty cluster of equal nodes slot `i` goes to node `i mod n`, in the order of their creation. A second
-/// workload starts on the node with the fewest Pods.
+/// On an empty cluster of equal nodes, replica `i` goes to node `i mod n`, in the order of their creation. A second
+/// Workload starts on the node with the fewest Pods.
 #[test]
 fn slots_are_spread_over_the_nodes() {
     let mut snapshot = cluster([node("b", 2, &json!({})), node("a", 1, &json!({})), node("c", 3, &json!({}))]);
+
     let mut places = Vec::new();
     for slot in 0..7 {
         let name = format!("w-{slot}");
@@ -113,11 +120,12 @@ fn slots_are_spread_over_the_nodes() {
         put(&mut snapshot, &name, pod, &node);
         places.push(node);
     }
+
     assert_eq!(places, ["a", "b", "c", "a", "b", "c", "a"], "oldest node first, whatever its name");
     assert_eq!(chosen(decide(&snapshot, &owned("v-0", "v"))), "b", "it has the fewest Pods");
 }
 
-/// The reason of each filter, and the sentence that combines several.
+/// Each filter gives its own reason, and the message combines the reasons of several nodes.
 #[test]
 fn every_filter_gives_its_reason() {
     let cases = [
@@ -155,11 +163,13 @@ fn every_filter_gives_its_reason() {
             "1 node(s) run only workloads with an image",
         ),
     ];
+
     for (extra_node, extra_pod, reason) in cases {
         let snapshot = cluster([node("n", 1, &extra_node)]);
         let message = chosen(decide(&snapshot, &pod("p", &extra_pod)));
         assert_eq!(message, format!("0/1 nodes are available: {reason}."));
     }
+
     let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "NoExecute"}]}});
     let cordoned = json!({"spec": {"unschedulable": true}});
     let snapshot = cluster([node("a", 1, &tainted), node("b", 2, &tainted), node("c", 3, &cordoned)]);
@@ -167,6 +177,7 @@ fn every_filter_gives_its_reason() {
         chosen(decide(&snapshot, &pod("p", &json!({})))),
         "0/3 nodes are available: 1 node(s) were unschedulable, 2 node(s) had untolerated taint {k: }."
     );
+
     assert_eq!(chosen(decide(&cluster([]), &pod("p", &json!({})))), "no nodes available to schedule pods");
 }
 
@@ -191,6 +202,7 @@ fn host_ports_are_kept_apart() {
     let with = |name: &str, port: Value| pod(name, &json!({"spec": {"containers": [{"ports": [port]}]}}));
     let mut snapshot = cluster([node("n", 1, &json!({}))]);
     put(&mut snapshot, "first", with("first", json!({"hostPort": 80, "hostIP": "10.0.0.1"})), "n");
+
     for (port, fits) in [
         (json!({"hostPort": 80}), false),
         (json!({"hostPort": 80, "hostIP": "10.0.0.1", "protocol": "TCP"}), false),
@@ -216,6 +228,7 @@ fn tolerations_affinity_and_unreported_capacity_let_pass() {
         json!([{"matchExpressions": [
         {"key": "cores", "operator": operator, "values": values}]}])
     };
+
     for (tolerations, terms, passes) in [
         (json!([{"key": "k", "operator": "Exists"}]), term("Gt", &["4"]), true),
         (json!([{"key": "k", "value": "v"}]), term("In", &["8", "16"]), true),
@@ -227,8 +240,10 @@ fn tolerations_affinity_and_unreported_capacity_let_pass() {
         let decision = decide(&cluster([tainted.clone()]), &pod("p", &demands));
         assert_eq!(matches!(decision, Decision::Bind { .. }), passes, "{demands}");
     }
+
     let huge = json!({"spec": {"containers": [{"resources": {"requests": {"cpu": "1000", "memory": "9Ti"}}}]}});
     assert_eq!(chosen(decide(&cluster([node("n", 1, &json!({}))]), &pod("p", &huge))), "n");
+
     let mut full = cluster([node("n", 1, &json!({}))]);
     for index in 0..110 {
         let name = format!("p{index}");
@@ -237,7 +252,7 @@ fn tolerations_affinity_and_unreported_capacity_let_pass() {
     assert_eq!(chosen(decide(&full, &pod("p", &json!({})))), "0/1 nodes are available: 1 Too many pods.");
 }
 
-/// The ledger releases what ended and removed Pods have used.
+/// A node's ledger of used resources releases what ended and removed Pods have used.
 #[test]
 fn the_ledger_releases_what_pods_used() {
     let mut snapshot = cluster([node("n", 1, &json!({"status": {"allocatable": {"cpu": "1", "pods": "10"}}}))]);
@@ -245,9 +260,11 @@ fn the_ledger_releases_what_pods_used() {
     put(&mut snapshot, "a", pod("a", &half), "n");
     put(&mut snapshot, "b", pod("b", &half), "n");
     assert_eq!(chosen(decide(&snapshot, &pod("p", &half))), "0/1 nodes are available: 1 Insufficient cpu.");
+
     // An ended Pod uses nothing, and neither does a removed one.
     put(&mut snapshot, "a", Pod { ended: true, ..pod("a", &half) }, "n");
     assert_eq!(chosen(decide(&snapshot, &pod("p", &half))), "n");
+
     snapshot.remove_pod(&pod_key("a"));
     snapshot.remove_pod(&pod_key("b"));
     let whole = json!({"spec": {"containers": [{"resources": {"requests": {"cpu": "1"}}}]}});
@@ -263,7 +280,7 @@ fn gated_pods_and_those_of_other_schedulers_do_not_wait() {
     assert!(!is_waiting(json!({"schedulerName": "other"})));
 }
 
-/// What a Pod requests as a whole counts instead of what its containers request, and its overhead is added.
+/// Pod-level requests count instead of the requests of the containers, and the Pod's overhead is added.
 #[test]
 fn resources_of_the_pod_replace_those_of_containers() {
     let snapshot = cluster([node("n", 1, &json!({"status": {"allocatable": {"cpu": "1", "pods": "10"}}}))]);
@@ -283,8 +300,8 @@ fn resources_of_the_pod_replace_those_of_containers() {
     }
 }
 
-/// A device belongs to one Pod, and devices requested by id must be free. A replacement may use those of the replaced
-/// Pod, and stays on its node.
+/// A GPU belongs to one Pod, and GPUs requested by id must be free. A replacement may use the GPUs of the replaced Pod,
+/// and stays on its node.
 #[test]
 fn devices_are_not_shared() {
     let inventory = json!([{"id": "g0"}, {"id": "g1"}]).to_string();
@@ -300,15 +317,20 @@ fn devices_are_not_shared() {
         }
         extra
     };
+
     let Decision::Bind { node: first, gpus } = decide(&snapshot, &pod("a", &wants(1, None))) else { panic!("fits") };
-    assert_eq!((first.as_str(), gpus.as_slice()), ("n", ["g0".to_owned()].as_slice()));
+    assert_eq!(first, "n");
+    assert_eq!(gpus, ["g0"]);
+
     let holding = Pod { gpu_ids: gpus, ..pod("a", &wants(1, None)) };
     put(&mut snapshot, "a", holding, "n");
     assert_eq!(chosen(decide(&snapshot, &pod("b", &wants(2, None)))), "m", "only one is left on n");
     assert_eq!(chosen(decide(&snapshot, &pod("b", &wants(1, Some("g0"))))), "m", "g0 of n is taken");
+
     put(&mut snapshot, "b", Pod { gpu_ids: vec!["g0".into(), "g1".into()], ..pod("b", &wants(2, None)) }, "m");
     let message = chosen(decide(&snapshot, &pod("c", &wants(2, None))));
     assert_eq!(message, "0/2 nodes are available: 2 Insufficient quilt.sh/gpu.");
+
     let replacement = Pod { replaces: Some("uid-b".into()), ..pod("c", &wants(2, None)) };
     assert_eq!(chosen(decide(&snapshot, &replacement)), "m", "counted once, on the same node");
 }
@@ -325,13 +347,17 @@ fn indexes_are_the_lowest_free_ones() {
         }
         pod(name, &extra)
     };
+
     snapshot.put_parent("old", Some("web"));
     snapshot.put_parent("new", Some("web"));
+
     put(&mut snapshot, "a", of_set("a", "old", Some("0")), "n");
     put(&mut snapshot, "b", of_set("b", "old", Some("2")), "n");
     assert_eq!(snapshot.free_index(&of_set("c", "new", None)), 1);
+
     put(&mut snapshot, "c", of_set("c", "new", Some("1")), "n");
     assert_eq!(snapshot.free_index(&of_set("d", "new", None)), 3);
+
     put(&mut snapshot, "a", Pod { terminating: true, ..of_set("a", "old", Some("0")) }, "n");
     assert_eq!(snapshot.free_index(&of_set("d", "new", None)), 0, "a Pod that is being deleted has none");
     assert_eq!(snapshot.free_index(&pod("alone", &json!({}))), 0);
@@ -343,24 +369,26 @@ fn an_ended_pod_of_a_job_keeps_its_index() {
     for (kind, next) in [("Job", 1), ("ReplicaSet", 0)] {
         let mut snapshot = cluster([node("n", 1, &json!({}))]);
         let owner = json!({"kind": kind, "name": "o", "uid": "o", "controller": true});
-        let of = |name: &str, index: &Value| {
+        let pod_with = |name: &str, index: &Value| {
             let metadata = json!({"ownerReferences": [owner], "annotations": index});
             pod(name, &json!({"metadata": metadata}))
         };
-        let ended = Pod { ended: true, ..of("a", &json!({"quilt.sh/replica-index": "0"})) };
+
+        let ended = Pod { ended: true, ..pod_with("a", &json!({"quilt.sh/replica-index": "0"})) };
         put(&mut snapshot, "a", ended, "n");
-        assert_eq!(snapshot.free_index(&of("b", &json!({}))), next, "{kind}");
+        assert_eq!(snapshot.free_index(&pod_with("b", &json!({}))), next, "{kind}");
     }
 }
 
-/// One transaction binds a replacement, deletes the replaced Pod and updates the slot. Its preconditions are the
-/// versions of all four objects, and its tag wakes watchers of the node's Pods.
+/// One transaction binds a replacement, deletes the replaced Pod and updates the Workload's status. Its preconditions
+/// are the versions of all four objects, and the tag of the bound Pod wakes the watchers of its node's Pods.
 #[test]
 fn a_pod_is_replaced_in_one_transaction() {
     let owner = json!({"kind": "Workload", "name": "w", "uid": "w", "controller": true});
     let workload_key = Key::new("c", "quilt.sh", "workloads", "default", "w").expect("valid");
     let old_key = pod_key("old");
     let new_key = pod_key("new");
+
     let mut values: BTreeMap<Key, Value> = BTreeMap::new();
     values.insert(
         workload_key.clone(),
@@ -372,20 +400,26 @@ fn a_pod_is_replaced_in_one_transaction() {
         json!({"quilt.sh/placement-id": "p", "quilt.sh/replica-index": "0", "quilt.sh/replaces": "uid-old"});
     let new = pod_value("new", &json!({"metadata": {"ownerReferences": [owner], "annotations": annotations}}));
     values.insert(new_key.clone(), new);
+
     let mut snapshot = cluster([node("a", 1, &json!({"spec": {"unschedulable": true}})), node("b", 2, &json!({}))]);
     for key in [&old_key, &new_key] {
         snapshot.put_pod(key, Pod::read(key, &record(&values[key], 100)).expect("a pod"));
     }
+
     let pod = snapshot.pod(&new_key).expect("known").clone();
     let Decision::Bind { node, gpus } = decide(&snapshot, &pod) else { panic!("b takes it") };
     assert_eq!(node, "b");
+
     let read = |key: &Key| values.get(key).map(|value| record(value, 100));
     let mut batch = Batch::default();
     let binding = Binding { pod, node, gpus, index: None, metadata: Value::Null };
     assert!(batch.add(&binding, &snapshot, &read, NOW));
-    let (txn, bases) = batch.finish();
-    assert_eq!((txn.compares.len(), bases.len()), (4, 4), "new Pod, node, old Pod, Workload");
+
+    let (txn, subjects) = batch.finish();
+    assert_eq!(txn.compares.len(), 4, "new Pod, node, old Pod, Workload");
+    assert_eq!(subjects.len(), 4, "new Pod, node, old Pod, Workload");
     assert!(txn.compares.iter().all(|wanted| matches!(wanted.condition, Some(compare::Condition::ModRevision(_)))));
+
     let puts: BTreeMap<Key, Value> = txn
         .ops
         .iter()
@@ -401,6 +435,7 @@ fn a_pod_is_replaced_in_one_transaction() {
             op::Kind::Delete(_) | op::Kind::DeleteRange(_) => None,
         })
         .collect();
+
     let bound = &puts[&new_key];
     assert_eq!(bound["spec"]["nodeName"], "b");
     assert_eq!(bound["metadata"]["annotations"]["quilt.sh/replaces"], Value::Null);
@@ -408,6 +443,7 @@ fn a_pod_is_replaced_in_one_transaction() {
     assert_eq!(bound["status"]["conditions"][0]["status"], "True");
     assert_eq!(puts[&old_key]["metadata"]["deletionTimestamp"], "2026-01-08T10:00:30Z");
     assert_eq!(puts[&workload_key]["status"]["slots"][0]["podName"], "new");
+
     // A Pod that has changed since the decision is not bound.
     let mut stale = Batch::default();
     let moved = Binding { pod: Pod { revision: Revision::new(99), ..binding.pod }, ..binding };
@@ -422,12 +458,14 @@ fn an_unchanged_refusal_is_not_written_again() {
     assert!(unschedulable(&mut value, "0/1 nodes are available: 1 Too many pods.", NOW));
     assert!(!unschedulable(&mut value, "0/1 nodes are available: 1 Too many pods.", NOW.plus_secs(5)));
     assert!(unschedulable(&mut value, "no nodes available to schedule pods", NOW.plus_secs(9)));
+
     let condition = &value["status"]["conditions"][0];
     assert_eq!(condition["reason"], "Unschedulable");
     assert_eq!(condition["lastTransitionTime"], "2026-01-08T10:00:00Z", "the status has not changed since");
 }
 
-/// A node takes the larger amount during a resize, and no more than it has granted if the new one can never fit.
+/// During a resize a Pod reserves the larger of the old and the new amount. If the new amount can never fit, it
+/// reserves only what the node has granted.
 #[test]
 fn a_resize_reserves_what_the_node_may_hold() {
     for (wanted, allocated, reason, expected) in
@@ -441,6 +479,7 @@ fn a_resize_reserves_what_the_node_may_hold() {
                 "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
             },
         });
+
         assert_eq!(pod(&format!("wants-{wanted}"), &extra).requests.get("cpu"), Some(expected), "{reason}");
     }
 }

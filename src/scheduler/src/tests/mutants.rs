@@ -1,5 +1,5 @@
-//! Planted bugs: bindings that are committed without one of their compares. They are caught by what must hold of Pods and nodes at
-//! every revision.
+//! Mutation tests with planted bugs: bindings that are committed without one of their preconditions (*compares*). Two
+//! invariants must catch them: a Pod is bound only once, and no node is given more than its capacity.
 
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{Consistency, Decision as Committed, Limit, Replica, View};
@@ -8,18 +8,18 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::rows::{DEADLINE, key, put};
-use crate::bind::{Basis, Batch, Binding};
+use crate::bind::{Batch, Binding, CompareSubject};
 use crate::decide::{Decision, decide};
 use crate::node::Node;
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 
 const NOW: Timestamp = Timestamp(1_767_225_600_000);
-/// Interleavings that a planted bug is tried in.
+/// The number of random interleavings in which a planted bug is tried.
 const SEEDS: u64 = 20;
 
-/// Whether a binding compares this with the state it was decided on. A planted bug leaves something out.
-type Compares = fn(&Basis) -> bool;
+/// Decides whether a binding keeps the compare on this subject. A planted bug leaves some out.
+type Compares = fn(&CompareSubject) -> bool;
 
 fn node(cpu: u64) -> Value {
     json!({"metadata": {"labels": {"quilt.sh/agent": "true"}}, "spec": {},
@@ -35,8 +35,8 @@ async fn propose(replica: &Replica, txn: Txn) -> bool {
     matches!(replica.propose(txn, DEADLINE).await.expect("proposed"), Committed::Applied { .. })
 }
 
-/// The state as a scheduler reads it when its replica becomes leader.
-async fn look(replica: &Replica) -> (View, Snapshot) {
+/// Reads the state as a scheduler does when its replica becomes leader.
+async fn read_state(replica: &Replica) -> (View, Snapshot) {
     let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("read");
     let mut snapshot = Snapshot::default();
     for resource in ["nodes", "pods"] {
@@ -52,7 +52,7 @@ async fn look(replica: &Replica) -> (View, Snapshot) {
     (view, snapshot)
 }
 
-/// The transaction by which a scheduler binds all pending Pods of this view.
+/// Builds the transaction by which a scheduler binds all pending Pods of this view.
 fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
     let read = |key: &Key| view.get(key).ok().flatten();
     let mut batch = Batch::default();
@@ -65,24 +65,28 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
             snapshot.put_pod(&key, Pod { node: node.into(), ..pod });
         }
     }
-    let (mut txn, bases) = batch.finish();
-    let mut bases = bases.iter();
-    txn.compares.retain(|_| bases.next().is_some_and(compares));
+
+    let (mut txn, subjects) = batch.finish();
+    let mut subjects = subjects.iter();
+    txn.compares.retain(|_| subjects.next().is_some_and(compares));
     txn
 }
 
-/// Compares the bindings with those of the last call, which it replaces. Returns what is broken at this revision.
-async fn broken(replica: &Replica, places: &mut Vec<(String, String)>) -> Option<String> {
-    let (_, snapshot) = look(replica).await;
+/// Returns the invariant that the current state violates, if any. `places` has the node of each Pod at the last call,
+/// and is updated.
+async fn find_violation(replica: &Replica, places: &mut Vec<(String, String)>) -> Option<String> {
+    let (_, snapshot) = read_state(replica).await;
     let now: Vec<(String, String)> = snapshot
         .pods()
         .filter(|pod| !pod.node.is_empty())
         .map(|pod| (pod.uid.to_string(), pod.node.to_string()))
         .collect();
+
     let moved = places.iter().find_map(|(uid, old)| {
         let (_, new) = now.iter().find(|(known, _)| known == uid)?;
         (new != old).then(|| format!("BoundOnce: {uid} was bound to {old} and then to {new}"))
     });
+
     // A node that has shrunk since keeps its Pods, but must get no more.
     let grown: Vec<&String> = now.iter().filter(|one| !places.contains(one)).map(|(_, node)| node).collect();
     let full = grown.into_iter().find_map(|name| {
@@ -90,12 +94,13 @@ async fn broken(replica: &Replica, places: &mut Vec<(String, String)>) -> Option
         let used = snapshot.ledger(name).requested.get("cpu")?;
         (used > has).then(|| format!("Capacity: {name} was given {used} of {has} thousandths of a CPU"))
     });
+
     *places = now;
     moved.or(full)
 }
 
-/// A scheduler has decided and is paused before it proposes. Meanwhile nodes are added or shrink, and the next leader's scheduler
-/// binds; then the first one continues. Returns what is broken at any revision.
+/// Pauses a scheduler after it has decided and before it proposes. Meanwhile nodes are added or shrink, and the next
+/// leader's scheduler binds Pods; then the first scheduler continues. Returns the first violation of an invariant.
 async fn interleaved(seed: u64, compares: Compares) -> Option<String> {
     let mut rng = Rng::new(seed);
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -106,9 +111,11 @@ async fn interleaved(seed: u64, compares: Compares) -> Option<String> {
         (0..3 + rng.below(5)).map(|number| put(&key("pods", &format!("p{number}")), pod(100 + 100 * rng.below(3)))),
     );
     assert!(propose(&replica, Txn::new(Vec::new(), ops)).await);
+
     let mut places = Vec::new();
-    let (view, snapshot) = look(&replica).await;
+    let (view, snapshot) = read_state(&replica).await;
     let paused = bindings(&view, snapshot, compares);
+
     for _ in 0..1 + rng.below(3) {
         match rng.below(3) {
             // An empty node, which changes what a scheduler decides.
@@ -121,18 +128,19 @@ async fn interleaved(seed: u64, compares: Compares) -> Option<String> {
                 propose(&replica, Txn::new(Vec::new(), vec![put(&key("nodes", &name), node(100))])).await;
             }
             _ => {
-                let (view, snapshot) = look(&replica).await;
+                let (view, snapshot) = read_state(&replica).await;
                 propose(&replica, bindings(&view, snapshot, compares)).await;
             }
         }
-        if let Some(broken) = broken(&replica, &mut places).await {
-            return Some(broken);
+        if let Some(violation) = find_violation(&replica, &mut places).await {
+            return Some(violation);
         }
     }
+
     propose(&replica, paused).await;
-    let broken = broken(&replica, &mut places).await;
+    let violation = find_violation(&replica, &mut places).await;
     replica.shutdown().await;
-    broken
+    violation
 }
 
 /// Tries a planted bug until an interleaving breaks the rule that must catch it.
@@ -157,11 +165,17 @@ async fn a_paused_scheduler_binds_nothing_twice_and_overfills_nothing() {
 /// A binding that does not compare the Pod binds again what the next leader's scheduler has bound.
 #[tokio::test]
 async fn double_binding_is_caught() {
-    is_caught("double binding by a paused scheduler", "BoundOnce", |basis| !matches!(basis, Basis::Pod(_))).await;
+    is_caught("double binding by a paused scheduler", "BoundOnce", |subject| {
+        !matches!(subject, CompareSubject::Pod(_))
+    })
+    .await;
 }
 
 /// A binding that does not compare the node relies on resources that are taken by now.
 #[tokio::test]
 async fn capacity_checked_by_the_proposer_is_caught() {
-    is_caught("capacity checked only by the proposer", "Capacity", |basis| !matches!(basis, Basis::Shared(_))).await;
+    is_caught("capacity checked only by the proposer", "Capacity", |subject| {
+        !matches!(subject, CompareSubject::Shared(_))
+    })
+    .await;
 }

@@ -1,11 +1,11 @@
-//! Which Pods are evicted for others.
+//! Tests which Pods preemption evicts to make room for a more important Pod.
 
 use quilt_proto::Key;
 use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{NOW, chosen, cluster, node, pod, pod_key, pod_value, put, record};
-use crate::admission::Attempt;
+use crate::admission::SchedulingAttempt;
 use crate::bind::Batch;
 use crate::decide::decide;
 use crate::node::Node;
@@ -21,7 +21,7 @@ fn wanting(cpu: &str, priority: i64) -> Value {
     json!({"spec": {"priority": priority, "containers": [{"resources": {"requests": {"cpu": cpu}}}]}})
 }
 
-/// Puts a Pod with the label `app` on a node. The hour of its start is its name's length.
+/// Puts a running Pod on a node, with its name as the label `app`. The longer its name, the later it has started.
 fn run(snapshot: &mut Snapshot, node: &str, name: &str, cpu: &str, priority: i64) {
     let mut value = wanting(cpu, priority);
     value["metadata"]["labels"] = json!({"app": name});
@@ -29,7 +29,8 @@ fn run(snapshot: &mut Snapshot, node: &str, name: &str, cpu: &str, priority: i64
     put(snapshot, name, pod(name, &value), node);
 }
 
-fn guard(preemptor: &mut Preemptor, app: &str, allowed: i64) {
+/// Adds a disruption budget that allows `allowed` evictions of the Pods with the label `app`.
+fn add_budget(preemptor: &mut Preemptor, app: &str, allowed: i64) {
     let key = Key::new("c", "policy", "poddisruptionbudgets", "default", app).expect("valid");
     let selector = json!({"matchLabels": {"app": app}});
     let budget = json!({"metadata": {}, "spec": {"selector": selector}, "status": {"disruptionsAllowed": allowed}});
@@ -44,6 +45,7 @@ fn eviction(preemptor: &mut Preemptor, snapshot: &Snapshot, pod: &Pod) -> Result
     }
 }
 
+/// Describes the result of preemption: the node with the names of the victims, or the reason why there are none.
 fn outcome(preemptor: &mut Preemptor, snapshot: &Snapshot, pod: &Pod) -> String {
     assert!(chosen(decide(snapshot, pod)).contains("nodes are available"), "it fits without an eviction");
     let names = |Eviction { node, victims, .. }| {
@@ -53,7 +55,8 @@ fn outcome(preemptor: &mut Preemptor, snapshot: &Snapshot, pod: &Pod) -> String 
     eviction(preemptor, snapshot, pod).map_or_else(|reason| reason, names)
 }
 
-/// The rules by which a node is chosen, the most important first. Each case has two nodes that differ in one of them.
+/// Tests the rules by which a node is chosen, the most important first. Each case has two nodes that differ in one
+/// rule.
 #[test]
 fn the_node_with_the_least_harm_is_chosen() {
     type Running = (&'static str, &'static str, &'static str, i64);
@@ -69,19 +72,21 @@ fn the_node_with_the_least_harm_is_chosen() {
         ("the one that was started last", &[("a", "x", "2", 3), ("b", "yyy", "2", 3)], "b: yyy"),
         ("only lower priorities", &[("a", "x", "2", 10), ("b", "y", "1", 10), ("b", "yy", "1", 0)], "nowhere"),
     ];
+
     for (why, running, expected) in cases {
         let mut snapshot = cluster([two_cpus("a", 1), two_cpus("b", 2)]);
         for (node, name, cpu, priority) in running {
             run(&mut snapshot, node, name, cpu, *priority);
         }
         let mut preemptor = Preemptor::default();
-        guard(&mut preemptor, "guarded", 0);
+        add_budget(&mut preemptor, "guarded", 0);
+
         let found = outcome(&mut preemptor, &snapshot, &pod("p", &wanting("2", 10)));
         assert_eq!(found, expected, "{why}");
     }
 }
 
-/// Only as many Pods leave as needed: the least important ones, and those that a budget protects last.
+/// Only as many Pods leave as needed, the least important first. Pods that a budget protects leave last.
 #[test]
 fn what_can_stay_stays() {
     let mut snapshot = cluster([two_cpus("a", 1)]);
@@ -89,18 +94,24 @@ fn what_can_stay_stays() {
     run(&mut snapshot, "a", "middle", "1", 2);
     let mut preemptor = Preemptor::default();
     let wanted = pod("p", &wanting("1", 10));
+
     assert_eq!(outcome(&mut preemptor, &snapshot, &wanted), "a: low");
-    guard(&mut preemptor, "low", 0);
+
+    add_budget(&mut preemptor, "low", 0);
     assert_eq!(outcome(&mut preemptor, &snapshot, &wanted), "a: middle");
-    guard(&mut preemptor, "low", 1);
+
+    add_budget(&mut preemptor, "low", 1);
     assert_eq!(outcome(&mut preemptor, &snapshot, &wanted), "a: low");
+
     let mut modest = wanting("1", 10);
     modest["spec"]["preemptionPolicy"] = json!("Never");
     let refused = outcome(&mut preemptor, &snapshot, &pod("p", &modest));
     assert_eq!(refused, "preemption: not eligible due to preemptionPolicy=Never.");
-    // What does not help is tried again after a change.
+
+    // A Pod that no eviction could help is tried again after a change.
     let huge = pod("h", &wanting("3", 10));
     assert_eq!(outcome(&mut preemptor, &snapshot, &huge), "nowhere");
+
     snapshot.put_node(node("b", 2, &json!({"status": {"allocatable": {"cpu": "4", "pods": "10"}}})));
     run(&mut snapshot, "b", "large", "4", 1);
     preemptor.forget();
@@ -117,21 +128,23 @@ fn running_pods_of_unknown_priority_stay() {
         old["spec"]["nodeName"] = json!("a");
         let mut snapshot = cluster([two_cpus("a", 1)]);
         put(&mut snapshot, "old", pod("old", &old), "a");
+
         let found = outcome(&mut Preemptor::default(), &snapshot, &pod("p", &wanting("2", 10)));
         assert_eq!(found, expected, "class {class:?}");
     }
 }
 
-/// The nomination is written with the evictions. Whoever schedules after that waits until the victims have left, and keeps
-/// the room for the Pod.
+/// The nomination is written with the evictions. A scheduler that runs after that waits until the victims have left,
+/// and keeps the room for the nominated Pod.
 #[test]
 fn an_eviction_is_made_once_and_its_room_is_kept() {
     let mut snapshot = cluster([two_cpus("a", 1)]);
     run(&mut snapshot, "a", "low", "2", 1);
     let mut preemptor = Preemptor::default();
-    guard(&mut preemptor, "low", 1);
+    add_budget(&mut preemptor, "low", 1);
     let wanted = pod("p", &wanting("2", 10));
     let found = eviction(&mut preemptor, &snapshot, &wanted).expect("low leaves");
+
     let budget = json!({"metadata": {}, "spec": {}, "status": {"disruptionsAllowed": 1}});
     let read = |key: &Key| {
         let parts = key.parts();
@@ -141,12 +154,16 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
         field::set(&mut value, &["metadata", "name"], parts.name);
         Some(record(&value, 100))
     };
+
     let mut batch = Batch::default();
     let message = "0/1 nodes are available: 1 Insufficient cpu.";
-    let admitted = found.admit_changes(&wanted, message, &Attempt::new(None, NOW), &read, NOW).expect("no reviewer");
+    let admitted =
+        found.admit_changes(&wanted, message, &SchedulingAttempt::new(None, NOW), &read, NOW).expect("no reviewer");
     assert!(batch.evict(&wanted, &admitted, &preemptor.budgets, &read));
     let (txn, _) = batch.finish();
-    assert_eq!((txn.compares.len(), txn.ops.len()), (3, 3), "both Pods and the budget");
+    assert_eq!(txn.compares.len(), 3, "both Pods and the budget");
+    assert_eq!(txn.ops.len(), 3, "both Pods and the budget");
+
     let written = |index: usize| -> Value {
         let Some(quilt_proto::op::Kind::Put(put)) = &txn.ops[index].kind else { panic!("a put") };
         let value = quilt_values::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
@@ -159,10 +176,8 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!(nominated["status"]["conditions"][0]["reason"], "Unschedulable");
     assert_eq!(victim["metadata"]["deletionTimestamp"], "2026-01-08T10:00:30Z");
     let condition = &victim["status"]["conditions"][0];
-    assert_eq!(
-        (&condition["type"], &condition["reason"]),
-        (&json!("DisruptionTarget"), &json!("PreemptionByScheduler"))
-    );
+    assert_eq!(condition["type"], "DisruptionTarget");
+    assert_eq!(condition["reason"], "PreemptionByScheduler");
     assert_eq!(budget["status"]["disruptionsAllowed"], 0);
 
     // Another scheduler reads what was written.
@@ -172,6 +187,7 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     }
     let wanted = snapshot.pod(&pod_key("p")).expect("known").clone();
     assert_eq!(outcome(&mut Preemptor::default(), &snapshot, &wanted), "waits");
+
     snapshot.remove_pod(&pod_key("low"));
     let other = pod("other", &wanting("1", 9));
     assert_eq!(chosen(decide(&snapshot, &other)), "0/1 nodes are available: 1 Insufficient cpu.");
@@ -179,7 +195,7 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!(chosen(decide(&snapshot, &wanted)), "a");
 }
 
-/// The replacement of a victim would otherwise take its place, and be evicted in turn.
+/// Otherwise the replacement of a victim would take the victim's place, and be evicted in turn.
 #[test]
 fn the_anti_affinity_of_a_nominated_pod_counts() {
     let mut snapshot = cluster([node("a", 1, &json!({"metadata": {"labels": {"host": "a"}}}))]);

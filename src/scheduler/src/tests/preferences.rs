@@ -1,4 +1,4 @@
-//! What is preferred when several nodes take a Pod.
+//! Tests the scores, which choose the node when several nodes take a Pod.
 
 use serde_json::{Value, json};
 
@@ -32,20 +32,23 @@ fn values_become_points() {
     ] {
         assert_eq!(scale.points(value, 20, 80), points, "{scale:?} {value}");
     }
+
     for (scale, points) in [(Scale::More, 0), (Scale::Fewer, 100), (Scale::Between, 0), (Scale::Evenness, 100)] {
         assert_eq!(scale.points(0, 0, 0), points, "{scale:?} without differences");
     }
+
     assert_eq!(Scale::Evenness.range([3, -1, 7].into_iter()), (3, 7));
     assert_eq!(Scale::Between.range([3, -1, 7].into_iter()), (-1, 7));
 }
 
-/// The emptier node is preferred in proportion to its size, and then the one whose CPU and memory are used alike.
+/// The node with the larger free share is preferred, and then the node whose CPU and memory are used evenly.
 #[test]
 fn free_and_balanced_nodes_are_preferred() {
     let mut snapshot = cluster([sized("small", 1, "2", "4Gi"), sized("large", 2, "16", "32Gi")]);
     put(&mut snapshot, "a", requesting("a", "1", "2Gi"), "large");
     put(&mut snapshot, "b", requesting("b", "1", "2Gi"), "large");
     assert_eq!(chosen(decide(&snapshot, &requesting("p", "1", "2Gi"))), "large");
+
     let mut snapshot = cluster([sized("cpu", 1, "10", "10Gi"), sized("memory", 2, "10", "10Gi")]);
     put(&mut snapshot, "a", requesting("a", "6", "1Gi"), "cpu");
     put(&mut snapshot, "b", requesting("b", "1", "6Gi"), "memory");
@@ -53,7 +56,7 @@ fn free_and_balanced_nodes_are_preferred() {
     assert_eq!(chosen(decide(&snapshot, &requesting("p", "1", "3Gi"))), "cpu");
 }
 
-/// Taints with `PreferNoSchedule`, labels and Pods of other nodes are preferences, not conditions.
+/// Taints with `PreferNoSchedule`, preferred Pod affinity and preferred node affinity all change which node is chosen.
 #[test]
 fn preferences_are_weighed() {
     let in_zone = |name: &str, revision, zone: &str, taints: Value| {
@@ -63,6 +66,7 @@ fn preferences_are_weighed() {
     let mut snapshot =
         cluster([in_zone("a", 1, "z1", avoided), in_zone("b", 2, "z2", json!([])), in_zone("c", 3, "z3", json!([]))]);
     assert_eq!(chosen(decide(&snapshot, &pod("p", &json!({})))), "b");
+
     let cache = json!({"metadata": {"labels": {"app": "cache"}}});
     put(&mut snapshot, "cache", pod("cache", &cache), "b");
     let prefers = |kind: &str, weight: i64| {
@@ -76,10 +80,12 @@ fn preferences_are_weighed() {
     assert_eq!(chosen(decide(&snapshot, &pod("p", &json!({})))), "c", "it has fewer Pods");
     assert_eq!(chosen(decide(&snapshot, &prefers("podAffinity", 10))), "b");
     assert_eq!(chosen(decide(&snapshot, &prefers("podAntiAffinity", 10))), "c");
-    // What a Pod there prefers counts as much.
+
+    // The preferences of a running Pod count as much as those of the new Pod.
     put(&mut snapshot, "web", prefers("podAffinity", 10), "b");
     put(&mut snapshot, "cache", pod("cache", &cache), "c");
     assert_eq!(chosen(decide(&snapshot, &pod("new", &cache))), "b");
+
     let labelled = |zone: &str, weight: i64| {
         json!({"weight": weight,
         "preference": {"matchExpressions": [{"key": ZONE, "operator": "In", "values": [zone]}]}})
@@ -104,6 +110,7 @@ fn pods_are_spread_by_default() {
     for name in ["x", "y"] {
         put(&mut snapshot, name, pod(name, &json!({})), "e");
     }
+
     let owner = json!({"kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true});
     let mut places = Vec::new();
     for name in ["p0", "p1", "p2"] {
@@ -112,11 +119,12 @@ fn pods_are_spread_by_default() {
         put(&mut snapshot, name, replica, &place);
         places.push(place);
     }
+
     assert_eq!(places, ["a", "c", "e"]);
 }
 
-/// Nodes that most Pods avoid are empty, and do not hide the others: a few of these are compared, whatever the number of
-/// nodes.
+/// Nodes that most Pods avoid stay empty, and so look attractive. However many there are, they must not hide the other
+/// nodes from the search.
 #[test]
 fn avoided_nodes_are_looked_at_last() {
     let taint = |effect: &str| json!({"spec": {"taints": [{"key": "k", "effect": effect}]}});
@@ -125,7 +133,9 @@ fn avoided_nodes_are_looked_at_last() {
         node(&format!("avoided-{number}"), number + 1, &extra[usize::try_from(number % 3).expect("small")])
     });
     let mut snapshot = cluster(avoided);
+
     assert!(chosen(decide(&snapshot, &pod("p", &json!({})))).starts_with("avoided-"), "rather than nowhere");
+
     snapshot.put_node(node("good", 1_000, &json!({})));
     for number in 0..20 {
         let name = format!("p{number}");

@@ -1,4 +1,4 @@
-//! What is remembered about refused Pods.
+//! Tests the cache of the reasons why nodes refuse a Pod.
 
 use quilt_test_support::Rng;
 use serde_json::json;
@@ -7,7 +7,7 @@ use super::{chosen, cluster, node, pod, pod_key, put};
 use crate::decide::decide;
 use crate::refusals::Refusals;
 
-/// Whatever changes, the decisions are those of a scheduler that remembers nothing.
+/// After any changes, the decisions with the cache equal the decisions without it.
 #[test]
 fn a_remembered_refusal_is_as_a_new_one() {
     let mut snapshot = cluster([]);
@@ -15,6 +15,7 @@ fn a_remembered_refusal_is_as_a_new_one() {
     let mut rng = Rng::new(7);
     let mut placed = 0;
     let mut refused = 0;
+
     for step in 0..4_000 {
         let name = format!("n{}", rng.below(5));
         match rng.below(12) {
@@ -33,6 +34,7 @@ fn a_remembered_refusal_is_as_a_new_one() {
             }
             _ => drop(snapshot.remove_pod(&pod_key(&format!("p{}", rng.below(9))))),
         }
+
         for cpu in ["1", "3"] {
             let wanted = pod("new", &json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu}}}]}}));
             let expected = chosen(decide(&snapshot, &wanted));
@@ -48,6 +50,7 @@ fn a_remembered_refusal_is_as_a_new_one() {
             }
         }
     }
+
     assert!(placed > 500, "{placed} {refused}");
     assert!(refused > 500, "{placed} {refused}");
 }
@@ -58,6 +61,7 @@ fn only_changed_nodes_are_checked() {
     let mut snapshot = cluster((1..=50).map(|number| node(&format!("n{number}"), number, &json!({}))));
     let seen = snapshot.last_change();
     assert_eq!(snapshot.changed_nodes(seen).count(), 0);
+
     put(&mut snapshot, "p", pod("p", &json!({})), "n7");
     put(&mut snapshot, "q", pod("q", &json!({})), "n7");
     assert_eq!(snapshot.changed_nodes(seen).map(|name| &**name).collect::<Vec<_>>(), ["n7"]);

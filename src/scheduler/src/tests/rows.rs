@@ -1,4 +1,4 @@
-//! Objects as the API would have written them, in cluster `default`.
+//! Builds the keys and writes of test objects in the cluster `default`, as the API would have stored them.
 
 use std::time::Duration;
 

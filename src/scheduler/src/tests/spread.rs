@@ -1,4 +1,4 @@
-//! Spreading the Pods of a Workload again, move by move as its controller requests them.
+//! Tests spreading the Pods of a Quilt Workload evenly again, move by move as its controller requests them.
 
 use serde_json::json;
 
@@ -27,8 +27,11 @@ fn nodes_that_join_later_get_their_share() {
         put(&mut snapshot, &format!("w-{slot}"), owned(&format!("w-{slot}"), "w"), ["a", "b"][slot % 2]);
     }
     assert_eq!(moves(&snapshot, "w"), 0);
+
     snapshot.put_node(node("c", 3, &json!({})));
-    assert_eq!((moves(&snapshot, "w"), moves(&snapshot, "nothing")), (2, 0));
+    assert_eq!(moves(&snapshot, "w"), 2);
+    assert_eq!(moves(&snapshot, "nothing"), 0);
+
     for (slot, left) in [(5, 1), (4, 0)] {
         let old = format!("w-{slot}");
         let new = format!("moved-{slot}");
@@ -36,13 +39,16 @@ fn nodes_that_join_later_get_their_share() {
         put(&mut snapshot, &new, moved.clone(), "");
         assert_eq!(moves(&snapshot, "w"), left, "without the one that is under way");
         assert_eq!(chosen(decide(&snapshot, &moved)), "c");
+
         snapshot.remove_pod(&super::pod_key(&old));
         put(&mut snapshot, &new, moved, "c");
         assert_eq!(moves(&snapshot, "w"), left);
     }
+
     assert_eq!(held(&snapshot), [2, 2, 2]);
     let refused = chosen(decide(&snapshot, &replacement("more", "w-0")));
     assert_eq!(refused, "0/3 nodes are available: 3 node(s) would not spread the pods more evenly.");
+
     // If the Pod to replace is gone, its replacement goes wherever there is room.
     snapshot.remove_pod(&super::pod_key("w-0"));
     assert_eq!(chosen(decide(&snapshot, &replacement("more", "w-0"))), "a");
@@ -66,6 +72,7 @@ fn only_nodes_that_take_the_pods_count() {
         }
         assert_eq!(moves(&snapshot, "w"), expected, "{extra}");
     }
+
     // Pods leave a draining node anyway.
     let mut draining = json!({"spec": {"unschedulable": true}});
     merge(&mut draining, &json!({"spec": {"taints": [{"key": "quilt.sh/draining", "effect": "NoSchedule"}]}}));

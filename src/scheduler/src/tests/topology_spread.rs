@@ -1,4 +1,4 @@
-//! Topology spread constraints, with the examples of Kubernetes' manual.
+//! Tests of topology spread constraints, with the examples of Kubernetes' manual.
 
 use serde_json::{Value, json};
 
@@ -20,13 +20,14 @@ fn spread(constraints: &[Value], spec: &Value) -> Pod {
     pod("mypod", &value)
 }
 
-/// Two nodes in each zone. `pods` are the nodes of Pods with `foo: bar`.
+/// Builds a cluster with two nodes in each zone. `pods` lists the node of each Pod with the label `foo: bar`.
 fn zones(zones: &[&str], pods: &[&str]) -> Snapshot {
     let names = (1..).map(|number| format!("node{number}"));
     let nodes = zones.iter().flat_map(|zone| [zone, zone]).zip(names).zip(1..);
     let mut snapshot = cluster(nodes.map(|((zone, name), revision)| {
         node(&name, revision, &json!({"metadata": {"labels": {"zone": zone, "node": name}}}))
     }));
+
     for (index, node) in pods.iter().enumerate() {
         let name = format!("p{index}");
         put(&mut snapshot, &name, pod(&name, &json!({"metadata": {"labels": {"foo": "bar"}}})), node);
@@ -42,27 +43,32 @@ fn pods_are_spread_over_zones() {
     assert_eq!(chosen(decide(&snapshot, &spread(&[constraint("zone", &json!({}))], &json!({})))), "node4");
     let both = [constraint("zone", &json!({})), constraint("node", &json!({}))];
     assert_eq!(chosen(decide(&snapshot, &spread(&both, &json!({})))), "node4");
-    // Pods that are being deleted, or in other namespaces, do not count; a skew of 2 is allowed if it says so.
+
+    // Pods that are being deleted do not count. A skew of 2 is allowed if the constraint says so.
     let mut leaving = zones(&["zoneA", "zoneB"], &["node1", "node1", "node3"]);
     let bar = json!({"metadata": {"labels": {"foo": "bar"}}});
     put(&mut leaving, "p0", Pod { terminating: true, ..pod("p0", &bar) }, "node1");
     let at_node1 = json!({"nodeSelector": {"node": "node1"}});
     let ignoring = constraint("zone", &json!({"nodeAffinityPolicy": "Ignore"}));
     assert_eq!(chosen(decide(&leaving, &spread(std::slice::from_ref(&ignoring), &at_node1))), "node1");
+
     put(&mut leaving, "p0", pod("p0", &bar), "node1");
     assert!(chosen(decide(&leaving, &spread(&[ignoring], &at_node1))).contains(UNMATCHED));
+
     let wider = constraint("zone", &json!({"nodeAffinityPolicy": "Ignore", "maxSkew": 2}));
     assert_eq!(chosen(decide(&leaving, &spread(&[wider], &at_node1))), "node1");
 }
 
-/// By zones only node 3 is allowed, by nodes only node 2.
+/// The constraint on zones allows only node 3, and the constraint on nodes only node 2.
 #[test]
 fn constraints_may_contradict_each_other() {
     let mut snapshot = zones(&["zoneA", "zoneB"], &["node1", "node1", "node2", "node3", "node3"]);
     snapshot.remove_node("node4");
+
     let both = [constraint("zone", &json!({})), constraint("node", &json!({}))];
     let refused = chosen(decide(&snapshot, &spread(&both, &json!({}))));
     assert_eq!(refused, format!("0/3 nodes are available: 3 {UNMATCHED}."));
+
     let preferred = json!({"whenUnsatisfiable": "ScheduleAnyway"});
     let softer = [constraint("zone", &json!({})), constraint("node", &preferred)];
     assert_eq!(chosen(decide(&snapshot, &spread(&softer, &json!({})))), "node3");
@@ -75,10 +81,12 @@ fn only_nodes_that_the_pod_may_go_to_count() {
     let terms = json!([{"matchExpressions": [{"key": "zone", "operator": "NotIn", "values": ["zoneC"]}]}]);
     let elsewhere = json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}});
     let by_zone = |extra: &Value| spread(&[constraint("zone", extra)], &elsewhere);
+
     assert_eq!(chosen(decide(&snapshot, &by_zone(&json!({})))), "node4");
     let refused = chosen(decide(&snapshot, &by_zone(&json!({"nodeAffinityPolicy": "Ignore"}))));
     assert!(refused.contains(&format!("4 {UNMATCHED}")), "{refused}");
-    // The same for taints, which are ignored by default.
+
+    // Likewise for taints, which are ignored by default.
     let mut tainted = zones(&["zoneA", "zoneB"], &["node1", "node2", "node3", "node4"]);
     let extra =
         json!({"metadata": {"labels": {"zone": "zoneC"}}, "spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
@@ -88,7 +96,7 @@ fn only_nodes_that_the_pod_may_go_to_count() {
     assert!(matches!(decide(&tainted, &by_taints("Honor")), Decision::Bind { .. }));
 }
 
-/// With fewer zones than `minDomains`, one more is expected, with no Pod.
+/// With fewer zones than `minDomains`, the lowest count of Pods is taken as 0.
 #[test]
 fn too_few_domains_count_as_empty_ones() {
     let snapshot = zones(&["zoneA", "zoneB"], &["node1", "node2", "node3", "node4"]);
@@ -96,6 +104,7 @@ fn too_few_domains_count_as_empty_ones() {
         let decision = decide(&snapshot, &spread(&[constraint("zone", &json!({"minDomains": domains}))], &json!({})));
         assert_eq!(matches!(decision, Decision::Bind { .. }), fits, "{domains}");
     }
+
     let refused = chosen(decide(&snapshot, &spread(&[constraint("rack", &json!({}))], &json!({}))));
     assert_eq!(refused, format!("0/4 nodes are available: 4 {UNMATCHED} (missing required label)."));
 }
@@ -108,6 +117,7 @@ fn revisions_are_spread_on_their_own() {
     for (name, place) in [("a", "node1"), ("b", "node2")] {
         put(&mut snapshot, name, pod(name, &labels("old")), place);
     }
+
     let next = |keys: &Value| {
         let mut value = labels("new");
         merge(
@@ -116,6 +126,7 @@ fn revisions_are_spread_on_their_own() {
         );
         pod("next", &value)
     };
+
     let everywhere = json!({"nodeAffinityPolicy": "Ignore"});
     assert!(matches!(decide(&snapshot, &next(&everywhere)), Decision::Unschedulable(_)));
     let keys = json!({"nodeAffinityPolicy": "Ignore", "matchLabelKeys": ["pod-template-hash"]});
@@ -126,6 +137,7 @@ fn revisions_are_spread_on_their_own() {
 fn constraints_do_not_multiply_their_keys() {
     let constraints: Vec<Value> = (0..100).map(|at| constraint(&format!("{at:x<2000}"), &json!({}))).collect();
     let pod = spread(&constraints, &json!({}));
+
     let filter = |at: usize| &pod.rules.spread[at].on.topology.nodes;
     assert!(std::sync::Arc::ptr_eq(filter(0), filter(1)));
     let copied = pod.rules.spread.iter().map(|constraint| constraint.on.topology.also.concat().len());

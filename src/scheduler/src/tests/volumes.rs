@@ -1,4 +1,4 @@
-//! Pods go where they can use their volumes.
+//! Tests that Pods go only to nodes where they can use their volumes.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -20,7 +20,8 @@ fn claim(snapshot: &mut Snapshot, name: &str, value: &Value) {
     store(snapshot, "persistentvolumeclaims", name, value.clone());
 }
 
-fn on(host: &str) -> Value {
+/// Builds a volume that only the node `host` can use.
+fn volume_on(host: &str) -> Value {
     let terms = json!([{"matchExpressions": [{"key": "host", "operator": "In", "values": [host]}]}]);
     json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}})
 }
@@ -37,39 +38,49 @@ fn using(name: &str, claim: &str) -> Pod {
     )
 }
 
-/// At the feature level at which Pods do not wait for their volumes.
+/// Runs with the rules of the older feature level, at which Pods do not wait for their volumes.
 #[test]
 fn pods_follow_their_volumes() {
     let mut snapshot = two_hosts();
     snapshot.volumes_mut().binds_at_once = true;
+
     let missing = "0/2 nodes are available: persistentvolumeclaim \"data\" not found.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), missing);
+
     claim(&mut snapshot, "data", &json!({"spec": {}}));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
+
     // The claim has no volume yet, so the first Pod decides where that will be.
     put(&mut snapshot, "first", using("first", "data"), "b");
     put(&mut snapshot, "other", pod("other", &json!({})), "b");
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "b");
     assert_eq!(chosen(decide(&snapshot, &pod("p", &json!({})))), "a");
+
     snapshot.remove_pod(&pod_key("first"));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
+
     claim(&mut snapshot, "data", &json!({"spec": {"volumeName": "pv"}}));
     let lost = "0/2 nodes are available: 2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s).";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), lost);
-    assert!(store(&mut snapshot, "persistentvolumes", "pv", on("b")));
-    assert!(!store(&mut snapshot, "persistentvolumes", "pv", on("b")));
+
+    assert!(store(&mut snapshot, "persistentvolumes", "pv", volume_on("b")));
+    assert!(!store(&mut snapshot, "persistentvolumes", "pv", volume_on("b")));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "b");
-    store(&mut snapshot, "persistentvolumes", "pv", on("c"));
+
+    store(&mut snapshot, "persistentvolumes", "pv", volume_on("c"));
     let elsewhere = "0/2 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), elsewhere);
+
     store(&mut snapshot, "persistentvolumes", "pv", json!({}));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
+
     claim(&mut snapshot, "data", &json!({"metadata": {"deletionTimestamp": "2026-01-08T10:00:00Z"}}));
     let leaving = "0/2 nodes are available: persistentvolumeclaim \"data\" is being deleted.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), leaving);
 }
 
-/// The second Pod waits on every node until the first has ended. A more important one evicts the first, and no other.
+/// With `ReadWriteOncePod`, a second Pod waits until the first has ended. A more important Pod evicts the first, and no
+/// other.
 #[test]
 fn a_claim_for_one_pod_has_one_pod() {
     let mut snapshot = cluster([node("a", 1, &json!({})), node("b", 2, &json!({}))]);
@@ -88,12 +99,14 @@ fn a_claim_for_one_pod_has_one_pod() {
                  mode already in-use by another pod.";
     assert_eq!(chosen(decide(&snapshot, &second)), taken);
     assert!(matches!(Preemptor::default().preempt(&snapshot, &second), Preemption::Nowhere(None)));
+
     let important = Pod { priority: 10, ..second.clone() };
     let Preemption::Evict(eviction) = Preemptor::default().preempt(&snapshot, &important) else {
         panic!("nobody is evicted")
     };
     let victims: Vec<_> = eviction.victims.iter().map(|victim| victim.key.clone()).collect();
-    assert_eq!((eviction.node.as_str(), victims), ("b", vec![Some(pod_key("first"))]));
+    assert_eq!(eviction.node, "b");
+    assert_eq!(victims, [Some(pod_key("first"))]);
 
     put(&mut snapshot, "first", Pod { terminating: true, ..using("first", "data") }, "b");
     assert_eq!(chosen(decide(&snapshot, &second)), taken, "it still runs");
@@ -101,7 +114,7 @@ fn a_claim_for_one_pod_has_one_pod() {
     assert_eq!(chosen(decide(&snapshot, &second)), "a");
 }
 
-/// Where a Pod goes whose claim is not bound, by what else there is.
+/// Tests where a Pod with an unbound claim goes, depending on the storage classes, volumes and capacities that exist.
 #[test]
 fn unbound_claims_choose_among_nodes() {
     const NONE: &str = "2 node(s) didn't find available persistent volumes to bind";
@@ -112,7 +125,7 @@ fn unbound_claims_choose_among_nodes() {
     };
     let fixed = || waiting(json!({"provisioner": "kubernetes.io/no-provisioner"}));
     let volume = |host: &'static str, size: &str| {
-        let mut volume = on(host);
+        let mut volume = volume_on(host);
         merge(&mut volume, &json!({"spec": {"storageClassName": "fast", "capacity": {"storage": size}}}));
         ("persistentvolumes", host, volume)
     };
@@ -124,6 +137,7 @@ fn unbound_claims_choose_among_nodes() {
     let reporting = || ("csidrivers", "disks", json!({"spec": {"storageCapacity": true}}));
     let room = json!({"storageClassName": "fast", "capacity": "5Gi", "nodeTopology": {"matchLabels": {"host": "b"}}});
     let full = json!({"spec": {"drivers": [{"name": "disks", "allocatable": {"count": 0}}]}});
+
     let table = [
         (vec![], "pod has unbound immediate PersistentVolumeClaims"),
         (vec![waiting(json!({"volumeBindingMode": "Immediate"}))], "pod has unbound immediate PersistentVolumeClaims"),
@@ -137,6 +151,7 @@ fn unbound_claims_choose_among_nodes() {
         (vec![waiting(json!({})), reporting(), ("csistoragecapacities", "room", room)], "b"),
         (vec![waiting(json!({})), ("csinodes", "a", full)], "b"),
     ];
+
     for (row, (objects, expected)) in table.into_iter().enumerate() {
         let mut snapshot = two_hosts();
         for (resource, name, value) in [data(json!({}))].into_iter().chain(objects) {
@@ -147,7 +162,7 @@ fn unbound_claims_choose_among_nodes() {
     }
 }
 
-/// The binder passes over it, so the Pod would wait for ever.
+/// The controller that binds claims would skip such a volume, so the Pod would wait for ever.
 #[test]
 fn a_reserved_volume_of_another_mode_does_not_choose_the_node() {
     let mut snapshot = two_hosts();
@@ -155,7 +170,7 @@ fn a_reserved_volume_of_another_mode_does_not_choose_the_node() {
     store(&mut snapshot, "storageclasses", "fast", class);
     claim(&mut snapshot, "data", &json!({"spec": {"storageClassName": "fast"}}));
 
-    let mut volume = on("b");
+    let mut volume = volume_on("b");
     merge(&mut volume, &json!({"spec": {"volumeMode": "Block", "claimRef": {"namespace": "default", "name": "data"}}}));
     store(&mut snapshot, "persistentvolumes", "disk", volume);
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
@@ -166,14 +181,17 @@ fn an_ephemeral_volume_needs_a_claim_of_its_pod() {
     let mut snapshot = two_hosts();
     let pod = pod("p", &json!({"spec": {"volumes": [{"name": "tmp", "ephemeral": {}}]}}));
     assert!(chosen(decide(&snapshot, &pod)).contains("waiting for ephemeral volume controller"));
-    store(&mut snapshot, "persistentvolumes", "pv", on("b"));
-    let of = |owner: &str| {
+
+    store(&mut snapshot, "persistentvolumes", "pv", volume_on("b"));
+    let claim_of = |owner: &str| {
         let metadata = json!({"ownerReferences": [{"uid": owner, "controller": true}]});
         json!({"metadata": metadata, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}})
     };
-    claim(&mut snapshot, "p-tmp", &of("another"));
+
+    claim(&mut snapshot, "p-tmp", &claim_of("another"));
     assert!(chosen(decide(&snapshot, &pod)).contains("pod is not owner"));
-    claim(&mut snapshot, "p-tmp", &of("uid-p"));
+
+    claim(&mut snapshot, "p-tmp", &claim_of("uid-p"));
     assert_eq!(chosen(decide(&snapshot, &pod)), "b");
 }
 
