@@ -1,5 +1,6 @@
-//! The bugs that can be planted into the simulation itself: mistakes of a disk, of the code that uses it, and of clients
-//! that propose transactions. Those of `quilt-raft` are in `cluster-tests/simulation/raft/src/mutants.rs`.
+//! The bugs that can be planted into the simulation itself, to test that its invariants catch them: mistakes of a disk,
+//! of the code that uses it, and of clients that propose transactions. The bugs that can be planted into `quilt-raft`
+//! are in `cluster-tests/simulation/raft/src/mutants.rs`.
 
 use std::cell::Cell;
 
@@ -25,7 +26,7 @@ pub(crate) enum Bug {
     PurgePastDurable,
     /// A store error loses the rows of an entry, and apply continues.
     WriteSkipped,
-    /// What a crash left of a snapshot install counts as the state.
+    /// The partial state that a crash leaves during a snapshot install is used as the state.
     HalfInstalled,
     /// A snapshot lacks the outcomes of answered requests.
     SessionsNotInSnapshot,
@@ -33,9 +34,9 @@ pub(crate) enum Bug {
     MembershipNotInSnapshot,
     /// A pod is bound without comparing its revision.
     BindUnchecked,
-    /// Uses of a token are counted by the client, not in the entry that admits.
+    /// The uses of a token are counted without comparing its revision in the transaction that uses it.
     TokenUnchecked,
-    /// A subnet that looks free is taken without a key that must not exist.
+    /// A subnet that looks free is taken without the precondition that its key does not exist.
     SubnetUnchecked,
 }
 

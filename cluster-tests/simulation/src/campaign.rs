@@ -1,4 +1,4 @@
-//! Runs many seeds one after the other and sums up the results.
+//! Runs a *campaign*: the simulated worlds of many seeds, one after the other, and sums up their results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,8 +19,9 @@ pub struct Verdict {
     pub pace: Pace,
     /// The first invariant that was violated.
     pub violation: Option<Violation>,
-    /// Over everything that happened. The same for the same seed and options.
+    /// A hash of everything that happened. It is the same for the same seed and options.
     pub trace_hash: u64,
+    /// The number of lines in the trace.
     pub lines: u64,
     pub simulated: Duration,
     pub tally: Tally,
@@ -39,7 +40,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Worlds of one pace, added up.
+/// The totals of several worlds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sum {
     pub worlds: u64,
@@ -60,6 +61,7 @@ pub struct Report {
     pub sums: BTreeMap<Pace, Sum>,
     /// The worlds with a violation.
     pub failed: Vec<Verdict>,
+    /// The real time that the campaign took.
     pub real: Duration,
 }
 
@@ -94,6 +96,7 @@ impl fmt::Display for Report {
         let simulated = all.simulated.as_secs_f64();
         let real = self.real.as_secs_f64();
         let failed: Vec<u64> = self.failed.iter().map(|verdict| verdict.seed).collect();
+
         writeln!(f, "all   {all}")?;
         write!(
             f,
@@ -113,7 +116,7 @@ pub(crate) fn run_one(seed: u64, options: &Options) -> Verdict {
         let what = text.unwrap_or_default();
         Verdict {
             seed,
-            pace: options.pace.unwrap_or_else(|| Pace::of(seed)),
+            pace: options.pace.unwrap_or_else(|| Pace::for_seed(seed)),
             violation: Some(Violation { invariant: "nothing panics", at_ms: 0, what }),
             trace_hash: 0,
             lines: 0,
@@ -123,7 +126,7 @@ pub(crate) fn run_one(seed: u64, options: &Options) -> Verdict {
     })
 }
 
-/// Runs kept seeds, each as it was found, and calls `each` after every one.
+/// Runs seeds that have found a bug before, each with its original options, and calls `each` after every seed.
 pub fn replay(kept: &[Kept], mut each: impl FnMut(&Verdict)) -> Report {
     let began = Instant::now();
     let mut report = Report::default();

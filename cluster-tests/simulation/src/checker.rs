@@ -1,4 +1,5 @@
-//! Passes everything that happens to all invariants, and adds it to the trace.
+//! [`Checker`] passes every observation of a simulated world to all invariants, adds it to the trace, and keeps the
+//! first violation.
 
 use std::io::Write as _;
 
@@ -28,22 +29,22 @@ struct CheckerState {
 
 pub(crate) struct Checker {
     state: Mutex<CheckerState>,
-    /// How many votes were given to other replicas, and who gave the last one.
+    /// How many votes were granted to other replicas, and which replica granted the last one.
     votes: watch::Sender<(u64, u64)>,
 }
 
 impl Checker {
-    /// Every line of the trace is also written to `dump`.
+    /// Creates a checker with all invariants. Every line of the trace is also written to `dump`.
     pub(crate) fn new(dump: Option<std::fs::File>) -> Self {
-        Self::of(invariant::all(), dump)
+        Self::with_invariants(invariant::all(), dump)
     }
 
-    /// Without invariants.
+    /// Creates a checker without invariants.
     pub(crate) fn silent() -> Self {
-        Self::of(Vec::new(), None)
+        Self::with_invariants(Vec::new(), None)
     }
 
-    fn of(invariants: Vec<Box<dyn Invariant>>, dump: Option<std::fs::File>) -> Self {
+    fn with_invariants(invariants: Vec<Box<dyn Invariant>>, dump: Option<std::fs::File>) -> Self {
         let state = CheckerState {
             invariants,
             facts: Facts::default(),
@@ -61,6 +62,7 @@ impl Checker {
         {
             self.votes.send_modify(|votes| *votes = (votes.0 + 1, *replica));
         }
+
         let mut state = self.state.lock();
         let state = &mut *state;
         state.trace.observe(now_ns(), observation);
@@ -68,6 +70,7 @@ impl Checker {
         if state.dump.is_some() {
             state.write(&line(observation));
         }
+
         if state.violation.is_some() {
             return;
         }
@@ -79,17 +82,18 @@ impl Checker {
                 break;
             }
         }
+
         if let Some(violation) = state.violation.clone() {
             state.note(&format!("VIOLATION {violation:?}"));
         }
     }
 
-    /// Records what no invariant checks: a fault, a phase.
+    /// Adds a line to the trace that no invariant checks, such as a fault or a phase.
     pub(crate) fn note(&self, what: &str) {
         self.state.lock().note(what);
     }
 
-    /// Notifies of votes for other replicas: how many there were, and who gave the last one.
+    /// Subscribes to the number of votes granted to other replicas, and the replica that granted the last one.
     pub(crate) fn votes(&self) -> watch::Receiver<(u64, u64)> {
         self.votes.subscribe()
     }
@@ -124,6 +128,7 @@ impl Checker {
         if state.violation.is_some() {
             return;
         }
+
         let found =
             state.invariants.iter_mut().find_map(|invariant| Some((invariant.name(), invariant.close().err()?)));
         if let Some((invariant, what)) = found {
@@ -146,7 +151,7 @@ impl CheckerState {
 
     fn write(&mut self, what: &str) {
         if let Some(dump) = &mut self.dump {
-            // A shorter trace is all that a failed write costs.
+            // A failed write only shortens the dump, so the error is ignored.
             let _ = writeln!(dump, "{:>12} {what}", now_ns() / 1_000);
         }
     }

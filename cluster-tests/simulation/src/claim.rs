@@ -1,6 +1,6 @@
-//! Clients that compete for limited resources: the binding of a pod, uses of a token, subnets. Their transactions look
-//! like the product's: they compare what they change, and claim what must be unique by creating a key that must not
-//! exist.
+//! Simulated clients that compete for limited resources: the binding of a pod, the uses of a join token, and subnets.
+//! Their transactions look like the product's: they compare the revisions of what they change, and claim what must be
+//! unique by creating a key that must not exist.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ const TOKENS: u64 = 2;
 const NODES: u64 = 6;
 const SUBNETS: u64 = 8;
 
-/// What a key of this module holds.
+/// The parsed value of a key that these clients write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim<'a> {
     /// A pod that is not bound yet.
     Waiting,
     /// A pod that is bound to a node.
     Placed(&'a str),
-    /// A token: its serial number, how many it admits, and how many it has admitted.
+    /// A token: its serial number, how many identities it may admit, and how many it has admitted.
     Token(&'a str, u64, u64),
     /// An identity that the token with this serial number admitted.
     Admitted(&'a str),
@@ -35,14 +35,14 @@ pub(crate) enum Claim<'a> {
     Held,
 }
 
-/// Parses a value. `None` for those of other clients.
+/// Parses a value. Returns `None` for the values of other kinds of client.
 pub(crate) fn parse_claim(value: &[u8]) -> Option<Claim<'_>> {
     let text = std::str::from_utf8(value).ok()?;
     let words: Vec<&str> = text.split(' ').collect();
     match words[..] {
         ["waiting", ..] => Some(Claim::Waiting),
         ["on", node, ..] => Some(Claim::Placed(node)),
-        ["token", serial, of, used, ..] => Some(Claim::Token(serial, of.parse().ok()?, used.parse().ok()?)),
+        ["token", serial, uses_max, used, ..] => Some(Claim::Token(serial, uses_max.parse().ok()?, used.parse().ok()?)),
         ["admitted", serial, ..] => Some(Claim::Admitted(serial)),
         ["holds", subnet, ..] => Some(Claim::Holds(subnet.parse().ok()?)),
         ["held", ..] => Some(Claim::Held),
@@ -55,29 +55,35 @@ fn key(resource: &str, name: &str) -> Key {
 }
 
 /// The revision to compare with, unless a planted bug leaves out the comparison.
-fn unless(bug: Bug, revision: u64) -> Option<Revision> {
+fn expected_unless_planted(bug: Bug, revision: u64) -> Option<Revision> {
     (!bug.is_planted()).then(|| Revision::new(revision))
 }
 
 impl Client {
+    /// Makes one random attempt to claim a resource.
     pub(crate) async fn claim(&mut self, host: &Host, replica: &Replica) {
         let wanted = match self.rng.below(3) {
             0 => self.place(host, replica).await,
             1 => self.redeem(host, replica).await,
             _ => self.allocate(host, replica).await,
         };
-        if let Some(wanted) = wanted.filter(|wanted| !wanted.is_empty()) {
-            if self.rng.percent(25) {
-                // A scheduler that was paused continues from an old state.
-                let still = self.rng.between(1, 2 * self.sim.plan.think_ms_max);
-                self.sim.think(Duration::from_millis(still)).await;
-            }
-            self.propose(host, replica, wanted).await;
+        let Some(wanted) = wanted.filter(|wanted| !wanted.is_empty()) else { return };
+
+        if self.rng.percent(25) {
+            // Pause, so that the proposal is based on an old state, like that of a scheduler that was paused.
+            let pause_ms = self.rng.between(1, 2 * self.sim.plan.think_ms_max);
+            self.sim.think(Duration::from_millis(pause_ms)).await;
         }
+        self.propose(host, replica, wanted).await;
     }
 
     /// Reads keys from this replica's own state, as a cache would.
-    async fn held(&mut self, host: &Host, replica: &Replica, keys: Vec<Key>) -> Option<Vec<(Key, Option<Record>)>> {
+    async fn read_stale(
+        &mut self,
+        host: &Host,
+        replica: &Replica,
+        keys: Vec<Key>,
+    ) -> Option<Vec<(Key, Option<Record>)>> {
         let asked = replica.clone();
         let looking = run_on(host, async move {
             let view = asked.read(Consistency::Stale, Duration::from_secs(2)).await.ok()?;
@@ -96,8 +102,9 @@ impl Client {
         let first = self.rng.below(PODS);
         let pods =
             (0..self.rng.between(1, 3)).map(|more| key("pods", &format!("p{}", (first + more) % PODS))).collect();
+
         let mut wanted = Vec::new();
-        for (pod, record) in self.held(host, replica, pods).await? {
+        for (pod, record) in self.read_stale(host, replica, pods).await? {
             let Some(record) = record else {
                 wanted.push(self.write(pod, "waiting", Some(Revision::new(0))));
                 continue;
@@ -105,7 +112,11 @@ impl Client {
             match parse_claim(&record.value) {
                 Some(Claim::Waiting) => {
                     let place = format!("on node-{}", self.rng.below(NODES));
-                    wanted.push(self.write(pod, &place, unless(Bug::BindUnchecked, record.mod_revision)));
+                    wanted.push(self.write(
+                        pod,
+                        &place,
+                        expected_unless_planted(Bug::BindUnchecked, record.mod_revision),
+                    ));
                 }
                 _ if self.rng.percent(30) => {
                     let expected = Some(Revision::new(record.mod_revision));
@@ -117,24 +128,26 @@ impl Client {
         Some(wanted)
     }
 
-    /// Uses a token in the transaction that admits. Creates tokens that do not exist, and deletes those that are used
-    /// up.
+    /// Uses a token in the same transaction that admits an identity. Creates tokens that do not exist, and deletes
+    /// tokens that are used up.
     async fn redeem(&mut self, host: &Host, replica: &Replica) -> Option<Vec<PlannedWrite>> {
         let token = key("tokens", &format!("t{}", self.rng.below(TOKENS)));
-        let (token, record) = self.held(host, replica, vec![token]).await?.pop()?;
+        let (token, record) = self.read_stale(host, replica, vec![token]).await?.pop()?;
         let Some(record) = record else {
             let fresh = format!("token {} {} 0", self.unique(), self.rng.between(1, 4));
             return Some(vec![self.write(token, &fresh, Some(Revision::new(0)))]);
         };
-        let Some(Claim::Token(serial, of, used)) = parse_claim(&record.value) else { return None };
-        if used < of {
+
+        let Some(Claim::Token(serial, uses_max, used)) = parse_claim(&record.value) else { return None };
+        if used < uses_max {
             let admitted = key("identities", &self.unique());
-            let counted = format!("token {serial} {of} {}", used + 1);
+            let counted = format!("token {serial} {uses_max} {}", used + 1);
             return Some(vec![
-                self.write(token, &counted, unless(Bug::TokenUnchecked, record.mod_revision)),
+                self.write(token, &counted, expected_unless_planted(Bug::TokenUnchecked, record.mod_revision)),
                 self.write(admitted, &format!("admitted {serial}"), Some(Revision::new(0))),
             ]);
         }
+
         let expected = Some(Revision::new(record.mod_revision));
         Some(vec![PlannedWrite { key: token, value: None, ttl_ms: 0, expected }])
     }
@@ -144,14 +157,15 @@ impl Client {
         let node = key("nodes", &format!("n{}", self.rng.below(NODES)));
         let index = |subnet: u64| key("subnets", &format!("s{subnet}"));
         let keys = std::iter::once(node).chain((0..SUBNETS).map(index)).collect();
-        let mut held = self.held(host, replica, keys).await?;
+        let mut held = self.read_stale(host, replica, keys).await?;
         let (node, record) = held.remove(0);
+
         match record.as_ref().map(|record| (parse_claim(&record.value), record.mod_revision)) {
             None => {
                 let free = held.iter().position(|(_, taken)| taken.is_none())? as u64;
                 Some(vec![
                     self.write(node, &format!("holds {free}"), Some(Revision::new(0))),
-                    self.write(index(free), "held", unless(Bug::SubnetUnchecked, 0)),
+                    self.write(index(free), "held", expected_unless_planted(Bug::SubnetUnchecked, 0)),
                 ])
             }
             Some((Some(Claim::Holds(subnet)), revision)) if self.rng.percent(50) => {

@@ -1,4 +1,4 @@
-//! Clients: they write and read through random replicas and record every request and answer.
+//! Simulated clients. They write and read through random replicas, and report every request and answer to the checker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::node::run_on;
 use crate::observation::{Observation, Outcome, Write};
 use crate::world::{CLUSTER, Simulation};
 
-/// Keys with a TTL.
+/// The number of keys with a TTL.
 const EXPIRING: u64 = 4;
 
 fn expiring(number: u64) -> Key {
@@ -32,12 +32,14 @@ pub(crate) struct Client {
     pub(crate) sim: Arc<Simulation>,
     pub(crate) number: u64,
     pub(crate) rng: Rng,
+    /// The number of unique values that the client has made.
     pub(crate) made: u64,
     pub(crate) kind: ClientKind,
 }
 
 pub(crate) struct PlannedWrite {
     pub(crate) key: Key,
+    /// `None` deletes the key.
     pub(crate) value: Option<Bytes>,
     pub(crate) ttl_ms: u64,
     /// The revision the key must be at.
@@ -53,13 +55,14 @@ pub(crate) enum ClientKind {
 }
 
 impl Client {
+    /// Returns a text that no client has used before.
     pub(crate) fn unique(&mut self) -> String {
         self.made += 1;
         format!("c{}-{}", self.number, self.made)
     }
 
     fn value(&mut self) -> Bytes {
-        // Of many sizes, so that batches reach their limits in bytes at odd places.
+        // Values have many sizes, so that batches reach their limits in bytes at varying places.
         let padding = usize::try_from(self.rng.below(200)).unwrap_or(0);
         format!("{}-{}", self.unique(), "x".repeat(padding)).into()
     }
@@ -78,6 +81,7 @@ impl Client {
             let think = Duration::from_millis(self.rng.between(1, self.sim.plan.think_ms_max));
             self.sim.think(think).await;
             let Some((host, replica)) = self.any_replica() else { continue };
+
             if self.kind == ClientKind::Claims {
                 self.claim(&host, &replica).await;
                 continue;
@@ -88,6 +92,7 @@ impl Client {
                 self.read(&host, &replica, consistency).await;
                 continue;
             }
+
             match self.rng.below(80) {
                 0..30 => self.put(&host, &replica, 1).await,
                 30..42 => self.create(&host, &replica).await,
@@ -120,15 +125,17 @@ impl Client {
         self.propose(host, replica, vec![PlannedWrite { key, value: Some(value), ttl_ms: 0, expected }]).await;
     }
 
+    /// Reads a key, and writes it with a compare-and-swap on the revision that was read.
     async fn swap(&mut self, host: &Host, replica: &Replica) {
         let key = self.any_key();
         let value = self.value();
         let asked = replica.clone();
-        let of = key.clone();
+        let read_key = key.clone();
         let held = run_on(host, async move {
             let view = asked.read(Consistency::Stale, Duration::from_secs(2)).await.ok()?;
-            view.get(&of).ok().map(|record| record.map_or(0, |record| record.mod_revision))
+            view.get(&read_key).ok().map(|record| record.map_or(0, |record| record.mod_revision))
         });
+
         let Some(Some(held)) = held.await else { return };
         let expected = Some(Revision::new(held));
         self.propose(host, replica, vec![PlannedWrite { key, value: Some(value), ttl_ms: 0, expected }]).await;
@@ -168,18 +175,23 @@ impl Client {
                 expected: wanted.expected.map(Revision::get),
             })
             .collect();
+
         let mut txn = Txn::new(Vec::new(), Vec::new());
         for PlannedWrite { key, value, ttl_ms, expected } in wanted {
-            txn.compares.extend(expected.map(|revision| Compare::at(&key, revision)));
+            if let Some(revision) = expected {
+                txn.compares.push(Compare::at(&key, revision));
+            }
             txn.ops.push(match value {
                 Some(value) => Put { key: key.bytes().clone(), value, ttl_ms, ..Put::default() }.into(),
                 None => Op::delete(&key),
             });
         }
+
         let checker = Arc::clone(&self.sim.checker);
         checker.observe(&Observation::Requested { request, writes: &writes });
         let asked = replica.clone();
         let answer = run_on(host, async move { asked.propose(txn, deadline).await }).await;
+
         let outcome = match answer {
             Some(Ok(Decision::Applied { first, last, .. })) => Outcome::Applied(first.get(), last.get()),
             Some(Ok(Decision::Rejected { .. })) => Outcome::Rejected,
@@ -195,6 +207,7 @@ impl Client {
             }
             Some(Err(_)) | None => Outcome::Unknown,
         };
+
         checker.observe(&Observation::Answered { request, outcome: outcome.clone() });
         outcome
     }
@@ -202,10 +215,11 @@ impl Client {
     async fn read(&mut self, host: &Host, replica: &Replica, consistency: Consistency) {
         let keys: Vec<Key> = (0..self.rng.between(1, 3)).map(|_| self.any_key()).collect();
         let checker = Arc::clone(&self.sim.checker);
-        let read = (consistency == Consistency::Linearizable).then(|| self.sim.next_number());
+        let read = if consistency == Consistency::Linearizable { Some(self.sim.next_number()) } else { None };
         if let Some(read) = read {
             checker.observe(&Observation::ReadBegan { read });
         }
+
         if let Some(ReadResult { revision, found, written }) = read_keys(host, replica, consistency, keys).await {
             let replica = replica.id().0;
             checker.observe(&Observation::ReadEnded { read, replica, revision, found: &found, written: &written });
@@ -216,12 +230,13 @@ impl Client {
 pub(crate) struct ReadResult {
     /// The revision of the view.
     pub(crate) revision: u64,
+    /// The keys with their values in the latest state, which hides expired keys.
     pub(crate) found: Vec<(Bytes, Option<Bytes>)>,
-    /// The same keys, read at that revision.
+    /// The keys with their values at `revision`, which includes expired keys that are not deleted yet.
     pub(crate) written: Vec<(Bytes, Option<Bytes>)>,
 }
 
-/// Reads some keys, and all that have a TTL. `None` when the replica cannot answer.
+/// Reads the given keys, and all keys that have a TTL. `None` when the replica cannot answer.
 pub(crate) async fn read_keys(
     host: &Host,
     replica: &Replica,

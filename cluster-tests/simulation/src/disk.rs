@@ -1,8 +1,9 @@
 //! The modelled disk of one machine. It outlives the replica, and a crash leaves only what was synced.
 //!
-//! The log is a file of framed operations in sectors. What was written but not synced survives the death of the
+//! The Raft log is a file of framed operations in sectors. What was written but not synced survives the death of the
 //! process. A power cut leaves a prefix of it, usually cut at a sector, and the last sector may be torn. The state has
-//! no log of its own: what was not flushed is lost with the process. Either may be ahead of the other.
+//! no write-ahead log: what was not flushed is lost with the process. So after a crash either the log or the state may
+//! be ahead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,41 +27,41 @@ use crate::snapshot::Snapshots;
 
 /// The unit that a disk writes atomically, unless it tears.
 const SECTOR_BYTES: usize = 512;
-/// One write in this many fills the memtable, which is then flushed: small, usual and large ones.
+/// One write in this many fills the memtable, which is then flushed. Each disk draws one of these values.
 const FLUSH_ONE_IN: [u64; 3] = [15, 100, 300];
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncModel {
-    /// The least and the most that a sync takes.
+    /// The shortest and the longest duration of a sync.
     pub(crate) sync_us: (u64, u64),
-    /// The next sync fails.
+    /// Whether the next sync fails.
     pub(crate) fail_next: bool,
 }
 
 /// One operation on the log file.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Operation {
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5")]
-    kind: Option<Kind>,
+    #[prost(oneof = "OperationKind", tags = "1, 2, 3, 4, 5")]
+    kind: Option<OperationKind>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-enum Kind {
+enum OperationKind {
     #[prost(message, tag = "1")]
-    Append(Framed),
+    Append(StoredRecord),
     #[prost(bytes = "bytes", tag = "2")]
     Vote(Bytes),
     /// The first index that is removed.
     #[prost(uint64, tag = "3")]
     Truncate(u64),
     #[prost(message, tag = "4")]
-    Purge(Framed),
+    Purge(StoredRecord),
     #[prost(bytes = "bytes", tag = "5")]
     Committed(Bytes),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Framed {
+struct StoredRecord {
     #[prost(uint64, tag = "1")]
     index: u64,
     #[prost(uint64, tag = "2")]
@@ -71,31 +72,31 @@ struct Framed {
     payload: Bytes,
 }
 
-/// What a restart finds in the log.
+/// The content of the log that a restart finds.
 #[derive(Clone, Default)]
-struct Image {
+struct LogImage {
     records: BTreeMap<u64, LogRecord>,
     purged: Option<LogPosition>,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
 }
 
-impl Image {
-    fn take(&mut self, kind: Kind) {
+impl LogImage {
+    fn apply(&mut self, kind: OperationKind) {
         match kind {
-            Kind::Append(Framed { index, term, leader, payload }) => {
+            OperationKind::Append(StoredRecord { index, term, leader, payload }) => {
                 self.records.insert(index, LogRecord { index, term, leader, payload });
             }
-            Kind::Vote(vote) => self.vote = Some(vote),
-            Kind::Truncate(end) => {
+            OperationKind::Vote(vote) => self.vote = Some(vote),
+            OperationKind::Truncate(end) => {
                 self.records.split_off(&end);
             }
-            Kind::Purge(Framed { index, term, leader, .. }) => {
+            OperationKind::Purge(StoredRecord { index, term, leader, .. }) => {
                 let beyond = u64::from(Bug::PurgedTooFar.is_planted());
                 self.records = self.records.split_off(&(index + 1 + beyond));
                 self.purged = Some(LogPosition { index, term, leader });
             }
-            Kind::Committed(committed) => self.committed = Some(committed),
+            OperationKind::Committed(committed) => self.committed = Some(committed),
         }
     }
 
@@ -105,14 +106,16 @@ impl Image {
     }
 }
 
-fn frame(kind: Kind) -> Vec<u8> {
+/// Encodes an operation with its length and checksum.
+fn frame(kind: OperationKind) -> Vec<u8> {
     let body = Operation { kind: Some(kind) }.encode_to_vec();
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     [&length.to_be_bytes()[..], &xxhash_rust::xxh3::xxh3_64(&body).to_be_bytes(), &body].concat()
 }
 
-/// Removes one whole frame from the front, if there is one.
-fn unframe(bytes: &[u8]) -> Option<(Kind, &[u8])> {
+/// Decodes the frame at the front of `bytes`, if it is complete and intact. Returns its operation and the remaining
+/// bytes.
+fn unframe(bytes: &[u8]) -> Option<(OperationKind, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (sum, rest) = rest.split_first_chunk::<8>()?;
     let body = rest.get(..usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
@@ -124,22 +127,23 @@ fn unframe(bytes: &[u8]) -> Option<(Kind, &[u8])> {
 
 #[derive(Clone)]
 pub(crate) struct DiskState {
-    /// Counts starts. Handles of earlier starts do nothing any more.
+    /// Incremented at each start and crash. Handles with an earlier number do nothing any more.
     boot: u64,
     sync_model: SyncModel,
-    /// It reports that no space is free, and still takes writes, as within the reserve.
+    /// Whether the disk reports that no space is free. It still takes writes, like a disk that has only its reserve
+    /// left.
     is_full: bool,
     flush_one_in: u64,
     rng: Rng,
-    synced: Image,
-    /// Written after that, but not synced.
+    synced: LogImage,
+    /// The frames that were written after `synced`, but not synced.
     written: Vec<u8>,
     flushed: Rows,
     unflushed: Vec<Batch>,
     snapshot: Option<Arc<InMemorySnapshot>>,
     syncs: u64,
     was_reverted: bool,
-    /// Why the replica has marked its log. The next start drops all entries.
+    /// Why the replica has marked its log as damaged. The next start drops all entries.
     damage: Option<String>,
     loss: Option<Loss>,
 }
@@ -159,7 +163,7 @@ pub(crate) enum CrashKind {
     Power,
 }
 
-fn put(rows: &mut Rows, batch: &Batch) {
+fn apply_batch(rows: &mut Rows, batch: &Batch) {
     for write in &batch.writes {
         let family = rows.entry(write.family).or_default();
         match &write.value {
@@ -191,7 +195,7 @@ impl Disk {
             is_full: false,
             flush_one_in: *rng.child(2).pick(&FLUSH_ONE_IN).expect("there are some"),
             rng,
-            synced: Image::default(),
+            synced: LogImage::default(),
             written: Vec::new(),
             flushed: Rows::new(),
             unflushed: Vec::new(),
@@ -212,7 +216,7 @@ impl Disk {
         self.state.lock().is_full = is_full;
     }
 
-    /// Whether it has room, and syncs succeed in the usual time.
+    /// Whether the disk has room, and its syncs succeed in the usual time `sync_us`.
     pub(crate) fn is_sound(&self, sync_us: (u64, u64)) -> bool {
         let state = self.state.lock();
         !state.is_full && !state.sync_model.fail_next && state.sync_model.sync_us == sync_us
@@ -236,21 +240,23 @@ impl Disk {
 
     /// Flushes what was applied so far, as a full memtable does.
     pub(crate) fn flush_state(&self) {
-        Rocks::flush_all(&mut self.state.lock());
+        SimulatedStore::flush_all(&mut self.state.lock());
     }
 
-    /// Must be called before the tasks of the replica are dropped.
+    /// Discards what a crash loses. Must be called before the tasks of the replica are dropped.
     pub(crate) fn crash(&self, end: CrashKind) {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.boot += 1;
+
         let unflushed = std::mem::take(&mut state.unflushed);
         if Bug::AppliedIndexApart.is_planted() {
             for mut batch in unflushed {
                 batch.writes.retain(|write| write.key != row::MACHINE);
-                put(&mut state.flushed, &batch);
+                apply_batch(&mut state.flushed, &batch);
             }
         }
+
         let mut bytes = std::mem::take(&mut state.written);
         if end == CrashKind::Power {
             let kept = usize::try_from(state.rng.between(0, bytes.len() as u64)).unwrap_or(0);
@@ -263,42 +269,46 @@ impl Disk {
                 bytes[torn..].fill(0);
             }
         }
+
         // The file system keeps the bytes it has; recovery removes the incomplete frame.
         let mut rest = &bytes[..];
         while let Some((kind, tail)) = unframe(rest) {
-            state.synced.take(kind);
+            state.synced.apply(kind);
             rest = tail;
         }
+
         if Bug::TailCutTooFar.is_planted() {
             state.synced.records.pop_last();
         }
     }
 
-    /// Opens what a restart finds, on a host.
+    /// Opens the log and the state as a restart finds them, for a replica on `host`.
     pub(crate) fn boot(&self, host: &Host) -> Parts {
         let (log, store, boot) = {
             let mut state = self.state.lock();
             state.boot += 1;
             if state.damage.take().is_some() {
-                state.synced = Image { vote: state.synced.vote.take(), ..Image::default() };
+                state.synced = LogImage { vote: state.synced.vote.take(), ..LogImage::default() };
                 state.loss = Some(Loss::Unknown);
             }
 
             let log = MemoryLog::new();
-            let unheard = || -> Completion { Box::new(|_| {}) };
+            let no_completion = || -> Completion { Box::new(|_| {}) };
             let image = &state.synced;
             if let Some(vote) = &image.vote {
-                log.save_vote(vote.clone(), unheard());
+                log.save_vote(vote.clone(), no_completion());
             }
             if let Some(committed) = &image.committed {
                 log.save_committed(committed.clone());
             }
             if let Some(purged) = image.purged {
-                log.purge(purged, unheard());
+                log.purge(purged, no_completion());
             }
-            log.append(image.records.values().cloned().collect(), unheard());
+            log.append(image.records.values().cloned().collect(), no_completion());
+
             let store = MemoryStore::new();
             store.load(state.flushed.clone());
+
             let vote = image.vote.as_ref().and_then(|vote| model::vote(vote));
             let found = machine_row(&state.flushed).as_ref().map(mark);
             let held: Vec<_> = image.records.values().map(|record| (record.index, record.term)).collect();
@@ -307,10 +317,16 @@ impl Disk {
             self.checker.observe(&Observation::Booted { replica, vote, bounds, log: &held, mark: found });
             (log, store, state.boot)
         };
-        let log =
-            Arc::new(Log { disk: self.clone(), boot, visible: log, queue: Mutex::default(), wake: Notify::new() });
+
+        let log = Arc::new(SimulatedLog {
+            disk: self.clone(),
+            boot,
+            visible: log,
+            queue: Mutex::default(),
+            wake: Notify::new(),
+        });
         drop(host.spawn(Arc::clone(&log).write_behind()));
-        let store = Arc::new(Rocks { disk: self.clone(), boot, visible: store });
+        let store = Arc::new(SimulatedStore { disk: self.clone(), boot, visible: store });
         Parts { store: Arc::clone(&store) as Arc<dyn Store>, log, snapshots: Arc::new(Snapshots::new(store)) }
     }
 
@@ -320,25 +336,25 @@ impl Disk {
 }
 
 /// The log as one start of a replica sees it.
-struct Log {
+struct SimulatedLog {
     disk: Disk,
     boot: u64,
     visible: MemoryLog,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriteQueue>,
     wake: Notify,
 }
 
 #[derive(Default)]
-struct Queue {
+struct WriteQueue {
     bytes: Vec<u8>,
-    /// What a planted bug writes after the next sync.
+    /// Frames that a planted bug writes only after the next sync.
     late: Vec<u8>,
     waiting: Vec<Completion>,
     stopped: Option<Arc<str>>,
 }
 
-impl Log {
-    /// Writes and syncs what is queued, then completes it.
+impl SimulatedLog {
+    /// The log's writer task: writes and syncs what is queued, then calls the completions.
     async fn write_behind(self: Arc<Self>) {
         loop {
             while self.queue.lock().waiting.is_empty() {
@@ -356,6 +372,7 @@ impl Log {
             } else {
                 waiting
             };
+
             let (takes, fails) = {
                 let mut state = self.disk.state.lock();
                 if state.boot != self.boot {
@@ -366,8 +383,9 @@ impl Log {
                 (state.rng.between(least, most), std::mem::take(&mut state.sync_model.fail_next))
             };
             sleep(Duration::from_micros(takes)).await;
+
             if fails && Bug::FailedSyncIgnored.is_planted() {
-                // The page cache takes the pages for clean now.
+                // After a failed sync, the page cache marks the pages as clean.
                 self.disk.state.lock().written.clear();
             } else if fails {
                 let reason: Arc<str> = "the modelled disk failed a sync".into();
@@ -380,6 +398,7 @@ impl Log {
                 }
                 return;
             }
+
             let last = {
                 let mut state = self.disk.state.lock();
                 let state = &mut *state;
@@ -389,13 +408,14 @@ impl Log {
                 let written = std::mem::take(&mut state.written);
                 let mut rest = &written[..];
                 while let Some((kind, tail)) = unframe(rest) {
-                    state.synced.take(kind);
+                    state.synced.apply(kind);
                     rest = tail;
                 }
                 state.syncs += 1;
                 state.synced.last()
             };
             self.disk.checker.observe(&Observation::Synced { replica: self.disk.replica, last });
+
             let mut completed = waiting;
             if Bug::CompletedOutOfOrder.is_planted() {
                 completed.append(&mut self.queue.lock().waiting);
@@ -406,15 +426,16 @@ impl Log {
         }
     }
 
-    /// Makes a change visible and queues it.
+    /// Makes a change visible to readers and queues it for the writer. Returns whether the change was accepted.
     fn change(
         &self,
         done: Option<Completion>,
-        frames: impl IntoIterator<Item = Kind>,
+        frames: impl IntoIterator<Item = OperationKind>,
         visible: impl FnOnce(&MemoryLog, Completion),
     ) -> bool {
         if !self.disk.is_current(self.boot) {
-            return false; // The replica is gone, and nobody waits for an answer.
+            // The replica is gone, so no caller waits for an answer.
+            return false;
         }
         if let Some(reason) = self.queue.lock().stopped.clone() {
             if let Some(done) = done {
@@ -422,6 +443,7 @@ impl Log {
             }
             return false;
         }
+
         let refused = Arc::new(Mutex::new(None));
         let error = Arc::clone(&refused);
         visible(&self.visible, Box::new(move |result| *error.lock() = result.err()));
@@ -432,12 +454,15 @@ impl Log {
             }
             return false;
         }
+
         let mut queue = self.queue.lock();
         for kind in frames {
             queue.bytes.extend(frame(kind));
         }
         let wakes = done.is_some();
-        queue.waiting.extend(done);
+        if let Some(done) = done {
+            queue.waiting.push(done);
+        }
         drop(queue);
         if wakes {
             self.wake.notify_one();
@@ -446,17 +471,18 @@ impl Log {
     }
 }
 
-fn framed(record: &LogRecord) -> Framed {
+fn to_stored_record(record: &LogRecord) -> StoredRecord {
     let LogRecord { index, term, leader, payload } = record;
-    Framed { index: *index, term: *term, leader: *leader, payload: payload.clone() }
+    StoredRecord { index: *index, term: *term, leader: *leader, payload: payload.clone() }
 }
 
-impl LogEngine for Log {
+impl LogEngine for SimulatedLog {
     fn append(&self, records: Vec<LogRecord>, done: Completion) {
         let before = self.visible.bounds().last.map(|last| (last.index, last.term));
-        let frames: Vec<_> = records.iter().map(|record| Kind::Append(framed(record))).collect();
+        let frames: Vec<_> = records.iter().map(|record| OperationKind::Append(to_stored_record(record))).collect();
         let seen = records.clone();
-        if self.change(Some(done), frames, |log, done| log.append(records, done)) {
+        let is_accepted = self.change(Some(done), frames, |log, done| log.append(records, done));
+        if is_accepted {
             self.disk.checker.observe(&Observation::Appended { replica: self.disk.replica, before, records: &seen });
         }
     }
@@ -471,27 +497,39 @@ impl LogEngine for Log {
             }
             done(result);
         });
+
         // Record observations in the order in which they may become known.
-        let voted = seen.map(|(term, candidate, leads)| Observation::Voted { replica, term, candidate, leads });
-        let frames = [Kind::Vote(vote.clone())];
-        let taken = if Bug::VoteNotSynced.is_planted() {
-            if self.change(None, frames, |log, done| log.save_vote(vote, done)) {
-                voted.inspect(|voted| self.disk.checker.observe(voted));
+        let observe_vote = || {
+            if let Some((term, candidate, leads)) = seen {
+                self.disk.checker.observe(&Observation::Voted { replica, term, candidate, leads });
+            }
+        };
+        let frames = [OperationKind::Vote(vote.clone())];
+
+        if Bug::VoteNotSynced.is_planted() {
+            let is_accepted = self.change(None, frames, |log, done| log.save_vote(vote, done));
+            if is_accepted {
+                observe_vote();
                 done(Ok(()));
             }
             return;
-        } else if Bug::VoteReordered.is_planted() {
-            self.queue.lock().late.extend(frame(Kind::Vote(vote.clone())));
+        }
+
+        let is_accepted = if Bug::VoteReordered.is_planted() {
+            self.queue.lock().late.extend(frame(OperationKind::Vote(vote.clone())));
             self.change(Some(done), [], |log, done| log.save_vote(vote, done))
         } else {
             self.change(Some(done), frames, |log, done| log.save_vote(vote, done))
         };
-        voted.filter(|_| taken).inspect(|voted| self.disk.checker.observe(voted));
+        if is_accepted {
+            observe_vote();
+        }
     }
 
     fn truncate_after(&self, index: Option<u64>, done: Completion) {
-        let frames = [Kind::Truncate(index.map_or(0, |index| index + 1))];
-        if self.change(Some(done), frames, |log, done| log.truncate_after(index, done)) {
+        let frames = [OperationKind::Truncate(index.map_or(0, |index| index + 1))];
+        let is_accepted = self.change(Some(done), frames, |log, done| log.truncate_after(index, done));
+        if is_accepted {
             self.disk.checker.observe(&Observation::Truncated { replica: self.disk.replica, after: index });
         }
     }
@@ -501,15 +539,16 @@ impl LogEngine for Log {
             Some(last) if Bug::PurgePastDurable.is_planted() => last,
             _ => upto,
         };
-        let frames = [Kind::Purge(Framed { index, term, leader, payload: Bytes::new() })];
-        if self.change(Some(done), frames, |log, done| log.purge(upto, done)) {
+        let frames = [OperationKind::Purge(StoredRecord { index, term, leader, payload: Bytes::new() })];
+        let is_accepted = self.change(Some(done), frames, |log, done| log.purge(upto, done));
+        if is_accepted {
             let covered = self.disk.state.lock().snapshot.as_ref().map(|kept| kept.position().index);
             self.disk.checker.observe(&Observation::Purged { replica: self.disk.replica, upto: upto.index, covered });
         }
     }
 
     fn save_committed(&self, committed: Bytes) {
-        self.change(None, [Kind::Committed(committed.clone())], |log, _| log.save_committed(committed));
+        self.change(None, [OperationKind::Committed(committed.clone())], |log, _| log.save_committed(committed));
     }
 
     fn read(&self, range: std::ops::Range<u64>) -> Result<Vec<LogRecord>, LogError> {
@@ -571,34 +610,36 @@ impl LogEngine for Log {
 }
 
 /// The state as one start of a replica sees it.
-pub(crate) struct Rocks {
+pub(crate) struct SimulatedStore {
     disk: Disk,
     boot: u64,
     visible: MemoryStore,
 }
 
-impl Rocks {
+impl SimulatedStore {
     pub(crate) fn is_full(&self) -> bool {
         self.disk.state.lock().is_full
     }
 
     fn flush_all(state: &mut DiskState) {
         for batch in std::mem::take(&mut state.unflushed) {
-            put(&mut state.flushed, &batch);
+            apply_batch(&mut state.flushed, &batch);
         }
     }
 
-    /// All flushed rows, and the machine state among them.
+    /// Flushes the state, and returns all its rows and the decoded row of the state machine.
     pub(crate) fn checkpoint(&self) -> Option<(Rows, MachineState)> {
         let mut state = self.disk.state.lock();
         if state.boot != self.boot {
             return None;
         }
+
         Self::flush_all(&mut state);
         let machine = machine_row(&state.flushed)?;
         Some((state.flushed.clone(), machine))
     }
 
+    /// The newest snapshot on the disk.
     pub(crate) fn kept(&self) -> Option<Arc<InMemorySnapshot>> {
         self.disk.state.lock().snapshot.clone()
     }
@@ -625,13 +666,15 @@ impl Rocks {
             }
             state.snapshot = Some(snapshot);
         }
+
         self.visible.load(rows.clone());
         if let Some(machine) = machine_row(rows) {
             self.disk.checker.observe(&Observation::Installed { replica: self.disk.replica, mark: mark(&machine) });
         }
     }
 
-    fn show(&self, batch: &Batch) {
+    /// Reports the changes of a written batch to the checker.
+    fn observe_batch(&self, batch: &Batch) {
         let mut machine = None;
         let mut records = BTreeMap::new();
         let mut changes = BTreeMap::new();
@@ -641,7 +684,7 @@ impl Rocks {
                 Family::Meta if write.key == row::MACHINE => machine = MachineState::decode(value.clone()).ok(),
                 Family::Versions => {
                     if let Some((_, revision)) = row::split_version(&write.key) {
-                        let record = Record::decode(value.clone()).ok().filter(|_| !value.is_empty());
+                        let record = if value.is_empty() { None } else { Record::decode(value.clone()).ok() };
                         records.insert(revision.get(), record);
                     }
                 }
@@ -655,6 +698,7 @@ impl Rocks {
                 _ => {}
             }
         }
+
         let Some(machine) = machine else { return };
         let changes: Vec<_> = changes
             .into_iter()
@@ -668,6 +712,7 @@ impl Rocks {
                 (revision, Changed { key: change.key, value, expires_ms, kind, previous, txn_end })
             })
             .collect();
+
         let voters = model::membership(&machine.membership).unwrap_or_default();
         let voters: Vec<Vec<u64>> = voters.into_iter().map(|set| set.into_iter().collect()).collect();
         let replica = self.disk.replica;
@@ -676,7 +721,7 @@ impl Rocks {
     }
 }
 
-impl Store for Rocks {
+impl Store for SimulatedStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.visible.get(family, key)
     }
@@ -715,8 +760,9 @@ impl Store for Rocks {
                 Self::flush_all(&mut state);
             }
         }
+
         self.visible.write(batch)?;
-        self.show(batch);
+        self.observe_batch(batch);
         Ok(())
     }
 

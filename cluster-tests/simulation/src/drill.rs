@@ -1,5 +1,5 @@
-//! Drills: one fault is repeated on three replicas, and its cost is measured. The other worlds show that nothing
-//! forbidden happens under any fault; these show how well the control plane copes.
+//! Drills: simulations that repeat one fault on three replicas and measure its cost. The random simulations show that
+//! nothing forbidden happens under any fault; drills show how fast the control plane recovers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct Cost {
     pub elections: u64,
     /// How long each write took, from the leader's death if it had died.
     pub writes_ms: Vec<u64>,
-    /// The same for reads.
+    /// How long each read took, from the leader's death.
     pub reads_ms: Vec<u64>,
     /// Real time and cluster time that passed.
     pub passed_ms: (u64, u64),
@@ -61,29 +61,34 @@ impl Drill {
         let key = Key::new(CLUSTER, "", "things", "last", "word").expect("a valid key");
         let writing = async move { replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), WRITTEN_WITHIN).await };
         let written = run_on(&host, writing).await;
+
         if !matches!(written, Some(Ok(_))) {
             self.sim.checker.fail("writes go on", format!("{written:?}"));
             return None;
         }
+
         self.cost.writes_ms.push(now_ms() - since_ms);
         Some(())
     }
 
-    /// The other writes of drills change nothing.
+    /// Writes one key, so that there is history to compact. The other writes of drills delete an absent key, which
+    /// changes nothing.
     async fn make_history(&self) -> Option<()> {
         let (host, replica) = self.leader().await.replica()?;
         let key = Key::new(CLUSTER, "", "things", "first", "word").expect("a valid key");
         let writes = &[Write { key: key.bytes().clone(), value: Some("v".into()), expected: None }];
         self.sim.checker.observe(&Observation::Requested { request: 0, writes });
+
         let txn = Txn::new(vec![], vec![Op::put(&key, "v")]);
         run_on(&host, async move { replica.propose(txn, WRITTEN_WITHIN).await }).await?.ok().map(drop)
     }
 
-    /// Starts a linearizable read on a replica. The result is when it succeeded.
+    /// Starts a linearizable read on a replica. The future returns the time at which the read succeeded.
     fn read(&self, node: &Node) -> Option<impl Future<Output = Option<u64>> + use<>> {
         let (host, replica) = node.replica()?;
         let reading = host
             .spawn(async move { replica.read(Consistency::Linearizable, WRITTEN_WITHIN).await.ok().map(|_| now_ms()) });
+
         let checker = Arc::clone(&self.sim.checker);
         Some(async move {
             let read_at = reading.await.ok().flatten();
@@ -116,22 +121,27 @@ fn drill(seed: u64, what: impl AsyncFnOnce(&mut Drill) -> Option<()>) -> Cost {
     let mut world = World::new(seed);
     let sim = Simulation::new(seed, plan, None, Arc::clone(&checker));
     let mut drill = Drill { sim: Arc::clone(&sim), cost: Cost::default() };
+
     world.run(async {
         sim.start_cluster().await?;
         sim.nodes().iter().filter_map(|node| node.host()).for_each(|host| host.set_wall_offset_ms(-WALL_BEHIND_MS));
         let first = drill.leader().await;
         drill.write(&first, now_ms()).await?;
         drill.cost.writes_ms.clear();
+
         let began = now_ms();
         let cluster = drill.cluster_ms().await?;
         let elections = checker.tally().elections;
+
         what(&mut drill).await?;
+
         drill.cost.elections = checker.tally().elections - elections;
         let (host, replica) = drill.leader().await.replica()?;
         drill.cost.floor = status(&host, &replica).await.ok()?.history.floor;
         drill.cost.passed_ms = (now_ms() - began, drill.cluster_ms().await? - cluster);
         Some(())
     });
+
     checker.close();
     sim.end();
     Cost { violation: checker.violation(), ..drill.cost }
@@ -146,6 +156,7 @@ pub fn leaders_die(seed: u64, times: u32, idle: Duration) -> Cost {
             sleep(idle).await;
             let leader = drill.leader().await;
             let other = drill.sim.nodes().into_iter().find(|node| node.id != leader.id)?;
+
             let died = now_ms();
             leader.crash(CrashKind::Process, &drill.sim);
             drill.write(&other, died).await?;
@@ -156,8 +167,8 @@ pub fn leaders_die(seed: u64, times: u32, idle: Duration) -> Cost {
     })
 }
 
-/// Kills the leader's process `times` times, just after a write that one follower has missed: in turn the one with
-/// the lower and with the higher id. That follower then reads and writes.
+/// Kills the leader's process `times` times, just after a write that one follower has missed: alternately the follower
+/// with the lower and with the higher id. That follower then reads and writes.
 #[must_use]
 pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
     drill(seed, async |drill| {
@@ -168,14 +179,17 @@ pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
             drill.sim.net.cut(leader.id, behind.id);
             drill.write(&leader, now_ms()).await?;
             drill.cost.writes_ms.pop();
+
             let died = now_ms();
             leader.crash(CrashKind::Process, &drill.sim);
             // The reset arrives first, and the entry is lost with the connection.
             sleep(Duration::from_millis(1)).await;
             drill.sim.net.heal_all();
+
             let reading = drill.read(&behind)?;
             drill.write(&behind, died).await?;
             drill.cost.reads_ms.push(reading.await? - died);
+
             leader.start(&drill.sim);
             leader.host()?.set_wall_offset_ms(-WALL_BEHIND_MS);
         }
@@ -206,6 +220,7 @@ pub fn hosts_starve(seed: u64, most: Duration, lasts: Duration) -> Cost {
     drill(seed, async |drill| {
         let nodes = drill.sim.nodes();
         nodes.iter().filter_map(|node| node.host()).for_each(|host| host.starve(most));
+
         let end = now_ns() + u64::try_from(lasts.as_nanos()).ok()?;
         for node in nodes.iter().cycle() {
             if now_ns() >= end {
@@ -214,6 +229,7 @@ pub fn hosts_starve(seed: u64, most: Duration, lasts: Duration) -> Cost {
             drill.write(node, now_ms()).await?;
             sleep(Duration::from_secs(1)).await;
         }
+
         nodes.iter().filter_map(|node| node.host()).for_each(|host| host.starve(Duration::ZERO));
         Some(())
     })

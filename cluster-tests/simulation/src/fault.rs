@@ -1,4 +1,5 @@
-//! FaultInjector: what breaks, when, and for how long. Everything is drawn from the seed.
+//! [`FaultInjector`] decides what breaks in a simulated world, when, and for how long. Everything is drawn from the
+//! seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +27,13 @@ pub enum Fault {
     Cut,
     /// The network is partitioned in two.
     Partition,
-    /// A leader receives nothing and soon sends nothing either, until another one leads. Then the peers' delayed
+    /// A leader receives nothing and soon sends nothing either, until another replica leads. Then the peers' delayed
     /// messages arrive one peer after the other.
     IsolateLeader,
-    /// Some connections to or from one replica cannot be opened. Open ones go on.
+    /// Some connections to or from one replica cannot be opened. Open connections keep working.
     Firewall,
-    /// A replica gets another address: nobody can dial it, and it dials the others. In half of all cases it comes back
-    /// with that address from a power cut of all, before the others.
+    /// A replica gets another address: no peer can dial it, but it can dial its peers. In half of all cases all
+    /// replicas lose power, and it comes back first, with the new address.
     ChangeAddress,
     /// A replica with a full or a slow disk joins, and is removed again.
     UnfitJoiner,
@@ -53,13 +54,13 @@ pub enum Fault {
     Restart,
     /// The links of one replica get a delay within the supported round trip, and keep it.
     SlowLinks,
-    /// It is never drawn: a world with such a fault has no other, and is not healed.
+    /// A fault that never heals. It is never drawn at random: a world with such a fault has no other.
     Lasting(Lasting),
 }
 
 impl Fault {
-    /// `drawn` is below 100.
-    const fn of(drawn: u64) -> Self {
+    /// Maps a random number below 100 to a fault.
+    const fn from_percentile(drawn: u64) -> Self {
         match drawn {
             0..16 => Self::Crash,
             16..19 => Self::Firewall,
@@ -103,37 +104,42 @@ impl FaultInjector {
         }
     }
 
-    fn any(&mut self) -> Option<Arc<Node>> {
+    fn pick_node(&mut self) -> Option<Arc<Node>> {
         let nodes = self.sim.nodes();
         self.rng.pick(&nodes).cloned()
     }
 
     /// Draws how long a fault lasts. In long worlds one fault in four is long too.
-    fn lasts(&mut self, least_ms: u64, most_ms: u64) -> u64 {
+    fn draw_duration_ms(&mut self, least_ms: u64, most_ms: u64) -> u64 {
         let times = self.sim.plan.pace.long_fault();
         let most_ms = if times > 1 && self.rng.percent(25) { most_ms * times } else { most_ms };
         self.rng.between(least_ms, most_ms)
     }
 
-    /// The leader in half of all cases, else any replica.
+    /// Picks the leader in half of all cases, and otherwise any replica.
     fn victim(&mut self) -> Option<Arc<Node>> {
         if self.rng.percent(50)
             && let Some(leader) = self.sim.leader()
         {
             return Some(leader);
         }
-        self.any()
+        self.pick_node()
     }
 
     async fn inject(&mut self) {
         let Some(victim) = self.victim() else { return };
         self.sim.checker.count(|tally| tally.faults += 1);
         let kind = if self.rng.percent(60) { CrashKind::Power } else { CrashKind::Process };
-        let drawn = Fault::of(self.rng.below(100));
+        let drawn = Fault::from_percentile(self.rng.below(100));
+
         match self.sim.only.unwrap_or(drawn) {
             Fault::Crash => {
                 victim.crash(kind, &self.sim);
-                let down = if self.rng.percent(20) { self.lasts(5_000, 40_000) } else { self.rng.between(20, 3_000) };
+                let down = if self.rng.percent(20) {
+                    self.draw_duration_ms(5_000, 40_000)
+                } else {
+                    self.rng.between(20, 3_000)
+                };
                 self.restart_later(victim, down);
             }
             Fault::CrashAll => {
@@ -178,7 +184,7 @@ impl FaultInjector {
                 }
             }
             Fault::Restart => {
-                // So quick that peers hardly notice.
+                // The restart is so quick that peers hardly notice.
                 victim.crash(CrashKind::Process, &self.sim);
                 let down = self.rng.between(1, 50);
                 self.restart_later(victim, down);
@@ -186,12 +192,14 @@ impl FaultInjector {
         }
     }
 
-    /// The next replica that votes for another one loses power right after it, and is back before the election is over.
+    /// Crashes `victim`. The next replica that votes for another one then loses power right after its vote, and is back
+    /// before the election is over.
     fn crash_voter(&mut self, victim: &Arc<Node>) {
         self.sim.checker.note(&format!("crash {}, and the next voter", victim.id));
         let mut votes = self.sim.checker.votes();
         let after_us = self.rng.between(0, 3_000);
         let down_ms = self.rng.between(1, 30);
+
         let sim = Arc::clone(&self.sim);
         drop(self.sim.spawn(async move {
             let voted = {
@@ -202,6 +210,7 @@ impl FaultInjector {
             if !voted {
                 return;
             }
+
             let voter = votes.borrow().1;
             sleep(Duration::from_micros(after_us)).await;
             let Some(node) = sim.nodes().into_iter().find(|node| node.id == voter) else { return };
@@ -211,6 +220,7 @@ impl FaultInjector {
                 node.start(&sim);
             }
         }));
+
         victim.crash(CrashKind::Process, &self.sim);
         let down = self.rng.between(20, 2_000);
         self.restart_later(Arc::clone(victim), down);
@@ -224,7 +234,7 @@ impl FaultInjector {
         }));
     }
 
-    fn later(&mut self, after_ms: u64, what: impl FnOnce(&Simulation) + Send + 'static) {
+    fn run_later(&mut self, after_ms: u64, what: impl FnOnce(&Simulation) + Send + 'static) {
         let sim = Arc::clone(&self.sim);
         drop(self.sim.spawn(async move {
             sleep(ms(after_ms)).await;
@@ -251,6 +261,7 @@ impl FaultInjector {
         for node in self.sim.nodes() {
             if self.rng.percent(50) { one.push(node.id) } else { other.push(node.id) }
         }
+
         let both = one.iter().flat_map(|here| other.iter().flat_map(|there| [(*here, *there), (*there, *here)]));
         let cut = both.collect();
         self.cut_all(cut);
@@ -260,8 +271,12 @@ impl FaultInjector {
         let (inbound, outbound) = *self.rng.one(&[(100, 0), (0, 100), (70, 70)]);
         let mut blocked = Vec::new();
         for other in self.sim.nodes().iter().filter(|other| other.id != victim.id) {
-            blocked.extend(self.rng.percent(inbound).then_some((other.id, victim.id)));
-            blocked.extend(self.rng.percent(outbound).then_some((victim.id, other.id)));
+            if self.rng.percent(inbound) {
+                blocked.push((other.id, victim.id));
+            }
+            if self.rng.percent(outbound) {
+                blocked.push((victim.id, other.id));
+            }
         }
         self.block_all(blocked).await;
     }
@@ -269,6 +284,7 @@ impl FaultInjector {
     async fn change_address(&mut self, victim: Arc<Node>) {
         let others: Vec<_> = self.sim.nodes().into_iter().filter(|other| other.id != victim.id).collect();
         let blocked = others.iter().map(|other| (other.id, victim.id)).collect();
+
         if self.rng.percent(50) {
             self.sim.nodes().iter().for_each(|node| node.crash(CrashKind::Power, &self.sim));
             self.restart_later(victim, 100);
@@ -282,14 +298,17 @@ impl FaultInjector {
         self.block_all(blocked).await;
     }
 
-    /// Blocks dials until a majority has shown that it serves, and for a while after that, beside the next faults.
+    /// Blocks new connections until a majority has shown that it serves. They stay blocked for a while after that,
+    /// during the next faults.
     async fn block_all(&mut self, blocked: Vec<(u64, u64)>) {
         self.sim.checker.note(&format!("block {blocked:?}"));
         blocked.iter().for_each(|(from, to)| self.sim.net.block(*from, *to));
+
         sleep(ms(self.rng.between(0, 4_000))).await;
         majority::check(&self.sim).await;
-        let lasts = self.lasts(100, 10_000);
-        self.later(lasts, move |sim| {
+
+        let lasts = self.draw_duration_ms(100, 10_000);
+        self.run_later(lasts, move |sim| {
             sim.checker.note(&format!("unblock {blocked:?}"));
             blocked.into_iter().for_each(|(from, to)| sim.net.unblock(from, to));
         });
@@ -297,7 +316,11 @@ impl FaultInjector {
 
     async fn unfit_joiner(&mut self) {
         let leader = self.sim.leader().and_then(|node| node.replica());
-        let Some((host, replica)) = leader.filter(|_| self.sim.all_nodes().len() < NODES_MAX) else { return };
+        let Some((host, replica)) = leader else { return };
+        if self.sim.all_nodes().len() >= NODES_MAX {
+            return;
+        }
+
         let node = self.sim.add_node();
         let is_full = self.rng.percent(60);
         if is_full {
@@ -305,26 +328,32 @@ impl FaultInjector {
         } else {
             node.disk.set_sync_model(SyncModel { sync_us: (500_000, 3_000_000), fail_next: false });
         }
+
         node.start(&self.sim);
         let joined = run_on(&host, join(replica.clone(), Arc::clone(&node))).await;
         self.sim.checker.note(&format!("join {}, full: {is_full}: {joined:?}", node.id));
+
         sleep(ms(2_000)).await;
         majority::check(&self.sim).await;
+
         let id = ReplicaId(node.id);
-        if run_on(&host, async move { replica.admin().remove(id).await }).await == Some(Ok(())) {
+        let removed = run_on(&host, async move { replica.admin().remove(id).await }).await;
+        if removed == Some(Ok(())) {
             node.crash(CrashKind::Process, &self.sim);
             self.sim.retire(node.id);
         }
+
         node.disk.set_full(false);
         node.disk.set_sync_model(SyncModel { sync_us: self.sim.plan.sync_us, fail_next: false });
     }
 
-    /// Isolates a leader, first only for incoming messages, until another one is elected. Then it receives what its
-    /// peers had sent, from one peer after the other, from the new leader last.
+    /// Isolates a leader, at first only for incoming messages, until another replica is elected. Then the old leader
+    /// receives what its peers had sent, from one peer after the other, and from the new leader last.
     async fn isolate_leader(&mut self) {
         let Some(leader) = self.sim.leader() else { return };
         let id = leader.id;
         let mut peers: Vec<_> = self.sim.nodes().iter().map(|node| node.id).filter(|peer| *peer != id).collect();
+
         self.sim.checker.note(&format!("isolate leader {id}"));
         for peer in &peers {
             self.sim.net.cut(*peer, id);
@@ -333,10 +362,12 @@ impl FaultInjector {
         for peer in &peers {
             self.sim.net.cut(id, *peer);
         }
-        // Less than it takes to give up a connection.
+
+        // The isolation is shorter than the timeout after which a connection is given up.
         let lasts = self.rng.between(1_000, 3_000);
         let apart = self.rng.between(1, 100);
         let first = usize::try_from(self.rng.below(1 + peers.len() as u64)).unwrap_or(0);
+
         let sim = Arc::clone(&self.sim);
         drop(self.sim.spawn(async move {
             sleep(ms(lasts)).await;
@@ -344,6 +375,7 @@ impl FaultInjector {
             let middle = first.min(peers.len());
             peers.rotate_left(middle);
             peers.sort_by_key(|peer| Some(*peer) == leads);
+
             sim.checker.note(&format!("{id} receives from {peers:?}"));
             for peer in &peers {
                 sim.net.heal(*peer, id);
@@ -355,11 +387,13 @@ impl FaultInjector {
         }));
     }
 
-    /// Makes the state ahead of the replica's own log, by entries that others hold, and cuts the power.
+    /// Lets a replica apply entries that only other replicas have synced, so that its state is ahead of its own log,
+    /// and cuts the power.
     async fn state_ahead_of_log(&mut self, victim: &Arc<Node>) {
         let sync_us = self.rng.between(100_000, 1_000_000);
         self.sim.checker.note(&format!("slow log of {}: {sync_us} us", victim.id));
         victim.disk.set_sync_model(SyncModel { sync_us: (sync_us, sync_us), fail_next: false });
+
         sleep(ms(self.rng.between(20, 900))).await;
         victim.disk.flush_state();
         victim.crash(CrashKind::Power, &self.sim);
@@ -373,8 +407,9 @@ impl FaultInjector {
         for (from, to) in &cut {
             self.sim.net.cut(*from, *to);
         }
-        let lasts = self.lasts(100, 10_000);
-        self.later(lasts, move |sim| {
+
+        let lasts = self.draw_duration_ms(100, 10_000);
+        self.run_later(lasts, move |sim| {
             sim.checker.note(&format!("heal {cut:?}"));
             for (from, to) in cut {
                 sim.net.heal(from, to);
@@ -387,9 +422,10 @@ impl FaultInjector {
         self.sim.checker.note(&format!("pause {}", victim.id));
         host.pause();
         self.sim.net.looked_at();
-        let lasts = self.lasts(50, 6_000);
+
+        let lasts = self.draw_duration_ms(50, 6_000);
         let id = victim.id;
-        self.later(lasts, move |sim| {
+        self.run_later(lasts, move |sim| {
             sim.checker.note(&format!("resume {id}"));
             host.resume();
             sim.net.looked_at();
@@ -401,8 +437,9 @@ impl FaultInjector {
         self.sim.checker.note(&format!("starve all by up to {most:?}"));
         let hosts: Vec<_> = self.sim.nodes().iter().filter_map(|node| node.host()).collect();
         hosts.iter().for_each(|host| host.starve(most));
-        let lasts = self.lasts(1_000, 20_000);
-        self.later(lasts, move |_| hosts.iter().for_each(|host| host.starve(Duration::ZERO)));
+
+        let lasts = self.draw_duration_ms(1_000, 20_000);
+        self.run_later(lasts, move |_| hosts.iter().for_each(|host| host.starve(Duration::ZERO)));
     }
 
     fn slow_disk(&mut self, victim: &Arc<Node>) {
@@ -410,9 +447,10 @@ impl FaultInjector {
         let sync_us = (least, least * self.rng.between(1, 8));
         self.sim.checker.note(&format!("slow disk of {}: {sync_us:?} us", victim.id));
         victim.disk.set_sync_model(SyncModel { sync_us, fail_next: false });
+
         let victim = Arc::clone(victim);
-        let lasts = self.lasts(500, 10_000);
-        self.later(lasts, move |sim| {
+        let lasts = self.draw_duration_ms(500, 10_000);
+        self.run_later(lasts, move |sim| {
             if sim.injects_faults() {
                 victim.disk.set_sync_model(SyncModel { sync_us: sim.plan.sync_us, fail_next: false });
             }
@@ -425,10 +463,12 @@ impl FaultInjector {
         weather.spike_us = (50_000, 800_000);
         weather.losses_ppm = self.rng.between(0, 50_000);
         weather.resets_ppm = self.rng.between(0, 5_000);
+
         self.sim.checker.note(&format!("bad network {weather:?}"));
         self.sim.net.set_weather(weather);
-        let lasts = self.lasts(500, 8_000);
-        self.later(lasts, |sim| {
+
+        let lasts = self.draw_duration_ms(500, 8_000);
+        self.run_later(lasts, |sim| {
             // After healing, the network stays calm.
             if sim.injects_faults() {
                 sim.net.set_weather(sim.plan.weather);

@@ -1,4 +1,5 @@
-//! The rule that health agrees with service: a replica that says it is ready serves, and one that serves says so.
+//! Checks that a simulated replica's readiness is truthful: a replica that reports ready serves requests, and a replica
+//! that serves requests reports ready.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::probe::write_and_read;
 use crate::world::Simulation;
 
 pub(crate) const RULE: &str = "health agrees with service";
-/// Health may be wrong for this long.
+/// How long readiness may be wrong.
 pub(crate) const BOUND: Duration = Duration::from_secs(15);
 const STEP: Duration = Duration::from_millis(500);
 
@@ -32,7 +33,8 @@ pub(crate) fn is_ready(node: &Node) -> bool {
     node.replica().is_some_and(|(_, replica)| replica.contact() == Contact::Held && *replica.ready().borrow())
 }
 
-/// Sends a request at each step. Fails if the replica is ready all the time and serves none, or is never ready and serves all.
+/// Sends a request at each step. Fails if the replica is ready all the time and serves no request, or is never ready
+/// and serves every request.
 async fn check(sim: &Arc<Simulation>, node: &Node) {
     let Some(host) = node.host() else { return };
     let was_ready = is_ready(node);

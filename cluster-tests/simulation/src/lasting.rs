@@ -1,4 +1,5 @@
-//! Worlds with one fault that never heals. They show who serves under it, and that health says the same.
+//! Simulated worlds with one fault that never heals. They check which replicas still serve requests under that fault,
+//! and that the replicas' readiness says the same.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::{health, majority};
 const GOOD: LinkLimits = LinkLimits { delay: Duration::ZERO, bits_per_second: None, packet_bytes_max: None };
 const WRONG_MTU: LinkLimits = LinkLimits { packet_bytes_max: Some(8_000), ..GOOD };
 const LARGE_BYTES: usize = 900_000;
-/// It exceeds the MTU, and is applied on a blocking thread.
+/// The size of a write that exceeds the MTU, and is applied on a blocking thread.
 const MEDIUM_BYTES: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -117,7 +118,8 @@ struct LastingWorld<'a> {
 }
 
 impl LastingWorld<'_> {
-    /// All replicas start on such links, take a large write through a follower, and lose their leader in both ways.
+    /// Restarts all replicas on links with these limits. Checks that they take a large write through a follower, and
+    /// survive both a crash and a power cut of the leader.
     async fn operate_on(&self, limits: LinkLimits) -> Option<()> {
         let sim = self.sim;
         for node in sim.nodes() {
@@ -147,7 +149,8 @@ impl LastingWorld<'_> {
         Some(())
     }
 
-    /// The steps are small enough for the leases to follow, so that no election helps.
+    /// Raises the leader's round trip in steps that are small enough for the leases to follow, so that no election
+    /// happens.
     async fn slow_down(&self, leader: &Node, round_trip_ms: u64) -> Option<()> {
         let mut ms = 70;
         while ms < round_trip_ms {
@@ -167,10 +170,11 @@ impl LastingWorld<'_> {
         self.expect_service_without(victim).await
     }
 
-    /// With a bare majority, no other leader can be elected that lacks the large entry.
+    /// Drops large packets on all links. Only a bare majority runs, so no leader can be elected that lacks the large entry.
     async fn drop_all_large_packets(&self) -> Option<()> {
         let nodes = self.sim.nodes();
         let leader = self.find_leader().await?;
+
         nodes.iter().for_each(|node| limit_links(self.sim, node, WRONG_MTU));
         for node in nodes.iter().filter(|node| !node.leads()).take(nodes.len() / 2) {
             node.crash(CrashKind::Process, self.sim);
@@ -197,9 +201,11 @@ impl LastingWorld<'_> {
         let sim = self.sim;
         let (absent, present) = followers.split_at(followers.len() / 2);
         absent.iter().for_each(|node| node.crash(CrashKind::Process, sim));
+
         for _ in 0..5 {
             write_and_read(sim, leader, LARGE_BYTES).await;
         }
+
         let (host, replica) = leader.replica()?;
         let purged = run_on(&host, async move { replica.admin().purge_log(0).await }).await;
         self.expect(majority::RULE, matches!(purged, Some(Ok(Some(_)))), &format!("no purge: {purged:?}"))?;
@@ -227,12 +233,14 @@ impl LastingWorld<'_> {
         self.expect(health::RULE, replica.stopped().now_or_never().is_some(), "a replica that hangs does not stop")
     }
 
-    /// After the revert, the leader meets the replica once. Then only those run that lack the writes, which are a majority.
+    /// Reverts a follower's disk to before a write, and lets the leader contact it once. Then only the replicas that
+    /// lack the write run, and they are a majority.
     async fn revert_directory(&self, leader: &Arc<Node>, followers: &[Arc<Node>]) -> Option<()> {
         let sim = self.sim;
         let (absent, present) = followers.split_at(followers.len() / 2);
         let reverted = &present[0];
         let copy = reverted.disk.copy();
+
         absent.iter().for_each(|node| node.crash(CrashKind::Process, sim));
         self.expect(majority::RULE, write_and_read(sim, leader, 0).await, "a bare majority takes no write")?;
 
@@ -249,7 +257,8 @@ impl LastingWorld<'_> {
         self.expect_service_without(&[]).await
     }
 
-    /// After the time that health may take, exactly the other replicas serve and are ready, and the leader counts them.
+    /// Waits as long as readiness may be wrong. Then checks that exactly the replicas not in `out` serve and are ready,
+    /// and that the leader counts them.
     async fn expect_service_without(&self, out: &[Arc<Node>]) -> Option<()> {
         self.wait(health::BOUND).await?;
         let nodes = self.sim.nodes();
@@ -283,7 +292,7 @@ impl LastingWorld<'_> {
         self.sim.run_for(span).await.then_some(())
     }
 
-    /// A leader that hangs still takes itself for one.
+    /// Waits for a leader. Skips a paused replica, which still considers itself the leader.
     async fn find_leader(&self) -> Option<Arc<Node>> {
         let leads = |node: &Arc<Node>| node.leads() && node.host().is_some_and(|host| !host.is_paused());
         let find = async || self.sim.nodes().into_iter().find(leads).ok_or_else(|| "nobody leads".to_owned());

@@ -1,11 +1,15 @@
-//! The simulation: whole control planes of `quilt-raft` and `quilt-state` in one thread, in virtual time, from one
-//! seed.
+//! A deterministic simulation of whole control planes. It runs `quilt-raft` and `quilt-state` in one thread and in
+//! virtual time, and draws everything from one random seed.
 //!
-//! [`run`] gives each seed a world of replicas on modelled hosts, disks and links. It injects the faults that were
-//! drawn from the seed, and checks everything that happens against the invariants, one a file in `invariant/`. In the
-//! end it heals everything, and the control plane has to work again. The same seed gives the same trace.
+//! [`run`] gives each seed a *world*: replicas on modelled hosts, disks and links, with clients. It injects the faults
+//! that were drawn from the seed, and checks everything that happens against the invariants, each of which has a file
+//! in `invariant/`. In the end it removes all faults, and the control plane has to work again. The same seed gives the
+//! same trace.
 //!
 //! The simulation knows nothing above `quilt-raft` and reads no real clock.
+//!
+//! Read `world` first, then `plan` and `fault` (what happens in a world), `node` and `disk` (the modelled replica),
+//! `client`, and `observation` with `checker` and `invariant` (what is checked).
 #![forbid(unsafe_code)]
 
 mod bug;
@@ -44,6 +48,7 @@ pub use plan::Plan;
 pub use tally::Tally;
 pub use world::{Options, simulate};
 
+/// The virtual time since the start of the world, in microseconds.
 #[must_use]
 pub fn now_us() -> u64 {
     quilt_raft_simulated::model::now_ns() / 1_000

@@ -1,4 +1,4 @@
-//! `simulate`: runs seeds and prints their results.
+//! The `simulate` command: runs simulated control planes from random seeds, and prints their results.
 #![forbid(unsafe_code)]
 
 use std::io::Write;
@@ -61,9 +61,9 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 }
 
 /// Prints virtual time in the replicas' log.
-struct Virtual;
+struct VirtualTimer;
 
-impl tracing_subscriber::fmt::time::FormatTime for Virtual {
+impl tracing_subscriber::fmt::time::FormatTime for VirtualTimer {
     fn format_time(&self, w: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
         write!(w, "{:>12}", simulation::now_us())
     }
@@ -74,20 +74,23 @@ fn main() -> Result<ExitCode> {
     if let Some(path) = &args.log {
         let file = std::fs::File::create(path).with_context(|| format!("creating {}", path.display()))?;
         tracing_subscriber::fmt()
-            .with_timer(Virtual)
+            .with_timer(VirtualTimer)
             .with_ansi(false)
             .with_writer(std::sync::Mutex::new(file))
             .with_env_filter(args.log_filter.as_str())
             .init();
     }
-    // At least one whole second.
+
+    // Each world runs for at least one whole second.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     let seconds = (args.minutes * 60.0).max(1.0) as u64;
     let mut out = std::io::stdout().lock();
+
     if args.mutants {
         let all = mutants::run(mutants::MUTANTS, |trial| drop(writeln!(out, "{trial}")));
         return Ok(if all { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
+
     if let Some(name) = &args.catch {
         for mutant in mutants::MUTANTS.iter().filter(|mutant| mutant.name.contains(name.as_str())) {
             let mut mutant = *mutant;
@@ -106,12 +109,14 @@ fn main() -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
+
     let mut each = |verdict: &simulation::Verdict| {
         if !args.quiet || verdict.violation.is_some() {
             // A closed pipe does not matter: the exit code has the result.
             let _ = writeln!(out, "{verdict}");
         }
     };
+
     let known = match &args.kept {
         Some(dir) if args.trace.is_none() && args.lasting.is_none() => seeds::kept(dir)?,
         _ => Vec::new(),
@@ -119,6 +124,7 @@ fn main() -> Result<ExitCode> {
     let first = replay(&known, &mut each);
     let options = Options { seconds, pace: args.pace, only: args.lasting.map(Fault::Lasting), trace: args.trace };
     let report = run(args.seeds, &options, &mut each);
+
     if !known.is_empty() {
         writeln!(out, "kept seeds, run first:\n{first}\n")?;
     }
@@ -126,6 +132,7 @@ fn main() -> Result<ExitCode> {
     if args.lasting.is_some() {
         return Ok(if report.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
+
     if let Some(dir) = &args.kept {
         for verdict in &report.failed {
             if let Some(path) = seeds::keep(dir, verdict, seconds)? {
@@ -133,19 +140,21 @@ fn main() -> Result<ExitCode> {
             }
         }
     }
+
     let broken = first.failed.first().map(|verdict| {
         let same = known.iter().find(|kept| kept.seed == verdict.seed).map_or(seconds, |kept| kept.seconds);
         (verdict, same)
     });
     if let Some((verdict, seconds)) = broken.or_else(|| report.failed.first().map(|verdict| (verdict, seconds))) {
-        writeln!(out, "{}", again(verdict.seed, verdict.pace, seconds))?;
+        writeln!(out, "{}", format_repeat_command(verdict.seed, verdict.pace, seconds))?;
     }
-    let held = [&first, &report].into_iter().all(|report: &Report| report.failed.is_empty());
-    Ok(if held { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+
+    let has_passed = [&first, &report].into_iter().all(|report: &Report| report.failed.is_empty());
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The command that repeats a world.
-fn again(seed: u64, pace: Pace, seconds: u64) -> String {
+/// Formats the command that repeats a world.
+fn format_repeat_command(seed: u64, pace: Pace, seconds: u64) -> String {
     let minutes = seconds as f64 / 60.0;
     format!("again: ./scripts/chaos --simulate --seeds {seed} --pace {pace} --minutes {minutes} --trace trace.log")
 }

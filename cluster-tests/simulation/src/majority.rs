@@ -1,5 +1,7 @@
-//! The rule that a majority serves: while a majority of the voters run and can dial each other, a write and a read through
-//! each of them succeed within a bound, whatever happens to the others.
+//! Checks the simulation's liveness rule: while a majority of the voters run and can connect to each other, a write and
+//! a read through each of them succeed within a bound, whatever happens to the other replicas.
+//!
+//! A set of replicas is *well* if it is such a majority and none of them has a fault.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use crate::probe::write_and_read;
 use crate::world::Simulation;
 
 pub(crate) const RULE: &str = "a majority serves";
-/// The longest lease, connections that are given up, and an election fit into this.
+/// The bound. It covers the longest lease, the timeout of broken connections, and an election.
 const BOUND: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(100);
 
@@ -38,7 +40,10 @@ pub(crate) async fn watch(sim: Arc<Simulation>) {
 
 /// Writes and reads through a majority that is well now, until that succeeds or the majority is disturbed.
 pub(crate) async fn check(sim: &Arc<Simulation>) {
-    let Some(majority) = find(sim).await.filter(|_| sim.injects_faults()) else { return };
+    let Some(majority) = find_majority(sim).await else { return };
+    if !sim.injects_faults() {
+        return;
+    }
     let ids: BTreeSet<u64> = majority.iter().map(|voter| voter.node.id).collect();
     let voters = &majority[0].voters;
 
@@ -50,7 +55,7 @@ pub(crate) async fn check(sim: &Arc<Simulation>) {
     let mut waited = Duration::ZERO;
     while is_well(sim, &majority) && have_same_voters(&majority).await {
         let served = probes.served.lock().clone();
-        // Broken links can leave several majorities that overlap. Only the leader's can serve.
+        // Broken links can leave several majorities that overlap. Only the majority with the leader can serve.
         let has_broken_link = voters.iter().any(|from| voters.iter().any(|to| !sim.net.can_dial(*from, *to)));
         if served.is_superset(&ids) || has_broken_link && served.len() >= ids.len() {
             break;
@@ -59,6 +64,7 @@ pub(crate) async fn check(sim: &Arc<Simulation>) {
             sim.checker.fail(RULE, format!("replicas {ids:?} are well, and only {served:?} served in {BOUND:?}"));
             break;
         }
+
         sleep(STEP).await;
         waited += STEP;
     }
@@ -81,7 +87,7 @@ async fn probe_until_served(sim: Arc<Simulation>, node: Arc<Node>, probes: Arc<P
     }
 }
 
-/// `None` during a change of the membership.
+/// Returns the voters that a replica knows. `None` during a change of the membership.
 async fn read_voters(node: &Node) -> Option<BTreeSet<u64>> {
     let (host, replica) = node.replica()?;
     let status = run_on(&host, async move { replica.status() }).await.filter(|status| !status.membership_changing)?;
@@ -93,8 +99,8 @@ async fn have_same_voters(set: &[Voter]) -> bool {
     set.iter().zip(now).all(|(voter, now)| now.as_ref() == Some(&voter.voters))
 }
 
-/// A largest set that is well.
-async fn find(sim: &Simulation) -> Option<Vec<Voter>> {
+/// Finds a largest set of replicas that is well.
+async fn find_majority(sim: &Simulation) -> Option<Vec<Voter>> {
     let mut sound = Vec::new();
     for node in sim.nodes() {
         if let Some(host) = node.host().filter(|host| node.is_sound(host, sim))
@@ -103,6 +109,8 @@ async fn find(sim: &Simulation) -> Option<Vec<Voter>> {
             sound.push(Voter { node, host, voters });
         }
     }
+
+    // Try all subsets, as bit masks, the largest first.
     let mut choices: Vec<u32> = (1..1 << sound.len()).collect();
     choices.sort_by_key(|choice| choice.count_zeros());
     let chosen = |choice: u32| sound.iter().enumerate().filter(move |(at, _)| choice >> at & 1 == 1);

@@ -1,5 +1,5 @@
-//! Mutants: bugs that are planted on purpose, each with a seed that catches it. If one survives, the simulation is too weak to
-//! find a bug of that kind.
+//! Mutation tests of the simulation. A *mutant* is a bug that is planted on purpose, with a seed whose world catches
+//! it. If a mutant survives, the simulation is too weak to find a bug of that kind.
 
 use std::fmt;
 
@@ -27,12 +27,12 @@ pub struct Mutant {
     /// Which part of the product could have such a bug.
     pub area: &'static str,
     place: Place,
-    /// The seed that catches it, or the first of a few.
+    /// The seed that catches the bug, or the first of a few seeds to try.
     pub seed: u64,
     /// Virtual seconds under faults, before the pace stretches them.
     pub seconds: u64,
     pub pace: Pace,
-    /// The only fault in this world, for a bug that needs several of it at the right time.
+    /// The only kind of fault in the world, for a bug that needs several such faults at the right time.
     pub only: Option<Fault>,
 }
 
@@ -102,7 +102,7 @@ pub const MUTANTS: &[Mutant] = &[
     raft("gap on the replica that installed a snapshot", "watch", 12),
 ];
 
-/// A change of the product changes what a seed does, so a mutant may take several seeds in a row.
+/// The number of consecutive seeds that are tried for a mutant, since a change of the product changes what a seed does.
 const SEEDS_MAX: u64 = 16;
 
 /// One run of a mutant.
@@ -137,14 +137,16 @@ pub fn try_one(mutant: Mutant, seed: Option<u64>) -> Trial {
         Place::Raft => switch_on(Some(mutant.name)),
         Place::Simulation(bug) => Bug::plant(Some(bug)),
     }
+
     let options = Options { seconds: mutant.seconds, pace: Some(mutant.pace), only: mutant.only, trace: None };
     let verdict = run_one(seed.unwrap_or(mutant.seed), &options);
+
     switch_on(None);
     Bug::plant(None);
     Trial { mutant, verdict }
 }
 
-/// Runs mutants and calls `each` after every one. Whether all were caught.
+/// Runs mutants and calls `each` after every one. Returns whether all were caught.
 pub fn run<'a>(mutants: impl IntoIterator<Item = &'a Mutant>, mut each: impl FnMut(&Trial)) -> bool {
     let mut all = true;
     for mutant in mutants {
@@ -166,7 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// Every bug that is planted into `quilt-raft` has a seed here, and every seed for one has its bug.
+    /// Every bug that can be planted into `quilt-raft` is listed here, and every entry here for `quilt-raft` has such a
+    /// bug.
     #[test]
     fn every_mutant_of_raft_has_a_seed() {
         let planted: BTreeSet<_> = quilt_raft_simulated::MUTANTS.iter().map(|mutant| mutant.name).collect();

@@ -1,4 +1,4 @@
-//! [`Node`]: one machine through all its starts and crashes.
+//! [`Node`] is one simulated machine with a replica, through all its starts and crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use quilt_test_support::Rng;
 use crate::disk::{CrashKind, Disk, SyncModel};
 use crate::world::Simulation;
 
-struct Up {
+/// The state of a machine while it runs.
+struct RunningMachine {
     host: Host,
     replica: Option<Replica>,
     failed: bool,
@@ -23,7 +24,7 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) disk: Disk,
     rng: Mutex<Rng>,
-    up: Mutex<Option<Up>>,
+    up: Mutex<Option<RunningMachine>>,
 }
 
 /// Runs `work` on a host. `None` when the host ends first.
@@ -66,16 +67,18 @@ impl Node {
         runs && !host.is_paused() && !host.is_starved() && !host.is_stalled() && self.disk.is_sound(sim.plan.sync_us)
     }
 
-    /// Whether it takes itself for the leader.
+    /// Whether the machine's replica considers itself the leader.
     pub(crate) fn leads(&self) -> bool {
         self.replica().is_some_and(|(_, replica)| replica.leadership().borrow().held().is_some())
     }
 
+    /// Starts the machine with new clocks, and opens its replica from the disk. Does nothing if it already runs.
     pub(crate) fn start(self: &Arc<Self>, sim: &Arc<Simulation>) {
         let mut up = self.up.lock();
         if up.is_some() {
             return;
         }
+
         let host = Host::new(self.id);
         {
             let mut rng = self.rng.lock();
@@ -83,10 +86,12 @@ impl Node {
             host.set_drift_ppm(drift - i64::try_from(sim.plan.drift_ppm_max).unwrap_or(0));
             host.set_wall_offset_ms(i64::try_from(rng.between(0, 4_000)).unwrap_or(0) - 2_000);
         }
+
         sim.checker.note(&format!("start {}", self.id));
         let parts = self.disk.boot(&host);
-        *up = Some(Up { host: host.clone(), replica: None, failed: false });
+        *up = Some(RunningMachine { host: host.clone(), replica: None, failed: false });
         drop(up);
+
         let node = Arc::clone(self);
         let sim = Arc::clone(sim);
         let here = host.clone();
@@ -103,6 +108,7 @@ impl Node {
             let net = Arc::clone(&sim.net);
             let listener = Listener { net: Arc::clone(&net), address: node.address.clone() };
             let transport = TransportOptions { listener, identity: PeerIdentity { net } };
+
             let why = match Replica::open(options, parts, Some(transport)).await {
                 Ok(replica) => {
                     if let Some(up) = node.up.lock().as_mut().filter(|up| up.host == here) {
@@ -115,6 +121,7 @@ impl Node {
                     return;
                 }
             };
+
             sim.checker.note(&format!("stopped {}: {why}", node.id));
             if !why.contains("modelled disk") && !node.disk.was_reverted() {
                 sim.checker.fail("a replica stops only when its disk fails", format!("replica {}: {why}", node.id));
@@ -129,6 +136,7 @@ impl Node {
         let Some(up) = self.up.lock().take() else { return };
         sim.checker.count(|tally| tally.crashes += 1);
         sim.checker.note(&format!("crash {} {end:?}", self.id));
+
         self.disk.crash(end);
         up.host.kill();
         match end {

@@ -1,4 +1,5 @@
-//! [`Observation`]: one thing that happened, as the invariants see it.
+//! [`Observation`] is one thing that happened in a simulated world. Disks, clients and watchers report observations,
+//! and the invariants check them.
 
 use bytes::Bytes;
 use quilt_proto::Event;
@@ -11,7 +12,7 @@ pub(crate) struct Changed {
     pub(crate) key: Bytes,
     /// `None` when it was deleted.
     pub(crate) value: Option<Bytes>,
-    /// In cluster time; 0 = never.
+    /// When the key expires, in cluster time; 0 = never.
     pub(crate) expires_ms: u64,
     pub(crate) kind: ChangeKind,
     /// Revision of the replaced version; 0 = none.
@@ -44,7 +45,7 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// For the trace hash.
+    /// Encodes the outcome as numbers, for the hash of the trace.
     pub(crate) const fn numbers(&self) -> (u64, u64, u64) {
         match self {
             Self::Applied(first, last) => (1, *first, *last),
@@ -70,7 +71,7 @@ pub(crate) enum Observation<'a> {
     /// A replica starts from what its disk holds.
     Booted {
         replica: u64,
-        /// The vote found: term, candidate, whether that one leads.
+        /// The stored vote: its term, its candidate, and whether that candidate leads.
         vote: Option<(u64, u64, bool)>,
         bounds: Bounds,
         /// Index and term of its entries.
@@ -85,7 +86,7 @@ pub(crate) enum Observation<'a> {
         /// Whether the candidate leads.
         leads: bool,
     },
-    /// A replica may answer with a vote, since it is durable.
+    /// A vote has become durable, so the replica may now send it.
     Promised { replica: u64, term: u64, candidate: u64 },
     /// A replica appends to its log.
     Appended {
@@ -118,7 +119,7 @@ pub(crate) enum Observation<'a> {
     Applied {
         replica: u64,
         mark: Mark,
-        /// By revision.
+        /// The changes with their revisions.
         changes: &'a [(u64, Changed)],
         /// The voters: one set, or two during a change of membership.
         voters: &'a [Vec<u64>],
@@ -138,9 +139,9 @@ pub(crate) enum Observation<'a> {
         replica: u64,
         /// The revision of the view.
         revision: u64,
-        /// Keys and the values found.
+        /// The keys with their values in the latest state, which hides expired keys.
         found: &'a [(Bytes, Option<Bytes>)],
-        /// The same keys, read at that revision.
+        /// The keys with their values at `revision`, which includes expired keys that are not deleted yet.
         written: &'a [(Bytes, Option<Bytes>)],
     },
     /// A watch delivers events.

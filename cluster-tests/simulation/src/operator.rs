@@ -1,5 +1,5 @@
-//! An operator: transfers leadership, builds snapshots, truncates logs, compacts history and replaces replicas. A
-//! command may be refused or time out, but must break nothing.
+//! A simulated operator, who transfers leadership, builds snapshots, truncates logs, compacts history and replaces
+//! replicas at random. A command may be refused or time out, but must break nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +39,7 @@ impl Operator {
             if !self.sim.injects_faults() {
                 return;
             }
+
             let nodes = self.sim.nodes();
             let Some(node) = self.rng.pick(&nodes).cloned() else { continue };
             match self.rng.below(100) {
@@ -60,7 +61,9 @@ impl Operator {
     async fn transfer(&mut self, node: &Node) {
         let Some((host, replica)) = node.replica() else { return };
         let nodes = self.sim.nodes();
-        let to = self.rng.pick(&nodes).map(|node| ReplicaId(node.id)).filter(|_| self.rng.percent(70));
+        let picked = self.rng.pick(&nodes).map(|node| ReplicaId(node.id));
+        // Without a target, the leader chooses its successor.
+        let to = if picked.is_some() && self.rng.percent(70) { picked } else { None };
         let done = run_on(&host, async move { replica.admin().transfer_leadership(to).await }).await;
         self.record("transfer", &done);
     }
@@ -83,7 +86,7 @@ impl Operator {
         let keep = self.rng.between(0, 200);
         let checker = Arc::clone(&self.sim.checker);
         let done = run_on(&host, async move {
-            // A floor must be a revision at which a view can stand. The newest one always is.
+            // The new floor of the history must be a revision that can be read. The latest revision always can.
             let view = replica.read(quilt_raft_simulated::Consistency::Stale, Duration::from_secs(1)).await.ok()?;
             let floor = Revision::new(view.revision().get().saturating_sub(keep));
             let floor = if keep < 50 { view.revision() } else { floor };
@@ -104,12 +107,14 @@ impl Operator {
             self.record("add", &done);
             return;
         }
+
         let asked = replica.clone();
         let Some(status) = run_on(&host, async move { asked.status() }).await else { return };
         let voters: Vec<u64> = status.members.iter().filter(|member| member.voter).map(|member| member.id.0).collect();
         if voters.len() <= 2 {
             return;
         }
+
         let Some(gone) = self.rng.pick(&voters).copied() else { return };
         let demotes = self.rng.percent(30);
         let done = run_on(&host, async move {
@@ -118,6 +123,7 @@ impl Operator {
         });
         let done = done.await;
         self.record(if demotes { "demote" } else { "remove" }, &(gone, &done));
+
         if !demotes
             && matches!(done, Some(Ok(())))
             && let Some(node) = self.sim.all_nodes().into_iter().find(|node| node.id == gone)

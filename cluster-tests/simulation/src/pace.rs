@@ -1,5 +1,5 @@
-//! [`Pace`]: how much happens in a world per second, and how long the world runs. Short dense worlds find races. Long
-//! ones find what takes time: retention, expiry, sessions that end, clocks that drift apart.
+//! [`Pace`] says how much happens in a simulated world per second, and how long the world runs. Short, dense worlds
+//! find races. Long worlds find what takes time: retention, expiry, sessions that end, clocks that drift apart.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,11 +17,12 @@ pub enum Pace {
 }
 
 impl Pace {
-    /// The densest first.
+    /// All paces, the densest first.
     pub const ALL: [Self; 3] = [Self::Busy, Self::Usual, Self::Quiet];
 
+    /// Draws the pace of a seed.
     #[must_use]
-    pub fn of(seed: u64) -> Self {
+    pub fn for_seed(seed: u64) -> Self {
         match Rng::new(seed).child(4).below(100) {
             0..40 => Self::Busy,
             40..75 => Self::Usual,
@@ -38,7 +39,7 @@ impl Pace {
         }
     }
 
-    /// How many times as long as a busy world it runs.
+    /// How many times as long as a busy world a world of this pace runs.
     #[must_use]
     pub const fn stretch(self) -> u64 {
         match self {

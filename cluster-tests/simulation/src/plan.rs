@@ -1,5 +1,5 @@
-//! [`Plan`]: what is drawn from the seed before anything runs: the number of replicas, the network, the disks, and how
-//! often faults occur.
+//! [`Plan`] holds the parameters of a simulated world that are drawn from its seed before anything runs: the number of
+//! replicas, the network, the disks, and how often faults occur.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::pace::Pace;
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub pace: Pace,
-    /// At the start.
+    /// The number of replicas at the start.
     pub replicas: u64,
     /// Clients that write and read keys.
     pub clients: u64,
@@ -22,16 +22,17 @@ pub struct Plan {
     pub watchers: u64,
     /// The longest pause of a client between two requests.
     pub think_ms_max: u64,
+    /// The delays and losses of the network.
     pub weather: Weather,
-    /// The least and the most that a sync takes.
+    /// The shortest and the longest duration of a sync.
     pub sync_us: (u64, u64),
-    /// Mean time.
+    /// The mean time between faults.
     pub fault_every_ms: u64,
-    /// Mean time.
+    /// The mean time between the operator's commands.
     pub command_every_ms: u64,
     /// Whether replicas are added and removed.
     pub membership_changes: bool,
-    /// How wrong monotonic clocks may run.
+    /// How much too fast or too slow monotonic clocks may run, in parts per million.
     pub drift_ppm_max: u64,
     /// Log kept for replicas that lag.
     pub log_keep_bytes: u64,
@@ -42,10 +43,11 @@ pub struct Plan {
 impl Plan {
     /// Draws the plan of a seed, at its own pace or another.
     #[must_use]
-    pub fn of(seed: u64, pace: Option<Pace>) -> Self {
-        let pace = pace.unwrap_or_else(|| Pace::of(seed));
+    pub fn for_seed(seed: u64, pace: Option<Pace>) -> Self {
+        let pace = pace.unwrap_or_else(|| Pace::for_seed(seed));
         let mut rng = Rng::new(seed).child(2);
         let within = |(least, most): (u64, u64), rng: &mut Rng| rng.between(least, most);
+
         let replicas = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 7]).expect("there are some");
         let rough = rng.percent(50);
         let delay_us = if rough { (100, 50_000) } else { (50, 2_000) };
@@ -57,6 +59,7 @@ impl Plan {
             resets_ppm: if rng.percent(50) { 200 } else { 0 },
         };
         let sync_us = if rng.percent(30) { (1_000, 20_000) } else { (50, 2_000) };
+
         Self {
             pace,
             replicas,
@@ -77,14 +80,14 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed in which nothing is wrong but what a test does itself.
+    /// Returns the plan of a seed without a bad network, slow disks or drift, for tests that inject their own fault.
     pub(crate) fn calm(seed: u64, replicas: u64) -> Self {
         Self {
             replicas,
             weather: Weather::calm(),
             sync_us: (50, 2_000),
             drift_ppm_max: 0,
-            ..Self::of(seed, Some(Pace::Busy))
+            ..Self::for_seed(seed, Some(Pace::Busy))
         }
     }
 

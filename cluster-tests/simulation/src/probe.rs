@@ -1,4 +1,4 @@
-//! Tries whether a replica serves.
+//! Probes whether a simulated replica serves requests, with one write and one read.
 
 use std::sync::Arc;
 use std::time::Duration;

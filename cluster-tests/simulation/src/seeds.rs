@@ -1,4 +1,5 @@
-//! Seeds that once failed. They are kept, and run first forever.
+//! Stores the seeds whose simulated worlds have once failed, one file each. They serve as regression tests, and run
+//! before new seeds.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ pub struct Kept {
     pub seed: u64,
     /// Virtual seconds under faults, before the pace stretches them.
     pub seconds: u64,
-    /// The pace it was found at, unless that is the seed's own.
+    /// The pace at which the seed failed, unless that is the seed's own pace.
     pub pace: Option<Pace>,
     pub why: String,
 }
@@ -35,10 +36,13 @@ pub fn kept(dir: &Path) -> Result<Vec<Kept>> {
 pub fn keep(dir: &Path, verdict: &Verdict, seconds: u64) -> Result<Option<PathBuf>> {
     let Some(violation) = &verdict.violation else { return Ok(None) };
     let Verdict { seed, pace, .. } = verdict;
-    let is_it = |kept: &Kept| kept.seed == *seed && kept.seconds == seconds && kept.pace.is_none_or(|of| of == *pace);
-    if kept(dir)?.iter().any(is_it) {
+    let is_same = |kept: &Kept| {
+        kept.seed == *seed && kept.seconds == seconds && kept.pace.is_none_or(|kept_pace| kept_pace == *pace)
+    };
+    if kept(dir)?.iter().any(is_same) {
         return Ok(None);
     }
+
     let path = dir.join(format!("{seed:05}-{pace}-{seconds}.seed"));
     // A panic message may have several lines.
     let what: Vec<&str> = violation.what.split_whitespace().collect();
@@ -55,6 +59,7 @@ fn read(path: &Path) -> Result<Kept> {
         let found = lines.map(|(key, value)| (key.trim(), value.trim())).find(|(key, _)| *key == name);
         found.map(|(_, value)| value.to_owned()).with_context(|| format!("there is no {name}"))
     };
+
     let pace = value("pace").ok().map(|pace| pace.parse().map_err(anyhow::Error::msg)).transpose()?;
     Ok(Kept { seed: value("seed")?.parse()?, seconds: value("seconds")?.parse()?, pace, why: value("why")? })
 }
@@ -67,7 +72,7 @@ mod tests {
     use crate::checker::Violation;
     use crate::tally::Tally;
 
-    /// A failing seed is written once and reads back as it was found. One that passes is not kept.
+    /// A failing seed is written once and reads back as it was found. A seed that passes is not kept.
     #[test]
     fn a_failing_seed_is_kept_once() {
         let dir = std::env::temp_dir().join(format!("quilt-seeds-{}", std::process::id()));
@@ -84,9 +89,11 @@ mod tests {
             simulated,
             tally: Tally::default(),
         };
+
         let path = keep(&dir, &verdict, 60).expect("written").expect("it is new");
         assert_eq!(keep(&dir, &verdict, 60).expect("read"), None);
         assert_eq!(keep(&dir, &Verdict { seed: 78, violation: None, ..verdict }, 60).expect("nothing to do"), None);
+
         let why = "log matching: replica 2 = 7 left: 3".to_owned();
         assert_eq!(kept(&dir).expect("read"), [Kept { seed: 77, seconds: 60, pace: Some(Pace::Quiet), why }]);
         assert!(path.starts_with(&dir));

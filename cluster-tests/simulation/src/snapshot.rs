@@ -1,4 +1,5 @@
-//! Snapshots on the modelled disk: all rows of the flushed state. A complete snapshot survives every crash.
+//! Builds and receives snapshots on the modelled disk. A snapshot has all rows of the flushed state, and survives every
+//! crash once it is complete.
 
 use std::sync::Arc;
 
@@ -7,15 +8,15 @@ use quilt_raft_simulated::{InMemorySnapshot, SnapshotFailed, SnapshotHome, Snaps
 use quilt_state::{Family, Position};
 
 use crate::bug::Bug;
-use crate::disk::Rocks;
+use crate::disk::SimulatedStore;
 
 /// The snapshots as one start of a replica sees them.
 pub(crate) struct Snapshots {
-    store: Arc<Rocks>,
+    store: Arc<SimulatedStore>,
 }
 
 impl Snapshots {
-    pub(crate) const fn new(store: Arc<Rocks>) -> Self {
+    pub(crate) const fn new(store: Arc<SimulatedStore>) -> Self {
         Self { store }
     }
 }
@@ -24,10 +25,12 @@ impl SnapshotHome for Snapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed> {
         let nothing = || SnapshotFailed("nothing has been applied yet".into());
         let (mut rows, machine) = self.store.checkpoint().ok_or_else(nothing)?;
+
         if Bug::SessionsNotInSnapshot.is_planted() {
             rows.remove(&Family::Sessions);
         }
         let membership = if Bug::MembershipNotInSnapshot.is_planted() { Bytes::new() } else { machine.membership };
+
         let position = Position { index: machine.applied_index, term: machine.applied_term, leader: 0 };
         let kept = Arc::new(InMemorySnapshot::new(rows, position, membership));
         self.store.keep(Arc::clone(&kept));

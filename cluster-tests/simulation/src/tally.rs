@@ -1,4 +1,5 @@
-//! [`Tally`]: counts what happened in a world, so that idle time cannot pass for tested time.
+//! [`Tally`] counts what happened in a simulated world, so that time in which nothing happened is not mistaken for
+//! tested time.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -17,7 +18,7 @@ pub struct Tally {
     pub reads: u64,
     /// Events delivered to watches.
     pub events: u64,
-    /// FaultInjector of all kinds.
+    /// Injected faults of all kinds.
     pub faults: u64,
     /// Killed processes and power cuts, including those that belong to a fault.
     pub crashes: u64,

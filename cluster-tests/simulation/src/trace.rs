@@ -1,5 +1,5 @@
-//! [`Trace`]: a hash over everything that happened, which is the same for the same world. [`line`] makes readable text
-//! of an observation.
+//! [`Trace`] is a hash of everything that happened in a simulated world. The same seed must give the same hash, which
+//! shows that the simulation is deterministic. [`line`] formats an observation as text.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -38,7 +38,7 @@ impl Trace {
         self.mix(&[now_ns, 1, xxh3_64(what.as_bytes())]);
     }
 
-    /// Adds what the invariants check.
+    /// Adds an observation.
     pub(crate) fn observe(&mut self, now_ns: u64, observation: &Observation<'_>) {
         self.lines += 1;
         self.mix(&[now_ns]);
@@ -102,7 +102,7 @@ impl Trace {
 /// One observation as a line of text.
 pub(crate) fn line(observation: &Observation<'_>) -> String {
     match observation {
-        // Of long lists only the ends: their content is checked by invariants.
+        // Long lists are shown only by their ends, since the invariants check their content.
         Observation::Appended { replica, before, records } => {
             let last = records.last().map(|record| (record.index, record.term));
             format!("Appended {replica} {before:?} {last:?}")

@@ -1,4 +1,5 @@
-//! Watchers: each follows a prefix through one replica after the other, from where the last watch ended.
+//! Simulated watchers. Each follows a key prefix through one random replica after the other, and resumes where its last
+//! watch ended.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::node::run_on;
 use crate::observation::Observation;
 use crate::world::{CLUSTER, Simulation};
 
-/// Positions that a client remembers.
+/// The number of earlier positions that a watcher remembers.
 const PAST_MAX: usize = 16;
 
 pub(crate) struct Watcher {
@@ -33,10 +34,12 @@ impl Watcher {
         let prefix = prefix.expect("a valid prefix");
         let position = Arc::new(AtomicU64::new(0));
         let mut past = VecDeque::new();
+
         while self.sim.is_watching() {
             sleep(Duration::from_millis(self.rng.between(1, 200))).await;
             let nodes = self.sim.nodes();
             let Some((host, replica)) = self.rng.pick(&nodes).and_then(|node| node.replica()) else { continue };
+
             // A client that returns after a while resumes from an old position.
             if self.rng.percent(20)
                 && let Some(old) = self.rng.pick(past.make_contiguous())
@@ -47,6 +50,7 @@ impl Watcher {
             if past.len() > PAST_MAX {
                 past.pop_front();
             }
+
             let sim = Arc::clone(&self.sim);
             let rng = self.rng.child(self.sim.next_number());
             let following = follow(sim, rng, replica, prefix.clone(), Arc::clone(&position));
@@ -56,19 +60,23 @@ impl Watcher {
     }
 }
 
+/// Watches through one replica for a random number of rounds, reports what arrives, and keeps `position` up to date.
 async fn follow(sim: Arc<Simulation>, mut rng: Rng, replica: Replica, prefix: KeyPrefix, position: Arc<AtomicU64>) {
     let id = replica.id().0;
     let mut from = position.load(Ordering::Relaxed);
     let mut stream = replica.watch(prefix.clone(), Revision::new(from));
     let prefix = prefix.bytes().clone();
+
     let rounds = rng.between(1, 30);
     for _ in 0..rounds {
         if !sim.is_watching() {
             return;
         }
+
         if rng.percent(15) {
             sleep(Duration::from_millis(rng.between(10, 4_000))).await;
         }
+
         if rng.percent(30) {
             // Read the position while events may be on their way. Sometimes resume from it on another replica.
             let upto = stream.position().get();
@@ -79,6 +87,7 @@ async fn follow(sim: Arc<Simulation>, mut rng: Rng, replica: Replica, prefix: Ke
                 return;
             }
         }
+
         let timeout = Duration::from_millis(rng.between(5, sim.plan.pace.timeout_ms_max()));
         let next = {
             let next = std::pin::pin!(stream.next());
@@ -88,6 +97,7 @@ async fn follow(sim: Arc<Simulation>, mut rng: Rng, replica: Replica, prefix: Ke
                 Either::Right(_) => None,
             }
         };
+
         match next {
             Some(Ok(batch)) => {
                 let upto = batch.upto.get();

@@ -1,5 +1,5 @@
-//! One world from its seed to its verdict: it starts a control plane, injects faults under load, heals everything, and
-//! checks that the control plane works again.
+//! Runs one *world*, which is the simulation of one seed: it starts a control plane, injects faults under load, removes
+//! all faults, and checks that the control plane works again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ impl Default for Options {
     }
 }
 
-/// Everything in one world.
+/// The shared state of one world.
 pub(crate) struct Simulation {
     pub(crate) plan: Plan,
     pub(crate) rng: Rng,
@@ -63,11 +63,17 @@ pub(crate) struct Simulation {
     pub(crate) net: Arc<Net>,
     pub(crate) only: Option<Fault>,
     nodes: Mutex<BTreeMap<u64, Arc<Node>>>,
+    /// The ids of the machines that were removed from the control plane.
     retired: Mutex<BTreeSet<u64>>,
+    /// The host of the tasks that belong to no machine.
     harness: Host,
+    /// The source of unique numbers.
     numbers: AtomicU64,
+    /// Whether faults are still injected.
     faults: AtomicBool,
+    /// Whether clients still send requests.
     load: AtomicBool,
+    /// Whether watchers still run.
     watching: AtomicBool,
 }
 
@@ -138,7 +144,7 @@ impl Simulation {
         self.retired.lock().insert(id);
     }
 
-    /// The machine that takes itself for the leader.
+    /// The machine that considers itself the leader.
     pub(crate) fn leader(&self) -> Option<Arc<Node>> {
         self.nodes().into_iter().find(|node| node.leads())
     }
@@ -150,7 +156,7 @@ impl Simulation {
         self.harness.kill();
     }
 
-    /// Waits, but hardly longer than the load lasts.
+    /// Lets a client pause for `span`, but ends soon after the load has ended.
     pub(crate) async fn think(&self, span: Duration) {
         let mut left = span;
         while self.has_load() && !left.is_zero() {
@@ -160,7 +166,7 @@ impl Simulation {
         }
     }
 
-    /// Waits until the time is over or there is a violation. Whether there is none.
+    /// Waits until the time is over or there is a violation. Returns whether there is no violation.
     pub(crate) async fn run_for(&self, span: Duration) -> bool {
         let end = now_ns() + u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         while now_ns() < end {
@@ -179,8 +185,8 @@ impl Simulation {
         self.checker.is_clean()
     }
 
-    /// Waits until `look` succeeds. It is a violation of `rule` if that takes too long. `None` then, and after any
-    /// other violation.
+    /// Polls until `look` succeeds. If that takes longer than `span`, records a violation of `rule`. Returns `None`
+    /// after any violation.
     pub(crate) async fn within<T>(
         &self,
         rule: &'static str,
@@ -203,8 +209,10 @@ impl Simulation {
         }
     }
 
+    /// Runs all phases of the world. Returns `None` if a violation ends it early.
     async fn run(self: &Arc<Self>, seconds: u64) -> Option<()> {
         self.start_cluster().await?;
+
         let mut clients = Vec::new();
         for number in 0..self.plan.clients {
             let sim = Arc::clone(self);
@@ -221,9 +229,11 @@ impl Simulation {
             let rng = self.rng.child(2_000 + number);
             drop(self.spawn(Watcher { sim, rng }.run()));
         }
+
         drop(self.spawn(supervise(Arc::clone(self))));
         if let Some(Fault::Lasting(fault)) = self.only {
-            if fault.run(self).await.is_none() && self.is_fine() {
+            let has_finished = fault.run(self).await.is_some();
+            if !has_finished && self.is_fine() {
                 self.checker.fail("a lasting fault is judged", "a replica that it needs does not run");
             }
             return Some(());
@@ -243,11 +253,13 @@ impl Simulation {
         if !self.run_for(Duration::from_secs(12)).await {
             return None;
         }
+
         self.heal();
-        // First under load, then without.
+        // The healed control plane runs first under load, then without.
         if !self.run_for(Duration::from_secs(5)).await {
             return None;
         }
+
         self.load.store(false, Ordering::Relaxed);
         let mut answered = Box::pin(futures::future::join_all(clients));
         let waited = async {
@@ -263,10 +275,12 @@ impl Simulation {
                 }
             }
         };
+
         if !waited.await {
             self.checker.fail("every request is answered", "a client still waits");
             return None;
         }
+
         self.check_recovery().await?;
         self.watching.store(false, Ordering::Relaxed);
         self.checker.close();
@@ -277,6 +291,7 @@ impl Simulation {
         for _ in 0..self.plan.replicas {
             self.add_node().start(self);
         }
+
         let nodes = self.nodes();
         let members: BTreeMap<_, _> = nodes.iter().map(|node| (ReplicaId(node.id), node.address.clone())).collect();
         let first = Arc::clone(nodes.first()?);
@@ -287,6 +302,7 @@ impl Simulation {
             self.checker.fail("a control plane is founded", format!("{founded:?}"));
             return None;
         }
+
         let ready = async || {
             let waiting =
                 nodes.iter().find(|node| !node.replica().is_some_and(|(_, replica)| *replica.ready().borrow()));
@@ -295,6 +311,7 @@ impl Simulation {
         self.within("a control plane is founded", RECOVERS_WITHIN, ready).await
     }
 
+    /// Removes all faults, and starts all machines that are down.
     fn heal(self: &Arc<Self>) {
         self.net.heal_all();
         self.net.set_weather(Weather::calm());
@@ -310,23 +327,24 @@ impl Simulation {
         self.net.looked_at();
     }
 
-    /// All members with their status, once there is one leader that everyone follows.
+    /// Returns all members with their status, provided that there is one leader that all of them follow.
     async fn members(&self) -> Result<Vec<(Host, Replica, Status)>, String> {
-        let leader = self.leader().and_then(|node| node.replica()).ok_or("nobody leads")?;
-        let leads = status(&leader.0, &leader.1).await?;
-        if leads.membership_changing {
+        let (leader_host, leader) = self.leader().and_then(|node| node.replica()).ok_or("nobody leads")?;
+        let leader_status = status(&leader_host, &leader).await?;
+        if leader_status.membership_changing {
             return Err("the membership is still changing".into());
         }
+
         let mut members = Vec::new();
-        for member in &leads.members {
+        for member in &leader_status.members {
             let node = self.all_nodes().into_iter().find(|node| node.id == member.id.0);
             let (host, replica) =
                 node.and_then(|node| node.replica()).ok_or_else(|| format!("replica {} is not up", member.id))?;
-            let its = status(&host, &replica).await?;
-            if its.leader != Some(leader.1.id()) {
-                return Err(format!("replica {} follows {:?}, not {}", member.id, its.leader, leader.1.id()));
+            let member_status = status(&host, &replica).await?;
+            if member_status.leader != Some(leader.id()) {
+                return Err(format!("replica {} follows {:?}, not {}", member.id, member_status.leader, leader.id()));
             }
-            members.push((host, replica, its));
+            members.push((host, replica, member_status));
         }
         Ok(members)
     }
@@ -336,6 +354,7 @@ impl Simulation {
     async fn check_recovery(self: &Arc<Self>) -> Option<()> {
         let members =
             self.within("one leads after everything is healed", RECOVERS_WITHIN, async || self.members().await).await?;
+
         for (host, replica, _) in members {
             let id = replica.id();
             let writing = run_on(&host, async move {
@@ -348,6 +367,7 @@ impl Simulation {
                 return None;
             }
         }
+
         let same = async || {
             let members = self.members().await?;
             let marks: Vec<_> = members
@@ -357,6 +377,7 @@ impl Simulation {
             if marks.windows(2).all(|pair| pair[0] == pair[1]) { Ok(members) } else { Err(format!("{marks:?}")) }
         };
         let members = self.within("all replicas agree after everything is healed", RECOVERS_WITHIN, same).await?;
+
         for (host, replica, _) in members {
             let keys = (0..self.plan.keys).map(key).collect();
             let read = self.next_number();
@@ -375,33 +396,38 @@ impl Simulation {
                 written: &written,
             });
         }
+
         self.is_fine().then_some(())
     }
 }
 
-/// Reads the status on the replica's own host, so by that host's clock.
+/// Reads the status of a replica on its own host, and so by that host's clock.
 pub(crate) async fn status(host: &Host, replica: &Replica) -> Result<Status, String> {
     let asked = replica.clone();
     let answer = run_on(host, async move { asked.status() }).await;
     answer.ok_or_else(|| format!("replica {} is not there", replica.id()))
 }
 
+/// Simulates the world of one seed.
 #[must_use]
 pub fn simulate(seed: u64, options: &Options) -> Verdict {
     let dump = options.trace.as_ref().and_then(|path| std::fs::File::create(path).ok());
     let checker = Arc::new(Checker::new(dump));
     let mut world = World::new(seed);
+
     let plan = match options.only {
         Some(Fault::Lasting(_)) => Lasting::plan(seed),
-        _ => Plan::of(seed, options.pace),
+        _ => Plan::for_seed(seed, options.pace),
     };
     let sim = Simulation::new(seed, plan, options.only, Arc::clone(&checker));
     checker.note(&format!("{:?}", sim.plan));
+
     let simulated_ns = world.run(async {
         sim.run(options.seconds).await;
         now_ns()
     });
     sim.end();
+
     let (trace_hash, lines) = checker.trace();
     Verdict {
         seed,

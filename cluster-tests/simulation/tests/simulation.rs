@@ -1,4 +1,5 @@
-//! Whole control planes in virtual time. To repeat a failure, run `./scripts/chaos --simulate --seeds N --pace P`.
+//! Runs the simulation of whole control planes in virtual time. To repeat a failure, run `./scripts/chaos --simulate
+//! --seeds N --pace P`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -36,7 +37,7 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// By pace: the number of tests in the nightly form, which run in parallel, and of worlds in each.
+/// For each pace: the number of nightly tests, which run in parallel, and the number of worlds in each test.
 const BUSY: (u64, u64) = (2, 20);
 const USUAL: (u64, u64) = (4, 8);
 const QUIET: (u64, u64) = (6, 3);
@@ -52,12 +53,15 @@ fn a_day_is_simulated() {
 }
 
 /// Runs a fixed set of seeds: faults under load, then healing and recovery.
-fn worlds_hold(pace: Pace, part: u64, (tests, worlds): (u64, u64)) {
+fn worlds_hold(pace: Pace, part: u64, counts: (u64, u64)) {
+    let (tests, worlds) = counts;
     assert!(part < tests, "it is not counted");
+
     let options = Options { seconds: SECONDS, pace: Some(pace), ..Options::default() };
     let first = 100 + 100 * part;
     let report = run(first..first + worlds, &options, |_| {});
     assert!(report.failed.is_empty(), "{report}\n{:#?}", report.failed);
+
     let tally = report.all().tally;
     let least = tally.applied.min(tally.reads).min(tally.events).min(tally.faults).min(tally.elections);
     assert!(least >= worlds, "too little happened to prove anything: {report}");
@@ -125,10 +129,10 @@ worlds! {
     busy_worlds_hold_1: Busy, 1, BUSY;
 }
 
-/// Every planted bug is caught by its seed.
-fn mutants_are_caught(part: usize, of: usize) {
+/// Checks that the planted bugs are caught by their seeds. The bugs are divided into `parts`, of which one is run.
+fn mutants_are_caught(part: usize, parts: usize) {
     let mut survived = Vec::new();
-    let part = mutants::MUTANTS.iter().skip(part).step_by(of);
+    let part = mutants::MUTANTS.iter().skip(part).step_by(parts);
     let all = mutants::run(part, |trial| {
         if !trial.is_caught() {
             survived.push(trial.to_string());
@@ -147,7 +151,7 @@ fn mutants_are_caught_1() {
     mutants_are_caught(1, 2);
 }
 
-/// The reference page has every rule.
+/// The page about tests lists every invariant.
 #[test]
 fn the_page_has_every_rule() {
     let page = include_str!("../../../docs/extend/simulation.md");
@@ -163,6 +167,7 @@ fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));
     assert_eq!(cost.violation, None);
     assert_eq!(cost.elections, 50);
+
     let (passed, cluster) = cost.passed_ms;
     assert!(cluster <= passed + 10, "{cluster} ms of cluster time in {passed} ms");
     assert!(cluster + 500 >= passed, "{cluster} ms of cluster time in {passed} ms");
@@ -170,7 +175,7 @@ fn cluster_time_continues_when_leaders_die() {
     assert!(cost.writes_ms.iter().all(|ms| *ms < 100), "followers with equal logs have split the vote: {cost:?}");
 }
 
-/// No leader lasts as long as the window of 75 s.
+/// History is compacted although no leader lasts as long as the 75 s for which history is kept.
 #[test]
 fn history_is_removed_when_leaders_die() {
     let cost = drill::leaders_die(1, 2, Duration::from_secs(50));
@@ -183,7 +188,9 @@ fn history_is_removed_when_leaders_die() {
 #[test]
 fn a_killed_leader_is_replaced_at_once() {
     let cost = drill::leaders_die_ahead_of_a_follower(1, 20);
-    assert_eq!((&cost.violation, cost.elections, cost.reads_ms.len()), (&None, 20, 20), "{cost:?}");
+    assert_eq!(cost.violation, None, "{cost:?}");
+    assert_eq!(cost.elections, 20, "{cost:?}");
+    assert_eq!(cost.reads_ms.len(), 20, "{cost:?}");
     assert!(cost.writes_ms.iter().chain(&cost.reads_ms).all(|ms| *ms <= 30), "{cost:?}");
 }
 
@@ -192,8 +199,9 @@ fn a_killed_leader_is_replaced_at_once() {
 fn a_reset_connection_changes_no_leader() {
     for (times, pause_ms) in [(1, 1), (5, 1_000), (10, 130), (10, 7)] {
         let cost = drill::connections_are_reset(1, times, Duration::from_millis(pause_ms));
-        let seen = (&cost.violation, cost.elections, cost.writes_ms.len());
-        assert_eq!(seen, (&None, 0, 3), "{times} resets, every {pause_ms} ms");
+        assert_eq!(cost.violation, None, "{times} resets, every {pause_ms} ms");
+        assert_eq!(cost.elections, 0, "{times} resets, every {pause_ms} ms");
+        assert_eq!(cost.writes_ms.len(), 3, "{times} resets, every {pause_ms} ms");
     }
 }
 

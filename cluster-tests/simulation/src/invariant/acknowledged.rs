@@ -1,5 +1,5 @@
-//! An acknowledged transaction is in the history, at the revisions it was acknowledged with, and its compares held
-//! there.
+//! Invariant: a transaction that was acknowledged to a client is in the history, at the revisions that the client was
+//! given, and its preconditions (compares) held there.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,7 @@ impl Invariant for Acknowledged {
                 if last + 1 - first != writes.len() as u64 {
                     return Err(format!("request {request} of {} writes took {first} to {last}", writes.len()));
                 }
+
                 for (revision, write) in (first..).zip(&writes) {
                     check(facts, *request, first, revision, write)?;
                 }
@@ -38,6 +39,8 @@ impl Invariant for Acknowledged {
     }
 }
 
+/// Checks that one write of a request is in the history at `revision`. `first` is the first revision of its
+/// transaction.
 fn check(facts: &Facts, request: u64, first: u64, revision: u64, write: &Write) -> Result<(), String> {
     let Write { key, value, expected } = write;
     let before = facts.history.at(key, first - 1);
@@ -49,6 +52,7 @@ fn check(facts: &Facts, request: u64, first: u64, revision: u64, write: &Write) 
             return Err(format!("request {request} was acknowledged at revision {revision}, where there is {found:?}"));
         }
     }
+
     let held = before.filter(|(_, changed)| changed.value.is_some()).map_or(0, |(revision, _)| revision);
     if expected.is_some_and(|expected| expected != held) {
         return Err(format!("request {request} compared {key:?} with {expected:?} and was applied over {held}"));

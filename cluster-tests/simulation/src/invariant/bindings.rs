@@ -1,4 +1,4 @@
-//! A pod is bound once: only a pending pod becomes a bound one.
+//! Invariant: a pod is bound to a node only once. Every write that binds a pod must replace a pending version of it.
 
 use super::{Facts, Invariant};
 use crate::claim::{Claim, parse_claim};
@@ -17,6 +17,7 @@ impl Invariant for Bindings {
 
     fn observe(&mut self, observation: &Observation<'_>, facts: &Facts) -> Result<(), String> {
         let Observation::Applied { changes, .. } = observation else { return Ok(()) };
+
         for (revision, changed) in changes.iter().filter(|(revision, _)| *revision > self.seen) {
             let Some(Claim::Placed(place)) = changed.value.as_ref().and_then(|value| parse_claim(value)) else {
                 continue;
@@ -27,6 +28,7 @@ impl Invariant for Bindings {
                 other => return Err(format!("revision {revision} binds a pod to {place} that is {other:?} already")),
             }
         }
+
         self.seen = changes.last().map_or(self.seen, |last| self.seen.max(last.0));
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Cluster time passes as fast as real time, whatever wall clocks do and whoever leads. A key with a TTL lives as long
-//! as that.
+//! Invariant: *cluster time*, the clock that leaders stamp on log entries, passes as fast as real time, whatever wall
+//! clocks do and whichever replica leads. A key with a TTL is not deleted before that time has passed.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use crate::observation::{Mark, Observation};
 /// How fast cluster time may pass, in parts of a thousand: a monotonic clock that is 10 % too fast, corrected by
 /// another 5 % towards the wall clock.
 const FASTEST_PERMILLE: u64 = 1_156;
-/// For rounding and the first steps.
+/// A margin for rounding and for the first entries.
 const MARGIN_MS: u64 = 2_000;
-/// The longest step. A replica that was cut off for 200 s with a clock that is 10 % too fast is 20 s ahead, and leads
-/// on from there.
+/// The largest allowed jump. A replica that was cut off for 200 s with a clock that is 10 % too fast is 20 s ahead, and
+/// continues from there when it leads.
 const STEP_MS_MAX: u64 = 30_000;
 
 /// How slowly cluster time may pass: a monotonic clock that is 10 % too slow.
@@ -30,34 +30,37 @@ pub(super) struct ClusterTime {
     first: Option<(u64, u64)>,
     /// The newest cluster time, when it was stamped, and how far it has run ahead of real time lately.
     newest: Option<(u64, u64, u64)>,
-    /// When an entry first appeared in a log, by index and term. Only for entries that nobody has applied.
+    /// When an entry first appeared in a log, keyed by index and term. Only for entries that no replica has applied.
     stamped_ms: BTreeMap<(u64, u64), u64>,
     /// The newest cluster time that each replica has applied since it started, and when.
     known: BTreeMap<u64, (u64, u64)>,
-    /// By term, the replica that leads it and has not learned of a later term.
+    /// For each term, the replica that leads it and has not learned of a later term.
     leaders: BTreeMap<u64, u64>,
 }
 
 impl ClusterTime {
-    /// Time that passed too slowly before does not excuse a large step.
+    /// Checks that cluster time does not jump. Time that passed too slowly before does not excuse a large jump.
     fn check_step(&mut self, mark: &Mark) -> Result<(), String> {
         let Some(stamped_ms) = self.stamped_ms.get(&(mark.index, mark.term)).copied() else { return Ok(()) };
         self.stamped_ms = self.stamped_ms.split_off(&(mark.index, mark.term));
+
         let (before, at, ahead) = self.newest.unwrap_or((mark.cluster_ms, stamped_ms, 0));
         if mark.cluster_ms == 0 || mark.cluster_ms <= before {
             return Ok(());
         }
+
         let passed = mark.cluster_ms - before;
-        let truly = stamped_ms.saturating_sub(at);
-        let ahead = (ahead + passed).saturating_sub(truly * FASTEST_PERMILLE / 1_000);
+        let real_ms = stamped_ms.saturating_sub(at);
+        let ahead = (ahead + passed).saturating_sub(real_ms * FASTEST_PERMILLE / 1_000);
         self.newest = Some((mark.cluster_ms, stamped_ms, ahead));
+
         if ahead > STEP_MS_MAX {
             return Err(format!("cluster time jumps by {ahead} ms, to {mark:?}"));
         }
         Ok(())
     }
 
-    /// A leader continues from the cluster time that it has applied, however long ago that was.
+    /// Checks that a leader continues from the cluster time that it has applied, plus the time that has passed since.
     fn check_continuity(&self, leader: u64, record: &LogRecord, now_ms: u64) -> Result<(), String> {
         let (Some(&(applied_ms, at)), Some(stamp)) = (self.known.get(&leader), stamp_ms(record)) else { return Ok(()) };
         let least = applied_ms + (now_ms - at) * SLOWEST_PERMILLE / 1_000;
@@ -76,15 +79,17 @@ impl ClusterTime {
         }
     }
 
+    /// Checks that cluster time has not passed too fast since the beginning.
     fn check_rate(&mut self, mark: &Mark, now_ms: u64) -> Result<(), String> {
         if mark.cluster_ms == 0 {
             return Ok(());
         }
+
         let (began, at) = *self.first.get_or_insert((mark.cluster_ms, now_ms));
         let passed = mark.cluster_ms.saturating_sub(began);
-        let truly = now_ms - at;
-        if passed > truly * FASTEST_PERMILLE / 1_000 + MARGIN_MS {
-            return Err(format!("{passed} ms of cluster time have passed in {truly} ms, at {mark:?}"));
+        let real_ms = now_ms - at;
+        if passed > real_ms * FASTEST_PERMILLE / 1_000 + MARGIN_MS {
+            return Err(format!("{passed} ms of cluster time have passed in {real_ms} ms, at {mark:?}"));
         }
         Ok(())
     }
@@ -113,7 +118,8 @@ impl Invariant for ClusterTime {
             }
             Observation::Booted { replica, .. } => {
                 self.known.remove(replica);
-                // What it had stamped itself and lost, it now gets from others.
+                // The replica may now receive entries that it had stamped itself and lost. They must not count as new
+                // stamps.
                 self.leaders.retain(|_, leader| leader != replica);
             }
             Observation::Applied { replica, mark, .. } | Observation::Installed { replica, mark } => {
@@ -121,15 +127,17 @@ impl Invariant for ClusterTime {
             }
             _ => {}
         }
+
         let Observation::Applied { replica, mark, changes, .. } = observation else { return Ok(()) };
         self.check_rate(mark, facts.now_ms)?;
         self.check_step(mark)?;
+
         for (revision, changed) in changes.iter().filter(|(_, changed)| changed.value.is_none()) {
-            let lent = facts.history.changes.get(&changed.previous).map_or(0, |before| before.expires_ms);
-            if mark.cluster_ms < lent {
+            let expires_ms = facts.history.changes.get(&changed.previous).map_or(0, |before| before.expires_ms);
+            if mark.cluster_ms < expires_ms {
                 let now = mark.cluster_ms;
                 return Err(format!(
-                    "replica {replica} deletes at revision {revision}, at {now} ms, a key that expires at {lent} ms"
+                    "replica {replica} deletes at revision {revision}, at {now} ms, a key that expires at {expires_ms} ms"
                 ));
             }
         }

@@ -1,4 +1,5 @@
-//! A committed entry never changes: no replica applies another one at its index, and none removes it from its log.
+//! Invariant: a committed log entry never changes. No replica applies another entry at its index, and no replica that
+//! has applied it removes it from its log.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,7 @@ use crate::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct CommittedImmutable {
+    /// The term of each applied entry, keyed by its index.
     terms: BTreeMap<u64, u64>,
 }
 
@@ -34,8 +36,9 @@ impl Invariant for CommittedImmutable {
                     Some((index, term)) => (*index, *term),
                     None => return Ok(()),
                 };
+
                 // Only a replica that has applied the entry must keep it.
-                if facts.logs.of.get(&replica).is_some_and(|log| log.applied >= index) {
+                if facts.logs.by_replica.get(&replica).is_some_and(|log| log.applied >= index) {
                     return Err(format!(
                         "replica {replica} truncates its log after {after:?} and has applied {index} of term {term}"
                     ));

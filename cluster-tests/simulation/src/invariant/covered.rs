@@ -1,5 +1,5 @@
-//! What a log has purged is in the newest snapshot. Otherwise the replica could not bring another one up to date as
-//! leader.
+//! Invariant: the entries that a replica purges from its log are covered by its newest snapshot. Otherwise, as leader,
+//! it could not bring another replica up to date.
 
 use super::{Facts, Invariant};
 use crate::observation::Observation;

@@ -1,4 +1,5 @@
-//! There is at most one leader in a term, and no replica votes for two candidates in it (Raft, figure 3).
+//! Invariant: there is at most one leader in a term, and no replica votes for two candidates in one term (Raft paper,
+//! figure 3).
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,7 @@ use crate::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct ElectionSafety {
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// The candidate that a replica voted for in a term. A crash removes a vote that was not durable, since it was
     /// never sent.
@@ -16,7 +18,7 @@ pub(super) struct ElectionSafety {
 }
 
 impl ElectionSafety {
-    fn leads(&mut self, replica: u64, term: u64, leader: u64) -> Result<(), String> {
+    fn check_leader(&mut self, replica: u64, term: u64, leader: u64) -> Result<(), String> {
         let known = *self.leaders.entry(term).or_insert(leader);
         if known == leader {
             return Ok(());
@@ -32,7 +34,7 @@ impl Invariant for ElectionSafety {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &Facts) -> Result<(), String> {
         match *observation {
-            Observation::Voted { replica, term, candidate, leads: true } => self.leads(replica, term, candidate),
+            Observation::Voted { replica, term, candidate, leads: true } => self.check_leader(replica, term, candidate),
             Observation::Voted { replica, term, candidate, leads: false } => {
                 let known = *self.votes.entry((replica, term)).or_insert(candidate);
                 if known == candidate {

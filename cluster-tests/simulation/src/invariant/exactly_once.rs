@@ -1,4 +1,5 @@
-//! A client's transaction takes effect once, completely, or not at all. It has no effect if the client was told so.
+//! Invariant: a client's transaction takes effect once and completely, or not at all. It has no effect if the client
+//! was told so. Every written value is unique, and so identifies its request.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +16,20 @@ struct Request {
 #[derive(Default)]
 pub(super) struct ExactlyOnce {
     requests: BTreeMap<u64, Request>,
-    /// By value, the request that wrote it.
+    /// For each value, the request that wrote it.
     owners: BTreeMap<Bytes, u64>,
-    /// By value, the revision at which it took effect.
+    /// For each value, the revision at which it took effect.
     effects: BTreeMap<Bytes, u64>,
 }
 
 impl ExactlyOnce {
-    fn without_effect(&self, request: u64) -> Result<(), String> {
+    /// Checks that a request has had no effect, if its client was told so.
+    fn check_no_effect(&self, request: u64) -> Result<(), String> {
         let Some(asked) = self.requests.get(&request) else { return Ok(()) };
         if !matches!(asked.outcome, Some(Outcome::NotApplied | Outcome::Rejected)) {
             return Ok(());
         }
+
         match asked.values.iter().find_map(|value| self.effects.get(value)) {
             Some(revision) => {
                 let outcome = &asked.outcome;
@@ -54,7 +57,7 @@ impl Invariant for ExactlyOnce {
                 if let Some(asked) = self.requests.get_mut(request) {
                     asked.outcome = Some(outcome.clone());
                 }
-                self.without_effect(*request)
+                self.check_no_effect(*request)
             }
             Observation::Applied { changes, .. } => {
                 for (revision, changed) in *changes {
@@ -62,11 +65,12 @@ impl Invariant for ExactlyOnce {
                     let Some(owner) = self.owners.get(value).copied() else {
                         return Err(format!("revision {revision} has a value that nobody wrote: {value:?}"));
                     };
+
                     let known = *self.effects.entry(value.clone()).or_insert(*revision);
                     if known != *revision {
                         return Err(format!("request {owner} took effect at revisions {known} and {revision}"));
                     }
-                    self.without_effect(owner)?;
+                    self.check_no_effect(owner)?;
                 }
                 Ok(())
             }

@@ -1,4 +1,5 @@
-//! [`Facts`]: what several invariants need: the history of keys, and the logs.
+//! [`Facts`] holds the state that several invariants of the simulation need: the history of keys, and the logs of the
+//! replicas.
 
 use super::history::History;
 use super::logs::Logs;

@@ -1,4 +1,4 @@
-//! A leader holds every entry that was committed before its term (Raft, figure 3).
+//! Invariant: a leader holds every entry that was committed before its term (Raft paper, figure 3).
 
 use super::{Facts, Invariant};
 use crate::observation::Observation;
@@ -18,16 +18,16 @@ impl Invariant for LeaderCompleteness {
         match *observation {
             Observation::Applied { mark, .. } => self.committed = self.committed.max((mark.index, mark.term)),
             Observation::Voted { replica, term, candidate, leads: true } if replica == candidate => {
-                let (index, of) = self.committed;
-                let log = facts.logs.of.get(&replica);
+                let (index, committed_term) = self.committed;
+                let log = facts.logs.by_replica.get(&replica);
                 let holds = match log.and_then(|log| log.entries.get(&index)) {
-                    Some(held) => *held == of,
+                    Some(held) => *held == committed_term,
                     None => log.map_or(0, |log| log.applied) >= index,
                 };
-                if of < term && !holds {
+                if committed_term < term && !holds {
                     let held = log.and_then(|log| log.entries.last_key_value());
                     return Err(format!(
-                        "replica {replica} leads term {term} without entry {index} of term {of}; its last is {held:?}"
+                        "replica {replica} leads term {term} without entry {index} of term {committed_term}; its last is {held:?}"
                     ));
                 }
             }

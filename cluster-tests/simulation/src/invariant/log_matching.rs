@@ -1,5 +1,5 @@
-//! Two entries with the same index and term are equal and follow the same entry (Raft, figure 3). The log that a
-//! restart finds has no gap, and its terms never decrease.
+//! Invariant: two log entries with the same index and term are equal and follow the same entry (Raft paper, figure 3).
+//! The log that a restart finds has no gap, and its terms never decrease.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct LogMatching {
-    /// By index and term: the hash of the entry, and the term of the previous one.
+    /// The hash of each entry and the term of the previous entry, keyed by index and term.
     entries: BTreeMap<(u64, u64), (u64, Option<u64>)>,
 }
 
@@ -28,6 +28,7 @@ impl Invariant for LogMatching {
                 odd[0], odd[1]
             ));
         }
+
         if let Observation::Booted { replica, log, bounds, .. } = observation
             && let (Some(purged), Some(first)) = (bounds.purged, log.first())
             && first.0 > purged.index + 1
@@ -37,6 +38,7 @@ impl Invariant for LogMatching {
                 "replica {replica} starts with a log that was purged up to {last} and begins at {first:?}"
             ));
         }
+
         let Observation::Appended { replica, before, records } = observation else { return Ok(()) };
         let mut before = before.map(|(_, term)| term);
         for record in *records {

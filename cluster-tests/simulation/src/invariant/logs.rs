@@ -1,4 +1,4 @@
-//! The logs of all replicas, as far as invariants compare them: indexes and terms.
+//! [`Logs`] mirrors the Raft logs of all simulated replicas, with only what invariants compare: indexes and terms.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use crate::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct Log {
+    /// The term of each entry, keyed by its index.
     pub(super) entries: BTreeMap<u64, u64>,
     /// The index of the last applied entry.
     pub(super) applied: u64,
@@ -15,7 +16,7 @@ pub(super) struct Log {
 
 #[derive(Default)]
 pub(super) struct Logs {
-    pub(super) of: BTreeMap<u64, Log>,
+    pub(super) by_replica: BTreeMap<u64, Log>,
 }
 
 impl Logs {
@@ -24,20 +25,20 @@ impl Logs {
             Observation::Booted { replica, bounds, log, mark, .. } => {
                 let durable = bounds.last.map(|last| (last.index, last.term));
                 let applied = mark.map_or(0, |mark| mark.index);
-                let one = Log { entries: log.iter().copied().collect(), applied, durable };
-                self.of.insert(*replica, one);
+                let own_log = Log { entries: log.iter().copied().collect(), applied, durable };
+                self.by_replica.insert(*replica, own_log);
             }
             Observation::Appended { replica, records, .. } => {
-                let one = self.of.entry(*replica).or_default();
-                one.entries.extend(records.iter().map(|record| (record.index, record.term)));
+                let own_log = self.by_replica.entry(*replica).or_default();
+                own_log.entries.extend(records.iter().map(|record| (record.index, record.term)));
             }
             Observation::Truncated { replica, after } => {
-                let one = self.of.entry(*replica).or_default();
-                one.entries.split_off(&after.map_or(0, |after| after + 1));
+                let own_log = self.by_replica.entry(*replica).or_default();
+                own_log.entries.split_off(&after.map_or(0, |after| after + 1));
             }
-            Observation::Synced { replica, last } => self.of.entry(*replica).or_default().durable = *last,
+            Observation::Synced { replica, last } => self.by_replica.entry(*replica).or_default().durable = *last,
             Observation::Applied { replica, mark, .. } | Observation::Installed { replica, mark } => {
-                self.of.entry(*replica).or_default().applied = mark.index;
+                self.by_replica.entry(*replica).or_default().applied = mark.index;
             }
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! What must always hold, one invariant a file. Each one gets everything that happens and keeps what it needs.
+//! The invariants of the simulation, one in each file. Each invariant is shown every observation of a world, and keeps
+//! the state that it needs. `facts`, `history` and `logs` hold state that several invariants share.
 
 mod acknowledged;
 mod bindings;
@@ -30,7 +31,7 @@ use crate::observation::Observation;
 pub(crate) trait Invariant: Send {
     fn name(&self) -> &'static str;
 
-    /// An error says how the observation violates the invariant.
+    /// Checks one observation. An error says how it violates the invariant.
     fn observe(&mut self, observation: &Observation<'_>, facts: &Facts) -> Result<(), String>;
 
     /// Called once, after the last observation.
@@ -39,7 +40,8 @@ pub(crate) trait Invariant: Send {
     }
 }
 
-/// Those of the log come first, since what breaks there shows everywhere later.
+/// Creates all invariants. The invariants of the Raft log come first, since a violation there also causes violations
+/// elsewhere later.
 pub(crate) fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(election_safety::ElectionSafety::default()),

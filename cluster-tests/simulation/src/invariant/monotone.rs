@@ -1,5 +1,6 @@
-//! Terms, revisions, cluster time and the applied index never decrease while a replica runs. A restart finds no older
-//! vote than the last start did, or than the replica may have sent, and no log of a later term than its vote.
+//! Invariant: terms, revisions, cluster time and the applied index never decrease while a replica runs. After a
+//! restart, the vote is not older than at the previous start or than a vote that the replica may have sent, and the log
+//! has no entry of a later term than the vote.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,11 @@ use crate::observation::{Mark, Observation};
 
 #[derive(Default)]
 pub(super) struct Monotone {
+    /// The last applied state of each replica.
     applied: BTreeMap<u64, Mark>,
+    /// The term of each replica's last vote.
     terms: BTreeMap<u64, u64>,
+    /// The term that each replica found at its last start.
     found: BTreeMap<u64, u64>,
     /// The newest vote that a replica may have sent: its term and candidate.
     promised: BTreeMap<u64, (u64, u64)>,
@@ -24,8 +28,9 @@ fn must_not_go_back(replica: u64, now: &Mark, before: &Mark) -> Result<(), Strin
 }
 
 impl Monotone {
-    /// A vote that was sent to a candidate is there after a restart. In the same term there may be the vote of another
-    /// replica that leads: a majority voted for that one, and everyone who learns of it follows.
+    /// Checks that a vote that was sent to a candidate is there after a restart. In the same term, a vote for another
+    /// replica that leads may have replaced it: a majority has voted for that leader, and every replica that learns of
+    /// it follows.
     fn promises_kept(&self, replica: u64, vote: Option<(u64, u64, bool)>) -> Result<(), String> {
         let Some(promised) = self.promised.get(&replica) else { return Ok(()) };
         let (found, leads) = vote.map_or(((0, 0), false), |(term, candidate, leads)| ((term, candidate), leads));
@@ -48,12 +53,14 @@ impl Invariant for Monotone {
                     Some(mark) => drop(self.applied.insert(replica, mark)),
                     None => drop(self.applied.remove(&replica)),
                 }
+
                 let term = vote.map_or(0, |(term, _, _)| term);
                 self.terms.insert(replica, term);
                 let before = self.found.insert(replica, term).unwrap_or(0);
                 if term < before {
                     return Err(format!("replica {replica} starts in term {term}, and in {before} the time before"));
                 }
+
                 self.promises_kept(replica, vote)?;
                 let last = bounds.last.map_or(0, |last| last.term);
                 if last > term {

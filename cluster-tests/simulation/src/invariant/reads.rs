@@ -1,6 +1,6 @@
-//! A linearizable read sees every write that was acknowledged before it began, and everything that an earlier read saw.
-//! Any read returns the state at its revision. Only expired keys differ: the newest state no longer has them, a view at
-//! a revision has them until they are deleted.
+//! Invariant: a linearizable read sees every write that was acknowledged before it began, and everything that an
+//! earlier read saw. Any read returns the state at its revision. Only expired keys differ: the latest state no longer
+//! has them, while a view at a revision has them until they are deleted.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::observation::{Observation, Outcome};
 pub(super) struct LinearizableReads {
     /// The newest revision that any client has seen.
     seen: u64,
-    /// That revision when a read began.
+    /// For each running read, the value of `seen` when it began.
     floors: BTreeMap<u64, u64>,
     /// The newest cluster time applied anywhere.
     cluster_ms: u64,
@@ -46,19 +46,23 @@ impl Invariant for LinearizableReads {
                     }
                     self.seen = self.seen.max(*revision);
                 }
-                for (of_newest, (key, value)) in
-                    found.iter().map(|one| (true, one)).chain(written.iter().map(|one| (false, one)))
-                {
+
+                let of_latest_state = found.iter().map(|one| (true, one));
+                let at_revision = written.iter().map(|one| (false, one));
+                for (is_latest_state, (key, value)) in of_latest_state.chain(at_revision) {
                     let last = facts.history.at(key, *revision).map(|(_, changed)| changed);
                     let at = last.and_then(|changed| changed.value.clone());
-                    let is_due = |ms: u64| ms != 0 && ms <= self.cluster_ms;
-                    let due = of_newest && value.is_none() && last.is_some_and(|changed| is_due(changed.expires_ms));
-                    if at != *value && !due {
+                    let has_expired = |ms: u64| ms != 0 && ms <= self.cluster_ms;
+                    let is_hidden = is_latest_state
+                        && value.is_none()
+                        && last.is_some_and(|changed| has_expired(changed.expires_ms));
+                    if at != *value && !is_hidden {
                         return Err(format!(
                             "a read of {key:?} on replica {replica} at {revision} gives {value:?}; it was {at:?}"
                         ));
                     }
                 }
+
                 if !facts.history.is_boundary(*revision) {
                     return Err(format!("a view of replica {replica} is at {revision}, within a transaction"));
                 }

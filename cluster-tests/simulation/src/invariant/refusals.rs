@@ -1,4 +1,5 @@
-//! A refusal is correct: the failed compare did not hold at some revision between the request and its answer.
+//! Invariant: a transaction is rejected only for a reason. One of its preconditions (compares) did not hold at some
+//! revision between the request and its answer.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::observation::{Observation, Outcome, Write};
 pub(super) struct Refusals {
     /// The newest revision that any client has seen.
     seen: u64,
-    /// That revision when a request began, and the request's compares.
+    /// For each running request, the value of `seen` when it began, and its compares.
     requests: BTreeMap<u64, (u64, Vec<Write>)>,
 }
 
@@ -18,7 +19,7 @@ fn differed(facts: &Facts, write: &Write, from: u64, to: u64) -> bool {
     let Some(expected) = write.expected else { return false };
     let held = facts.history.at(&write.key, from);
     let held = held.filter(|(_, changed)| changed.value.is_some()).map_or(0, |(revision, _)| revision);
-    let mut later = facts.history.of(&write.key, from, to);
+    let mut later = facts.history.changes_of(&write.key, from, to);
     held != expected || later.any(|(revision, changed)| expected != changed.value.as_ref().map_or(0, |_| revision))
 }
 
@@ -40,6 +41,7 @@ impl Invariant for Refusals {
                 if let Outcome::Applied(_, last) = outcome {
                     self.seen = self.seen.max(*last);
                 }
+
                 let Some((floor, compares)) = self.requests.remove(request) else { return Ok(()) };
                 let newest = facts.history.newest;
                 if *outcome == Outcome::Rejected && !compares.iter().any(|write| differed(facts, write, floor, newest))

@@ -1,4 +1,5 @@
-//! Replicas that have applied the same index have the same state: revision, cluster time and the hash of all live rows.
+//! Invariant: replicas that have applied the same log index have the same state: revision, cluster time and the hash of
+//! all live rows.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,7 @@ use crate::observation::{Mark, Observation};
 
 #[derive(Default)]
 pub(super) struct OneHash {
+    /// The first state that was seen at each log index.
     marks: BTreeMap<u64, Mark>,
 }
 
@@ -21,6 +23,7 @@ impl Invariant for OneHash {
             Observation::Booted { replica, mark: Some(mark), .. } => (replica, mark),
             _ => return Ok(()),
         };
+
         let known = *self.marks.entry(mark.index).or_insert(mark);
         if known == mark { Ok(()) } else { Err(format!("replica {replica} is at {mark:?}, others at {known:?}")) }
     }

@@ -1,4 +1,4 @@
-//! All replicas make the same changes at the same revision.
+//! Invariant: all replicas make the same change at the same revision (state machine safety in the Raft paper).
 
 use super::{Facts, Invariant};
 use crate::observation::Observation;

@@ -1,4 +1,5 @@
-//! No two nodes have the same subnet, at any revision.
+//! Invariant: no two nodes have the same subnet, at any revision. The simulated clients in `claim.rs` compete for the
+//! subnets.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::observation::Observation;
 pub(super) struct Subnets {
     /// The last revision that was checked.
     seen: u64,
-    /// By node, its subnet.
+    /// The subnet of each node, keyed by the node's key.
     holds: BTreeMap<Bytes, u64>,
 }
 
@@ -23,6 +24,7 @@ impl Invariant for Subnets {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &Facts) -> Result<(), String> {
         let Observation::Applied { changes, .. } = observation else { return Ok(()) };
+
         for (revision, changed) in changes.iter().filter(|(revision, _)| *revision > self.seen) {
             self.holds.remove(&changed.key);
             let Some(Claim::Holds(subnet)) = changed.value.as_ref().and_then(|value| parse_claim(value)) else {
@@ -36,6 +38,7 @@ impl Invariant for Subnets {
             }
             self.holds.insert(changed.key.clone(), subnet);
         }
+
         self.seen = changes.last().map_or(self.seen, |last| self.seen.max(last.0));
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! A token with k uses admits at most k.
+//! Invariant: a join token with k uses admits at most k identities. The simulated clients in `claim.rs` compete for the
+//! tokens.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,9 @@ use crate::observation::Observation;
 pub(super) struct Tokens {
     /// The last revision that was checked.
     seen: u64,
-    /// By serial number, how many a token admits.
+    /// How many identities each token may admit, keyed by its serial number.
     admits: BTreeMap<String, u64>,
-    /// By serial number, how many it has admitted.
+    /// How many identities each token has admitted, keyed by its serial number.
     admitted: BTreeMap<String, u64>,
 }
 
@@ -23,9 +24,10 @@ impl Invariant for Tokens {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &Facts) -> Result<(), String> {
         let Observation::Applied { changes, .. } = observation else { return Ok(()) };
+
         for (revision, changed) in changes.iter().filter(|(revision, _)| *revision > self.seen) {
             match changed.value.as_ref().and_then(|value| parse_claim(value)) {
-                Some(Claim::Token(serial, of, _)) => drop(self.admits.insert(serial.to_owned(), of)),
+                Some(Claim::Token(serial, uses_max, _)) => drop(self.admits.insert(serial.to_owned(), uses_max)),
                 Some(Claim::Admitted(serial)) => {
                     let admitted = self.admitted.entry(serial.to_owned()).or_default();
                     *admitted += 1;
@@ -39,6 +41,7 @@ impl Invariant for Tokens {
                 _ => {}
             }
         }
+
         self.seen = changes.last().map_or(self.seen, |last| self.seen.max(last.0));
         Ok(())
     }

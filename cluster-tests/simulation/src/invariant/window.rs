@@ -1,14 +1,15 @@
-//! History is kept for the promised time, unless an operator compacts it earlier: no watch is refused before that.
+//! Invariant: the history of changes is kept for the promised time, unless an operator compacts it earlier. So no watch
+//! from a more recent revision is refused.
 
 use super::{Facts, Invariant};
 use crate::observation::Observation;
 
-/// The promised 75 s by the monotonic clock of the leader's host, which may be 10 % too fast.
+/// The promised 75 s, as measured by the monotonic clock of the leader's host, which may be 10 % too fast.
 const WINDOW_MS: u64 = 75_000 * 1_000 / 1_101;
 
 #[derive(Default)]
 pub(super) struct Window {
-    /// The highest floor that an operator has asked for.
+    /// The highest revision up to which an operator has asked to compact.
     asked: u64,
 }
 
