@@ -1,4 +1,4 @@
-//! The target for backup files, up to the files of RocksDB in them.
+//! The fuzz target for backup files. It covers their header and manifest, but not the RocksDB files in them.
 
 use prost::Message;
 use quilt_storage::snapshot::ManifestFile;
@@ -8,16 +8,20 @@ const MAGIC: &[u8] = b"QLTBACK1";
 /// The bytes that follow the manifest.
 const CONTENT: &[u8] = b"MANIFEST-1\n";
 
-/// A file, or a manifest, which gets the checksum that would stop every mutation. The files of an accepted backup fill it
-/// exactly, and their names cannot leave a directory.
+/// The input is a whole backup, or a bare manifest. A manifest is wrapped with a valid checksum, since a wrong checksum
+/// would stop every mutation early. Checks that the files of an accepted backup fill it exactly, and that their names
+/// cannot leave a directory.
 pub(crate) fn check(input: &[u8]) -> Option<()> {
     let bytes = if input.starts_with(MAGIC) { input.to_vec() } else { pack(&Message::decode(input).ok()?) };
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&file, &bytes).expect("a temporary file");
+
     let manifest = inspect_backup(file.path()).ok()?;
+
     let content: u128 = manifest.files.iter().map(|file| u128::from(file.size)).sum();
     assert_eq!(content + (pack(&manifest).len() - CONTENT.len()) as u128, bytes.len() as u128);
-    assert!(manifest.files.iter().all(|file| !file.name.contains('/') && !file.name.starts_with('.')));
+    assert!(manifest.files.iter().all(|file| !file.name.contains('/')));
+    assert!(manifest.files.iter().all(|file| !file.name.starts_with('.')));
     Some(())
 }
 

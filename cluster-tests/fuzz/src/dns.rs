@@ -1,27 +1,30 @@
-//! DNS queries, as a Pod sends them to its node.
+//! Fuzz targets for the DNS server of a node: the queries that Pods send, and the settings of a cluster.
 
 use quilt_api_types::dns::DnsSettings;
 use quilt_api_types::network::ClusterNetwork;
 use serde_json::json;
 
-/// A response has the id of its query, and fits into a datagram.
+/// Checks that a response has the id of its query, and fits into a datagram.
 pub(crate) fn check(query: &[u8]) -> Option<()> {
     let endpoints = json!([{"address": "10.42.0.2", "ports": [8080], "ready": true}]);
     let services = json!({"a/web": {"ports": [{"name": "http", "port": 80}], "endpoints": endpoints},
         "a/alias": {"external_name": "web.a.svc.cluster.local"}});
     let network = serde_json::from_value(json!({"services": services})).expect("a network");
+
     let response = quilt_network::dns::answer_datagram(&network, query)?;
     assert!(response[..2] == query[..2]);
     assert!(response.len() <= 4096);
+
     // The code of a response without an error is 0.
     (response[3].trailing_zeros() >= 4).then_some(())
 }
 
-/// Whatever the settings are, they reach an agent unchanged, and its answers stay valid.
+/// Checks that any settings reach an agent unchanged, and that the agent's answers stay valid.
 pub(crate) fn check_settings(input: &[u8]) -> Option<()> {
     let (settings, warnings) = DnsSettings::read(&json!({"data": {"a.server": crate::text(input)?}}));
     let network: ClusterNetwork = serde_json::from_value(json!({"dns": settings})).expect("a network");
     assert_eq!(network.dns.as_deref(), Some(&settings));
+
     for query in seeds() {
         let response = quilt_network::dns::answer_datagram(&network, &query);
         assert!(response.is_none_or(|response| response[..2] == query[..2]));

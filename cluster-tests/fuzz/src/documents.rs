@@ -1,4 +1,4 @@
-//! Targets for the bodies of requests: JSON, YAML and protobuf; and for the readers of stored JSON.
+//! Fuzz targets for the bodies of requests in JSON, YAML and protobuf, and for the readers of stored JSON.
 
 use prost::encoding::bytes;
 use quilt_objects::codec::decode::{self, FieldValidation};
@@ -13,14 +13,17 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// What a write does with a decoded object. Decoding it and setting its defaults a second time changes nothing.
+/// Takes a decoded object through the steps of a write. Checks that decoding it and setting its defaults a second time
+/// changes nothing.
 pub(crate) fn check_object(kind: &Kind, mut object: Value) {
     let again = decode::value(kind, object.clone(), FieldValidation::Strict).expect("a decoded object");
     assert_eq!(again.object, object);
+
     hooks::complete(kind, &mut object);
     let once = object.clone();
     hooks::complete(kind, &mut object);
     assert_eq!(object, once);
+
     if validate::create(kind, &object).is_empty() {
         kind.parse_stored(&canonical::encode(&object).splice(1)).expect("a stored object");
         let _cells = table::cells(kind, &object, 0);
@@ -39,11 +42,13 @@ pub(crate) fn check_json(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The readers of stored JSON survive any bytes, and find in JSON without white space what a parser finds.
+/// Checks that the readers of stored JSON survive any bytes, and that in compact JSON they find what a full parser
+/// finds.
 pub(crate) fn check_stored_json(input: &[u8]) -> Option<()> {
     let pods = registry().kind("", "v1", "Pod")?;
     let projection = table::Projection::new(pods, table::IncludeObject::Object, table::MetaVersion::V1)?;
     let _results = (protobuf::encode(input), projection.row(pods, input, 0), scan::elements(input).count());
+
     let object: Value = serde_json::from_slice(input).ok()?;
     let json = object.to_string();
     for (name, value) in object.as_object()? {
@@ -56,7 +61,7 @@ pub(crate) fn check_stored_json(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Every value can be written as a manifest and read again.
+/// Checks that every value can be written as a manifest and read again.
 pub(crate) fn check_yaml(input: &[u8]) -> Option<()> {
     let _objects = text(input).map(manifest::read);
     for document in document::yaml_documents(input).ok()? {
@@ -70,10 +75,12 @@ pub(crate) fn check_yaml(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The number of a kind, then a body. One without an envelope gets one, whose lengths would stop most mutations.
+/// The input is the number of a kind, then a body. A body without Kubernetes' envelope is wrapped in one, since wrong
+/// lengths in the envelope would stop most mutations early.
 pub(crate) fn check_protobuf(input: &[u8]) -> Option<()> {
     let (number, message) = input.split_first()?;
     let kind = &**registry().kinds().get(usize::from(*number))?;
+
     let mut wrapped = b"k8s\0".to_vec();
     bytes::encode(2, &message.to_vec(), &mut wrapped);
     let body = if decode::is_protobuf(message) { message } else { &wrapped };
@@ -90,5 +97,6 @@ pub(crate) fn protobuf_seeds() -> Vec<Vec<u8>> {
         let (number, _) = kinds().find(|(_, other)| std::ptr::eq(&***other, kind))?;
         Some([vec![number], hex::decode(body).ok()?].concat())
     });
+
     recorded.chain(kinds().filter(|(_, kind)| kind.group != "quilt.sh").map(|(number, _)| vec![number])).collect()
 }

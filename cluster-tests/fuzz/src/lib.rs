@@ -1,5 +1,6 @@
-//! `quilt-fuzz`: a fuzz target for each parser of our own. The tests run them on their seeds, and `./scripts/fuzz` on the
-//! inputs that libFuzzer derives from those.
+//! `quilt-fuzz`: a fuzz target for each parser that this project implements. The tests run the targets on their seed
+//! inputs, and `./scripts/fuzz` on the inputs that libFuzzer derives from the seeds. [`TARGETS`] lists them; each
+//! module has the targets for one kind of input.
 #![forbid(unsafe_code)]
 
 mod backup;
@@ -14,7 +15,8 @@ use quilt_objects::apply::patch::PatchType;
 
 pub struct Target {
     pub name: &'static str,
-    /// Panics if the parser does, or if it breaks an invariant. `None` if it refuses the input.
+    /// Runs the parser on an input. Panics if the parser panics or breaks an invariant. `None` if the parser refuses
+    /// the input.
     pub run: fn(&[u8]) -> Option<()>,
     /// Inputs that the parser accepts.
     pub seeds: fn() -> Vec<Vec<u8>>,
@@ -65,7 +67,7 @@ fn text(input: &[u8]) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// A seed that is refused would reach no invariant.
+    /// A seed that the parser refuses would test no invariant.
     #[test]
     fn every_target_accepts_its_seeds() {
         for target in TARGETS {

@@ -1,4 +1,4 @@
-//! Targets for patches and server-side apply, all on one Deployment.
+//! Fuzz targets for patches and server-side apply. All of them change the same Deployment.
 
 use std::sync::LazyLock;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::documents::check_object;
 
-/// The first seed for JSON, as it is stored.
+/// The Deployment from the first seed of the JSON target, as it would be stored.
 pub(crate) static DEPLOYMENT: LazyLock<Value> = LazyLock::new(|| {
     let seeds = crate::paragraphs(include_str!("../seeds/json.txt"));
     let mut object = decode::json(kind(), &seeds[0], FieldValidation::Strict).expect("a Deployment").object;
@@ -30,7 +30,8 @@ const fn writer(manager: &str) -> Writer<'_> {
     Writer { manager, subresource: "", now: "2026-01-01T00:00:00Z" }
 }
 
-/// The result is an object like any other. A merge patch changes nothing the second time.
+/// Checks that a patched object passes the checks of any decoded object, and that a merge patch changes nothing the
+/// second time.
 pub(crate) fn check(patch_type: PatchType, input: &[u8]) -> Option<()> {
     let patch = |current| patch::apply(kind(), patch_type, current, input, FieldValidation::Warn);
     let patched = patch(&DEPLOYMENT).ok()?.object;
@@ -38,6 +39,7 @@ pub(crate) fn check(patch_type: PatchType, input: &[u8]) -> Option<()> {
     if patch_type == PatchType::Merge {
         assert_eq!(again.expect("applied before").object, patched);
     }
+
     let mut tracked = patched.clone();
     apply::track(kind(), Some(&DEPLOYMENT), &mut tracked, writer("patcher"));
     let _errors = validate::update(kind(), &tracked, &DEPLOYMENT);
@@ -45,7 +47,7 @@ pub(crate) fn check(patch_type: PatchType, input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Applying a configuration again meets no conflict, and changes nothing.
+/// Checks that applying a configuration a second time has no conflict, and changes nothing.
 pub(crate) fn check_apply(input: &[u8]) -> Option<()> {
     let applied = apply::decode(kind(), document::parse(input).ok()?, FieldValidation::Warn).ok()?.object;
     let apply = |current, force| apply::apply(kind(), Some(current), &applied, writer("applier"), force);

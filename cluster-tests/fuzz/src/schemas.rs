@@ -1,4 +1,4 @@
-//! Targets for what the author of a custom resource writes: schemas, patterns and CEL.
+//! Fuzz targets for what the author of a CustomResourceDefinition writes: schemas, patterns and CEL expressions.
 
 use std::sync::LazyLock;
 
@@ -15,12 +15,13 @@ use serde_json::{Value, json};
 use crate::documents::check_object;
 use crate::text;
 
-/// The first seed for schemas: a property of each type, and a value.
+/// The first seed of the schema target: a schema with a property of each type, and a value for it.
 static EVERY_TYPE: LazyLock<[Value; 2]> = LazyLock::new(|| {
     serde_json::from_slice(&crate::paragraphs(include_str!("../seeds/schema.txt"))[0]).expect("a schema and a value")
 });
 
-/// A list of the schema of `spec` and its value. If the definition is accepted, the value is an object like any other.
+/// The input is a JSON list with the schema of `spec` and its value. If the definition is accepted, the value must pass
+/// the checks of any decoded object.
 pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
     let [schema, spec]: [Value; 2] = serde_json::from_value(document::parse(input).ok()?.value).ok()?;
     let definition = json!({"metadata": {"name": "things.example.com"}, "spec": {
@@ -28,12 +29,16 @@ pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
         "versions": [{"name": "v1", "served": true, "storage": true,
             "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": schema}}}}],
     }});
+
     let definitions = registry().kind("apiextensions.k8s.io", "v1", "CustomResourceDefinition")?;
     let mut definition = decode::value(definitions, definition, FieldValidation::Warn).ok()?.object;
     hooks::complete(definitions, &mut definition);
     hooks::prepare_for_create(definitions, &mut definition);
-    validate::create(definitions, &definition).is_empty().then_some(())?;
+    if !validate::create(definitions, &definition).is_empty() {
+        return None;
+    }
     assert_eq!(custom::non_structural(&definition), None);
+
     let kind = &*custom::kind::kinds(&definition)[0];
     let object = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "thing"}, "spec": spec});
     let object = decode::value(kind, object, FieldValidation::Warn).ok()?.object;
@@ -42,7 +47,8 @@ pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// An expression as a rule, and over a variable without a type. Its negation has the opposite result.
+/// Runs an expression as a validation rule, and over a variable without a type. Checks that its negation does not have
+/// the same result.
 pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
     let text = text(input)?;
     let [schema, value] = &*EVERY_TYPE;
@@ -51,6 +57,7 @@ pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
     let schema = Structural::parse(&schema);
     validations::check_schema(&schema, &Path::new(""), &mut Vec::new());
     validations::Rules::compile(&schema).check(value, Some(&json!({"text": "old"})), &Path::new(""), &mut Vec::new());
+
     let evaluate = |text: &str| {
         let expression = Expression::compile(text, &[("self", Variable::Any)], Returns::Condition).ok()?;
         expression.evaluate(&[value]).ok()?.as_bool()
@@ -60,14 +67,17 @@ pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A line with a regular expression, then a text. Schemas and CEL, which run it in different ways, agree.
+/// The input is a line with a regular expression, then a text. Checks that schemas and CEL, which run the expression in
+/// different ways, agree.
 pub(crate) fn check_pattern(input: &[u8]) -> Option<()> {
     let (pattern, text) = text(input)?.split_once('\n')?;
     let pattern = json!(pattern);
     let text = json!(text);
+
     let mut errors = Vec::new();
     let schema = Structural::parse(&json!({"type": "string", "pattern": pattern}));
     values::check(&schema, &text, None, &Path::new(""), &mut errors);
+
     let variables = [("text", Variable::Any), ("pattern", Variable::Any)];
     let matches = Expression::compile("text.matches(pattern)", &variables, Returns::Condition).expect("valid");
     assert_eq!(matches.evaluate(&[&text, &pattern]).ok()?, errors.is_empty(), "{errors:?}");

@@ -1,11 +1,11 @@
-//! The target for SPDY: what a client sends to a server.
+//! The fuzz target for SPDY, the protocol of `kubectl exec`. The input is what a client sends to a server.
 
 use std::io::Cursor;
 
 use quilt_streams::spdy::{Connection, Headers, Stream};
 use tokio::io::AsyncReadExt;
 
-/// The server sees the same streams wherever the network splits the bytes.
+/// Checks that the server sees the same streams whether the bytes arrive at once or in two parts.
 pub(crate) fn check(input: &[u8]) -> Option<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let whole = runtime.block_on(receive(input, 0));
@@ -13,14 +13,16 @@ pub(crate) fn check(input: &[u8]) -> Option<()> {
     (!whole.is_empty()).then_some(())
 }
 
-/// The headers and the data of each stream.
+/// Feeds the input to a server in two parts, and returns the headers and the data of each stream.
 async fn receive(input: &[u8], split: usize) -> Vec<(Headers, Vec<u8>)> {
     let sent = Cursor::new(input[..split].to_vec()).chain(Cursor::new(input[split..].to_vec()));
     let mut connection = Connection::start(tokio::io::join(sent, tokio::io::sink()));
+
     let mut readers = Vec::new();
     while let Some(stream) = connection.next().await {
         readers.push(tokio::spawn(read_to_end(stream)));
     }
+
     let mut streams = Vec::new();
     for reader in readers {
         streams.push(reader.await.expect("no panic"));
@@ -37,7 +39,7 @@ async fn read_to_end(mut stream: Stream) -> (Headers, Vec<u8>) {
     (stream.headers, data)
 }
 
-/// Headers are in stored blocks of zlib, where mutations reach their text.
+/// The seeds have their headers in uncompressed blocks of zlib, so that mutations reach the text.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let open = b"\x80\x03\0\x01\0\0\0\x2c\0\0\0\x01\0\0\0\0\0\0\x78\x01\0\x1b\0\xe4\xff\
         \0\0\0\x01\0\0\0\x0astreamtype\0\0\0\x05stdin";

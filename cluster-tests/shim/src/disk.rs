@@ -1,4 +1,5 @@
-//! Opening, writing and syncing files. Each function behaves like the C library's, unless the harness has set a fault.
+//! Replaces the C library's functions that open, write and sync files. Each behaves like the original, unless the test
+//! harness has set a fault in the control file.
 
 use std::sync::atomic::Ordering;
 
@@ -8,6 +9,7 @@ use crate::control::{self, Slot, count, word};
 use crate::layout::{UNLIMITED, Word};
 use crate::{hang, real};
 
+/// Sets `errno`, and returns the C library's value for a failure.
 fn fail(error: c_int) -> c_int {
     // SAFETY: errno is this thread's own.
     unsafe { *libc::__errno_location() = error };
@@ -19,10 +21,10 @@ fn fail(error: c_int) -> c_int {
 macro_rules! opens {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(path, flags, mode) };
             control::opened(path, flags, descriptor);
             descriptor
@@ -38,10 +40,10 @@ opens! {
 macro_rules! opens_at {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(directory, path, flags, mode) };
             control::opened(path, flags, descriptor);
             descriptor
@@ -54,11 +56,13 @@ opens_at! {
     openat64;
 }
 
+/// Runs a sync with the faults that are set, and records which bytes it has made durable.
 fn sync(descriptor: c_int, call: unsafe fn(c_int) -> c_int) -> c_int {
     let Some((slot, length)) = control::file(descriptor) else {
-        // SAFETY: the caller's argument is handed on.
+        // SAFETY: the caller's argument is passed on unchanged.
         return unsafe { call(descriptor) };
     };
+
     hang::hold_sync(descriptor);
     delay();
     if fails() {
@@ -70,7 +74,8 @@ fn sync(descriptor: c_int, call: unsafe fn(c_int) -> c_int) -> c_int {
         count(Word::SyncLies);
         return 0;
     }
-    // SAFETY: the caller's argument is handed on.
+
+    // SAFETY: the caller's argument is passed on unchanged.
     let done = unsafe { call(descriptor) };
     if done == 0 {
         slot.synced(length);
@@ -87,7 +92,7 @@ fn delay() {
     }
 }
 
-/// Whether this sync must fail.
+/// Counts down to the sync that must fail, and returns whether it is this one.
 fn fails() -> bool {
     let Some(word) = word(Word::SyncErrorIn) else { return false };
     let counted = |left: u64| left.checked_sub(1);
@@ -95,25 +100,25 @@ fn fails() -> bool {
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fsync(file: c_int) -> c_int {
     sync(file, real::fsync)
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
     sync(file, real::fdatasync)
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_int {
     hang::wait_while(Word::ReadsHang);
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     let result = unsafe { real::statvfs(path, to) };
     if result == 0 && word(Word::LooksFull).is_some_and(|full| full.load(Ordering::Relaxed) != 0) {
         // SAFETY: the call has just filled it.
@@ -122,13 +127,14 @@ unsafe extern "C" fn statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_i
     result
 }
 
-/// Whether this many bytes may be written to a file of the data directory. If so, they are subtracted from the free
-/// space.
-fn has_space(descriptor: c_int, bytes: u64) -> bool {
+/// Takes `bytes` from the free space that the harness has set, if the file is in the data directory. Returns false if
+/// there is not enough.
+fn take_space(descriptor: c_int, bytes: u64) -> bool {
     let Some(left) = word(Word::SpaceLeft) else { return true };
     if left.load(Ordering::Relaxed) == UNLIMITED || control::file(descriptor).is_none() {
         return true;
     }
+
     let taken = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
         if left == UNLIMITED { Some(left) } else { left.checked_sub(bytes) }
     });
@@ -139,26 +145,26 @@ fn has_space(descriptor: c_int, bytes: u64) -> bool {
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn write(file: c_int, bytes: *const c_void, count: size_t) -> ssize_t {
-    if !has_space(file, count as u64) {
+    if !take_space(file, count as u64) {
         return fail(libc::ENOSPC) as ssize_t;
     }
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     unsafe { real::write(file, bytes, count) }
 }
 
 macro_rules! writes_at {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(file: c_int, bytes: *const c_void, count: size_t, at: off_t) -> ssize_t {
-            if !has_space(file, count as u64) {
+            if !take_space(file, count as u64) {
                 return fail(libc::ENOSPC) as ssize_t;
             }
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             unsafe { real::$name(file, bytes, count, at) }
         }
     )*};
@@ -170,30 +176,30 @@ writes_at! {
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn writev(file: c_int, parts: *const iovec, count: c_int) -> ssize_t {
-    // Mostly sockets are written this way, so the lengths are only added up while space is limited.
-    let short = word(Word::SpaceLeft).is_some_and(|left| left.load(Ordering::Relaxed) != UNLIMITED);
-    if short && control::file(file).is_some() {
+    // `writev` is mostly called on sockets, so the lengths are only added up while space is limited.
+    let is_limited = word(Word::SpaceLeft).is_some_and(|left| left.load(Ordering::Relaxed) != UNLIMITED);
+    if is_limited && control::file(file).is_some() {
         let each = 0..usize::try_from(count).unwrap_or(0);
         // SAFETY: the caller gives an array of that many parts.
         let bytes: usize = each.map(|n| unsafe { (*parts.add(n)).iov_len }).sum();
-        if !has_space(file, bytes as u64) {
+        if !take_space(file, bytes as u64) {
             return fail(libc::ENOSPC) as ssize_t;
         }
     }
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     unsafe { real::writev(file, parts, count) }
 }
 
 macro_rules! truncates {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(file: c_int, length: off_t) -> c_int {
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             let done = unsafe { real::$name(file, length) };
             if done == 0 && let (Some((slot, _)), Ok(length)) = (control::file(file), u64::try_from(length)) {
                 Slot::cut(slot, length);
@@ -211,14 +217,14 @@ truncates! {
 macro_rules! allocates {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int {
             // Only check whether there is space. What is written afterwards is counted then.
-            if mode & libc::FALLOC_FL_PUNCH_HOLE == 0 && !has_space(file, 0) {
+            if mode & libc::FALLOC_FL_PUNCH_HOLE == 0 && !take_space(file, 0) {
                 return fail(libc::ENOSPC);
             }
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             unsafe { real::$name(file, mode, at, length) }
         }
     )*};

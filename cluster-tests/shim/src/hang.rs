@@ -1,4 +1,5 @@
-//! Calls that do not return until the harness allows it, and the functions that read files.
+//! Makes reads and syncs hang for as long as the test harness demands, and replaces the C library's functions that read
+//! files.
 
 use std::io::Write;
 use std::sync::atomic::Ordering;
@@ -26,7 +27,7 @@ pub(crate) fn wait_while(switch: Word) {
     }
 }
 
-/// A flush of the state ends with the sync of its table, so it hangs if that sync does.
+/// Blocks a sync while all syncs, or the flushes of the state, have to hang. A flush ends with the sync of its table.
 pub(crate) fn hold_sync(descriptor: c_int) {
     wait_while(Word::SyncsHang);
     if is_set(Word::FlushesHang) && is_table_of_state(descriptor) {
@@ -54,22 +55,22 @@ fn hold_read(descriptor: c_int) {
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn read(file: c_int, bytes: *mut c_void, count: size_t) -> ssize_t {
     hold_read(file);
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     unsafe { real::read(file, bytes, count) }
 }
 
 macro_rules! reads_at {
     ($($name:ident;)*) => {$(
         /// # Safety
-        /// As the C library's own.
+        /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(file: c_int, bytes: *mut c_void, count: size_t, at: off_t) -> ssize_t {
             hold_read(file);
-            // SAFETY: the caller's arguments are handed on.
+            // SAFETY: the caller's arguments are passed on unchanged.
             unsafe { real::$name(file, bytes, count, at) }
         }
     )*};

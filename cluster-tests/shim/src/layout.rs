@@ -1,10 +1,11 @@
-//! The words that the harness shares with the shim inside a replica: one file, which the shim maps and the harness
-//! writes in place. This module is compiled into both.
+//! The layout of the control file, through which the test harness controls the fault-injection library (the *shim*)
+//! inside a replica. The shim maps the file, and the harness writes it in place. This module is compiled into both.
 
 /// The first word of the file, which identifies this layout.
 pub(crate) const MAGIC: u64 = 0x5155_494c_5446_4c04;
 
-/// The words after the first.
+/// The indexes of the 64-bit words after the first. Words that the harness does not set are written by the shim, mostly
+/// as counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub(crate) enum Word {
@@ -26,15 +27,16 @@ pub(crate) enum Word {
     SpaceLeft = 8,
     /// Writes refused because there was no space.
     WritesRefused = 9,
-    /// Set by the harness: odd while it changes the words of the clocks.
+    /// Set by the harness: a sequence lock, which is odd while the harness changes the words of the clocks.
     ClockTurn = 10,
     /// Set by the harness: added to the wall clock, in nanoseconds, two's complement.
     WallOffsetNs = 11,
     /// Set by the harness: the drift of the wall clock in parts per million, two's complement; -1,000,000 stops it.
     WallDriftPpm = 12,
-    /// The same two words for the monotonic clock.
+    /// Set by the harness: added to the monotonic clock, in nanoseconds, two's complement.
     MonotonicOffsetNs = 13,
-    /// Never so negative that it would go back.
+    /// Set by the harness: the drift of the monotonic clock in parts per million. Never so negative that the clock
+    /// would go back.
     MonotonicDriftPpm = 14,
     /// Set by the harness: the real monotonic clock when the drift was set, in nanoseconds.
     MonotonicSinceNs = 15,
@@ -44,7 +46,7 @@ pub(crate) enum Word {
     SlotsMissing = 17,
     /// Set by the harness: syncs report success without syncing.
     SyncsLie = 18,
-    /// Such syncs.
+    /// Syncs that reported success without syncing.
     SyncLies = 19,
     /// Set by the harness: the real wall-clock time at which the drift was set, in nanoseconds.
     WallSinceNs = 20,
@@ -66,7 +68,7 @@ pub(crate) const UNLIMITED: u64 = u64::MAX;
 pub(crate) const SLOTS_AT: usize = 4096;
 /// The size of the table. Each slot has two words: the inode (0 = free) and the number of durable bytes.
 pub(crate) const SLOTS: usize = 1 << 17;
-/// The longest distance between a slot and the start of its search.
+/// The maximum number of slots that the linear probing for an inode tries.
 pub(crate) const PROBES: usize = 256;
 /// The length of the file.
 pub(crate) const LENGTH: usize = SLOTS_AT + SLOTS * 16;

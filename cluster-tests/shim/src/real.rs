@@ -1,4 +1,5 @@
-//! The replaced functions of the C library, which are looked up on their first call.
+//! Calls the original functions of the C library that this library replaces. Each is looked up with `dlsym` on its
+//! first call.
 
 use std::ffi::{CStr, c_void};
 use std::sync::atomic::{AtomicPtr, Ordering};
@@ -13,12 +14,14 @@ impl Real {
         Self { name, found: AtomicPtr::new(std::ptr::null_mut()) }
     }
 
-    /// Never null for a function that was just called, since the C library has it.
+    /// Returns the address of the original function. It is never null for a function that was just called, since the C
+    /// library has it.
     pub(crate) fn address(&self) -> *mut c_void {
         let found = self.found.load(Ordering::Acquire);
         if !found.is_null() {
             return found;
         }
+
         // SAFETY: the name is a C string; RTLD_NEXT searches what was loaded after this library.
         let found = unsafe { libc::dlsym(libc::RTLD_NEXT, self.name.as_ptr()) };
         self.found.store(found, Ordering::Release);

@@ -1,5 +1,5 @@
-//! Clocks: the real time plus the faults that the harness has set. The harness changes several words at once, and
-//! readers wait until they are consistent.
+//! Replaces the C library's clocks with the real time plus the offset and drift that the test harness has set. The
+//! harness changes several words at once under a sequence lock, and readers retry until the words are consistent.
 
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,10 +21,12 @@ struct ClockFault {
     since_ns: i128,
 }
 
-/// `None` if the clock is right.
-fn fault([offset, drift, since]: [Word; 3]) -> Option<ClockFault> {
+/// Reads the fault of one clock from its three words. `None` if the clock is right.
+fn read_fault(words: [Word; 3]) -> Option<ClockFault> {
+    let [offset, drift, since] = words;
     let load = |at: Word| word(at).map(|word| word.load(Ordering::SeqCst));
-    // Do not hang if the harness died while it was writing.
+
+    // The retries are limited, so as not to hang if the harness died while it was writing.
     for _ in 0..1_000 {
         let before = load(Word::ClockTurn)?;
         let signed = |word: Option<u64>| Some(i128::from(word?.cast_signed()));
@@ -43,7 +45,7 @@ fn fault([offset, drift, since]: [Word; 3]) -> Option<ClockFault> {
 
 fn real_ns(clock: libc::clockid_t) -> Option<i128> {
     let mut time = timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a place for what is written.
+    // SAFETY: `time` is valid for the write.
     let done = unsafe { real::clock_gettime(clock, &raw mut time) };
     (done == 0).then(|| i128::from(time.tv_sec) * SECOND + i128::from(time.tv_nsec))
 }
@@ -51,6 +53,7 @@ fn real_ns(clock: libc::clockid_t) -> Option<i128> {
 /// The highest monotonic time returned so far. It never goes back, whatever the words say.
 static HIGHEST: AtomicU64 = AtomicU64::new(0);
 
+/// Returns the wrong time that a clock has to show, in nanoseconds. `None` if the clock has no fault.
 fn shown(clock: libc::clockid_t) -> Option<i128> {
     let words = match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
@@ -61,13 +64,17 @@ fn shown(clock: libc::clockid_t) -> Option<i128> {
         }
         _other => return None,
     };
-    let fault = fault(words)?;
+
+    let fault = read_fault(words)?;
     let now = real_ns(clock)?;
+
     // Uses one reading for both the time and the duration of the drift. Between two readings the process may have to
     // wait for a CPU, and a stopped clock would appear to move.
-    let drifting = if clock == libc::CLOCK_BOOTTIME { real_ns(libc::CLOCK_MONOTONIC)? } else { now } - fault.since_ns;
+    let drifted_until = if clock == libc::CLOCK_BOOTTIME { real_ns(libc::CLOCK_MONOTONIC)? } else { now };
+    let drifting = drifted_until - fault.since_ns;
     let shown = (now + fault.offset_ns + drifting * fault.drift_ppm / MILLION).max(0);
     count(Word::ClockLies);
+
     if clock != libc::CLOCK_MONOTONIC {
         return Some(shown);
     }
@@ -76,47 +83,47 @@ fn shown(clock: libc::clockid_t) -> Option<i128> {
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, to: *mut timespec) -> c_int {
     if let Some(shown) = shown(clock)
         && let (Ok(seconds), Ok(rest)) = (time_t::try_from(shown / SECOND), i64::try_from(shown % SECOND))
     {
-        // SAFETY: the caller gives a place for it.
+        // SAFETY: the caller passes a pointer that is valid for this write.
         unsafe { to.write(timespec { tv_sec: seconds, tv_nsec: rest }) };
         return 0;
     }
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     unsafe { real::clock_gettime(clock, to) }
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn gettimeofday(to: *mut timeval, zone: *mut c_void) -> c_int {
     if let Some(shown) = shown(libc::CLOCK_REALTIME)
         && !to.is_null()
         && let (Ok(seconds), Ok(rest)) = (time_t::try_from(shown / SECOND), i64::try_from(shown % SECOND / 1_000))
     {
-        // SAFETY: the caller gives a place for it.
+        // SAFETY: the caller passes a pointer that is valid for this write.
         unsafe { to.write(timeval { tv_sec: seconds, tv_usec: rest }) };
         return 0;
     }
-    // SAFETY: the caller's arguments are handed on.
+    // SAFETY: the caller's arguments are passed on unchanged.
     unsafe { real::gettimeofday(to, zone) }
 }
 
 /// # Safety
-/// As the C library's own.
+/// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn time(to: *mut time_t) -> time_t {
     let mut now = timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` is a place for what is written.
+    // SAFETY: `now` is valid for the write.
     if unsafe { clock_gettime(libc::CLOCK_REALTIME, &raw mut now) } != 0 {
         return -1;
     }
     if !to.is_null() {
-        // SAFETY: the caller gives a place for it.
+        // SAFETY: the caller passes a pointer that is valid for this write.
         unsafe { to.write(now.tv_sec) };
     }
     now.tv_sec

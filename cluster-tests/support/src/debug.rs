@@ -1,4 +1,5 @@
-//! Compares values that have no `PartialEq`, such as indexes made of hash tables.
+//! Formats a value with its collections sorted, so that tests can compare values that have no `PartialEq`, such as
+//! indexes made of hash tables.
 
 use std::fmt::Debug;
 use std::iter::Peekable;
@@ -9,7 +10,7 @@ pub fn sort_debug(value: &impl Debug) -> String {
     sort_block(&mut format!("{value:#?}").lines().peekable())
 }
 
-/// Takes one line, and the block that it opens.
+/// Consumes one line and the indented block that it opens, and returns them with the items of the block sorted.
 fn sort_block(lines: &mut Peekable<Lines<'_>>) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut text = String::new();
@@ -18,12 +19,15 @@ fn sort_block(lines: &mut Peekable<Lines<'_>>) -> String {
         while lines.peek().is_some_and(|next| indent(next) > indent(line)) {
             items.push(sort_block(lines));
         }
+
         // The fields of a tuple keep their order.
         if !line.ends_with('(') {
             items.sort();
         }
+
         text.extend([line, "\n", &items.concat()]);
-        // Otherwise the closing line follows. That of a map's key also opens its value.
+        // After a block, its closing line belongs to the same item. The closing line of a map's key also opens its
+        // value.
         if items.is_empty() {
             break;
         }

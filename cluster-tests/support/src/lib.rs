@@ -1,4 +1,5 @@
-//! What the tests of all crates share: seeded random numbers, values to compare, and pages that are generated from the code.
+//! `quilt-test-support`: what the tests of all crates share. `rng` has seeded random numbers, `debug` compares values
+//! by their `Debug` output, and `page` checks documentation that is generated from the code.
 #![forbid(unsafe_code)]
 
 mod debug;

@@ -1,5 +1,5 @@
-//! Compares generated pages with the files of the repository. With `UPDATE=1` it writes them instead. Paths are relative
-//! to the repository's root.
+//! Compares documentation that a test generates with the files of the repository. With `UPDATE=1` it writes the files
+//! instead. Paths are relative to the repository's root.
 
 use std::path::{Path, PathBuf};
 
@@ -22,6 +22,7 @@ pub fn check(path: &str, expected: &str) {
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(locate(path), expected).expect("the page is written");
     }
+
     let written = std::fs::read_to_string(locate(path)).unwrap_or_default();
     assert!(
         written == expected,
@@ -39,8 +40,11 @@ pub fn check_tables(path: &str, table: impl FnMut(&str) -> String) {
 fn fill_tables(page: &str, mut table: impl FnMut(&str) -> String) -> String {
     let mut filled = String::new();
     let mut is_table = false;
+
     for line in page.lines() {
-        is_table &= line != END;
+        if line == END {
+            is_table = false;
+        }
         if !is_table {
             filled += &format!("{line}\n");
         }
