@@ -1,4 +1,5 @@
-//! [`Streams`]: what a command has of its client, in any protocol.
+//! [`Streams`] connects a command that runs for `kubectl exec` or `attach` to its client, independently of the wire
+//! protocol.
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -9,16 +10,16 @@ use crate::progress::closed;
 pub type Input = Box<dyn AsyncRead + Send + Unpin>;
 pub type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// The client's side of a command. A stream that it did not ask for is `None`.
+/// The client's side of a command. A stream that the client did not ask for is `None`.
 ///
 /// When the client has left, the input still has all that it has sent, and writes to the outputs fail.
 pub struct Streams {
-    /// Its end is the end of the command's standard input.
+    /// The command's standard input, which ends when the client closes it.
     pub stdin: Option<Input>,
     pub stdout: Option<Output>,
     /// Always `None` with a terminal.
     pub stderr: Option<Output>,
-    /// The size of the client's terminal, whenever it changes. It is closed when the client has left.
+    /// The size of the client's terminal, whenever it changes. The channel is closed when the client has left.
     pub size: watch::Receiver<TerminalSize>,
 }
 
@@ -29,7 +30,7 @@ impl Streams {
     }
 }
 
-/// In characters; 0 if it is not known.
+/// The size of a terminal in characters; 0 if it is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TerminalSize {
     #[serde(rename = "Width", alias = "width")]
@@ -39,10 +40,10 @@ pub struct TerminalSize {
 }
 
 impl TerminalSize {
-    /// Longest message with a size.
+    /// The maximum length of a message with a size.
     pub(crate) const MESSAGE_MAX: usize = 1 << 10;
 
-    /// The size in a message of a client. As in Go, the case of the names means nothing.
+    /// Parses the size in a client's message. As in Go, the names of the fields are case-insensitive.
     pub(crate) fn parse(message: &[u8]) -> Option<Self> {
         serde_json::from_slice(&message.to_ascii_lowercase()).ok()
     }

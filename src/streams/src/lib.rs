@@ -8,10 +8,14 @@
 //!         client ─► websocket::tunnel ─► relay ─────────────────► kubelet, in SPDY
 //! ```
 //!
-//! It knows nothing of containers, nodes or credentials, and gets connections that have switched their protocol already.
+//! This crate knows nothing of containers, nodes or credentials, and gets connections that have switched their protocol
+//! already.
 //!
 //! Every byte arrives, whoever closes first and however slowly the other side reads. So no timeout runs while data waits
 //! for its reader, and the end of one direction never cuts off the other.
+//!
+//! Read `command` and `outcome` first (what a command sees, in any protocol), then `websocket` and `spdy`. `relay` and
+//! `port` copy bytes between connections, and `progress` has the idle timeout.
 #![forbid(unsafe_code)]
 
 mod command;
@@ -36,10 +40,10 @@ pub use outcome::Outcome;
 pub use progress::{IDLE_TIMEOUT, closed};
 pub use relay::relay;
 
-/// The response to a request for another protocol.
+/// The HTTP response to a request to upgrade the protocol.
 pub type Answer = Response<Full<Bytes>>;
 
-/// Clients show the text to their user.
+/// Builds a response that refuses an upgrade. Clients show the text to their user.
 #[must_use]
 pub fn refusal(status: StatusCode, text: &str) -> Answer {
     let mut answer = Response::new(Full::new(Bytes::copy_from_slice(text.as_bytes())));

@@ -1,4 +1,4 @@
-//! [`Outcome`]: how a command has ended, as clients of Kubernetes get it.
+//! [`Outcome`] says how a command of `kubectl exec` has ended, and formats that as Kubernetes clients expect it.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,8 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The `metav1.Status` that ends a connection from version 4 of the protocol on. Clients read the exit code there.
+    /// Returns the `metav1.Status` that ends a connection from version 4 of the protocol on. Clients read the exit code
+    /// from it.
     pub(crate) fn status(&self) -> Value {
         match self {
             Self::Exited { code: 0, .. } => json!({"metadata": {}, "status": "Success"}),
@@ -53,11 +54,14 @@ mod tests {
     fn clients_find_the_exit_code() {
         let exited = |code| Outcome::Exited { code, command: "sh -c x".to_owned() }.status();
         assert_eq!(exited(0), json!({"metadata": {}, "status": "Success"}));
+
         let failed = exited(3);
         assert_eq!(failed["reason"], "NonZeroExitCode");
         assert_eq!(failed["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]));
+
         let internal = Outcome::Failed("no such program".to_owned()).status();
-        assert_eq!((&internal["reason"], &internal["code"]), (&json!("InternalError"), &json!(500)));
+        assert_eq!(internal["reason"], "InternalError");
+        assert_eq!(internal["code"], 500);
         assert_eq!(
             internal["message"],
             "Internal error occurred: error executing command in container: no such program"

@@ -1,4 +1,5 @@
-//! [`forward`]: one forwarded connection, between a client and a port, in any protocol.
+//! [`forward`] copies the data of one port-forwarded connection between a client and a port of a Pod, independently of
+//! the wire protocol.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::progress::{LINGER, closed, timeout_after};
 
 /// After one side has ended its direction, the other may still send. If it is silent for so long, it is probably done.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// What a port may send to a client that has left, after it has got all input. More than the buffers of a socket hold.
+/// How much output of a port is read and discarded after the client has left and the port has all input. It is more
+/// than the buffers of a socket hold.
 const DISCARDED_BYTES_MAX: u64 = 16 << 20;
 const READ_BYTES: usize = 32 << 10;
 
@@ -18,9 +20,9 @@ const READ_BYTES: usize = 32 << 10;
 pub(crate) struct PortClient<R, W, F> {
     pub(crate) input: R,
     pub(crate) output: W,
-    /// Tells the client that the output has ended.
+    /// Notifies the client that the output has ended.
     pub(crate) finish: F,
-    /// Closed when the client has left.
+    /// A channel that is closed when the client has left.
     pub(crate) present: watch::Receiver<()>,
 }
 
@@ -33,18 +35,22 @@ pub(crate) async fn forward(
     let (mut from_port, to_port) = split(port);
     let (uploading, uploaded) = watch::channel(());
     let (downloading, downloaded) = watch::channel(());
+
     let upload = async {
-        pass(input, to_port, &downloaded, &present).await;
+        copy_direction(input, to_port, &downloaded, &present).await;
         drop(uploading);
     };
+
     let download = async {
         tokio::select! {
-            () = pass(&mut from_port, output, &uploaded, &present) => {}
+            () = copy_direction(&mut from_port, output, &uploaded, &present) => {}
             () = closed(present.clone()) => {}
         }
         finish.await;
         drop(downloading);
-        // A server may have to write before it reads on, and closing a socket with unread data discards what is unsent.
+
+        // Keep reading the port. A server may have to write before it reads on, and closing a socket with unread data
+        // discards what is unsent.
         let mut nowhere = sink();
         tokio::select! {
             _ = copy(&mut from_port, &mut nowhere) => return,
@@ -52,11 +58,13 @@ pub(crate) async fn forward(
         }
         let _endless = timeout(SILENCE_MAX, copy(&mut from_port.take(DISCARDED_BYTES_MAX), &mut nowhere)).await;
     };
+
     tokio::join!(upload, download);
 }
 
-/// Copies one direction, and then its end. `opposite` is closed when the other direction has ended.
-async fn pass(
+/// Copies one direction, and then shuts it down. `opposite` is closed when the other direction has ended, and `present`
+/// when the client has left.
+async fn copy_direction(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     opposite: &watch::Receiver<()>,
@@ -65,10 +73,12 @@ async fn pass(
     let mut buffer = Vec::with_capacity(READ_BYTES);
     while let Some(Ok(1..)) = timeout_after(closed(opposite.clone()), SILENCE_MAX, from.read_buf(&mut buffer)).await {
         // Data that a port never reads must not take the memory of the client's other streams for ever.
-        if !matches!(timeout_after(closed(present.clone()), LINGER, to.write_all(&buffer)).await, Some(Ok(()))) {
+        let written = timeout_after(closed(present.clone()), LINGER, to.write_all(&buffer)).await;
+        if !matches!(written, Some(Ok(()))) {
             return;
         }
         buffer.clear();
     }
+
     let _gone = to.shutdown().await;
 }

@@ -1,4 +1,5 @@
-//! [`Progress`]: tells a connection that is slow from one that has stopped.
+//! Timeouts that end a connection only when it makes no progress. [`Progress`] counts transfers, to distinguish a
+//! connection that is slow from one that has stopped.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,7 +10,8 @@ use tokio::time::{Instant, sleep};
 /// How long a connection stays open after its end, unless the other side closes it first.
 ///
 /// The last megabytes may still be in the buffers of the operating system. They are discarded if anything arrives at a
-/// closed socket, such as a ping, or the answer to one. So a client gets this time again whenever it sends something.
+/// closed socket, such as a ping or the answer to a ping. So this time starts again whenever the client sends
+/// something.
 pub(crate) const LINGER: Duration = Duration::from_secs(600);
 /// How long a connection to a container may carry nothing. It is a kubelet's default.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
@@ -23,7 +25,7 @@ impl Progress {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns when there was none for at least `limit`.
+    /// Returns when there has been no progress for at least `limit`.
     pub(crate) async fn stalled(&self, limit: Duration) {
         let mut seen = self.0.load(Ordering::Relaxed);
         let mut since = Instant::now();
@@ -31,7 +33,8 @@ impl Progress {
             sleep(CHECK_INTERVAL).await;
             let now = self.0.load(Ordering::Relaxed);
             if now != seen {
-                (seen, since) = (now, Instant::now());
+                seen = now;
+                since = Instant::now();
             }
         }
     }
@@ -42,7 +45,7 @@ pub async fn closed<T>(mut receiver: watch::Receiver<T>) {
     while receiver.changed().await.is_ok() {}
 }
 
-/// A timeout that begins only when `start` has completed.
+/// Runs `work` with a timeout that begins only when `start` has completed. Returns `None` after the timeout.
 pub(crate) async fn timeout_after<T>(
     start: impl Future<Output = ()>,
     limit: Duration,

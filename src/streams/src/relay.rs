@@ -1,4 +1,4 @@
-//! [`relay`]: passes bytes between a client and a node, whatever their protocol is.
+//! [`relay`] copies bytes between a client and a node in both directions, whatever their protocol is.
 
 use std::future::pending;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use crate::progress::{LINGER, Progress, closed, timeout_after};
 
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Returns when both have closed their connections, or nothing was delivered for `idle_timeout`. What one of them has sent
-/// before it closed still reaches the other. `on_download` gets the size of each part that the node sends.
+/// Copies bytes until both sides have closed their connections, or nothing was delivered for `idle_timeout`. What one
+/// side has sent before it closed still reaches the other. `on_download` gets the size of each part that the node
+/// sends.
 pub async fn relay(
     client: impl AsyncRead + AsyncWrite,
     node: impl AsyncRead + AsyncWrite,
@@ -22,21 +23,25 @@ pub async fn relay(
     let (from_node, to_node) = split(node);
     let delivered = Progress::default();
     let (downloading, downloaded) = watch::channel(());
-    // Clients need not close a connection that has ended. Nodes do, once their command has read its input.
-    let upload = pass(from_client, to_node, &delivered, || closed(downloaded.clone()), |_| ());
+
+    // A client may leave a finished connection open, so the upload times out after the download has ended. Nodes close
+    // theirs, once their command has read its input.
+    let upload = copy_direction(from_client, to_node, &delivered, || closed(downloaded.clone()), |_| ());
     let download = async {
-        pass(from_node, to_client, &delivered, pending, on_download).await;
+        copy_direction(from_node, to_client, &delivered, pending, on_download).await;
         drop(downloading);
     };
+
     tokio::select! {
         _ = async { tokio::join!(upload, download) } => {}
         () = delivered.stalled(idle_timeout) => {}
     }
 }
 
-/// Passes on what arrives, and then its end. If the receiver is gone, it discards the rest: a sender that waited would not
-/// read what is still on its way to it. Once `lingers` has completed, a silent sender counts as gone.
-async fn pass<F: Future<Output = ()>>(
+/// Copies one direction, and then shuts it down. If the receiver is gone, discards the rest: a sender that is blocked
+/// in a write would not read what is still on its way to it. Once `lingers` has completed, a sender that stays silent
+/// counts as gone.
+async fn copy_direction<F: Future<Output = ()>>(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     delivered: &Progress,
@@ -47,12 +52,15 @@ async fn pass<F: Future<Output = ()>>(
     let mut is_gone = false;
     while let Some(Ok(count @ 1..)) = timeout_after(lingers(), LINGER, from.read_buf(&mut buffer)).await {
         on_read(count);
-        is_gone = is_gone || to.write_all(&buffer).await.is_err() || to.flush().await.is_err();
+        if !is_gone {
+            is_gone = to.write_all(&buffer).await.is_err() || to.flush().await.is_err();
+        }
         if !is_gone {
             delivered.note();
         }
         buffer.clear();
     }
+
     let _already_closed = to.shutdown().await;
 }
 
@@ -70,13 +78,16 @@ mod tests {
             let (mut closing, one) = duplex(sent.len());
             let (mut slow, other) = duplex(64);
             let (client, node) = if client_closes { (one, other) } else { (other, one) };
+
             closing.write_all(&sent).await.expect("fits");
             drop(closing);
             let relayed = tokio::spawn(relay(client, node, Duration::MAX, |_| ()));
+
             slow.write_all(&[0; 1_000]).await.expect("discarded");
             let mut received = Vec::new();
             slow.read_to_end(&mut received).await.expect("an end");
             assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+
             drop(slow);
             relayed.await.expect("ends with both");
         }

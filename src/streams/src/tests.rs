@@ -1,4 +1,5 @@
-//! The bytes of a stream are equal at both ends, in every protocol, whoever closes first and however slowly either reads.
+//! A property test of whole paths from a client through relays to a program. The bytes of a stream must be equal at
+//! both ends, in every protocol, whichever side closes first and however slowly either reads.
 
 use std::future::pending;
 use std::sync::LazyLock;
@@ -21,7 +22,7 @@ use crate::spdy::{Connection, Headers};
 use crate::{Outcome, Streams, Wanted, relay, spdy, translate, websocket};
 
 const WANTED: Wanted = Wanted { stdin: true, stdout: true, stderr: false, terminal: false };
-/// More than any part of a path holds.
+/// The largest input or output: more than the buffers of any part of a path hold.
 const BYTES_MAX: usize = 1_500_000;
 const SUCCESS: &[u8] = br#"{"metadata":{},"status":"Success"}"#;
 
@@ -33,7 +34,7 @@ enum Protocol {
     Translated,
     Port,
     PortInWebSocket,
-    /// Without SPDY.
+    /// Port forwarding in WebSocket channels, without SPDY.
     PortInChannels,
 }
 
@@ -60,7 +61,7 @@ enum Program {
 #[derive(Clone, Copy, Debug)]
 struct Case {
     protocol: Protocol,
-    /// Replicas and proxies between both.
+    /// The number of replicas and proxies between client and node.
     relays: usize,
     /// Bytes that each connection holds.
     capacity: usize,
@@ -68,12 +69,13 @@ struct Case {
     output_bytes: usize,
     client_end: ClientEnd,
     program: Program,
-    /// Turns that other tasks get after each read.
+    /// How often the client yields to other tasks after each read.
     client_pause: usize,
+    /// How often the program yields to other tasks after each read.
     program_pause: usize,
 }
 
-/// Every four bytes say where they belong.
+/// Returns test data in which every four bytes hold their own position.
 fn pattern(length: usize) -> &'static [u8] {
     static PATTERN: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0_u32..).flat_map(u32::to_le_bytes).take(BYTES_MAX).collect());
@@ -86,7 +88,7 @@ async fn pause(turns: usize) {
     }
 }
 
-/// Returns the input.
+/// Runs the program of a case, and returns the input that it has read.
 async fn run_program(case: Case, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> Vec<u8> {
     let mut input = Vec::new();
     let read = async {
@@ -95,11 +97,19 @@ async fn run_program(case: Case, mut from: impl AsyncRead + Unpin, mut to: impl 
         }
     };
     let write = async {
-        let _client_gone = (to.write_all(pattern(case.output_bytes)).await, to.shutdown().await);
+        let _client_gone = to.write_all(pattern(case.output_bytes)).await;
+        let _client_gone = to.shutdown().await;
     };
+
     match case.program {
-        Program::ReadsFirst => _ = (read.await, write.await),
-        Program::WritesFirst => _ = (write.await, read.await),
+        Program::ReadsFirst => {
+            read.await;
+            write.await;
+        }
+        Program::WritesFirst => {
+            write.await;
+            read.await;
+        }
         Program::DoesBoth => _ = tokio::join!(read, write),
         Program::NeverReads => {
             drop(read);
@@ -109,7 +119,7 @@ async fn run_program(case: Case, mut from: impl AsyncRead + Unpin, mut to: impl 
     input
 }
 
-/// The side of the node. It reports the input of its program.
+/// Runs the node's side of a case, and reports the input of its program.
 async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
     if case.protocol == Protocol::PortInChannels {
         let (port, program) = duplex(case.capacity);
@@ -122,6 +132,7 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
         );
         return report.send(input).expect("the test waits");
     }
+
     if matches!(case.protocol, Protocol::Port | Protocol::PortInWebSocket) {
         let mut connection = Connection::start(io);
         let errors = connection.next().await.expect("a stream");
@@ -133,6 +144,7 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
         report.send(input).expect("the test waits");
         return connection.close().await;
     }
+
     let run = |streams: Streams| async move {
         let input = run_program(case, streams.stdin.expect("wanted"), streams.stdout.expect("wanted")).await;
         report.send(input).expect("the test waits");
@@ -145,11 +157,11 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
     }
 }
 
-/// A client that leaves reads only as long as it sends.
+/// Runs both directions of a client. A client that leaves reads only as long as it sends.
 async fn converse(case: Case, send: impl Future<Output = ()>, receive: impl Future<Output = ()>) {
     if case.client_end == ClientEnd::Stays {
         tokio::join!(send, receive);
-        // Enough for a server to close the connection, if it does not wait for its client.
+        // This is enough time for a server to close the connection, if it does not wait for its client.
         return pause(100).await;
     }
     tokio::select! {
@@ -158,11 +170,12 @@ async fn converse(case: Case, send: impl Future<Output = ()>, receive: impl Futu
     }
 }
 
-/// Returns the output and the status.
+/// Runs a WebSocket client, and returns the output and the status that it has received.
 async fn websocket_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     let (mut to, mut from) = WebSocketStream::from_raw_socket(io, Role::Client, None).await.split();
     let mut output = Vec::new();
     let mut status = Vec::new();
+
     let send = async {
         for part in pattern(case.input_bytes).chunks(20_000) {
             to.send(Message::binary([&[0], part].concat())).await.expect("the server reads");
@@ -173,14 +186,17 @@ async fn websocket_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
             ClientEnd::Vanishes => {}
         }
     };
+
     let receive = async {
         while status.is_empty()
             && let Some(Ok(Message::Binary(message))) = from.next().await
         {
-            if message[0] == 1 { &mut output } else { &mut status }.extend_from_slice(&message[1..]);
+            let target = if message[0] == 1 { &mut output } else { &mut status };
+            target.extend_from_slice(&message[1..]);
             pause(case.client_pause).await;
         }
     };
+
     converse(case, send, receive).await;
     if case.client_end == ClientEnd::Stays {
         to.send(Message::Ping(Bytes::new())).await.expect("a closed socket would discard what is unread");
@@ -188,15 +204,18 @@ async fn websocket_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     (output, status)
 }
 
-/// Returns the output. This protocol can end the input only with the connection.
+/// Runs a client that forwards a port in WebSocket channels, and returns the output. This protocol can end the input
+/// only together with the connection.
 async fn channels_client(case: Case, io: DuplexStream) -> Vec<u8> {
     let (mut to, mut from) = WebSocketStream::from_raw_socket(io, Role::Client, None).await.split();
     let mut output = Vec::new();
+
     let send = async {
         for part in pattern(case.input_bytes).chunks(20_000) {
             to.send(Message::binary([&[0], part].concat())).await.expect("the server reads");
         }
     };
+
     let receive = async {
         for channel in [0, 1] {
             assert_eq!(from.next().await.expect("open").expect("a message"), Message::binary(vec![channel, 80, 0]));
@@ -208,11 +227,12 @@ async fn channels_client(case: Case, io: DuplexStream) -> Vec<u8> {
             pause(case.client_pause).await;
         }
     };
+
     converse(case, send, receive).await;
     output
 }
 
-/// Returns the output and the status.
+/// Runs a SPDY client, and returns the output and the status that it has received.
 async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     let is_port = matches!(case.protocol, Protocol::Port | Protocol::PortInWebSocket);
     let types: &[&str] = if is_port { &["error", "data"] } else { &["error", "stdin", "stdout"] };
@@ -225,6 +245,7 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
         }
         bytes
     };
+
     let (mut from, mut to) = split(io);
     let mut decoder = Decoder::new();
     let headers = |name: &str| Headers(vec![("streamtype".to_owned(), name.to_owned())]);
@@ -245,6 +266,7 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
         let sent = to.write_all(&wire(frames)).await;
         assert!(sent.is_ok() || case.client_end == ClientEnd::Closes, "the server reads");
     };
+
     let mut output = Vec::new();
     let mut status = Vec::new();
     let receive = async {
@@ -255,7 +277,8 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
             while let Some(frame) = decoder.next().expect("a frame") {
                 replies += usize::from(matches!(frame, Received::Reply { .. }));
                 if let Received::Data { stream, data, fin } = frame {
-                    if stream == 1 { &mut status } else { &mut output }.extend_from_slice(&data);
+                    let target = if stream == 1 { &mut status } else { &mut output };
+                    target.extend_from_slice(&data);
                     ended += usize::from(fin);
                 }
             }
@@ -265,6 +288,7 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
             pause(case.client_pause).await;
         }
     };
+
     converse(case, send, receive).await;
     if case.client_end == ClientEnd::Stays {
         to.write_all(&wire(vec![Sent::Ping(1)])).await.expect("a closed socket would discard what is unread");
@@ -276,6 +300,7 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
 async fn wrap_in_websocket(inner: DuplexStream, io: DuplexStream) {
     let (mut to, mut from) = WebSocketStream::from_raw_socket(io, Role::Client, None).await.split();
     let (mut from_inner, mut to_inner) = split(inner);
+
     let send = async {
         let mut part = BytesMut::with_capacity(20_000);
         while from_inner.read_buf(&mut part).await.is_ok_and(|count| count > 0) {
@@ -289,6 +314,7 @@ async fn wrap_in_websocket(inner: DuplexStream, io: DuplexStream) {
         }
         pending::<()>().await;
     };
+
     tokio::select! {
         () = send => {}
         () = receive => {}
@@ -301,7 +327,8 @@ async fn run_case(case: Case) -> (Vec<u8>, (Vec<u8>, Vec<u8>)) {
     let (report, input) = oneshot::channel();
     let (mut io, node) = duplex(case.capacity);
     parts.push(tokio::spawn(serve(case, node, report)));
-    // From the node towards the client.
+
+    // Build the path from the node towards the client.
     let mut insert = |part: fn(DuplexStream, DuplexStream) -> futures::future::BoxFuture<'static, ()>| {
         let (near, far) = duplex(case.capacity);
         parts.push(tokio::spawn(part(far, std::mem::replace(&mut io, near))));
@@ -320,11 +347,13 @@ async fn run_case(case: Case) -> (Vec<u8>, (Vec<u8>, Vec<u8>)) {
     if case.protocol == Protocol::PortInWebSocket {
         insert(|client, node| Box::pin(wrap_in_websocket(client, node)));
     }
+
     let received = match case.protocol {
         Protocol::WebSocket | Protocol::Translated => websocket_client(case, io).await,
         Protocol::Spdy | Protocol::Port | Protocol::PortInWebSocket => spdy_client(case, io).await,
         Protocol::PortInChannels => (channels_client(case, io).await, Vec::new()),
     };
+
     for part in parts {
         part.await.expect("no panic");
     }

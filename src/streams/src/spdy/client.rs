@@ -1,4 +1,5 @@
-//! [`run`]: the client's side of a command over SPDY, in the protocol `v4.channel.k8s.io`.
+//! [`run`] is the client's side of a remote command over SPDY, in the protocol `v4.channel.k8s.io`. It talks to a
+//! kubelet or a container runtime.
 
 use std::future::pending;
 use std::pin::pin;
@@ -16,14 +17,15 @@ use crate::spdy::frame::PIECE_BYTES_MAX;
 use crate::spdy::headers::Headers;
 use crate::{Input, Outcome, Output, Streams, TerminalSize, Wanted};
 
-/// Longest `metav1.Status` of a node. It repeats the command.
+/// The maximum size of a node's `metav1.Status`, which repeats the command.
 const STATUS_BYTES_MAX: usize = 1 << 20;
-/// Output that is discarded after its client has left. A command such as `yes` would never end.
+/// How much output is read and discarded after the client has left. Without a limit, a command such as `yes` would
+/// never end.
 const DISCARDED_BYTES_MAX: usize = 1 << 30;
 const CLIENT_GONE: &str = "the client is gone";
 
-/// Connects `streams` to the command of a node, and sends the `metav1.Status` of its end to `finish`. If nobody waits for
-/// that any more, the node still gets the input that is on its way.
+/// Connects `streams` to the command of a node, and sends the `metav1.Status` of its end to `finish`. If the receiver
+/// of `finish` is dropped, the node still gets the input that is on its way.
 pub async fn run(
     node: impl AsyncRead + AsyncWrite + Send + 'static,
     wanted: Wanted,
@@ -35,6 +37,7 @@ pub async fn run(
     let types = types.into_iter().filter(|(_, is_wanted)| *is_wanted);
     let headers = types.map(|(name, _)| Headers(vec![(STREAM_TYPE.to_owned(), name.to_owned())])).collect();
     let mut connection = Connection::connect(node, headers);
+
     let status = match timeout(OPEN_TIMEOUT, wait_until_accepted(&mut connection, wanted)).await {
         Ok(Some(opened)) => exchange(opened, streams, &mut finish).await,
         _ => {
@@ -42,11 +45,13 @@ pub async fn run(
             Err("the node did not accept the streams of the command")
         }
     };
+
     let _client_gone = finish.send(status.unwrap_or_else(|why| Outcome::Failed(why.to_owned()).status()));
     connection.leave().await;
 }
 
-/// Waits until the node has answered for all streams: it discards data that comes earlier. `None` if it is gone.
+/// Waits until the node has accepted all streams, since it discards data that comes earlier. `None` if the node is
+/// gone.
 async fn wait_until_accepted(connection: &mut Connection, wanted: Wanted) -> Option<CommandStreams> {
     let mut opened = CommandStreams::default();
     while opened.lacks(wanted, true) {
@@ -57,6 +62,7 @@ async fn wait_until_accepted(connection: &mut Connection, wanted: Wanted) -> Opt
     Some(opened)
 }
 
+/// Copies input, output and terminal sizes until the command has ended, and returns its status.
 async fn exchange(
     opened: CommandStreams,
     streams: Streams,
@@ -72,6 +78,7 @@ async fn exchange(
     });
     let mut upload = pin!(send_input(streams.stdin, opened.stdin));
     let mut resize = pin!(send_sizes(streams.size, opened.size));
+
     let mut is_uploaded = false;
     loop {
         tokio::select! {
@@ -81,6 +88,7 @@ async fn exchange(
             () = finish.closed() => break,
         }
     }
+
     if !is_uploaded {
         // A command may have to write before it reads on.
         tokio::select! {
@@ -91,7 +99,7 @@ async fn exchange(
     Err(CLIENT_GONE)
 }
 
-/// Without a status nobody knows whether the output is complete, so that is a failure.
+/// Reads the command's status. A missing status is a failure, since it is then unknown whether the output is complete.
 async fn receive_status(stream: Option<Stream>) -> Result<Value, &'static str> {
     let mut text = Vec::new();
     if let Some(mut stream) = stream {
@@ -102,6 +110,7 @@ async fn receive_status(stream: Option<Stream>) -> Result<Value, &'static str> {
             text.extend_from_slice(&data);
         }
     }
+
     if text.is_empty() {
         return Err("the connection to the node ended before the command");
     }

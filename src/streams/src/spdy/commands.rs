@@ -1,4 +1,4 @@
-//! The server's side of commands over SPDY: the protocols `v4.channel.k8s.io` down to `channel.k8s.io`.
+//! The server's side of remote commands over SPDY, in the protocols `v4.channel.k8s.io` down to `channel.k8s.io`.
 //!
 //! The client opens a stream for each of its standard streams, one for the result, and one for the size of its terminal.
 
@@ -12,8 +12,10 @@ use crate::spdy::connection::{Connection, Stream, StreamReader, StreamWriter};
 use crate::spdy::io::{StreamInput, StreamOutput};
 use crate::{Input, Outcome, Output, Streams, TerminalSize, Wanted};
 
-/// The result is a text only in the older ones, which have no exit codes.
+/// The protocol whose result is a `metav1.Status`. In the older protocols the result is only a text, without an exit
+/// code.
 pub const COMMANDS_V4: &str = "v4.channel.k8s.io";
+/// The first protocol with a stream for the size of the terminal.
 const WITH_SIZE: &str = "v3.channel.k8s.io";
 pub const COMMANDS: [&str; 4] = [COMMANDS_V4, WITH_SIZE, "v2.channel.k8s.io", "channel.k8s.io"];
 /// How long it may take to open the streams.
@@ -37,6 +39,8 @@ pub(super) struct CommandStreams {
 }
 
 impl CommandStreams {
+    /// Whether a wanted stream has not been opened yet. `has_size` says whether the protocol has a stream for the
+    /// terminal's size.
     pub(super) fn lacks(&self, wanted: Wanted, has_size: bool) -> bool {
         self.result.is_none()
             || wanted.stdin && self.stdin.is_none()
@@ -45,7 +49,7 @@ impl CommandStreams {
             || wanted.terminal && has_size && self.size.is_none()
     }
 
-    /// Where a stream belongs. `None` if it is not wanted.
+    /// Returns the field in which a stream belongs. `None` if the stream is not wanted.
     pub(super) fn place(&mut self, stream: &Stream, wanted: Wanted) -> Option<&mut Option<Stream>> {
         match stream.headers.get(STREAM_TYPE)? {
             ERROR => Some(&mut self.result),
@@ -58,7 +62,7 @@ impl CommandStreams {
     }
 
     /// Waits until the client has opened all streams. `None` if it is gone.
-    async fn all(connection: &mut Connection, wanted: Wanted, has_size: bool) -> Option<Self> {
+    async fn accept_all(connection: &mut Connection, wanted: Wanted, has_size: bool) -> Option<Self> {
         let mut opened = Self::default();
         while opened.lacks(wanted, has_size) {
             let stream = connection.next().await?;
@@ -82,7 +86,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
 ) {
     let mut connection = Connection::start(io);
     let has_status = protocol == COMMANDS_V4;
-    let opened = CommandStreams::all(&mut connection, wanted, has_status || protocol == WITH_SIZE);
+    let opened = CommandStreams::accept_all(&mut connection, wanted, has_status || protocol == WITH_SIZE);
     let Ok(Some(opened)) = timeout(OPEN_TIMEOUT, opened).await else { return };
     let CommandStreams { stdin, stdout, stderr, result: Some(result), size } = opened else { return };
 
@@ -96,6 +100,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
         stderr: stderr.map(output),
         size: size_of_terminal,
     };
+
     let (finish, finished) = oneshot::channel();
     let run = async {
         let _client_gone = finish.send(run(streams).await);
@@ -107,6 +112,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
             () = refuse_more(&mut connection) => return,
             () = follow_size(size.map(|stream| stream.reader), &sizes) => return,
         };
+
         let text = match outcome {
             outcome if has_status => outcome.status().to_string(),
             Outcome::Exited { code: 0, .. } => String::new(),
@@ -118,6 +124,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
         }
         connection.close().await;
     };
+
     tokio::join!(run, carry);
 }
 
@@ -128,7 +135,7 @@ async fn refuse_more(connection: &mut Connection) {
     }
 }
 
-/// Passes on the sizes that the client sends, one JSON object a line. Never returns.
+/// Passes on the terminal sizes that the client sends, one JSON object per line. Never returns.
 async fn follow_size(reader: Option<StreamReader>, sizes: &watch::Sender<TerminalSize>) {
     if let Some(mut reader) = reader {
         let mut line = Vec::new();

@@ -1,4 +1,5 @@
-//! [`Connection`]: the streams that a client opens in a connection, on its side or on that of the server.
+//! [`Connection`] multiplexes the streams of one SPDY connection, on the side of the client or of the server. Only
+//! clients open streams. A background task reads and writes the frames.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -20,17 +21,19 @@ use crate::progress::{IDLE_TIMEOUT, LINGER, closed};
 use crate::spdy::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
 use crate::spdy::headers::Headers;
 
-/// A forwarded connection has two streams. Browsers and load generators open hundreds.
+/// The maximum number of open streams. Each forwarded connection has two, and browsers and load generators open
+/// hundreds of connections.
 const STREAMS_MAX: usize = 2_048;
-/// Data of a connection that waits for the readers of its streams. With more, the other side waits.
+/// How much received data of a connection may wait for the readers of its streams. With more, the other side has to
+/// wait.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// What a piece of data takes beside its bytes.
+/// The memory that a piece of data takes in addition to its bytes.
 const PIECE_OVERHEAD: usize = 128;
 /// Frames that wait to be sent.
 const UNSENT_FRAMES_MAX: usize = 8;
 /// Bytes that are sent at once.
 const WRITE_BYTES: usize = 64 * 1024;
-/// That the other side is gone is noticed when something is sent to it.
+/// How often pings are sent. That the other side is gone is only noticed when something is sent to it.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a client has to close the connection after the last stream, before it is asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,7 +57,7 @@ enum Side {
     Server,
 }
 
-/// The connection ends when it is dropped.
+/// One SPDY connection. Dropping it ends the connection.
 #[derive(Debug)]
 pub struct Connection {
     opened: mpsc::Receiver<Stream>,
@@ -74,7 +77,7 @@ pub struct Stream {
 
 #[derive(Debug)]
 pub struct StreamReader {
-    /// Limited by the permits of the pieces.
+    /// The channel is unbounded, but the semaphore permits that the pieces hold limit its size.
     pieces: mpsc::UnboundedReceiver<Piece>,
     _gone: Gone,
 }
@@ -85,8 +88,8 @@ pub struct StreamWriter {
     frames: mpsc::Sender<Sent>,
 }
 
-/// Notices that the other side has reset the stream, or that the connection has ended. While it exists, the stream counts as
-/// open.
+/// Detects that the other side has reset the stream, or that the connection has ended. While it exists, the stream
+/// counts as open.
 #[derive(Debug, Clone)]
 pub struct Gone(pub(super) watch::Receiver<()>);
 
@@ -105,12 +108,12 @@ struct OpenStream {
 }
 
 impl Connection {
-    /// The side of the server.
+    /// Starts the server's side of a connection.
     pub fn start(io: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
         Self::new(io, Side::Server, Vec::new())
     }
 
-    /// The side of a client that opens a few streams with these headers.
+    /// Starts the client's side of a connection, and opens one stream for each set of headers.
     pub(super) fn connect(io: impl AsyncRead + AsyncWrite + Send + 'static, streams: Vec<Headers>) -> Self {
         Self::new(io, Side::Client, streams)
     }
@@ -128,6 +131,7 @@ impl Connection {
             replies: frames.clone(),
             opened: sender,
         };
+
         let task = tokio::spawn(async move {
             let (reader, writer) = tokio::io::split(io);
             let mut read = pin!(read(reader, streams, own));
@@ -163,7 +167,7 @@ impl Connection {
         let _stuck = timeout(IDLE_TIMEOUT, self.end(0)).await;
     }
 
-    /// Says that nothing follows, and waits for the other side to close the connection: see [`LINGER`].
+    /// Announces that nothing follows, and waits for the other side to close the connection: see [`LINGER`].
     async fn end(&mut self, last_stream: u32) {
         let _closed = self.frames.send(Sent::GoAway { last_stream }).await;
         let _aborted = (&mut self.task).await;
@@ -193,7 +197,7 @@ impl StreamWriter {
         self.id
     }
 
-    /// Accepts the stream. The client waits for it.
+    /// Accepts the stream. The client waits for this reply.
     pub async fn accept(&self) -> Result<(), Closed> {
         self.send(Sent::Reply { stream: self.id }).await
     }
@@ -214,7 +218,7 @@ impl StreamWriter {
         self.frames.reserve_owned().await.map_err(|_closed| Closed)
     }
 
-    /// Ends what is sent. The other side may still send.
+    /// Ends this side's direction of the stream. The other side may still send.
     pub async fn finish(&self) -> Result<(), Closed> {
         self.send(Sent::Data { stream: self.id, data: Bytes::new(), fin: true }).await
     }
@@ -235,7 +239,7 @@ impl Gone {
     }
 }
 
-/// Opens the streams of `own`, and reads frames until the other side closes the connection.
+/// Opens a stream for each set of headers in `own`, and reads frames until the other side closes the connection.
 async fn read(
     mut reader: impl AsyncRead + Unpin,
     mut streams: StreamTable,
@@ -246,6 +250,7 @@ async fn read(
         streams.unanswered.insert(id, stream);
         streams.reply(Sent::Open { stream: id, headers }).await;
     }
+
     let mut decoder = Decoder::new();
     let mut silence = Duration::ZERO;
     while silence < LINGER {
@@ -266,14 +271,16 @@ async fn read(
     Ok(())
 }
 
+/// The streams of a connection, as the task that reads its frames knows them.
 struct StreamTable {
     side: Side,
     open: HashMap<u32, OpenStream>,
     /// Streams of this side that wait for the reply of the server.
     unanswered: HashMap<u32, Stream>,
-    /// The newest stream. The ids of a client are odd and increase.
+    /// The id of the newest stream. The ids of a client are odd and increase.
     last: u32,
-    /// The other side may open no stream: it is the server, or has announced the end of the connection.
+    /// Whether new streams are ignored, because the other side is the server or has announced the end of the
+    /// connection.
     refuses: bool,
     memory: Arc<Semaphore>,
     replies: mpsc::Sender<Sent>,
@@ -308,11 +315,13 @@ impl StreamTable {
         if id.is_multiple_of(2) || id <= self.last {
             return self.reply(Sent::Reset { stream: id, status: ResetStatus::ProtocolError }).await;
         }
+
         self.last = id;
         self.open.retain(|_id, open| !open.present.is_closed());
         if self.open.len() >= STREAMS_MAX {
             return self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
         }
+
         let stream = self.insert(id, headers, fin);
         if self.opened.send(stream).await.is_err() {
             self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
@@ -335,7 +344,7 @@ impl StreamTable {
     }
 
     async fn data(&mut self, id: u32, data: Bytes, fin: bool) {
-        // The stream may have ended here before the other side knew.
+        // The stream may have ended here before the other side learned of that.
         let Some(open) = self.open.get_mut(&id) else { return };
         if !data.is_empty()
             && let Some(pieces) = &open.pieces
@@ -345,6 +354,7 @@ impl StreamTable {
         {
             let _no_reader = pieces.send(Piece { data, _memory: memory });
         }
+
         if fin {
             open.pieces = None;
         }
@@ -355,13 +365,14 @@ impl StreamTable {
     }
 }
 
-/// Sends frames until the last one is sent.
+/// Sends the queued frames, several at once, until the last one is sent. A server also sends pings.
 async fn write(mut writer: impl AsyncWrite + Unpin, mut unsent: mpsc::Receiver<Sent>, side: Side) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     let mut has_begun = false;
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
-    // The ids of a server are even.
+    // The ping ids of a server are even.
     let mut ping = 0;
+
     loop {
         let mut next = tokio::select! {
             frame = unsent.recv() => frame,
@@ -370,12 +381,14 @@ async fn write(mut writer: impl AsyncWrite + Unpin, mut unsent: mpsc::Receiver<S
                 Some(Sent::Ping(ping))
             }
         };
+
         let mut is_last = next.is_none();
         while let Some(frame) = next {
             encode(&frame, &mut has_begun, &mut buffer);
             is_last = matches!(frame, Sent::GoAway { .. });
             next = if is_last || buffer.len() >= WRITE_BYTES { None } else { unsent.try_recv().ok() };
         }
+
         writer.write_all_buf(&mut buffer).await?;
         writer.flush().await?;
         if is_last {

@@ -1,4 +1,5 @@
-//! [`dial`]: the client's side of one forwarded connection, in the protocol `portforward.k8s.io`.
+//! [`dial`] opens a connection to a port of a Pod through its node. It is the client's side of the SPDY protocol
+//! `portforward.k8s.io`.
 
 use std::io;
 use std::pin::Pin;
@@ -15,19 +16,21 @@ use crate::spdy::connection::{Closed, Connection, StreamReader};
 use crate::spdy::headers::Headers;
 use crate::spdy::io::{StreamInput, StreamOutput};
 
-/// A stream with this header is for the address of the Pod, and so for no port that listens only on its loopback.
+/// A stream with this header asks for the Pod's own address, and so cannot reach a port that listens only on loopback.
 pub const POD_ADDRESS: &str = "quilt-pod-address";
 
 /// How long the node may take to read what was sent last.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection to a port of a Pod. If the node cannot connect to it, reading fails with `ConnectionRefused` and its text.
+/// A connection to a port of a Pod. If the node cannot connect to the port, reading fails with `ConnectionRefused` and
+/// the node's message.
 pub struct Forwarded {
     input: StreamInput,
     output: StreamOutput,
     errors: StreamReader,
     /// Sends the end of the output, when it is polled. `None` after that.
     finish: Option<BoxFuture<'static, Result<(), Closed>>>,
+    /// Dropping this ends the SPDY connection.
     _in_use: oneshot::Sender<()>,
 }
 
@@ -41,15 +44,18 @@ pub async fn dial(node: impl AsyncRead + AsyncWrite + Send + 'static, port: u16)
         let pairs = [(STREAM_TYPE, kind), ("port", port.as_str()), ("requestid", "0"), (POD_ADDRESS, "true")];
         Headers(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec())
     });
+
     let mut connection = Connection::connect(node, headers.to_vec());
     let both = timeout(OPEN_TIMEOUT, async { Some((connection.next().await?, connection.next().await?)) }).await;
     let (first, second) = both.ok().flatten().ok_or_else(|| io::Error::other("the node did not accept the streams"))?;
     let (errors, data) = if first.writer.id() < second.writer.id() { (first, second) } else { (second, first) };
+
     let (in_use, dropped) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let _dropped = dropped.await;
         let _stuck = timeout(LEAVE_TIMEOUT, connection.leave()).await;
     });
+
     let writer = data.writer.clone();
     Ok(Forwarded {
         input: StreamInput::new(data.reader),

@@ -1,4 +1,4 @@
-//! The frames of SPDY/3.1: [`Decoder`] and [`encode`]. Neither does IO.
+//! Reads and writes the frames of SPDY/3.1, with [`Decoder`] and [`encode`]. Neither does IO.
 //!
 //! The content of a DATA frame is handed on in pieces as it arrives, so its length costs no memory.
 
@@ -7,9 +7,9 @@ use thiserror::Error;
 
 use crate::spdy::headers::{HeaderReader, Headers};
 
-/// Content of a control frame. Only headers are longer than a few bytes.
+/// The maximum size of the content of a control frame. Only frames with headers are longer than a few bytes.
 const CONTROL_BYTES_MAX: usize = 64 * 1024;
-/// Content of a DATA frame that is handed on at once.
+/// The maximum size of a piece of a DATA frame that is handed on at once.
 pub(super) const PIECE_BYTES_MAX: usize = 32 * 1024;
 
 const VERSION: u16 = 3;
@@ -33,7 +33,7 @@ pub(crate) enum ResetStatus {
     Cancel = 5,
 }
 
-/// The connection cannot be read after an error.
+/// Why a frame is invalid. The connection cannot be read after such an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum FrameError {
     #[error("invalid SPDY frame of type {0}")]
@@ -117,7 +117,7 @@ impl Decoder {
         Self { buffer: BytesMut::new(), rest: None, headers: HeaderReader::new() }
     }
 
-    /// Where to append what the other side sends. To be called after [`Self::next`] has returned `None`.
+    /// Returns the buffer to which received bytes are appended. Call it only after [`Self::next`] has returned `None`.
     pub(crate) fn space(&mut self) -> &mut BytesMut {
         self.buffer.reserve(PIECE_BYTES_MAX);
         &mut self.buffer
@@ -129,12 +129,14 @@ impl Decoder {
             if let Some(rest) = self.rest.take() {
                 return Ok(self.data(rest));
             }
+
             let Some([a, b, c, d, flags, length @ ..]) = self.buffer.first_chunk::<8>().copied() else {
                 return Ok(None);
             };
             let length = length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
             let first = u16::from_be_bytes([a, b]);
             let second = u16::from_be_bytes([c, d]);
+
             if first & CONTROL_BIT == 0 {
                 let stream = u32::from_be_bytes([a, b, c, d]);
                 if stream == 0 {
@@ -144,6 +146,7 @@ impl Decoder {
                 self.rest = Some(PartialFrame { stream, bytes: length, fin: flags & FIN != 0 });
                 continue;
             }
+
             if first & !CONTROL_BIT != VERSION {
                 return Err(FrameError::Version(first & !CONTROL_BIT));
             }
@@ -153,6 +156,7 @@ impl Decoder {
             if self.buffer.len() < 8 + length {
                 return Ok(None);
             }
+
             self.buffer.advance(8);
             let content = self.buffer.split_to(length);
             if let Some(frame) = self.control(second, flags, &content)? {
@@ -161,6 +165,7 @@ impl Decoder {
         }
     }
 
+    /// Returns the next piece of a DATA frame, and remembers how much of the frame remains.
     fn data(&mut self, rest: PartialFrame) -> Option<Received> {
         let PartialFrame { stream, bytes, fin } = rest;
         let size = bytes.min(self.buffer.len()).min(PIECE_BYTES_MAX);
@@ -168,9 +173,11 @@ impl Decoder {
             self.rest = Some(rest);
             return None;
         }
-        // A copy, since a small piece would keep the whole buffer.
+
+        // Copy the data, since a small slice would keep the whole buffer in memory.
         let data = Bytes::copy_from_slice(&self.buffer[..size]);
         self.buffer.advance(size);
+
         if size == bytes {
             return Some(Received::Data { stream, data, fin });
         }
@@ -196,14 +203,14 @@ impl Decoder {
             }
             SYN_REPLY | HEADERS => {
                 let stream = number()? & !(1 << 31);
-                // A part of the connection's compressed headers, so the next ones depend on it.
+                // The headers are unused, but must be decompressed: later headers of the connection depend on them.
                 self.headers.read(content)?;
                 Ok((kind == SYN_REPLY).then_some(Received::Reply { stream, fin: flags & FIN != 0 }))
             }
             RST_STREAM => Ok(Some(Received::Reset { stream: number()? })),
             PING => Ok(Some(Received::Ping(number()?))),
             GOAWAY => Ok(Some(Received::GoAway)),
-            // The library of Kubernetes neither has a window nor sends settings.
+            // Kubernetes' SPDY library has no flow-control window, and sends no settings.
             SETTINGS | WINDOW_UPDATE => Ok(None),
             _ => Err(invalid()),
         }
@@ -213,9 +220,12 @@ impl Decoder {
 /// The first headers of a connection begin its compressed stream.
 const ZLIB_START: [u8; 2] = [0x78, 0x01];
 
-/// Headers are short, so they are sent as a stored block of deflate, and an empty one that makes the reader hand it on.
+/// Encodes headers without compressing them, since they are short: as a stored block of deflate, followed by an empty
+/// block that flushes the reader.
 fn deflate(headers: &Headers, has_begun: &mut bool) -> Vec<u8> {
-    let mut bytes = if std::mem::replace(has_begun, true) { Vec::new() } else { ZLIB_START.to_vec() };
+    let mut bytes = if *has_begun { Vec::new() } else { ZLIB_START.to_vec() };
+    *has_begun = true;
+
     for block in [&headers.block()[..], &[]] {
         let length = u16::try_from(block.len()).unwrap_or_default();
         bytes.put_u8(0);
@@ -235,6 +245,7 @@ pub(crate) fn encode(frame: &Sent, has_begun: &mut bool, buffer: &mut BytesMut) 
         numbers.iter().for_each(|number| buffer.put_u32(*number));
         buffer.put_slice(rest);
     };
+
     match frame {
         Sent::Open { stream, headers } => {
             // No associated stream, priority or slot.

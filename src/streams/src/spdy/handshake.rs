@@ -1,4 +1,4 @@
-//! The switch from HTTP to SPDY, with the protocol that the streams carry.
+//! The HTTP upgrade to SPDY, which also negotiates the protocol that the streams carry.
 
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -11,17 +11,18 @@ pub const SPDY: &str = "SPDY/3.1";
 /// Clients list the protocols that they know, the best one first. The answer names one of them.
 pub const PROTOCOL_HEADER: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// The answer to a request for SPDY, and the first of the client's protocols that is among `known`. A client without the
-/// header gets the last of `known`.
+/// Returns the response to a request for SPDY, and the first of the client's protocols that is among `known`. A client
+/// that lists no protocol gets the last of `known`.
 ///
 /// # Errors
-/// The refusal.
+/// The response that refuses the upgrade.
 pub fn handshake<'a>(headers: &HeaderMap, known: &[&'a str]) -> Result<(Answer, &'a str), Answer> {
     let is_spdy = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(SPDY.as_bytes());
     if !headers.get(UPGRADE).is_some_and(is_spdy) {
         let text = format!("unable to upgrade: only {SPDY} and websocket are supported");
         return Err(refusal(StatusCode::BAD_REQUEST, &text));
     }
+
     let lists = headers.get_all(PROTOCOL_HEADER).iter().filter_map(|value| value.to_str().ok());
     let asked: Vec<&str> = lists.flat_map(|list| list.split(',')).map(str::trim).collect();
     let Some(protocol) = choose(&asked, known) else {
@@ -32,6 +33,7 @@ pub fn handshake<'a>(headers: &HeaderMap, known: &[&'a str]) -> Result<(Answer, 
         );
         return Err(refusal(StatusCode::FORBIDDEN, &text));
     };
+
     let mut answer = Response::new(Full::default());
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in [(CONNECTION, "Upgrade"), (UPGRADE, SPDY), (PROTOCOL_HEADER, protocol)] {

@@ -1,5 +1,5 @@
-//! [`HeaderReader`]: header blocks, which are one zlib stream for a whole connection, with a dictionary that both sides
-//! know.
+//! [`HeaderReader`] decompresses and parses the headers of SPDY streams. All header blocks of a connection form one
+//! zlib stream, with a preset dictionary that both sides know.
 
 use std::sync::LazyLock;
 
@@ -8,10 +8,11 @@ use zlib_rs::{Inflate, InflateError, InflateFlush};
 
 use crate::spdy::frame::FrameError;
 
-/// The size of a decompressed block. Those of clients have about a hundred bytes. Each open stream keeps its headers.
+/// The maximum size of a decompressed block. The blocks of real clients have about a hundred bytes, and each open
+/// stream keeps its headers.
 const BLOCK_MAX: usize = 4 * 1024;
 
-/// Texts of the dictionary that come with their length before them.
+/// The words of the dictionary that are prefixed with their length. `|` stands for a space.
 const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
     accept-ranges age allow authorization cache-control connection content-base content-encoding content-language \
     content-length content-location content-md5 content-range content-type date etag expect expires from host if-match \
@@ -51,7 +52,7 @@ impl Headers {
         values.split('\0').next()
     }
 
-    /// The block before it is compressed.
+    /// Encodes the headers as an uncompressed block.
     pub(super) fn block(&self) -> Vec<u8> {
         let mut block = Vec::new();
         block.put_u32(u32::try_from(self.0.len()).unwrap_or_default());
@@ -73,11 +74,12 @@ impl Headers {
             }
             headers.0.push((name, value));
         }
+
         if block.is_empty() { Ok(headers) } else { Err(FrameError::Headers) }
     }
 }
 
-/// A text with its length before it.
+/// Reads a text that is prefixed with its length.
 fn text(block: &mut &[u8]) -> Result<String, FrameError> {
     let length = block.try_get_u32().map_err(|_short| FrameError::Headers)?;
     let length = usize::try_from(length).map_err(|_long| FrameError::Headers)?;
@@ -106,6 +108,7 @@ impl HeaderReader {
             let read = usize::try_from(self.inflate.total_in() - read).map_err(|_never| FrameError::Headers)?;
             let written = usize::try_from(self.inflate.total_out() - written).map_err(|_never| FrameError::Headers)?;
             compressed = compressed.get(read..).unwrap_or_default();
+
             match result {
                 Ok(_) => {}
                 Err(InflateError::NeedDict { .. }) => {
@@ -114,10 +117,12 @@ impl HeaderReader {
                 }
                 Err(_) => return Err(FrameError::Headers),
             }
+
             block.extend_from_slice(chunk.get(..written).unwrap_or_default());
             if block.len() > BLOCK_MAX {
                 return Err(FrameError::TooLarge);
             }
+
             // A full chunk may not be all that there is.
             if written < chunk.len() {
                 return if compressed.is_empty() { Headers::parse(&block) } else { Err(FrameError::Headers) };
@@ -130,14 +135,15 @@ impl HeaderReader {
 mod tests {
     use super::*;
 
-    /// The checksum names the dictionary on the wire.
+    /// The Adler-32 checksum identifies the dictionary on the wire.
     #[test]
     fn the_dictionary_is_that_of_spdy_3() {
         let sums = DICTIONARY.iter().fold((1_u32, 0_u32), |(a, b), byte| {
             let a = (a + u32::from(*byte)) % 65_521;
             (a, (b + a) % 65_521)
         });
-        assert_eq!((DICTIONARY.len(), sums.1 << 16 | sums.0), (1423, 0xe3c6_a7c2));
+        assert_eq!(DICTIONARY.len(), 1423);
+        assert_eq!(sums.1 << 16 | sums.0, 0xe3c6_a7c2);
     }
 
     #[test]
@@ -147,10 +153,13 @@ mod tests {
             [&length(name)[..], name.as_bytes(), &length(value), value.as_bytes()].concat()
         };
         let block = |count: u32, fields: &[Vec<u8>]| [&count.to_be_bytes()[..], &fields.concat()].concat();
+
         let port = field("port", "80\x0081");
         let upper = field("Port", "80");
         let headers = Headers::parse(&block(1, std::slice::from_ref(&port))).expect("headers");
-        assert_eq!((headers.get("port"), headers.get("streamtype")), (Some("80"), None));
+        assert_eq!(headers.get("port"), Some("80"));
+        assert_eq!(headers.get("streamtype"), None);
+
         for malformed in [
             Vec::new(),
             block(1, &[]),

@@ -1,4 +1,4 @@
-//! Streams as [`AsyncRead`] and [`AsyncWrite`], and as a forwarded connection.
+//! Adapts SPDY streams to [`AsyncRead`] and [`AsyncWrite`], and connects a pair of streams to a forwarded port.
 
 use std::future::Future;
 use std::io;
@@ -13,13 +13,15 @@ use crate::port::{self, PortClient};
 use crate::spdy::connection::{Closed, Stream, StreamReader, StreamWriter};
 use crate::spdy::frame::{PIECE_BYTES_MAX, Sent};
 
-/// Connects a pair of streams to a port. `errors` ends with the port's output: clients wait for that.
+/// Connects the `data` stream to a port. The `errors` stream ends together with the port's output, since clients wait
+/// for that.
 pub async fn forward(port: impl AsyncRead + AsyncWrite, data: Stream, errors: &StreamWriter) {
     let Stream { reader, writer, gone, .. } = data;
     let input = StreamInput::new(reader);
     let output = StreamOutput::new(writer.clone());
     let finish = async {
-        let _gone = (writer.finish().await, errors.finish().await);
+        let _gone = writer.finish().await;
+        let _gone = errors.finish().await;
     };
     port::forward(port, PortClient { input, output, finish, present: gone.0 }).await;
 }
@@ -48,6 +50,7 @@ impl AsyncRead for StreamInput {
                 None => return Poll::Ready(Ok(())),
             }
         }
+
         let size = self.rest.len().min(buffer.remaining());
         buffer.put_slice(&self.rest[..size]);
         self.rest.advance(size);
@@ -57,7 +60,7 @@ impl AsyncRead for StreamInput {
 
 type Reserving = Pin<Box<dyn Future<Output = Result<OwnedPermit<Sent>, Closed>> + Send>>;
 
-/// Does not end the stream: see [`StreamWriter::finish`].
+/// Writes to a stream. Shutting it down does not end the stream: see [`StreamWriter::finish`].
 pub(super) struct StreamOutput {
     writer: StreamWriter,
     /// Waits for a place in the queue of the connection.
@@ -75,11 +78,13 @@ impl AsyncWrite for StreamOutput {
         if data.is_empty() {
             return Poll::Ready(Ok(0));
         }
+
         let Self { writer, reserving } = &mut *self;
         let reserved = reserving.get_or_insert_with(|| Box::pin(writer.clone().reserve()));
         let reserved = ready!(reserved.as_mut().poll(context));
         *reserving = None;
         let permit = reserved.map_err(|Closed| io::Error::from(io::ErrorKind::BrokenPipe))?;
+
         let size = data.len().min(PIECE_BYTES_MAX);
         permit.send(writer.data(Bytes::copy_from_slice(&data[..size])));
         Poll::Ready(Ok(size))

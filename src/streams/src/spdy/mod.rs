@@ -1,9 +1,9 @@
-//! SPDY/3.1: many byte streams in one connection. `kubectl` up to 1.30, Helm and other users of client-go
-//! run commands and forward ports with it, and later ones still forward ports with it, inside a WebSocket.
-//! The container runtimes behind kubelets have no other protocol that can end a standard input.
+//! SPDY/3.1, which multiplexes many byte streams in one connection. `kubectl` up to 1.30, Helm and other users of
+//! client-go run commands and forward ports with it. Later versions of `kubectl` still forward ports with it, inside a
+//! WebSocket. The container runtimes behind kubelets have no other protocol that can end a standard input.
 //!
-//! It follows what their library does, not the specification: streams have no windows. A client that sends faster than
-//! a stream is read finds the whole connection waiting.
+//! This implementation follows client-go's library, not the specification: streams have no flow-control windows. If a
+//! client sends faster than one stream is read, the whole connection waits.
 
 mod client;
 mod commands;

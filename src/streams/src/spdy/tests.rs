@@ -1,4 +1,4 @@
-//! What clients send, byte for byte, and connections over a pipe.
+//! Tests of SPDY: frames as real clients send and read them, byte for byte, and whole connections over a pipe.
 
 use std::time::Duration;
 
@@ -34,10 +34,12 @@ impl ClientFrames {
             block.put_u32(u32::try_from(text.len()).expect("short"));
             block.put_slice(text.as_bytes());
         }
+
         let mut compressed = vec![0; 64 * 1024];
         let before = self.deflate.total_out();
         self.deflate.compress(&block, &mut compressed, DeflateFlush::SyncFlush).expect("compresses");
         compressed.truncate(usize::try_from(self.deflate.total_out() - before).expect("short"));
+
         let mut content = BytesMut::new();
         content.put_u32(stream);
         content.put_slice(&[0; 6]);
@@ -63,7 +65,7 @@ fn data(stream: u32, content: &[u8], fin: bool) -> Vec<u8> {
     frame.to_vec()
 }
 
-/// Decodes bytes that arrive in pieces of these sizes, again and again. Joins the pieces of data.
+/// Decodes bytes that arrive in pieces whose sizes cycle through `sizes`. Joins the pieces of each DATA frame.
 fn decode(bytes: &[u8], sizes: &[usize]) -> Result<Vec<Received>, FrameError> {
     let mut decoder = Decoder::new();
     let mut frames = Vec::<Received>::new();
@@ -86,6 +88,7 @@ fn decode(bytes: &[u8], sizes: &[usize]) -> Result<Vec<Received>, FrameError> {
                 frames.push(frame);
             }
         }
+
         if rest.is_empty() {
             return Ok(frames);
         }
@@ -111,6 +114,7 @@ fn frames_of_a_client_are_read() {
         "80030007000000080000000000000000",
     ];
     let bytes = hex::decode(sent.concat()).expect("hexadecimal");
+
     for size in [1, 7, 1000] {
         let frames = decode(&bytes, &[size]).expect("valid frames");
         let [
@@ -121,17 +125,16 @@ fn frames_of_a_client_are_read() {
         else {
             panic!("{frames:?}")
         };
-        assert_eq!(
-            (error.get("streamtype"), error.get("port"), error.get("requestid")),
-            (Some("error"), Some("8080"), Some("0"))
-        );
+        assert_eq!(error.get("streamtype"), Some("error"));
+        assert_eq!(error.get("port"), Some("8080"));
+        assert_eq!(error.get("requestid"), Some("0"));
         assert_eq!(headers.get("streamtype"), Some("data"));
         let hello = Received::Data { stream: 3, data: "hello".into(), fin: true };
         assert_eq!(rest, [hello, Received::Ping(1), Received::Reset { stream: 3 }, Received::GoAway]);
     }
 }
 
-/// The library of clients was seen to read exactly these bytes.
+/// client-go's library was seen to read exactly these bytes.
 #[test]
 fn frames_to_a_client_are_written() {
     let mut replied = false;
@@ -147,6 +150,7 @@ fn frames_to_a_client_are_written() {
     ] {
         encode(&frame, &mut replied, &mut written);
     }
+
     let expected = [
         "8003000200000014000000017801000400fbff00000000000000ffff",
         "800300020000001200000003000400fbff00000000000000ffff",
@@ -172,6 +176,7 @@ fn own_frames_are_read() {
     ] {
         encode(&frame, &mut has_begun, &mut written);
     }
+
     let expected = vec![
         Received::Open { stream: 1, headers: headers("error"), fin: false },
         Received::Open { stream: 3, headers: headers("stdin"), fin: false },
@@ -189,7 +194,8 @@ fn invalid_frames_are_refused() {
     assert_eq!(refused(&data(0, b"x", false)), FrameError::Invalid(0));
     assert_eq!(refused(&[0x80, 3, 0, 1, 0, 0xff, 0xff, 0xff]), FrameError::TooLarge);
     assert_eq!(refused(&control(1, 0, &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 2, 3])), FrameError::Headers);
-    // 10 MB of zeros in some kilobytes.
+
+    // A decompression bomb: 10 MB of zeros in some kilobytes.
     let mut frames = ClientFrames::new();
     let bomb = "\0".repeat(10_000_000);
     assert_eq!(refused(&frames.open(1, &[("a", &bomb)], false)), FrameError::TooLarge);
@@ -293,7 +299,9 @@ async fn a_stream_carries_data_both_ways() {
     let (mut client, mut connection) = Client::connect();
     client.open(1).await;
     let mut stream = connection.next().await.expect("a stream");
-    assert_eq!((stream.headers.get("streamtype"), stream.writer.id()), (Some("data"), 1));
+    assert_eq!(stream.headers.get("streamtype"), Some("data"));
+    assert_eq!(stream.writer.id(), 1);
+
     stream.writer.accept().await.expect("open");
     client.expect(Sent::Reply { stream: 1 }, false).await;
 
@@ -322,22 +330,26 @@ async fn control_frames_are_answered() {
     client.send(&control(3, 0, &[0, 0, 0, 3, 0, 0, 0, 5])).await;
     stream.gone.wait().await;
     assert_eq!(stream.reader.read().await, None);
+
     client.send(&control(6, 0, &[0, 0, 0, 7])).await;
     client.expect(Sent::Ping(7), true).await;
+
     for invalid in [1, 3, 4] {
         client.open(invalid).await;
         client.expect(Sent::Reset { stream: invalid, status: ResetStatus::ProtocolError }, true).await;
     }
+
     drop(connection);
     assert_eq!(client.pipe.read(&mut [0]).await.expect("closed"), 0);
 }
 
-/// A stream that nobody reads stops the client after a megabyte, until somebody reads.
+/// A stream that is not read blocks the client after a megabyte, until the stream is read.
 #[tokio::test]
 async fn unread_data_is_bounded() {
     let (mut client, mut connection) = Client::connect();
     client.open(1).await;
     let mut stream = connection.next().await.expect("a stream");
+
     let frame = data(1, &[7; 16 * 1024], false);
     let mut sent = 0;
     while timeout(Duration::from_millis(200), client.pipe.write_all(&frame)).await.is_ok() {
@@ -345,6 +357,7 @@ async fn unread_data_is_bounded() {
         assert!(sent < 2 * 1024 * 1024, "no limit");
     }
     assert!(sent > 512 * 1024, "{sent}");
+
     while stream.reader.read().now_or_never().flatten().is_some() {}
     assert!(stream.reader.read().await.is_some(), "the rest follows");
 }
@@ -363,6 +376,7 @@ async fn output_outlasts_the_connection_of_a_node() {
     for frame in replies.iter().chain(&data).chain(&resets) {
         encode(frame, &mut has_begun, &mut sent);
     }
+
     let (mut node, connection) = duplex(sent.len());
     node.write_all(&sent).await.expect("fits");
     drop(node);
@@ -373,9 +387,11 @@ async fn output_outlasts_the_connection_of_a_node() {
         Streams { stdin: Some(Box::new(tokio::io::repeat(7))), stdout: Some(Box::new(stdout)), stderr: None, size };
     let (finish, status) = oneshot::channel();
     let wanted = Wanted { stdin: true, stdout: true, ..Wanted::default() };
+
     let mut received = Vec::new();
     let ((), read) =
         tokio::join!(super::run(connection, wanted, streams, finish), from_stdout.read_to_end(&mut received));
+
     assert!(read.is_ok(), "{} of {} bytes", received.len(), output.len());
     assert!(received == output, "{} of {} bytes", received.len(), output.len());
     assert_eq!(status.await.expect("a status")["status"], "Success");

@@ -1,4 +1,5 @@
-//! [`Dialect`]: how the subprotocols with channels differ.
+//! [`Dialect`] describes how Kubernetes' WebSocket subprotocols for remote commands differ: in the encoding of
+//! messages, and in how a command's end is reported.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +10,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::Answer;
 
-/// The default is that of `v5.channel.k8s.io` and `v4.channel.k8s.io`.
+/// The default is the dialect of `v5.channel.k8s.io` and `v4.channel.k8s.io`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Dialect {
     /// Messages are text: the channel as a digit, and the payload in base64.
@@ -19,7 +20,7 @@ pub struct Dialect {
 }
 
 impl Dialect {
-    /// That of the subprotocol which a handshake has chosen.
+    /// Returns the dialect of the subprotocol that a handshake has chosen.
     #[must_use]
     pub fn of(answer: &Answer) -> Self {
         let name = answer.headers().get(SEC_WEBSOCKET_PROTOCOL).and_then(|name| name.to_str().ok()).unwrap_or_default();
@@ -44,7 +45,7 @@ impl Dialect {
         }
     }
 
-    /// What tells a client that its command has ended with this `metav1.Status`.
+    /// Returns the message that tells a client that its command has ended with this `metav1.Status`, if there is one.
     pub(super) fn describe_end(self, status: &Value) -> Option<String> {
         if self.is_first_version { status["message"].as_str().map(str::to_owned) } else { Some(status.to_string()) }
     }
@@ -62,14 +63,17 @@ mod tests {
     use crate::websocket::{COMMANDS, handshake, serve};
     use crate::{Outcome, Streams, Wanted};
 
-    /// All that a client receives from a command that repeats two bytes, and exits with `code`.
+    /// Returns all messages that a client receives from a command that echoes two bytes, and exits with `code`.
     async fn converse(protocol: Option<&'static str>, input: Message, code: i32) -> Vec<Message> {
         let mut headers = HeaderMap::new();
         headers.insert("sec-websocket-key", HeaderValue::from_static("k"));
         headers.insert("sec-websocket-version", HeaderValue::from_static("13"));
-        headers.extend(protocol.map(|name| (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name))));
+        if let Some(name) = protocol {
+            headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name));
+        }
         let answer = handshake(&Method::GET, &headers, &COMMANDS).expect("accepted");
         assert_eq!(answer.headers().get(SEC_WEBSOCKET_PROTOCOL), headers.get(SEC_WEBSOCKET_PROTOCOL));
+
         let (client, server) = duplex(1024);
         let run = move |streams: Streams| async move {
             let mut bytes = [0; 2];
@@ -86,6 +90,7 @@ mod tests {
             }
             received
         };
+
         let wanted = Wanted { stdin: true, stdout: true, ..Wanted::default() };
         tokio::join!(talk, serve(server, Dialect::of(&answer), wanted, run)).0
     }
@@ -96,6 +101,7 @@ mod tests {
         let failure = "command terminated with non-zero exit code: error executing command [c], exit code 7";
         let success = r#"{"metadata":{},"status":"Success"}"#;
         let in_base64 = |end: &str| Message::text(format!("3{}", STANDARD.encode(end)));
+
         for (protocol, code, end) in [
             (None, 0, None),
             (Some("channel.k8s.io"), 7, Some(binary(&format!("\x03{failure}")))),

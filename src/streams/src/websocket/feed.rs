@@ -1,4 +1,4 @@
-//! [`feed`]: a WebSocket on which only the server has something to say, such as the events of a watch or a log.
+//! [`feed`] serves a WebSocket on which only the server sends, such as the events of a watch or a log.
 
 use std::pin::pin;
 
@@ -11,7 +11,7 @@ use tokio::time::{Instant, interval_at};
 use tokio_tungstenite::tungstenite::{Message, Result};
 
 use crate::progress::Progress;
-use crate::websocket::messages::{self, Writer};
+use crate::websocket::messages::{self, MessageWriter};
 use crate::websocket::{PING_INTERVAL, READ_BYTES, exchange};
 
 /// How bytes become a message.
@@ -33,7 +33,11 @@ pub async fn feed(io: impl AsyncRead + AsyncWrite, framing: Framing, parts: impl
     exchange(send(to_client, framing, parts), receive, &received).await;
 }
 
-async fn send(mut to: Writer<impl AsyncWrite>, framing: Framing, parts: impl Stream<Item = Bytes>) -> Result<()> {
+async fn send(
+    mut to: MessageWriter<impl AsyncWrite>,
+    framing: Framing,
+    parts: impl Stream<Item = Bytes>,
+) -> Result<()> {
     let mut parts = pin!(parts);
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     loop {
@@ -59,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// The client's Close frame is answered with one, which ends a feed that has more to come.
+    /// The server answers the client's Close frame with its own, and ends a feed that has more to come.
     #[tokio::test]
     async fn parts_are_sent_until_the_client_closes() {
         for (framing, frame) in [
@@ -75,7 +79,8 @@ mod tests {
                 client.read_exact(&mut first).await.expect("a message");
                 client.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.expect("sent");
                 client.read_to_end(&mut rest).await.expect("closed");
-                assert_eq!((first.as_slice(), rest), (frame, vec![0x88, 2, 3, 232]));
+                assert_eq!(first, frame);
+                assert_eq!(rest, [0x88, 2, 3, 232]);
             };
             tokio::join!(talk, feed(server, framing, parts));
         }

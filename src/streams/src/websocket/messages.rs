@@ -1,7 +1,7 @@
-//! The two directions of a WebSocket, on the side of the server.
+//! Splits the server's side of a WebSocket into a reader and a writer of messages.
 //!
-//! Each is a stream of the library with only its half of the connection. So one goes on when the other has failed, and the
-//! server can end its own while it still reads.
+//! Each is a tungstenite stream with only its half of the connection. So one direction goes on when the other has
+//! failed, and the server can end its own direction while it still reads.
 
 use std::time::Duration;
 
@@ -22,23 +22,23 @@ use crate::websocket::READ_BYTES;
 /// How long the answer to a Close frame may wait for a client that does not read.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A longer message or frame than `message_max` ends the connection.
-pub(super) async fn open<T: AsyncRead + AsyncWrite>(io: T, message_max: usize) -> (Reader<T>, Writer<T>) {
+/// Splits an upgraded connection. A message or frame that is longer than `message_max` ends the connection.
+pub(super) async fn open<T: AsyncRead + AsyncWrite>(io: T, message_max: usize) -> (MessageReader<T>, MessageWriter<T>) {
     let config = WebSocketConfig::default().max_message_size(Some(message_max)).max_frame_size(Some(message_max));
     let (from, to) = split(io);
     let from =
         WebSocketStream::from_raw_socket(join(from, sink()), Role::Server, Some(config.read_buffer_size(READ_BYTES)));
     let to = WebSocketStream::from_raw_socket(join(empty(), to), Role::Server, Some(config.read_buffer_size(0)));
     let (sender, pongs) = mpsc::channel(4);
-    (Reader { from: from.await, pongs: sender }, Writer { to: to.await, pongs })
+    (MessageReader { from: from.await, pongs: sender }, MessageWriter { to: to.await, pongs })
 }
 
-pub(super) struct Reader<T> {
+pub(super) struct MessageReader<T> {
     from: WebSocketStream<Join<ReadHalf<T>, Sink>>,
     pongs: mpsc::Sender<Message>,
 }
 
-impl<T: AsyncRead> Reader<T> {
+impl<T: AsyncRead> MessageReader<T> {
     /// The next message with data; `None` once the client closes the connection.
     pub(super) async fn next(&mut self, received: &Progress) -> Result<Option<Bytes>> {
         loop {
@@ -49,7 +49,7 @@ impl<T: AsyncRead> Reader<T> {
                     let _unread = tokio::time::timeout(CLOSE_TIMEOUT, answer_close(&self.pongs)).await;
                     return Ok(None);
                 }
-                // A client that sends more pings than it reads answers to gets fewer.
+                // If a client sends pings faster than it reads the pongs, some pongs are dropped.
                 Some(Message::Ping(payload)) => drop(self.pongs.try_send(Message::Pong(payload))),
                 Some(Message::Pong(_)) => {}
                 Some(message) => return Ok(Some(message.into_data())),
@@ -58,7 +58,7 @@ impl<T: AsyncRead> Reader<T> {
     }
 }
 
-/// Returns when the writer has sent a Close frame, and is gone.
+/// Asks the writer to send a Close frame, and waits until the writer is gone.
 async fn answer_close(writer: &mpsc::Sender<Message>) {
     let _has_closed = writer.send(close_frame()).await;
     writer.closed().await;
@@ -68,21 +68,21 @@ fn close_frame() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
 }
 
-pub(super) struct Writer<T> {
+pub(super) struct MessageWriter<T> {
     to: WebSocketStream<Join<Empty, WriteHalf<T>>>,
     /// The answers to the client's pings and to its Close frame, which are to be sent.
     pub(super) pongs: mpsc::Receiver<Message>,
 }
 
-impl<T: AsyncWrite> Writer<T> {
-    /// Fails after the answer to a Close frame, because nothing may follow it.
+impl<T: AsyncWrite> MessageWriter<T> {
+    /// Sends a message. Fails after sending the answer to a Close frame, because nothing may follow it.
     pub(super) async fn send(&mut self, message: Message) -> Result<()> {
         let is_last = message.is_close();
         self.to.send(message).await?;
         if is_last { Err(Error::ConnectionClosed) } else { Ok(()) }
     }
 
-    /// Says that nothing follows, and ends this side of the connection.
+    /// Sends a Close frame, and ends this side of the connection.
     pub(super) async fn close(mut self) -> Result<()> {
         self.to.send(close_frame()).await?;
         Ok(self.to.get_mut().shutdown().await?)
@@ -111,7 +111,8 @@ mod tests {
         frame
     }
 
-    /// The messages in what a client has sent, the pongs for it, and the error that has ended the connection.
+    /// Returns the messages in the bytes that a client has sent, the pongs that answer them, and the error that has
+    /// ended the connection.
     async fn read(sent: &[u8]) -> (Vec<Bytes>, Vec<Message>, Option<Error>) {
         let (mut reader, mut writer) = open(join(sent, sink()), MESSAGE_MAX).await;
         let mut messages = Vec::new();
@@ -138,10 +139,12 @@ mod tests {
             masked(0x82, &long),
             masked(0x88, &[3, 232]),
         ];
+
         let (messages, pongs, error) = read(&sent.concat()).await;
         assert_eq!(messages, [&b"whole"[..], b"text", b"fragment", &long]);
         assert_eq!(pongs, [Message::Pong("are you there".into()), close_frame()]);
         assert!(error.is_none(), "{error:?}");
+
         let (_, pongs, _) = read(&masked(0x89, b"?").repeat(100)).await;
         assert_eq!(pongs.len(), 4, "pongs that are not read do not pile up");
     }

@@ -1,4 +1,5 @@
-//! Commands over WebSocket: the subprotocol `v5.channel.k8s.io`, and those before it, each a [`Dialect`].
+//! The server's side of remote commands over WebSocket: the subprotocol `v5.channel.k8s.io` and its predecessors, whose
+//! differences are a [`Dialect`].
 //!
 //! The first byte of a message names its channel. Version 5 can also close the standard input.
 
@@ -31,7 +32,7 @@ use crate::progress::{LINGER, Progress};
 use crate::{Answer, Input, Outcome, Output, Streams, TerminalSize, Wanted, refusal};
 pub use dialect::Dialect;
 pub use feed::{Framing, feed};
-use messages::{Reader, Writer};
+use messages::{MessageReader, MessageWriter};
 pub use ports::{PORTS_MAX, serve_ports};
 pub use tunnel::tunnel;
 
@@ -46,11 +47,11 @@ pub const COMMANDS: [&str; 6] = [
     "base64.channel.k8s.io",
     NO_PROTOCOL,
 ];
-/// For [`serve_ports`].
+/// The subprotocols of [`serve_ports`].
 pub const PORTS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", NO_PROTOCOL];
 /// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
 pub const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
-/// RFC 6455 adds it to the key of the client.
+/// RFC 6455 appends this to the client's key, to compute `Sec-WebSocket-Accept`.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const STDIN: u8 = 0;
@@ -58,17 +59,18 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-/// The payload is the channel that the client closes.
+/// The channel of messages that close a channel. The payload is the number of the channel that the client closes.
 const CLOSE: u8 = 255;
 
-/// Finds clients that have vanished without closing their connection.
+/// How often pings are sent, to find clients that have vanished without closing their connection.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Before the first message. `kubectl` reads from the connection while it still sets up its streams, and discards what
-/// arrives for them until then.
+/// The pause before the first message. `kubectl` reads from the connection while it still sets up its streams, and
+/// discards what arrives for them until then.
 const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest message of a client to a command on an agent. Some clients send a whole file as one.
 const COMMAND_MESSAGE_MAX: usize = 32 << 20;
-/// The longest one in a tunnel, or that a replica translates: all tenants share its memory. `kubectl` sends 32 KiB.
+/// The longest message in a tunnel, or that a replica translates, since all tenants share a replica's memory. `kubectl`
+/// sends 32 KiB.
 pub(crate) const MESSAGE_MAX: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 10;
 /// Bytes that wait in each stream.
@@ -86,10 +88,11 @@ pub fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     lists.flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// The answer to a request for a WebSocket, with the first of the client's subprotocols that is among `known`.
+/// Returns the response to a request for a WebSocket, with the first of the client's subprotocols that is among
+/// `known`.
 ///
 /// # Errors
-/// The refusal.
+/// The response that refuses the upgrade.
 pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result<Answer, Answer> {
     let text = |value: &HeaderValue| value.to_str().map(str::to_owned).unwrap_or_default();
     let key = headers.get(SEC_WEBSOCKET_KEY).map(text).unwrap_or_default();
@@ -101,12 +104,14 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
         answer.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return Err(answer);
     }
+
     let none = offered(headers).next().is_none().then_some(NO_PROTOCOL);
     let Some(protocol) = offered(headers).chain(none).find(|offered| known.contains(offered)) else {
         let named: Vec<&str> = known.iter().copied().filter(|name| !name.is_empty()).collect();
         let text = format!("none of the WebSocket subprotocols is supported, only {}", named.join(", "));
         return Err(refusal(StatusCode::BAD_REQUEST, &text));
     };
+
     let proof = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_SUFFIX}").as_bytes()));
     let mut answer = Response::new(Full::default());
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -119,10 +124,9 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
         if value.is_empty() {
             continue;
         }
-        let value = HeaderValue::from_str(value);
-        answer
-            .headers_mut()
-            .insert(name, value.map_err(|_invalid| refusal(StatusCode::BAD_REQUEST, "invalid header"))?);
+        let value =
+            HeaderValue::from_str(value).map_err(|_invalid| refusal(StatusCode::BAD_REQUEST, "invalid header"))?;
+        answer.headers_mut().insert(name, value);
     }
     Ok(answer)
 }
@@ -150,7 +154,7 @@ async fn exchange(
     received: &Progress,
 ) {
     let linger = async {
-        // Otherwise the connection is broken, and reading ends by itself after the last input.
+        // If sending fails, the connection is broken, and reading ends by itself after the last input.
         if send.await.is_err() {
             pending::<()>().await;
         }
@@ -166,7 +170,7 @@ async fn exchange(
     }
 }
 
-/// The ends of the streams that the connection has.
+/// The connection's ends of the pipes to and from a command.
 pub(crate) struct Channels {
     stdin: Option<DuplexStream>,
     size: watch::Sender<TerminalSize>,
@@ -179,7 +183,7 @@ struct Outputs {
 }
 
 impl Channels {
-    /// With their other ends, for the command.
+    /// Creates the pipes, and returns their other ends for the command.
     pub(crate) fn new(wanted: Wanted) -> (Self, Streams) {
         let pipe = |is_wanted: bool| if is_wanted { Some(duplex(BUFFER_BYTES)) } else { None };
         let (stdin, to_stdin) = pipe(wanted.stdin).unzip();
@@ -216,7 +220,7 @@ impl Channels {
 
 /// Passes on what the client sends, until it closes the connection.
 async fn receive(
-    mut from: Reader<impl AsyncRead>,
+    mut from: MessageReader<impl AsyncRead>,
     dialect: Dialect,
     mut stdin: Option<DuplexStream>,
     size: watch::Sender<TerminalSize>,
@@ -247,15 +251,18 @@ async fn receive(
 
 /// Sends the output of the command, and then its status.
 async fn send(
-    mut to: Writer<impl AsyncWrite>,
+    mut to: MessageWriter<impl AsyncWrite>,
     dialect: Dialect,
-    Outputs { mut stdout, mut stderr }: Outputs,
+    outputs: Outputs,
     mut status: oneshot::Receiver<Value>,
 ) -> tungstenite::Result<()> {
+    let Outputs { mut stdout, mut stderr } = outputs;
+
     sleep(FIRST_MESSAGE_DELAY).await;
     // Some clients wait for a first message.
     let first = if stdout.is_some() { STDOUT } else { ERROR };
     to.send(dialect.encode(first, &[])).await?;
+
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let mut from_stdout = Vec::with_capacity(READ_BYTES);
     let mut from_stderr = Vec::with_capacity(READ_BYTES);
@@ -278,6 +285,7 @@ async fn send(
             Some(pong) = to.pongs.recv() => to.send(pong).await?,
             _ = pings.tick() => to.send(Message::Ping(Bytes::new())).await?,
         }
+
         for (channel, bytes) in [(STDOUT, &mut from_stdout), (STDERR, &mut from_stderr)] {
             if !bytes.is_empty() {
                 to.send(dialect.encode(channel, bytes)).await?;
@@ -285,6 +293,7 @@ async fn send(
             }
         }
     }
+
     if let Some(end) = ended.and_then(|status| dialect.describe_end(&status)) {
         to.send(dialect.encode(ERROR, end.as_bytes())).await?;
     }

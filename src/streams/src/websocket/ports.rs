@@ -1,4 +1,5 @@
-//! [`serve_ports`]: port forwarding in the subprotocol `v4.channel.k8s.io`, as the clients for Python and JavaScript have it.
+//! [`serve_ports`] forwards ports over WebSocket in the subprotocol `v4.channel.k8s.io`, which Kubernetes' clients for
+//! Python and JavaScript use.
 //!
 //! The request names the ports, and each gets one connection and two channels: for its data, and for the text of an error.
 //! The first message of the server in a channel is the number of the port.
@@ -12,10 +13,10 @@ use tokio_tungstenite::tungstenite::{Message, Result};
 
 use crate::port::{self, PortClient};
 use crate::progress::Progress;
-use crate::websocket::messages::{self, Writer};
+use crate::websocket::messages::{self, MessageWriter};
 use crate::websocket::{BUFFER_BYTES, COMMAND_MESSAGE_MAX, Dialect, PING_INTERVAL, READ_BYTES, exchange};
 
-/// A channel has a number of one byte.
+/// The maximum number of ports. Each takes two channels, and the number of a channel has one byte.
 pub const PORTS_MAX: usize = 128;
 
 /// Connects to each port with `dial`, whose error is a text for the client. The WebSocket ends with the output of all ports.
@@ -28,6 +29,7 @@ pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T,
     let (mut from_client, to_client) = messages::open(io, COMMAND_MESSAGE_MAX).await;
     let (sender, unsent) = mpsc::channel(1);
     let (is_present, present) = watch::channel(());
+
     let mut inputs = Vec::new();
     let mut forwards = Vec::new();
     for (channel, &port) in (0..=u8::MAX).step_by(2).zip(ports) {
@@ -36,18 +38,21 @@ pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T,
         forwards.push(forward(dialect, channel, port, dial(port), input, sender.clone(), present.clone()));
     }
     drop(sender);
+
     let received = &Progress::default();
     let receive = async move {
         let _is_present = is_present;
         while let Some(message) = from_client.next(received).await? {
             if let Some((channel, payload)) = dialect.decode(&message)
-                && let Some(to_port) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel.is_multiple_of(2))
+                && channel.is_multiple_of(2)
+                && let Some(to_port) = inputs.get_mut(usize::from(channel / 2))
             {
                 let _port_gone = to_port.write_all(&payload).await;
             }
         }
         Ok(())
     };
+
     tokio::join!(exchange(send(to_client, unsent), receive, received), join_all(forwards));
 }
 
@@ -65,10 +70,12 @@ async fn forward(
     for channel in [channel, channel + 1] {
         let _client_gone = sender.send(message(channel, &number.to_le_bytes())).await;
     }
+
     let port = match dial.await {
         Ok(port) => port,
         Err(text) => return drop(sender.send(message(channel + 1, text.as_bytes())).await),
     };
+
     let (output, mut from_port) = duplex(BUFFER_BYTES);
     let download = async move {
         let mut buffer = Vec::with_capacity(READ_BYTES);
@@ -81,7 +88,7 @@ async fn forward(
     tokio::join!(download, port::forward(port, PortClient { input, output, finish: async {}, present }));
 }
 
-async fn send(mut to: Writer<impl AsyncWrite>, mut unsent: mpsc::Receiver<Message>) -> Result<()> {
+async fn send(mut to: MessageWriter<impl AsyncWrite>, mut unsent: mpsc::Receiver<Message>) -> Result<()> {
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     loop {
         let next = tokio::select! {

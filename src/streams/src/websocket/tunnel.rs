@@ -1,4 +1,4 @@
-//! [`tunnel`]: a byte stream inside a WebSocket.
+//! [`tunnel`] carries a plain byte stream inside a WebSocket, as `kubectl port-forward` does with SPDY.
 
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, copy, duplex, sink, split,
@@ -6,11 +6,11 @@ use tokio::io::{
 use tokio_tungstenite::tungstenite::{Message, Result};
 
 use crate::progress::Progress;
-use crate::websocket::messages::{self, Writer};
+use crate::websocket::messages::{self, MessageWriter};
 use crate::websocket::{BUFFER_BYTES, MESSAGE_MAX, READ_BYTES, exchange};
 
-/// The bytes in the messages of a WebSocket, whose boundaries mean nothing, and the future that carries them. The
-/// connection is closed when the stream is dropped.
+/// Returns a stream of the bytes in a WebSocket's messages, whose boundaries mean nothing, and the future that carries
+/// them. The connection is closed when the stream is dropped.
 pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Output = ()>) {
     let (inner, outer) = duplex(BUFFER_BYTES);
     let carry = async move {
@@ -26,7 +26,8 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
         };
         let download = async {
             let sent = send(&mut from_inner, to_client).await;
-            // A writer that waited for a client that is gone would not read the rest of its input.
+            // Discard further output. A writer that is blocked because the client is gone would not read the rest of
+            // its input.
             copy(&mut from_inner, &mut sink()).await?;
             sent
         };
@@ -35,7 +36,7 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
     (inner, carry)
 }
 
-async fn send(from: &mut ReadHalf<DuplexStream>, mut to: Writer<impl AsyncWrite>) -> Result<()> {
+async fn send(from: &mut ReadHalf<DuplexStream>, mut to: MessageWriter<impl AsyncWrite>) -> Result<()> {
     let mut buffer = Vec::with_capacity(READ_BYTES);
     loop {
         tokio::select! {
@@ -71,18 +72,22 @@ mod tests {
         let (mut client, server) = duplex(1024);
         let (mut inner, carry) = tunnel(server);
         tokio::spawn(carry);
+
         // Masked with zeros: two messages and a ping.
         for (first, payload) in [(0x82, &b"he"[..]), (0x89, b"?"), (0x82, b"llo")] {
             let length = 0x80 | u8::try_from(payload.len()).expect("short");
             let frame = [&[first, length, 0, 0, 0, 0][..], payload].concat();
             client.write_all(&frame).await.expect("sent");
         }
+
         let mut bytes = [0; 5];
         inner.read_exact(&mut bytes).await.expect("received");
         assert_eq!(&bytes, b"hello");
+
         let mut pong = [0; 3];
         client.read_exact(&mut pong).await.expect("answered");
         assert_eq!(&pong, &[0x8a, 1, b'?']);
+
         inner.write_all(b"bye").await.expect("sent");
         drop(inner);
         let mut rest = Vec::new();
