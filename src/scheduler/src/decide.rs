@@ -9,7 +9,6 @@ use crate::others::OtherObjects;
 use crate::pod::Pod;
 use crate::search::Search;
 use crate::snapshot::{NodeLedger, Snapshot};
-use crate::volumes::is_about_a_claim;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
@@ -26,6 +25,8 @@ pub enum Decision {
 pub struct Refusal {
     /// The reason of each node, oldest node first.
     pub nodes: Vec<Rejection>,
+    /// Why the Pod cannot use one of its claims. It is the reason of each node that the earlier filters let pass.
+    pub claim_problem: Option<String>,
 }
 
 /// Why one node does not take the Pod.
@@ -45,19 +46,23 @@ impl Refusal {
         for rejection in &self.nodes {
             *counts.entry(&rejection.reason).or_default() += 1;
         }
-        format_refusal(self.nodes.len(), counts.into_iter())
+        format_refusal(self.nodes.len(), counts.into_iter(), self.claim_problem.as_deref())
     }
 }
 
 /// Formats why none of `nodes` nodes takes a Pod, from the number of nodes for each reason.
-pub(crate) fn format_refusal<'a>(nodes: usize, counts: impl Iterator<Item = (&'a str, usize)>) -> String {
+pub(crate) fn format_refusal<'a>(
+    nodes: usize,
+    counts: impl Iterator<Item = (&'a str, usize)>,
+    claim_problem: Option<&str>,
+) -> String {
     if nodes == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
 
     let counts: Vec<_> = counts.collect();
     // A problem with a claim is the same for all nodes, so it is the only reason that is shown.
-    let mut reasons: Vec<String> = match counts.iter().find(|(reason, _)| is_about_a_claim(reason)) {
+    let mut reasons: Vec<String> = match counts.iter().find(|(reason, _)| Some(*reason) == claim_problem) {
         Some((reason, _)) => vec![(*reason).to_owned()],
         None => counts.iter().map(|(reason, count)| format!("{count} {reason}")).collect(),
     };

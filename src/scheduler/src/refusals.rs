@@ -56,6 +56,8 @@ struct Demand {
     reasons: HashMap<Arc<str>, Arc<str>>,
     /// The number of nodes for each reason.
     counts: BTreeMap<Arc<str>, usize>,
+    /// Why these Pods cannot use one of their claims.
+    claim_problem: Option<String>,
 }
 
 impl Refusals {
@@ -95,7 +97,7 @@ impl Refusals {
             Decision::Unschedulable(refusal) => {
                 let is_independent = is_cacheable && check_independence();
                 if is_cacheable && !self.demands.iter().any(|demand| demand.covers_pod(pod, is_independent)) {
-                    let mut demand = Demand::new(pod, is_independent, snapshot);
+                    let mut demand = Demand::new(pod, is_independent, refusal.claim_problem.clone(), snapshot);
                     for rejection in &refusal.nodes {
                         demand.set(&rejection.node.as_str().into(), Some(&rejection.reason));
                     }
@@ -109,7 +111,7 @@ impl Refusals {
 }
 
 impl Demand {
-    fn new(pod: &Pod, is_independent: bool, snapshot: &Snapshot) -> Self {
+    fn new(pod: &Pod, is_independent: bool, claim_problem: Option<String>, snapshot: &Snapshot) -> Self {
         Self {
             // The uid is cleared, so that the example still stands for all these Pods after the real Pod is nominated.
             pod: Pod { uid: Arc::default(), ..pod.clone() },
@@ -118,6 +120,7 @@ impl Demand {
             removed: snapshot.removed_nodes(),
             reasons: HashMap::new(),
             counts: BTreeMap::new(),
+            claim_problem,
         }
     }
 
@@ -160,6 +163,7 @@ impl Demand {
     }
 
     fn message(&self) -> String {
-        format_refusal(self.reasons.len(), self.counts.iter().map(|(reason, count)| (&**reason, *count)))
+        let counts = self.counts.iter().map(|(reason, count)| (&**reason, *count));
+        format_refusal(self.reasons.len(), counts, self.claim_problem.as_deref())
     }
 }

@@ -91,7 +91,10 @@ impl<'a> Search<'a> {
             let (filter, reason) = self.refuse(node, &self.ledger(node))?;
             Some(Rejection { node: node.name.clone(), filter, reason })
         };
-        Refusal { nodes: self.snapshot.nodes().filter_map(rejection).collect() }
+        Refusal {
+            nodes: self.snapshot.nodes().filter_map(rejection).collect(),
+            claim_problem: self.others.volumes.claim_problem().map(str::to_owned),
+        }
     }
 
     /// Returns the node with the lowest costs, and among equal nodes the oldest.

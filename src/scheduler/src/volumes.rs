@@ -17,6 +17,7 @@ use crate::peers::ZONE;
 use crate::pod::Pod;
 
 const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
+const MISSING_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 /// The labels by which a volume without node affinity says where it is. Each is paired with its current name, which a
 /// node may have instead.
@@ -65,7 +66,7 @@ struct Capacity {
 #[derive(Debug, Default)]
 pub(crate) struct VolumeDemands<'a> {
     /// Why the Pod can use its volumes on no node.
-    nowhere: Option<String>,
+    nowhere: Option<VolumeProblem>,
     /// The Pod's bound volumes that have node affinity.
     bound: Vec<&'a Volume>,
     /// The zones and regions of the Pod's volumes.
@@ -82,6 +83,15 @@ pub(crate) struct VolumeDemands<'a> {
     index: Option<&'a VolumeIndex>,
     /// Whether another Pod uses one of the Pod's claims with the access mode `ReadWriteOncePod`.
     pub(crate) is_taken: bool,
+}
+
+/// Why a Pod can use its volumes on no node.
+#[derive(Debug)]
+enum VolumeProblem {
+    /// The Pod cannot use one of its claims, for this reason.
+    Claim(String),
+    /// A claim is bound to a volume that does not exist. Kubernetes reports this as a reason of each node.
+    MissingVolume,
 }
 
 /// A claim that waits for the node of a Pod.
@@ -181,10 +191,10 @@ impl VolumeIndex {
                     usable.is_taken |= is_for_one_pod && self.is_used(key, without);
                     self.add_demands(key, claim, &mut usable)
                 }
-                Err(reason) => Err(reason),
+                Err(reason) => Err(VolumeProblem::Claim(reason)),
             };
-            if let Err(reason) = added {
-                usable.nowhere = Some(reason);
+            if let Err(problem) = added {
+                usable.nowhere = Some(problem);
                 break;
             }
         }
@@ -225,7 +235,12 @@ impl VolumeIndex {
     }
 
     /// Adds what a claim demands of a node. The error says why no node can meet the demands.
-    fn add_demands<'a>(&'a self, key: &'a Key, claim: &'a Claim, usable: &mut VolumeDemands<'a>) -> Result<(), String> {
+    fn add_demands<'a>(
+        &'a self,
+        key: &'a Key,
+        claim: &'a Claim,
+        usable: &mut VolumeDemands<'a>,
+    ) -> Result<(), VolumeProblem> {
         if !self.binds_at_once
             && !self.limits.is_empty()
             && let Some(driver) = self.driver(key)
@@ -234,8 +249,7 @@ impl VolumeIndex {
         }
 
         if claim.is_bound || (self.binds_at_once && !claim.volume.is_empty()) {
-            let lost = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
-            let volume = self.volumes.get(&claim.volume).ok_or(lost)?;
+            let volume = self.volumes.get(&claim.volume).ok_or(VolumeProblem::MissingVolume)?;
             if volume.node_terms.is_some() {
                 usable.bound.push(volume);
             }
@@ -248,7 +262,8 @@ impl VolumeIndex {
             }
         } else {
             let class = self.classes.get(&claim.storage.class);
-            let class = class.filter(|class| class.needs_node() && claim.volume.is_empty()).ok_or(UNBOUND)?;
+            let class = class.filter(|class| class.needs_node() && claim.volume.is_empty());
+            let class = class.ok_or_else(|| VolumeProblem::Claim(UNBOUND.to_owned()))?;
             let unbound = self.unbound.iter().filter_map(|name| self.volumes.get(name));
             let mut volumes: Vec<&Volume> = unbound.filter(|volume| volume.suits(claim)).collect();
             volumes.sort_by_key(|volume| volume.rank());
@@ -337,11 +352,6 @@ fn read_limits(node: &Value) -> BTreeMap<String, i64> {
     field::items(node, &["spec", "drivers"]).iter().filter_map(limit).collect()
 }
 
-/// Whether this reason is about the Pod, and so the same for all nodes.
-pub(crate) fn is_about_a_claim(reason: &str) -> bool {
-    ["persistentvolumeclaim ", "waiting for ephemeral ", "PVC ", UNBOUND].iter().any(|start| reason.starts_with(start))
-}
-
 impl VolumeDemands<'_> {
     /// Whether the Pod has no volumes that limit where it can run.
     pub(crate) const fn are_everywhere(&self) -> bool {
@@ -354,10 +364,20 @@ impl VolumeDemands<'_> {
             && !self.is_taken
     }
 
+    /// Why the Pod cannot use one of its claims. This reason is about the Pod, and so the same for all nodes.
+    pub(crate) fn claim_problem(&self) -> Option<&str> {
+        match &self.nowhere {
+            Some(VolumeProblem::Claim(reason)) => Some(reason),
+            Some(VolumeProblem::MissingVolume) | None => None,
+        }
+    }
+
     /// Why the Pod could not use its volumes on this node.
     pub(crate) fn refuse(&self, node: &Node) -> Option<String> {
-        if self.nowhere.is_some() {
-            return self.nowhere.clone();
+        match &self.nowhere {
+            Some(VolumeProblem::Claim(reason)) => return Some(reason.clone()),
+            Some(VolumeProblem::MissingVolume) => return Some(MISSING_VOLUME.to_owned()),
+            None => {}
         }
 
         if !self.limited.is_empty()
