@@ -5,8 +5,7 @@
 //! ```
 //!
 //! The manifest has the id of the control plane, the revision, and size and SHA-256 of every file. It comes first, so
-//! that
-//! inspecting a backup reads only a few hundred bytes.
+//! that inspecting a backup reads only a few hundred bytes.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -170,7 +170,8 @@ impl LastingWorld<'_> {
         self.expect_service_without(victim).await
     }
 
-    /// Drops large packets on all links. Only a bare majority runs, so no leader can be elected that lacks the large entry.
+    /// Drops large packets on all links. Only a bare majority runs, so no leader can be elected that lacks the large
+    /// entry.
     async fn drop_all_large_packets(&self) -> Option<()> {
         let nodes = self.sim.nodes();
         let leader = self.find_leader().await?;

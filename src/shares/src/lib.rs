@@ -1,8 +1,7 @@
 //! `quilt-shares`: divides the memory, threads and streams of a replica fairly among its tenants (decision 80).
 //!
 //! Read [`Size`] first, which explains how a [`Pool`] is divided, and then [`allowance`], which bounds the work of one
-//! request.
-//! The crate has no runtime and starts no thread, so every layer can use it.
+//! request. The crate has no runtime and starts no thread, so every layer can use it.
 #![forbid(unsafe_code)]
 
 pub mod allowance;

@@ -84,8 +84,8 @@ fn classify_tail(file: PathBuf, content: &[u8]) -> Tail {
 }
 
 /// Finds damage in RocksDB's manifest, the list of files of a database, which has the format of a write-ahead log.
-/// RocksDB ignores a damaged end of it, and would forget the tables or families listed there. It reports other damage
-/// of the manifest itself.
+/// RocksDB ignores a damaged end of it, and would forget the tables or families listed there. RocksDB itself reports
+/// damage elsewhere in the manifest.
 pub(crate) fn damage_in_manifest(database: &Path) -> io::Result<Option<String>> {
     let Some(current) = files::read_optional(&database.join("CURRENT"))? else { return Ok(None) };
     let Ok(name) = String::from_utf8(current) else { return Ok(None) };
