@@ -12,12 +12,12 @@ use quilt_shares::Holder;
 use tokio::sync::{mpsc, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, READ_DEADLINE, RunRequests, RunnerError, RunnerInbox};
-use crate::cluster_memory::{CacheSize, ClusterMemory};
-use crate::host;
-use crate::hub::Batch;
-use crate::leadership::LeaderId;
+use crate::base::host;
+use crate::base::leader_id::LeaderId;
+use crate::cluster_runners::cluster_memory::{CacheSize, ClusterMemory};
 use crate::replica::Replica;
-use crate::view::Limit;
+use crate::state::hub::Batch;
+use crate::state::view::Limit;
 
 /// The runners of the built-in cluster on a single replica.
 pub struct Audit<R: ClusterRunner> {

@@ -13,11 +13,11 @@ use quilt_shares::{Claim, Holder, Pool};
 
 use super::task::{Cause, Common, Wake};
 use super::{ClusterRunner, Instant, READ_DEADLINE, RunnerError};
-use crate::error::WatchError;
-use crate::host;
-use crate::hub::{Batch, EventStream};
-use crate::types::TypeConfig;
-use crate::view::Consistency;
+use crate::base::error::WatchError;
+use crate::base::host;
+use crate::base::types::TypeConfig;
+use crate::state::hub::{Batch, EventStream};
+use crate::state::view::Consistency;
 
 /// A cluster with more than this is never idle, because its index takes too long to load.
 const IDLE_BYTES_MAX: u64 = 2 << 20;

@@ -5,7 +5,7 @@ use quilt_proto::Revision;
 use quilt_shares::Holder;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::cluster_memory::CacheSize;
+use crate::cluster_runners::cluster_memory::CacheSize;
 
 /// It outlives the runners of its cluster.
 pub struct RunnerInbox<M> {

@@ -4,8 +4,8 @@
 
 mod audit;
 mod changes;
+pub(crate) mod cluster_memory;
 mod inbox;
-pub(crate) mod pools;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -33,13 +33,13 @@ pub use changes::{Changes, Turn};
 pub use inbox::{RunRequests, RunnerInbox};
 use task::{Cause, Common, Task};
 
-use crate::cluster_memory::{CacheSize, ClusterMemory};
-use crate::error::{ReadError, WatchError};
-use crate::hub::{Batch, EventStream};
-use crate::leadership::LeaderId;
+use crate::base::error::{ReadError, WatchError};
+use crate::base::leader_id::LeaderId;
+use crate::base::types::TypeConfig;
+use crate::cluster_runners::cluster_memory::{CacheSize, ClusterMemory};
 use crate::replica::Replica;
-use crate::types::TypeConfig;
-use crate::view::Consistency;
+use crate::state::hub::{Batch, EventStream};
+use crate::state::view::Consistency;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 

@@ -14,13 +14,13 @@ use quilt_shares::Claim;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
-use crate::error::{ReadError, WatchError};
-use crate::host;
-use crate::hub::EventStream;
-use crate::leadership::LeaderId;
+use crate::base::error::{ReadError, WatchError};
+use crate::base::host;
+use crate::base::leader_id::LeaderId;
+use crate::base::types::TypeConfig;
 use crate::replica::Replica;
-use crate::types::TypeConfig;
-use crate::view::Consistency;
+use crate::state::hub::EventStream;
+use crate::state::view::Consistency;
 
 /// A follower collects changes for this long, so that a write does not wake its runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);

@@ -5,7 +5,8 @@ use futures::future::select;
 use quilt_proto::{Op, ReplicaId, Txn};
 
 use super::*;
-use crate::host::yield_now;
+use crate::base::host::yield_now;
+use crate::replica::shares::runner_pools::CONTROLLER_THREADS;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const LEADER: LeaderId = LeaderId { term: 1, replica: ReplicaId(1) };
@@ -318,7 +319,7 @@ impl ClusterRunner for Busy {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn more_clusters_give_a_tenant_no_more_time() {
     let replica = Replica::memory(ReplicaId(1)).await;
-    let threads = replica.pools().measure().into_iter().find(|pool| pool.spec.name == pools::CONTROLLER_THREADS.name);
+    let threads = replica.pools().measure().into_iter().find(|pool| pool.spec.name == CONTROLLER_THREADS.name);
     let claims_max = threads.expect("the pool is open").spec.size.most();
     let runners = ClusterRunners::new("busy", 1, ClusterMemory::unlimited());
     let (sender, mut steps) = mpsc::unbounded_channel();

@@ -2,12 +2,15 @@
 //! transfers leadership to a replica with a fast one, and a stalled disk stops the process ([decision
 //! 28](../../../docs/decisions)).
 //!
-//! A slow disk never endangers data: nothing counts as stored before it is. [`policy`] decides on plain values and
+//! A slow disk never endangers data: nothing counts as stored before it is. [`crate::health::disk_policy`] decides on plain values and
 //! knows no clock, no Raft and no peers.
 
-mod pace;
-mod policy;
-mod watch;
+pub(crate) mod in_memory_snapshot;
+pub(crate) mod log_store;
+pub(crate) mod pace;
+pub(crate) mod parts;
+pub(crate) mod snapshot;
+pub(crate) mod space;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,16 +19,13 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
 pub(crate) use pace::Pace;
-pub(crate) use watch::DiskWatch;
 
-use crate::election::LEASE_MAX;
-use crate::latency::Latency;
-use crate::reach::Reach;
-use crate::space::{Room, Space};
-use crate::transport::Peers;
-use crate::types::{Metrics, TypeConfig, Vote};
+use crate::base::latency::Latency;
+use crate::base::settings::LEASE_MAX;
+use crate::base::types::{TypeConfig, Vote};
+use crate::disk::space::Space;
 
-type Instant = openraft::alias::InstantOf<TypeConfig>;
+pub(crate) type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// After a leader has handed over because of its disk, no other one does for this long: at most one such election a
 /// minute.
@@ -76,17 +76,6 @@ impl Disk {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Whether other replicas should start an election first: their disks are faster or have more room, or they reach
-    /// a majority and this one does not.
-    pub(crate) fn campaigns_last(&self, metrics: &Metrics, peers: &Peers) -> bool {
-        let own = self.space.room();
-        let has_more_room = |id| peers.room(id).is_some_and(|room| room < own);
-        let mut others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-        self.is_slow()
-            || own > Room::Enough && others.any(has_more_room)
-            || Reach::of(metrics, peers).successor().is_some()
-    }
-
     /// A vote is handed to the log. Until it is durable, nothing may rely on it or on the previous one.
     pub(crate) fn begin_vote(&self) {
         *self.vote.lock() = None;
@@ -124,7 +113,7 @@ impl Disk {
     }
 
     /// Whether such a heartbeat has arrived within the last `span`.
-    fn followed_within(&self, span: Duration) -> bool {
+    pub(crate) fn followed_within(&self, span: Duration) -> bool {
         self.within(span, |seen| seen.followed)
     }
 
@@ -139,7 +128,7 @@ impl Disk {
     }
 
     /// Whether any leader has handed over because of its disk a short time ago.
-    fn handed_over_lately(&self) -> bool {
+    pub(crate) fn handed_over_lately(&self) -> bool {
         self.within(ONE_HANDOVER_IN, |seen| seen.handed_over)
     }
 
@@ -148,62 +137,15 @@ impl Disk {
         when(&self.seen.lock()).is_some_and(|at| now < at + span)
     }
 
-    fn record(&self, sync: Option<Duration>, is_slow: bool) {
+    pub(crate) fn record(&self, sync: Option<Duration>, is_slow: bool) {
         self.seen.lock().sync = sync;
         self.is_slow.store(is_slow, Ordering::Relaxed);
     }
 
-    fn begin_handover(&self) {
+    pub(crate) fn begin_handover(&self) {
         let now = Some(TypeConfig::now());
         let mut seen = self.seen.lock();
         seen.handed_over = now;
         seen.handing_over = now;
-    }
-}
-
-#[cfg(all(test, not(simulated)))]
-mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::net::TcpListener;
-    use std::sync::Arc;
-
-    use openraft::{Membership, StoredMembership};
-    use quilt_proto::ReplicaId;
-    use tokio::runtime::Handle;
-    use tokio::sync::mpsc;
-
-    use super::*;
-    use crate::peer::PingReply;
-    use crate::transport::authority::Authority;
-    use crate::transport::{Dialer, Tls};
-    use crate::types::Node;
-
-    /// A replica with little room lets a voter with more room go first, but only while that voter reports: a silent one
-    /// holds nobody back.
-    #[tokio::test]
-    async fn a_silent_voter_holds_nobody_back() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("bound").to_string();
-        let (resets, _unused) = mpsc::unbounded_channel();
-        let id = ReplicaId(1);
-        let tls = Arc::new(Tls::new(id, Authority::new().identity(id)).expect("its own certificate"));
-        let cluster = "test".to_owned();
-        let apart = Handle::current();
-        let peers = Peers::new(Some(Dialer { id, cluster, epoch: 0, tls, resets, apart }));
-        let voter = peers.connect(2, &address).expect("an address");
-        let nodes = BTreeMap::from([(1, Node::default()), (2, Node::default())]);
-        let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("every voter is a node");
-        let mut metrics = Metrics::new_initial(1);
-        metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
-
-        let disk = Disk::default();
-        disk.space.set(Room::Low);
-        assert!(!disk.campaigns_last(&metrics, &peers), "the voter has not reported yet");
-        voter.note_report(&PingReply { disk_room: Room::Enough.code(), ..PingReply::default() });
-        assert!(disk.campaigns_last(&metrics, &peers));
-        assert_eq!(peers.room(2), Some(Room::Enough));
-        voter.age_report(Duration::from_secs(4));
-        assert!(!disk.campaigns_last(&metrics, &peers), "the voter is silent");
-        assert_eq!(peers.room(2), None);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Pace`]: measures how long log syncs take, including the one under way. [`super::policy`] decides what counts as
+//! [`Pace`]: measures how long log syncs take, including the one under way. [`crate::health::disk_policy`] decides what counts as
 //! slow.
 //!
 //! The log writer does one thing at a time. So the time during which any write waits, divided by the number of syncs,
@@ -13,11 +13,11 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
 use super::Instant;
-use crate::host;
-use crate::types::TypeConfig;
+use crate::base::host;
+use crate::base::types::TypeConfig;
 
 /// How often the pace is sampled.
-pub(super) const SLOT: Duration = Duration::from_millis(500);
+pub(crate) const SLOT: Duration = Duration::from_millis(500);
 /// A sync that takes less is not slow, so nobody asks what it waited for.
 const NOTABLE: Duration = Duration::from_millis(10);
 
@@ -43,11 +43,11 @@ struct PaceState {
 
 /// What was measured between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     /// Duration of one sync, or how long the one under way has taken so far; `None` without any.
-    pub(super) sync: Option<Duration>,
+    pub(crate) sync: Option<Duration>,
     /// How long a write has been waiting with nothing becoming durable.
-    pub(super) stuck: Duration,
+    pub(crate) stuck: Duration,
 }
 
 impl Pace {
@@ -89,7 +89,7 @@ impl Pace {
     }
 
     /// Samples the time since the last call; `syncs` is the log's own count of syncs so far.
-    pub(super) fn sample(&self, now: Instant, syncs: u64) -> Slot {
+    pub(crate) fn sample(&self, now: Instant, syncs: u64) -> Slot {
         let mut state = self.state.lock();
         let before = state.sampled.replace((now, syncs));
         let stuck = state.since.map_or(Duration::ZERO, |since| now - since);

@@ -8,12 +8,13 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::TypeConfigExt;
 use openraft::{Instant as _, ServerState};
 
-use super::{Delays, LEASE_MAX, Lease};
+use super::{Delays, Lease};
+use crate::apply::state_machine::Raft;
+use crate::base::settings::LEASE_MAX;
+use crate::base::types::{Metrics, TypeConfig};
 use crate::disk::Disk;
-use crate::role::Role;
-use crate::state_machine::Raft;
+use crate::election::role::Role;
 use crate::transport::Peers;
-use crate::types::{Metrics, TypeConfig};
 
 /// No replica has this id.
 const NO_REPLICA: u64 = 0;

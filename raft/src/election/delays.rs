@@ -7,8 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Instant;
-use crate::host::random_u64;
-use crate::settings::Timing;
+use crate::base::host::random_u64;
+use crate::base::settings::LEASE_MAX;
+use crate::base::settings::Timing;
 
 /// How long a delay counts.
 const REMEMBERED: Duration = Duration::from_secs(120);
@@ -20,8 +21,6 @@ const SUSPENDED: Duration = Duration::from_millis(1_500);
 const BUSY_CAUSES: usize = 10;
 /// A lease covers this many times the usual delay.
 const COVERS: u32 = 4;
-/// However large the delays are, a leader that stays silent for this long is replaced.
-pub(crate) const LEASE_MAX: Duration = Duration::from_secs(5);
 
 /// The delays of the last minutes.
 pub(crate) struct Delays {
@@ -146,7 +145,7 @@ mod tests {
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::types::TypeConfig;
+    use crate::base::types::TypeConfig;
 
     const MS: Duration = Duration::from_millis(1);
     const SECOND: Duration = Duration::from_secs(1);

@@ -10,33 +10,12 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{Instant as _, ServerState};
 
 use super::{Delays, Instant, Lease};
-use crate::host::watch;
-use crate::role::Role;
-use crate::state_machine::Raft;
+use crate::apply::state_machine::Raft;
+use crate::base::host::watch;
+use crate::base::types::{Metrics, TypeConfig, Vote};
+use crate::election::role::Role;
 use crate::transport::Peers;
-use crate::types::{Metrics, TypeConfig, Vote};
-
-/// A follower's promise to the leader of a term not to vote for anybody else.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Promise {
-    pub(crate) term: u64,
-    /// When the leader sent the heartbeat that this answers.
-    pub(crate) sent: Instant,
-    /// How long the promise holds, counted from `sent`. The follower counts from the later arrival, so this is on the
-    /// safe side.
-    pub(crate) lease: Duration,
-}
-
-impl Promise {
-    fn until(&self) -> Instant {
-        self.sent + self.lease
-    }
-
-    /// Combines this promise with the one in a later answer.
-    pub(crate) fn and(self, next: Self) -> Self {
-        if self.term == next.term && self.until() > next.until() { self } else { next }
-    }
-}
+use crate::transport::promise::Promise;
 
 /// Until when a quorum votes for nobody else, by the followers' promises and by what openraft has seen acknowledged;
 /// `None` when none has answered. In a joint configuration each part needs its own quorum.
@@ -175,7 +154,7 @@ mod tests {
     use openraft::{Membership, StoredMembership};
 
     use super::*;
-    use crate::types::Node;
+    use crate::base::types::Node;
 
     const MS: Duration = Duration::from_millis(1);
 

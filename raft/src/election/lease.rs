@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Delays, Instant};
-use crate::types::{TypeConfig, Vote};
+use crate::base::types::{TypeConfig, Vote};
 
 /// A leadership that ends sooner was short-lived.
 const LASTS: Duration = Duration::from_secs(10);
@@ -223,7 +223,7 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Timing;
+    use crate::base::settings::Timing;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -14,15 +14,18 @@
 mod campaign;
 mod delays;
 mod heartbeat;
+pub(crate) mod leadership;
 mod lease;
+pub(crate) mod priority;
 mod reset;
+pub(crate) mod role;
 
 pub(crate) use campaign::Elections;
-pub(crate) use delays::{Delays, LEASE_MAX};
-pub(crate) use heartbeat::{Heartbeats, Promise, promised_until};
+pub(crate) use delays::Delays;
+pub(crate) use heartbeat::{Heartbeats, promised_until};
 pub(crate) use lease::Lease;
 pub(crate) use reset::campaign_on_reset;
 
-use crate::types::TypeConfig;
+use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;

@@ -13,11 +13,11 @@ use openraft::type_config::TypeConfigExt;
 use tokio::sync::mpsc;
 
 use super::campaign::campaign;
-use super::{Instant, Lease};
+use super::{Instant, Lease, priority};
+use crate::apply::state_machine::Raft;
+use crate::base::types::{Metrics, TypeConfig};
 use crate::disk::Disk;
-use crate::state_machine::Raft;
 use crate::transport::Peers;
-use crate::types::{Metrics, TypeConfig};
 
 /// Time between two candidates, so that the first has its votes before the second asks, on a fast network.
 const STAGGER: Duration = Duration::from_millis(20);
@@ -88,7 +88,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             let (voters, campaigns_last) = {
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow_watched();
-                (metrics.membership_config.voter_ids().count(), disk.campaigns_last(&metrics, peers))
+                (metrics.membership_config.voter_ids().count(), priority::campaigns_last(disk, &metrics, peers))
             };
             let now = TypeConfig::now();
             let due = *turn.get_or_insert_with(|| {
@@ -124,7 +124,7 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         let lease_end = last_message.unwrap_or(reset_at) + lease;
         let Some(rank) = led_by(raft, leader) else { return };
         // A replica with a worse disk lets all others go first.
-        let campaigns_last = disk.campaigns_last(&raft.metrics().borrow_watched(), peers);
+        let campaigns_last = priority::campaigns_last(disk, &raft.metrics().borrow_watched(), peers);
         let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
         let stagger = measure_stagger(raft, peers);
         let turn = lease_end + stagger * rank + disk_delay;

@@ -5,12 +5,13 @@ use std::time::Duration;
 use quilt_proto::ReplicaId;
 
 use super::Replica;
-use crate::leadership::Leadership;
-use crate::log_guard::{describe_conflict, describe_lost_log};
-use crate::removal;
-use crate::status::Member;
+use crate::base::wall::{self, WallClock};
+use crate::election::leadership::Leadership;
+use crate::repair::log_guard::describe_conflict;
+use crate::repair::removal;
+use crate::replica::status::Member;
+use crate::transport::connection::describe_lost_log;
 use crate::transport::{SLOW_BITS_PER_SECOND, SLOW_ROUND_TRIP};
-use crate::wall::{self, WallClock};
 
 impl Replica {
     /// Returns the alarms by their kind.

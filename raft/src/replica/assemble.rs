@@ -7,33 +7,35 @@ use quilt_state::{Machine, Store, feature};
 use tokio::sync::mpsc;
 
 use super::tasks::{self, Listening, Wiring};
-use super::{Inner, Options, Parts};
-use crate::applied::Applied;
-use crate::clock::Clock;
-use crate::contact::{Contact, Health};
-use crate::destination::Destination;
+use super::{Inner, Options};
+use crate::apply::outcome_waiters::OutcomeWaiters;
+use crate::apply::queue_pools::QueuePools;
+use crate::apply::requests::Requests;
+use crate::apply::retention::{OutgoingSnapshots, Retention};
+use crate::apply::state_machine::{Listeners, Raft, StateMachine};
+use crate::base::error::OpenError;
+use crate::base::host::{Threads, watch};
+use crate::base::settings;
 use crate::disk::Disk;
+use crate::disk::log_store::LogStore;
+use crate::disk::parts::Parts;
+use crate::election::leadership::Leadership;
 use crate::election::{Delays, Lease};
-use crate::error::OpenError;
-use crate::feature_level::Levels;
-use crate::history::Written;
-use crate::host::{Threads, watch};
-use crate::hub::Hub;
-use crate::leadership::Leadership;
-use crate::log_store::LogStore;
-use crate::membership::Membership;
-use crate::outcome_waiters::OutcomeWaiters;
-use crate::proposer::Proposer;
-use crate::queue_pools::QueuePools;
-use crate::read::ReadIndex;
-use crate::rebuild;
-use crate::requests::Requests;
-use crate::retention::{OutgoingSnapshots, Retention};
-use crate::service::Services;
-use crate::settings;
-use crate::state_machine::{Listeners, Raft, StateMachine};
-use crate::stopper::Stopper;
-use crate::transport::{self, Dialer, Network, Peers, Tls, TransportOptions};
+use crate::leader::feature_level::Levels;
+use crate::leader::membership::Membership;
+use crate::repair::rebuild;
+use crate::repair::stopper::Stopper;
+use crate::request::contact::{Contact, Health};
+use crate::request::destination::Destination;
+use crate::request::proposer::Proposer;
+use crate::request::read::ReadIndex;
+use crate::request::service::Services;
+use crate::rpc::Network;
+use crate::state::applied::Applied;
+use crate::state::clock::Clock;
+use crate::state::history::Written;
+use crate::state::hub::Hub;
+use crate::transport::{self, Dialer, Peers, Tls, TransportOptions};
 
 fn storage(error: impl Display) -> OpenError {
     OpenError::Storage(error.to_string())
@@ -51,7 +53,7 @@ pub(super) async fn assemble(
     let config = settings::config(&options.cluster, options.timing)?;
     let (peers, listening) = connect(&options, transport, &threads)?;
     if let Some(conflict) = snapshots.read_conflict().map_err(storage)? {
-        tracing::error!("{}", crate::log_guard::describe_conflict(id, &conflict));
+        tracing::error!("{}", crate::repair::log_guard::describe_conflict(id, &conflict));
         peers.conflict.get_or_init(|| conflict);
     }
 
@@ -127,7 +129,7 @@ pub(super) async fn assemble(
     let inner = Inner {
         queue_pools: QueuePools::open(&pools),
         #[cfg(not(simulated))]
-        runner_pools: crate::cluster_runners::pools::RunnerPools::open(&pools),
+        runner_pools: crate::replica::shares::runner_pools::RunnerPools::open(&pools),
         pools,
         raft,
         store,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quilt_proto::{Outcome, Revision, outcome};
 
-use crate::error::ProposeError;
+use crate::base::error::ProposeError;
 
 /// The decision on a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

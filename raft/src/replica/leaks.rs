@@ -7,7 +7,7 @@ use quilt_proto::{Compare, Key, Op};
 use quilt_state::{Family, Step, row};
 
 use super::*;
-use crate::settings::Timing;
+use crate::base::settings::Timing;
 use crate::transport::authority::Authority;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);

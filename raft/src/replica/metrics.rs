@@ -9,8 +9,8 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::Replica;
-use crate::rebuild::Repaired;
-use crate::status::Status;
+use crate::repair::rebuild::Repaired;
+use crate::replica::status::Status;
 
 impl Replica {
     /// Returns the bytes in each of its caches, by the name that the metrics give it.

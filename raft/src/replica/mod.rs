@@ -1,8 +1,10 @@
 //! [`Replica`]: the interface of this crate for the layers above.
 
+pub(crate) mod admin;
 mod alarms;
 mod assemble;
 mod decision;
+mod leader_request;
 #[cfg(all(test, not(simulated)))]
 mod leaks;
 #[cfg(not(simulated))]
@@ -10,10 +12,16 @@ mod metrics;
 #[cfg(all(test, not(simulated)))]
 mod openraft_regressions;
 mod options;
-mod shares;
+#[cfg(all(test, not(simulated)))]
+mod peer_authentication;
+#[cfg(all(test, not(simulated)))]
+mod recent_tests;
+pub(crate) mod shares;
+pub(crate) mod status;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod while_leading;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -32,40 +40,44 @@ use quilt_shares::{Holder, Pools};
 use quilt_state::{Feature, Store};
 use quilt_storage::LogEngine;
 
-use crate::admin::Admin;
-use crate::applied::{Applied, Mark};
-use crate::clock::{self, Clock};
-use crate::contact::{Contact, Health};
-use crate::destination::Destination;
+use crate::apply::outcome_waiters::OutcomeWaiters;
+use crate::apply::queue_pools::QueuePools;
+use crate::apply::requests::{AdmittedTxn, RequestResult, Requests, TXN_ENCODED_BYTES_MAX};
+use crate::apply::retention::Retention;
+use crate::apply::state_machine::Raft;
+use crate::base::duration::millis;
+use crate::base::error::{AskError, OpenError, ProposeError, ReadError};
+use crate::base::host::{Handle, JoinHandle, Threads, watch};
+use crate::base::leader_id::LeaderId;
+use crate::base::stopwatch::Stage;
+use crate::base::types::TypeConfig;
 use crate::disk::Disk;
+use crate::disk::parts::Parts;
+use crate::disk::snapshot::SnapshotHome;
 use crate::election::Lease;
-use crate::error::{AskError, OpenError, ProposeError, ReadError};
-use crate::host::{Handle, JoinHandle, Threads, watch};
-use crate::hub::{EventStream, Hub};
-use crate::leadership::{LeaderId, Leadership};
-use crate::membership::Membership;
-use crate::meter::{self, Meter};
-use crate::outcome_waiters::OutcomeWaiters;
-use crate::proposer::Proposer;
-use crate::queue_pools::QueuePools;
-use crate::read::ReadIndex;
-use crate::rebuild::Repaired;
-use crate::removal::Removal;
-use crate::requests::{AdmittedTxn, RequestResult, Requests, TXN_ENCODED_BYTES_MAX};
-use crate::retention::Retention;
-use crate::scan::Scanned;
-use crate::service::{Handler, Services};
-use crate::snapshot::SnapshotHome;
-use crate::state_machine::Raft;
-use crate::status::{self, FeatureLevels, History, Load, Status};
-use crate::stopper::Stopper;
-use crate::stopwatch::Stage;
+use crate::election::leadership::Leadership;
+use crate::leader::membership::Membership;
+use crate::repair::rebuild::Repaired;
+use crate::repair::removal::Removal;
+use crate::repair::scan::Scanned;
+use crate::repair::stopper::Stopper;
+use crate::replica::admin::Admin;
+use crate::replica::status::{FeatureLevels, History, Load, Status};
+use crate::request::contact::{Contact, Health};
+use crate::request::destination::Destination;
+use crate::request::proposer::Proposer;
+use crate::request::read::ReadIndex;
+use crate::request::service::{Handler, Services};
+use crate::state::applied::{Applied, Mark};
+use crate::state::clock::Clock;
+use crate::state::hub::{EventStream, Hub};
+use crate::state::meter::{self, Meter};
+use crate::state::view::{Consistency, View};
+use crate::transport::liveness;
 use crate::transport::{PeerHealth, PeerIdentity, PeerReport, Peers, Tls, TransportOptions};
-use crate::types::TypeConfig;
-use crate::view::{Consistency, View};
 
 pub use decision::{Decision, DeletedRange};
-pub use options::{Options, Parts};
+pub use options::Options;
 
 /// Added to a transaction's expiry: the clocks of proposer and leader may differ by a message's delay.
 const EXPIRY_MARGIN_MS: u64 = 500;
@@ -114,7 +126,7 @@ struct Inner {
     pools: Pools,
     queue_pools: QueuePools,
     #[cfg(not(simulated))]
-    runner_pools: crate::cluster_runners::pools::RunnerPools,
+    runner_pools: shares::runner_pools::RunnerPools,
 }
 
 /// One replica of the control plane. Cheap to clone; the replica stops when the last clone is dropped.
@@ -210,7 +222,7 @@ impl Replica {
     /// See [`ProposeError`]; [`ProposeError::Exceeded`] when its tenant has too many of them.
     pub async fn propose_background(&self, leader: LeaderId, mut txn: Txn) -> Result<(), ProposeError> {
         // A write that is still queued by then has lost its use.
-        txn.expires_at_ms = self.inner.clock.now_ms().saturating_add(clock::millis(BACKGROUND_TIMEOUT));
+        txn.expires_at_ms = self.inner.clock.now_ms().saturating_add(millis(BACKGROUND_TIMEOUT));
         let holder = self.find_holder_of_write(&txn);
         let admitted = self.inner.queue_pools.admit_background(&holder, txn.encoded_len(), BACKGROUND_TIMEOUT);
         let claim = admitted.await?;
@@ -250,7 +262,7 @@ impl Replica {
         let txn = AdmittedTxn { txn, claims };
 
         let left = deadline.saturating_sub(began.elapsed());
-        let timeout_ms = clock::millis(left).saturating_add(EXPIRY_MARGIN_MS);
+        let timeout_ms = millis(left).saturating_add(EXPIRY_MARGIN_MS);
         let expires_at_ms = self.inner.clock.now_ms().saturating_add(timeout_ms);
         let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
         let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?.await;
@@ -468,8 +480,11 @@ impl Replica {
             members,
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
             failures_tolerated: if leader.is_some() { failures_tolerated } else { 0 },
-            silent_voters: status::silent_voters(&metrics, &inner.peers).into_iter().map(ReplicaId).collect(),
-            unready_voters: status::unready_voters(&metrics, &inner.peers, report).into_iter().map(ReplicaId).collect(),
+            silent_voters: liveness::silent_voters(&metrics, &inner.peers).into_iter().map(ReplicaId).collect(),
+            unready_voters: liveness::unready_voters(&metrics, &inner.peers, report)
+                .into_iter()
+                .map(ReplicaId)
+                .collect(),
             has_conflict: !self.describe_conflicts().is_empty(),
             has_broken_link: !inner.peers.broken_links.alarms().is_empty(),
             refuses_writes: inner.disk.space.is_short(),

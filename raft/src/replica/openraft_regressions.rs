@@ -28,18 +28,18 @@ use quilt_state::Machine;
 
 use super::leaks::{DEADLINE, create, leader, trio};
 use super::*;
+use crate::apply::state_machine::{self, Builder, Listeners, SnapshotData, StateMachine};
+use crate::apply::storage_suite::transfer;
+use crate::base::settings::{self, Timing};
+use crate::base::types::{Entry, LogId, Metrics, Node, SnapshotMeta, StoredMembership, Vote, log_id};
+use crate::disk::log_store::LogStore;
+use crate::disk::snapshot::SnapshotHome;
 use crate::election::{Delays, Lease};
-use crate::history::Written;
-use crate::log_store::LogStore;
-use crate::read;
-use crate::settings::{self, Timing};
-use crate::snapshot::SnapshotHome;
-use crate::state_machine::{self, Builder, Listeners, SnapshotData, StateMachine};
-use crate::status::Role;
-use crate::storage_suite::transfer;
-use crate::transport::Network;
+use crate::replica::status::Role;
+use crate::request::read;
+use crate::rpc::Network;
+use crate::state::history::Written;
 use crate::transport::authority::Authority;
-use crate::types::{Entry, LogId, Metrics, Node, SnapshotMeta, StoredMembership, Vote, log_id};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -412,7 +412,7 @@ async fn an_entry_on_three_of_seven_is_not_committed() {
     for (write, who) in [(1, 2), (1, 3), (2, 3), (2, 4)] {
         while waiting.len() < write {
             let (responder, result) = ProgressResponder::complete_only();
-            let entry = crate::codec::encode_entry(&quilt_proto::Entry::default());
+            let entry = crate::base::codec::encode_entry(&quilt_proto::Entry::default());
             raft.write(entry).responder(responder).await.expect("accepted");
             waiting.push(result);
         }
@@ -479,7 +479,7 @@ async fn a_lost_answer_ends_the_wait() {
     let changed = TypeConfig::timeout(DEADLINE, raft.add_learner(2, Node::new(""), false)).await;
     assert!(matches!(&changed, Ok(Err(_))), "{changed:?}");
     let (responder, result) = ProgressResponder::complete_only();
-    let entry = crate::codec::encode_entry(&quilt_proto::Entry::default());
+    let entry = crate::base::codec::encode_entry(&quilt_proto::Entry::default());
     raft.write(entry).responder(responder).await.expect("accepted");
     let written = TypeConfig::timeout(DEADLINE, result).await;
     assert!(matches!(written, Ok(Err(_))), "it ends without a result");

@@ -1,18 +1,15 @@
 //! The options and the storage that a replica is opened with.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_proto::ReplicaId;
-use quilt_state::{MemoryStore, Store, feature};
-use quilt_storage::{LogEngine, MemoryLog};
+use quilt_state::feature;
 
-use crate::feature_level::LevelHold;
-use crate::scan::ScanPace;
-use crate::settings::Timing;
-use crate::snapshot::{MemorySnapshots, SnapshotHome};
-use crate::space::DISK_RESERVE_BYTES;
+use crate::base::settings::Timing;
+use crate::disk::space::DISK_RESERVE_BYTES;
+use crate::leader::feature_level::LevelHold;
+use crate::repair::scan::ScanPace;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -68,29 +65,5 @@ impl Options {
             feature_level: feature::SUPPORTED,
             level_hold: LevelHold::default(),
         }
-    }
-}
-
-/// The storage of a replica.
-pub struct Parts {
-    /// The state machine's rows.
-    pub store: Arc<dyn Store>,
-    pub log: Arc<dyn LogEngine>,
-    pub snapshots: Arc<dyn SnapshotHome>,
-}
-
-impl Parts {
-    #[must_use]
-    pub fn of(home: &quilt_storage::Home) -> Self {
-        let log: Arc<dyn LogEngine> = home.log.clone();
-        Self { store: Arc::new(home.state.clone()), log, snapshots: Arc::new(home.snapshots.clone()) }
-    }
-
-    /// Storage in memory: everything is lost with the process.
-    #[must_use]
-    pub fn memory() -> Self {
-        let store = Arc::new(MemoryStore::new());
-        let snapshots = Arc::new(MemorySnapshots::new(Arc::clone(&store)));
-        Self { store, log: Arc::new(MemoryLog::new()), snapshots }
     }
 }

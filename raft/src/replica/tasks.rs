@@ -9,28 +9,29 @@ use quilt_storage::LogEngine;
 use tokio::sync::mpsc;
 
 use super::Inner;
-use crate::admin;
-use crate::contact::Monitor;
-use crate::destination::{self, Destination};
-use crate::disk::DiskWatch;
+use crate::base::error::ReadError;
+use crate::base::host::{Handle, watch};
+use crate::base::types::TypeConfig;
+use crate::disk::snapshot::SnapshotHome;
+use crate::election::leadership::{self, Leadership};
+use crate::election::role::{Role, watch_role};
 use crate::election::{Delays, Elections, Heartbeats, campaign_on_reset};
-use crate::error::ReadError;
-use crate::feature_level::Levels;
-use crate::history::Written;
-use crate::host::{Handle, watch};
-use crate::housekeeping::Housekeeping;
-use crate::leadership::{self, Leadership};
-use crate::log_guard::LogGuard;
-use crate::progress::ProgressWatch;
-use crate::request_forwarder::RequestForwarder;
-use crate::role::{Role, watch_role};
-use crate::scan::Scan;
-use crate::service::Handler;
-use crate::snapshot::SnapshotHome;
-use crate::stopper::Stopper;
-use crate::transport::{self, Admission, Listener, Pinger, Service, Tls};
-use crate::types::TypeConfig;
-use crate::watchdog::watch_threads;
+use crate::health::disk_watch::DiskWatch;
+use crate::health::monitor::Monitor;
+use crate::health::progress::ProgressWatch;
+use crate::health::watchdog::watch_threads;
+use crate::leader::feature_level::Levels;
+use crate::leader::housekeeping::Housekeeping;
+use crate::repair::log_guard::LogGuard;
+use crate::repair::scan::Scan;
+use crate::repair::stopper::Stopper;
+use crate::replica::admin;
+use crate::request::destination::{self, Destination};
+use crate::request::request_forwarder::RequestForwarder;
+use crate::request::service::{ADMIN_SERVICE, Handler};
+use crate::rpc::{self, Admission, Pinger, Service};
+use crate::state::history::Written;
+use crate::transport::{Listener, Tls};
 
 /// How often the storage is asked whether it has found damage.
 const DAMAGE_CHECK: Duration = Duration::from_millis(250);
@@ -155,7 +156,7 @@ fn change_membership(inner: &Inner, levels: Arc<Levels>) {
         let proposer = Arc::clone(&proposer);
         Box::pin(async move { admin::serve(&membership, &proposer, body).await })
     });
-    inner.services.register(admin::SERVICE, handler);
+    inner.services.register(ADMIN_SERVICE, handler);
 }
 
 fn keep_house(inner: &Inner, written: Arc<Written>) {
@@ -327,7 +328,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         leadership: inner.leadership.clone(),
     };
     TypeConfig::spawn(async move {
-        if let Err(error) = transport::listen(listener, tls, Arc::new(service), apart).await {
+        if let Err(error) = rpc::listen(listener, tls, Arc::new(service), apart).await {
             tracing::error!(%error, "the peer service has stopped");
         }
     });

@@ -4,7 +4,7 @@
 use quilt_proto::{Key, Op, RequestId, outcome};
 
 use super::*;
-use crate::snapshot::{SnapshotFailed, SnapshotSink, SnapshotSource};
+use crate::disk::snapshot::{SnapshotFailed, SnapshotSink, SnapshotSource};
 
 /// A request that reaches the log twice takes effect once and has the same outcome both times. Once the client has
 /// acknowledged the outcome, a late copy has no effect at all.
@@ -109,8 +109,8 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
 
 #[tokio::test]
 async fn housekeeping_gives_up_the_history_of_a_dropped_cluster() {
-    use crate::history::Floors;
-    use crate::housekeeping::{ExpiredKeys, Housekeeping};
+    use crate::leader::housekeeping::{ExpiredKeys, Housekeeping};
+    use crate::state::history::Floors;
 
     let replica = Replica::memory(ReplicaId(1)).await;
     write_into_cluster(&replica, "gone").await;

@@ -17,14 +17,14 @@ use super::control::{Client, Dial};
 use super::dials::Dials;
 use super::wire::{self, Channel, Tls};
 use super::{Link, PeerError, SILENCE_MAX, convert};
-use crate::election::Promise;
-use crate::host::{Handle, wall_ms};
-use crate::peer::control_frame::Body;
-use crate::peer::data_client::DataClient;
-use crate::peer::snapshot_transfer_client::SnapshotTransferClient;
-use crate::peer::{ForwardRequest, Hello, PingReply, PingRequest};
-use crate::space::Room;
-use crate::types::{LogId, TypeConfig};
+use crate::base::host::{Handle, wall_ms};
+use crate::base::peer::control_frame::Body;
+use crate::base::peer::data_client::DataClient;
+use crate::base::peer::snapshot_transfer_client::SnapshotTransferClient;
+use crate::base::peer::{ForwardRequest, Hello, PingReply, PingRequest};
+use crate::base::types::{LogId, TypeConfig};
+use crate::disk::space::Room;
+use crate::transport::promise::Promise;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
@@ -46,7 +46,7 @@ pub(crate) struct Introduce {
 }
 
 impl Introduce {
-    pub(super) fn new(hello: &Hello) -> Result<Self, String> {
+    pub(crate) fn new(hello: &Hello) -> Result<Self, String> {
         let Hello { cluster, epoch, from, to } = hello;
         let cluster = cluster.parse().map_err(|_| format!("control plane id {cluster:?} is not plain ASCII"))?;
         Ok(Self { cluster, epoch: (*epoch).into(), from: (*from).into(), to: (*to).into() })
@@ -66,7 +66,7 @@ impl Interceptor for Introduce {
 
 /// The introduction in a request. Missing fields get values that match no replica: no id is 0, and no epoch is the
 /// largest number.
-pub(super) fn introduction(metadata: &MetadataMap) -> Hello {
+pub(crate) fn introduction(metadata: &MetadataMap) -> Hello {
     let text = |key: &str| metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let number = |key: &str, none: u64| text(key).parse().unwrap_or(none);
     Hello {
@@ -125,7 +125,7 @@ pub(crate) struct PeerReport {
     pub(crate) feature_level: u32,
     /// The members to which it cannot open a connection.
     pub(crate) undialable: Vec<u64>,
-    /// See [`crate::reach::Reach::linked_voters`]; `None` from an earlier release.
+    /// See [`crate::transport::reach::Reach::linked_voters`]; `None` from an earlier release.
     pub(crate) linked_voters: Option<u32>,
     pub(crate) health: PeerHealth,
     /// When the report arrived.
@@ -294,7 +294,7 @@ impl Connection {
         *promise = Some(promise.map_or(next, |known| known.and(next)));
     }
 
-    pub(super) fn shorten_promise(&self, shortest: Duration) {
+    pub(crate) fn shorten_promise(&self, shortest: Duration) {
         if let Some(promise) = &mut *self.promise.lock() {
             promise.lease = promise.lease.min(shortest);
         }
@@ -321,7 +321,7 @@ impl Connection {
 
     pub(crate) fn note_lost_log(&self) {
         if !self.has_lost_log.swap(true, Ordering::Relaxed) {
-            tracing::error!("{}", crate::log_guard::describe_lost_log(self.id));
+            tracing::error!("{}", describe_lost_log(self.id));
         }
     }
 
@@ -354,12 +354,12 @@ impl Connection {
     }
 
     /// Whether the last attempt to open the data connection has not succeeded.
-    pub(super) fn lacks_data_connection(&self) -> bool {
+    pub(crate) fn lacks_data_connection(&self) -> bool {
         self.data_dials.is_pending()
     }
 
     /// Opens the data connection in the background, with a batch that is empty, if the peer runs.
-    pub(super) fn open_data(&self) {
+    pub(crate) fn open_data(&self) {
         if self.is_connected() {
             let id = self.id;
             let mut client = self.data();
@@ -370,13 +370,20 @@ impl Connection {
         }
     }
 
-    pub(super) fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         self.control.is_refused()
     }
 
     pub(crate) fn last_received(&self) -> Option<Instant> {
         *self.last_received.lock()
     }
+}
+
+pub(crate) fn describe_lost_log(id: u64) -> String {
+    format!(
+        "replica {id} has lost its log, or its data directory was reverted: it does not vote, and repairs itself once a \
+         majority of the others runs; if it does not, remove it and let it join again"
+    )
 }
 
 #[cfg(test)]

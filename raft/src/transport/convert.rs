@@ -4,9 +4,9 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::codec::{self, CodecError};
-use crate::peer;
-use crate::types::{LogId, TypeConfig, Vote, log_id};
+use crate::base::codec::{self, CodecError};
+use crate::base::peer;
+use crate::base::types::{LogId, TypeConfig, Vote, log_id};
 
 pub(crate) fn vote_out(vote: &Vote) -> peer::Vote {
     peer::Vote { term: vote.leader_id.term, voted_for: vote.leader_id.voted_for, committed: vote.committed }
@@ -52,7 +52,7 @@ pub(crate) fn vote_reply_in(reply: peer::VoteReply) -> VoteResponse<TypeConfig> 
 }
 
 pub(crate) fn append_out(request: &AppendEntriesRequest<TypeConfig>) -> peer::AppendRequest {
-    let entry = |entry: &crate::types::Entry| peer::LogEntry {
+    let entry = |entry: &crate::base::types::Entry| peer::LogEntry {
         term: entry.log_id.leader_id.term,
         index: entry.log_id.index,
         payload: codec::encode_payload(entry),

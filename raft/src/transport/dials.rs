@@ -9,14 +9,14 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
 use super::Link;
-use crate::types::TypeConfig;
+use crate::base::types::TypeConfig;
 
 /// Dialling has failed when no attempt succeeds for this long, on a fast network.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The attempts to open one of the connections to a peer, shared by all clones.
 #[derive(Clone, Default)]
-pub(super) struct Dials {
+pub(crate) struct Dials {
     /// The start of the first attempt since the last success.
     since: Arc<Mutex<Option<openraft::alias::InstantOf<TypeConfig>>>>,
     was_rejected: Arc<AtomicBool>,
@@ -24,7 +24,7 @@ pub(super) struct Dials {
 
 impl Dials {
     /// Awaits an attempt. If it is dropped, it counts as failed.
-    pub(super) async fn attempt<T, E>(&self, dial: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    pub(crate) async fn attempt<T, E>(&self, dial: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         self.since.lock().get_or_insert_with(TypeConfig::now);
         let result = dial.await;
         self.was_rejected.store(result.is_err(), Ordering::Relaxed);
@@ -32,16 +32,16 @@ impl Dials {
     }
 
     /// Whether the last attempt that got any answer ended with an error.
-    pub(super) fn was_rejected(&self) -> bool {
+    pub(crate) fn was_rejected(&self) -> bool {
         self.was_rejected.load(Ordering::Relaxed)
     }
 
     /// Whether an attempt has begun since the last success.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.since.lock().is_some()
     }
 
-    pub(super) fn has_failed(&self, link: &Link) -> bool {
+    pub(crate) fn has_failed(&self, link: &Link) -> bool {
         self.since.lock().is_some_and(|since| since.elapsed() >= link.extend_timeout(FAILS_AFTER))
     }
 }

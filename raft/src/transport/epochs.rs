@@ -7,7 +7,7 @@ use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
-use crate::types::TypeConfig;
+use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
@@ -21,7 +21,7 @@ pub(crate) struct OtherEpochs {
 }
 
 impl OtherEpochs {
-    pub(super) fn note(&self, peer: u64, epoch: u64) {
+    pub(crate) fn note(&self, peer: u64, epoch: u64) {
         self.refused.lock().insert(peer, (epoch, TypeConfig::now()));
     }
 

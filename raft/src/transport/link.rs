@@ -10,7 +10,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
 use super::SILENCE_MAX;
-use crate::types::TypeConfig;
+use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
@@ -57,7 +57,7 @@ struct Outbound {
 }
 
 impl Link {
-    pub(super) fn note_round_trip(&self, time: Duration) {
+    pub(crate) fn note_round_trip(&self, time: Duration) {
         let mut round_trips = self.round_trips.lock();
         round_trips.push_front(time);
         round_trips.truncate(PINGS_KEPT);
@@ -80,7 +80,7 @@ impl Link {
     }
 
     /// Counts bytes that have arrived on the peer's data connection.
-    pub(super) fn note_received(&self, bytes: usize, now: Instant) {
+    pub(crate) fn note_received(&self, bytes: usize, now: Instant) {
         let mut inbound = self.inbound.lock();
         let steps_before = inbound.bytes / STEP_BYTES;
         inbound.bytes += bytes as u64;
@@ -91,12 +91,12 @@ impl Link {
         }
     }
 
-    pub(super) fn received_bytes(&self) -> u64 {
+    pub(crate) fn received_bytes(&self) -> u64 {
         self.inbound.lock().bytes
     }
 
     /// Measures the bandwidth, if the message that has just become complete is large.
-    pub(super) fn note_message(&self, bytes: usize, now: Instant) {
+    pub(crate) fn note_message(&self, bytes: usize, now: Instant) {
         if bytes < LARGE_BYTES {
             return;
         }
@@ -109,17 +109,17 @@ impl Link {
         gaps.pop();
 
         let bits = gaps.len() as u64 * STEP_BYTES * 8;
-        let micros = crate::clock::micros(gaps.iter().sum()).max(1);
+        let micros = crate::base::duration::micros(gaps.iter().sum()).max(1);
         inbound.bits_per_second = (bits > 0).then_some((now, bits * 1_000_000 / micros));
     }
 
-    pub(super) fn received_bits_per_second(&self, now: Instant) -> Option<u64> {
+    pub(crate) fn received_bits_per_second(&self, now: Instant) -> Option<u64> {
         let (measured_at, bits_per_second) = self.inbound.lock().bits_per_second?;
         (now < measured_at + BANDWIDTH_KEPT).then_some(bits_per_second)
     }
 
     /// Takes the peer's count of all bytes that it has received from this replica.
-    pub(super) fn note_delivered(&self, bytes: u64) {
+    pub(crate) fn note_delivered(&self, bytes: u64) {
         let mut outbound = self.outbound.lock();
         if bytes.saturating_sub(outbound.bytes) >= MOVING_BYTES {
             outbound.moved_at = Some(TypeConfig::now());
@@ -128,7 +128,7 @@ impl Link {
     }
 
     /// The time at which the data connection counts as silent, as far as the peer's reports go.
-    pub(super) fn moving_until(&self) -> Option<Instant> {
+    pub(crate) fn moving_until(&self) -> Option<Instant> {
         Some(self.outbound.lock().moved_at? + SILENCE_MAX)
     }
 

@@ -1,27 +1,24 @@
 //! Communication between replicas: peer identity, connections, the peer service, and openraft's network on top of them.
 
-mod admission;
 #[cfg(all(test, not(simulated)))]
 pub(crate) mod authority;
-mod connection;
-mod control;
-mod convert;
-mod credit;
+pub(crate) mod connection;
+pub(crate) mod control;
+pub(crate) mod convert;
 mod dials;
 mod epochs;
-mod link;
+pub(crate) mod link;
+pub(crate) mod liveness;
 #[cfg(simulated)]
-mod modelled;
-mod network;
-mod ping;
+pub(crate) mod modelled;
 #[cfg(not(simulated))]
 mod probe;
-mod server;
-pub(crate) mod snapshot;
+pub(crate) mod promise;
+pub(crate) mod reach;
 // Real sockets need tokio itself.
 #[cfg(not(simulated))]
 #[allow(clippy::disallowed_methods)]
-mod sockets;
+pub(crate) mod sockets;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -35,44 +32,39 @@ use quilt_proto::ReplicaId;
 use tokio::sync::mpsc;
 use tonic::Request;
 
-pub(crate) use admission::Admission;
 pub(crate) use convert::vote_in;
 pub(crate) use link::{Link, SLOW_BITS_PER_SECOND, SLOW_ROUND_TRIP};
-pub(crate) use network::Network;
-pub(crate) use ping::Pinger;
 #[cfg(not(simulated))]
 pub use probe::{Probe, reachable};
-pub(crate) use server::Service;
-pub(crate) use snapshot::fetch;
 // The transport below: sockets with TLS, or the simulation's network.
 #[cfg(simulated)]
-use modelled as wire;
+pub(crate) use modelled as wire;
 #[cfg(simulated)]
 pub use modelled::{LinkLimits, Listener, Net, PeerIdentity, Weather};
 #[cfg(not(simulated))]
-use sockets as wire;
+pub(crate) use sockets as wire;
 #[cfg(not(simulated))]
 pub use sockets::{Listener, PeerIdentity, peer_name, replica_of};
-pub(crate) use wire::{Tls, listen, make_ready};
+pub(crate) use wire::{Tls, make_ready};
 
-use crate::election::Promise;
-use crate::host::Handle;
-use crate::peer::control_frame::Body;
-use crate::peer::{
+use crate::base::host::Handle;
+use crate::base::peer::control_frame::Body;
+use crate::base::peer::{
     AskRequest, ForwardReply, ForwardRequest, Hello, ReadIndexReply, ReadIndexRequest, ask_reply, read_index_reply,
 };
-use crate::reach::BrokenLinks;
-use crate::space::Room;
-use crate::trace_id::TraceId;
-use crate::types::{Metrics, TypeConfig};
-use crate::wall::WallClock;
+use crate::base::trace_id::TraceId;
+use crate::base::types::{Metrics, TypeConfig};
+use crate::base::wall::WallClock;
+use crate::disk::space::Room;
+use crate::transport::promise::Promise;
+use crate::transport::reach::BrokenLinks;
 pub(crate) use connection::{Connection, PeerHealth, PeerReport};
 
 /// How long a peer's report about its clock or its disk counts.
 const FRESH: Duration = Duration::from_secs(3);
 
 /// A connection on which nothing arrives for this long is closed, and so is an attempt to open one.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// How long a request for a report waits for a connection.
 const CONNECTION_WAIT: Duration = Duration::from_secs(1);
@@ -188,7 +180,7 @@ impl Peers {
         self.connections.read().values().cloned().collect()
     }
 
-    fn get(&self, id: u64) -> Result<Arc<Connection>, PeerError> {
+    pub(crate) fn get(&self, id: u64) -> Result<Arc<Connection>, PeerError> {
         self.connections.read().get(&id).cloned().ok_or(PeerError::Unknown(id))
     }
 
@@ -229,13 +221,13 @@ impl Peers {
     }
 
     /// This peer has opened a control connection.
-    fn note_connected(&self, id: u64) {
+    pub(crate) fn note_connected(&self, id: u64) {
         self.served.lock().push(id);
     }
 
     /// The control connection that this peer had opened has closed, so the peer will suspect that this replica's process
     /// has ended.
-    fn note_disconnected(&self, id: u64, shortest: Duration) {
+    pub(crate) fn note_disconnected(&self, id: u64, shortest: Duration) {
         let mut served = self.served.lock();
         if let Some(at) = served.iter().position(|peer| *peer == id) {
             served.swap_remove(at);

@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 
 use super::connection::Connection;
 use super::{PeerIdentity, Tls};
-use crate::error::OpenError;
-use crate::peer::control_frame::Body;
-use crate::peer::{Hello, PingRequest};
+use crate::base::error::OpenError;
+use crate::base::peer::control_frame::Body;
+use crate::base::peer::{Hello, PingRequest};
 
 /// A healthy replica answers within milliseconds, and within this time over a bad network.
 const TIMEOUT: Duration = Duration::from_secs(3);

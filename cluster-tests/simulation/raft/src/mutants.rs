@@ -22,7 +22,7 @@ pub const MUTANTS: &[Mutant] = &[
     // A leader that a quorum acknowledged a moment ago answers without asking again, even during a transfer (openraft #1747).
     mutant(
         "lease read during a transfer",
-        "read.rs",
+        "request/read.rs",
         QUORUM_ROUND,
         "if let Some(index) = crate::switch::lease_read(raft) { return Ok(index); }
          TypeConfig::timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await",
@@ -30,12 +30,12 @@ pub const MUTANTS: &[Mutant] = &[
     // A leader answers whether or not a quorum confirms that it still leads.
     mutant(
         "lease read after a pause",
-        "read.rs",
+        "request/read.rs",
         QUORUM_ROUND,
         "drop(TypeConfig::timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await);
          return Ok(crate::switch::last_applied(raft));",
     ),
-    mutant("follower read without waiting for the read index", "read.rs", "mark.index >= index", "true"),
+    mutant("follower read without waiting for the read index", "request/read.rs", "mark.index >= index", "true"),
     mutant(
         "view within a transaction",
         "replica/mod.rs",
@@ -58,7 +58,7 @@ pub const MUTANTS: &[Mutant] = &[
     // The answer to an earlier append is taken for that to a heartbeat whose own answer is late.
     mutant(
         "late answer credited to a later append",
-        "transport/network.rs",
+        "rpc/network.rs",
         "self.control(request, RPCTypes::AppendEntries, timeout).await?",
         "match self.control(request, RPCTypes::AppendEntries, Duration::from_millis(50)).await {
              Err(_) if end.is_some_and(|end| connection.has_acknowledged(term, end.index)) => {
@@ -71,7 +71,7 @@ pub const MUTANTS: &[Mutant] = &[
     // A peer that has acknowledged one append is credited with all that were sent to it, which is what openraft #1802 led to.
     mutant(
         "commit on less than a quorum",
-        "transport/credit.rs",
+        "rpc/credit.rs",
         "return Poll::Ready(Some(answer))",
         "return Poll::Ready(Some(match (answer, state.sent.back()) {
              (Ok(Ok(_)), Some(last)) => Ok(Ok(*last)),
@@ -79,11 +79,11 @@ pub const MUTANTS: &[Mutant] = &[
          }))",
     ),
     // A replica starts on a state that neither its log nor a snapshot reaches.
-    mutant("state ahead of its log without a snapshot", "rebuild.rs", "covered >= needed", "true"),
+    mutant("state ahead of its log without a snapshot", "repair/rebuild.rs", "covered >= needed", "true"),
     // Availability.
     mutant(
         "leader that nobody can dial stays",
-        "transport/ping.rs",
+        "rpc/ping.rs",
         "self.membership.give_way(to).await",
         "tracing::debug!(to, \"this leader stays\")",
     ),
@@ -94,91 +94,111 @@ pub const MUTANTS: &[Mutant] = &[
         "false",
     ),
     // Such a leader would also give way, a few seconds later, because its followers make no progress.
-    mutant("leader that nobody can dial stays", "progress.rs", STEP_DOWN, "false"),
-    mutant("failed dial of the data connection ignored", "progress.rs", STEP_DOWN, "false"),
-    mutant("joiner with a full disk promoted", "membership.rs", "report.room > Some(Room::Enough)", "false"),
+    mutant("leader that nobody can dial stays", "health/progress.rs", STEP_DOWN, "false"),
+    mutant("failed dial of the data connection ignored", "health/progress.rs", STEP_DOWN, "false"),
+    mutant("joiner with a full disk promoted", "leader/membership.rs", "report.room > Some(Room::Enough)", "false"),
     // Lasting faults.
-    mutant("leader that cannot commit stays", "progress.rs", STEP_DOWN, "false"),
-    mutant("ready whenever reads are confirmed", "contact.rs", "self.judge_contact(&mut backlog)", "Contact::Held"),
-    mutant("ready while the Raft thread hangs", "watchdog.rs", "health.publish(Contact::Hung)", ""),
-    mutant("unready voter counted as a spare", "status.rs", "unready_voters(metrics, peers, &report)", "Vec::new()"),
+    mutant("leader that cannot commit stays", "health/progress.rs", STEP_DOWN, "false"),
+    mutant(
+        "ready whenever reads are confirmed",
+        "health/monitor.rs",
+        "self.judge_contact(&mut backlog)",
+        "Contact::Held",
+    ),
+    mutant("ready while the Raft thread hangs", "health/watchdog.rs", "health.publish(Contact::Hung)", ""),
+    mutant(
+        "unready voter counted as a spare",
+        "replica/status.rs",
+        "unready_voters(metrics, peers, &report)",
+        "Vec::new()",
+    ),
     mutant(
         "late read index dropped",
-        "read.rs",
+        "request/read.rs",
         "peers.read_index(leader, ROUND_TIMEOUT).await",
         "peers.read_index(leader, Duration::from_millis(500)).await",
     ),
-    mutant("write resent while it is under way", "requests.rs", "!open.is_under_way", "true"),
-    mutant("reverted replica votes", "log_guard.rs", "self.is_reverted.swap(true, Ordering::Relaxed)", "true"),
+    mutant("write resent while it is under way", "apply/requests.rs", "!open.is_under_way", "true"),
+    mutant("reverted replica votes", "repair/log_guard.rs", "self.is_reverted.swap(true, Ordering::Relaxed)", "true"),
     // Apply.
     mutant(
         "clock in apply",
-        "state_machine.rs",
+        "apply/state_machine.rs",
         APPLY_INPUT,
-        "crate::switch::clock_in_apply(recovery::input(&entry)?)",
+        "crate::switch::clock_in_apply(codec::input(&entry)?)",
     ),
     mutant(
         "hash order in apply",
-        "state_machine.rs",
+        "apply/state_machine.rs",
         APPLY_INPUT,
-        "crate::switch::any_order_in_apply(recovery::input(&entry)?)",
+        "crate::switch::any_order_in_apply(codec::input(&entry)?)",
     ),
     mutant(
         "id made in apply",
-        "state_machine.rs",
+        "apply/state_machine.rs",
         APPLY_INPUT,
-        "crate::switch::random_id_in_apply(recovery::input(&entry)?)",
+        "crate::switch::random_id_in_apply(codec::input(&entry)?)",
     ),
     // Entries are stamped with the leader's wall clock as it is.
-    mutant("lease expired by a wall clock", "clock.rs", "state.lead(now, wall)", "return (wall, wall)"),
+    mutant("lease expired by a wall clock", "state/clock.rs", "state.lead(now, wall)", "return (wall, wall)"),
     mutant(
         "request sent again with another id",
-        "requests.rs",
+        "apply/requests.rs",
         SENT_TXN,
         "crate::switch::under_another_id(&open.txn, open.sends)",
     ),
-    mutant("transaction applied after its expiry", "requests.rs", SENT_TXN, "crate::switch::without_expiry(&open.txn)"),
+    mutant(
+        "transaction applied after its expiry",
+        "apply/requests.rs",
+        SENT_TXN,
+        "crate::switch::without_expiry(&open.txn)",
+    ),
     mutant(
         "outcome forgotten before it was answered",
-        "requests.rs",
+        "apply/requests.rs",
         "table.open.keys().next().copied().unwrap_or(table.next)",
         "table.next",
     ),
     // Watches.
-    mutant("history removed within its window", "history.rs", "now_ms >= oldest.at_ms + millis(length)", "true"),
+    mutant("history removed within its window", "state/history.rs", "now_ms >= oldest.at_ms + millis(length)", "true"),
     mutant(
         "bookmark ahead of an undelivered event",
-        "hub.rs",
+        "state/hub.rs",
         "if quiet { self.position.max(ring.head) } else { self.position }",
         "self.position.max(ring.head)",
     ),
     // A watch that lags continues at the newest revision.
     mutant(
         "events dropped for a slow reader",
-        "hub.rs",
+        "state/hub.rs",
         "self.read_history()?",
         "self.position = self.hub.ring.lock().head;
          None",
     ),
     mutant(
         "duplicate on resume",
-        "hub.rs",
+        "state/hub.rs",
         "EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false }",
         "let position = Revision::new(from.get().saturating_sub(1));
          EventStream { hub: Arc::clone(self), slot, filter, position, start_checked: false }",
     ),
     mutant(
         "one transaction split in two deliveries",
-        "hub.rs",
+        "state/hub.rs",
         "Ok(Look::Found(Batch { events, upto }))",
         "events.truncate(1);
          self.position = events[0].revision;
          Ok(Look::Found(Batch { events, upto: self.position }))",
     ),
     // Watches are not moved past the revisions that a snapshot skips.
-    mutant("gap on the replica that installed a snapshot", "state_machine.rs", "listeners.hub.reset(revision)", ""),
+    mutant(
+        "gap on the replica that installed a snapshot",
+        "apply/state_machine.rs",
+        "listeners.hub.reset(revision)",
+        "",
+    ),
 ];
 
-const APPLY_INPUT: &str = "recovery::input(&entry)?";
+const APPLY_INPUT: &str = "codec::input(&entry)?";
 const STEP_DOWN: &str = "self.membership.step_down(obstacle)";
 const SENT_TXN: &str = "Arc::clone(&open.txn)";

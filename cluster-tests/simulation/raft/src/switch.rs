@@ -11,11 +11,11 @@ use quilt_proto::state::compare::Condition;
 use quilt_proto::{Key, Revision, Txn, command, op};
 use quilt_state::{Input, Payload};
 
-use crate::applied::Applied;
-use crate::host::{random_u64, wall_ms};
+use crate::apply::state_machine::Raft;
+use crate::base::host::{random_u64, wall_ms};
 use crate::replica::Decision;
-use crate::state_machine::Raft;
-use crate::view::View;
+use crate::state::applied::Applied;
+use crate::state::view::View;
 
 thread_local! {
     static ON: Cell<Option<&'static str>> = const { Cell::new(None) };

@@ -133,7 +133,7 @@ async fn a_failed_stream_reads_no_purged_entries() {
     let config = Arc::new(settings::config("regressions", Timing::relaxed()).expect("valid"));
     let raft = Raft::new(1, config, Detached(network), log, machine).await.expect("opens");
     let wait = raft.wait(Some(DEADLINE));
-    let write = || raft.client_write(crate::codec::encode_entry(&quilt_proto::Entry::default()));
+    let write = || raft.client_write(crate::base::codec::encode_entry(&quilt_proto::Entry::default()));
     raft.initialize(BTreeMap::from([(1, Node::new(""))])).await.expect("initialized");
     wait.metrics(|now| now.last_applied >= Some(log_id(1, 1)), "it leads").await.expect("the only voter leads");
     raft.add_learner(2, Node::new(""), false).await.expect("added");

@@ -1,5 +1,8 @@
 //! The pools of a replica, and whom work counts against in them.
 
+#[cfg(not(simulated))]
+pub(crate) mod runner_pools;
+
 use quilt_proto::{Txn, op};
 use quilt_shares::{Holder, Pools, allowance};
 
@@ -31,7 +34,7 @@ impl Replica {
     }
 
     #[cfg(not(simulated))]
-    pub(crate) fn runner_pools(&self) -> &crate::cluster_runners::pools::RunnerPools {
+    pub(crate) fn runner_pools(&self) -> &runner_pools::RunnerPools {
         &self.inner.runner_pools
     }
 }

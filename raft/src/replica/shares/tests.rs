@@ -11,8 +11,10 @@ use quilt_shares::allowance::Exceeded;
 use quilt_shares::{PoolSpec, PoolUsage};
 
 use super::*;
-use crate::queue_pools::{BACKGROUND_WRITES, OPEN_READS, OPEN_WRITES, SENT_WRITES};
-use crate::{Consistency, Meter, OverBudget, ProposeError, ReadError, Reservation};
+use crate::apply::queue_pools::{BACKGROUND_WRITES, OPEN_READS, OPEN_WRITES, SENT_WRITES};
+use crate::base::error::{OverBudget, ProposeError, ReadError};
+use crate::state::meter::{Meter, Reservation};
+use crate::state::view::Consistency;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const GREEDY: [&str; 4] = ["a", "b", "c", "d"];

@@ -16,13 +16,13 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::frame::{self, Reader};
-use crate::host::watch;
-use crate::peer::control_frame::Body;
-use crate::peer::{ControlFrame, Hello};
+use crate::base::host::watch;
+use crate::base::peer::control_frame::Body;
+use crate::base::peer::{ControlFrame, Hello};
+use crate::base::types::TypeConfig;
 use crate::transport::SILENCE_MAX;
 use crate::transport::dials::Dials;
 use crate::transport::wire::{self, PeerStream, Tls};
-use crate::types::TypeConfig;
 
 /// Pauses between attempts: short at first, since a peer that restarts is back within a second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub(crate) struct Dial {
     pub(crate) address: String,
     pub(crate) hello: Hello,
     pub(crate) tls: Arc<Tls>,
-    pub(in crate::transport) dials: Dials,
+    pub(crate) dials: Dials,
     /// Receives the peer's id when it closes or resets an open connection.
     pub(crate) resets: mpsc::UnboundedSender<u64>,
 }

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::peer::ControlFrame;
+use crate::base::peer::ControlFrame;
 
 /// Maximum size of a frame. No log entry is sent on this connection.
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -14,7 +14,7 @@ const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 4 << 10;
 
 /// Appends a frame to a buffer.
-pub(super) fn put(into: &mut BytesMut, frame: &ControlFrame) {
+pub(crate) fn put(into: &mut BytesMut, frame: &ControlFrame) {
     let length = frame.encoded_len();
     into.reserve(LENGTH_BYTES + length);
     into.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -22,17 +22,17 @@ pub(super) fn put(into: &mut BytesMut, frame: &ControlFrame) {
 }
 
 /// Reads frames from a stream. Cancelling a read loses no data.
-pub(super) struct Reader<R> {
+pub(crate) struct Reader<R> {
     stream: R,
     buffer: BytesMut,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    pub(super) fn new(stream: R) -> Self {
+    pub(crate) fn new(stream: R) -> Self {
         Self { stream, buffer: BytesMut::new() }
     }
 
-    pub(super) async fn next(&mut self) -> io::Result<ControlFrame> {
+    pub(crate) async fn next(&mut self) -> io::Result<ControlFrame> {
         loop {
             if let Some(frame) = self.buffered()? {
                 return Ok(frame);
@@ -45,7 +45,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns a frame that is already complete in the buffer.
-    pub(super) fn buffered(&mut self) -> io::Result<Option<ControlFrame>> {
+    pub(crate) fn buffered(&mut self) -> io::Result<Option<ControlFrame>> {
         let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
         if length > FRAME_BYTES_MAX {
@@ -67,8 +67,8 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
-    use crate::peer::{PingRequest, control_frame::Body};
-    use crate::types::TypeConfig;
+    use crate::base::peer::{PingRequest, control_frame::Body};
+    use crate::base::types::TypeConfig;
 
     /// Frames are read back as written, however the bytes are split; a frame that is too large is an error.
     #[tokio::test]

@@ -2,10 +2,8 @@
 //! never queue after replication and are cheap enough for 17 heartbeats a second (decision 14).
 
 mod client;
-mod frame;
-mod server;
+pub(crate) mod frame;
 
 #[cfg(all(test, not(simulated)))]
-pub(super) use client::introduce;
-pub(super) use client::{CallError, Client, Dial};
-pub(super) use server::serve;
+pub(crate) use client::introduce;
+pub(crate) use client::{CallError, Client, Dial};

@@ -14,12 +14,12 @@ use tonic::Status;
 
 use super::conn::{self, End, Item, Reader, Writer};
 use super::{PeerId, Tls};
+use crate::base::types::TypeConfig;
 use crate::transport::SILENCE_MAX;
 use crate::transport::dials::Dials;
-use crate::types::TypeConfig;
 
 /// A server's response.
-pub(super) type Response = http::Response<tonic::body::Body>;
+pub(crate) type Response = http::Response<tonic::body::Body>;
 
 /// Makes calls to one address.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    pub(super) const fn new(address: String, tls: Arc<Tls>, dials: Dials) -> Self {
+    pub(crate) const fn new(address: String, tls: Arc<Tls>, dials: Dials) -> Self {
         Self { address, tls, dials }
     }
 }
@@ -74,7 +74,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
             let delay = tls.net.next_delivery().0 + tls.net.limits(tls.host.id(), there.host.id()).delay;
             let accepts = Arc::clone(&there.accepts);
             let (serving, stop_serving) = abortable(async move {
-                crate::host::modelled::sleep(delay).await;
+                crate::base::host::modelled::sleep(delay).await;
                 let (parts, body) = accepts.call(remote).await.into_parts();
                 if answering.send(Item::Head(Box::new(parts))).is_ok() {
                     transfer(body, answering).await;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::net::Net;
-use crate::host::modelled::{Host, Sleep, now_ns, sleep};
+use crate::base::host::modelled::{Host, Sleep, now_ns, sleep};
 
 /// The product's keep-alives close a silent connection after this time.
 const SILENCE_MAX_NS: u64 = 4_000_000_000;
@@ -20,7 +20,7 @@ const SILENCE_MAX_NS: u64 = 4_000_000_000;
 /// A larger write arrives in pieces.
 const PIECE_BYTES: usize = 16 << 10;
 
-pub(super) enum Item {
+pub(crate) enum Item {
     /// The head of a response.
     Head(Box<http::response::Parts>),
     Data(Bytes),
@@ -31,7 +31,7 @@ pub(super) enum Item {
 /// The connection was reset, or has been silent for too long.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the connection was reset")]
-pub(super) struct Broken;
+pub(crate) struct Broken;
 
 #[derive(Default)]
 struct Lane {
@@ -52,19 +52,19 @@ struct ConnState {
 }
 
 /// A connection between two hosts. Lane 0 leads from the client to the server, lane 1 back.
-pub(super) struct Conn {
+pub(crate) struct Conn {
     net: Arc<Net>,
     ends: [Host; 2],
     state: Mutex<ConnState>,
 }
 
 /// One end of a connection.
-pub(super) struct End {
-    pub(super) reader: Reader,
-    pub(super) writer: Writer,
+pub(crate) struct End {
+    pub(crate) reader: Reader,
+    pub(crate) writer: Writer,
 }
 
-pub(super) fn connect(net: &Arc<Net>, from: &Host, to: &Host) -> (End, End) {
+pub(crate) fn connect(net: &Arc<Net>, from: &Host, to: &Host) -> (End, End) {
     let conn = Arc::new(Conn { net: Arc::clone(net), ends: [from.clone(), to.clone()], state: Mutex::default() });
     net.add(&conn);
     let end = |write: usize| End {
@@ -82,14 +82,14 @@ impl Conn {
     }
 
     /// Resets the connection at a time if one of its ends matches.
-    pub(super) fn reset_if(&self, at: u64, matches: impl Fn(&Host) -> bool) {
+    pub(crate) fn reset_if(&self, at: u64, matches: impl Fn(&Host) -> bool) {
         if self.ends.iter().any(matches) {
             self.state.lock().reset_at.get_or_insert(at);
         }
     }
 
     /// A network cut is over: senders retry at the given time.
-    pub(super) fn resume(&self, at: u64) {
+    pub(crate) fn resume(&self, at: u64) {
         for lane in &mut self.state.lock().lanes {
             if lane.silent_since.is_some() {
                 lane.resume_at = at;
@@ -97,7 +97,7 @@ impl Conn {
         }
     }
 
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         let wakers: Vec<_> = {
             let mut state = self.state.lock();
             state.lanes.iter_mut().flat_map(|lane| [lane.reader.take(), lane.writer.take()]).flatten().collect()
@@ -109,7 +109,7 @@ impl Conn {
 }
 
 /// The receiving end of a lane.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     conn: Arc<Conn>,
     lane: usize,
     /// When to poll again.
@@ -118,7 +118,7 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Returns the next item once it has arrived. After the end, returns the end again.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item, Broken>> {
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item, Broken>> {
         let now = now_ns();
         let conn = &self.conn;
         let (from, to) = conn.direction(self.lane);
@@ -179,13 +179,13 @@ impl Drop for Reader {
 }
 
 /// The sending end of a lane.
-pub(super) struct Writer {
+pub(crate) struct Writer {
     conn: Arc<Conn>,
     lane: usize,
 }
 
 impl Writer {
-    pub(super) fn send(&self, mut item: Item) -> Result<(), Broken> {
+    pub(crate) fn send(&self, mut item: Item) -> Result<(), Broken> {
         while let Item::Data(bytes) = &mut item
             && bytes.len() > PIECE_BYTES
         {
@@ -232,7 +232,7 @@ impl Writer {
     }
 
     /// Waits until the reader is dropped.
-    pub(super) fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.conn.state.lock();
         let lane = &mut state.lanes[self.lane];
         if lane.reader_dropped {

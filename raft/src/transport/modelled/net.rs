@@ -14,7 +14,7 @@ use quilt_test_support::Rng;
 use super::call::Response;
 use super::conn::Conn;
 use super::stream::PeerStream;
-use crate::host::modelled::{Host, now_ns, sleep};
+use crate::base::host::modelled::{Host, now_ns, sleep};
 
 /// A host that gets no response retries connecting after this time.
 const CONNECT_RETRY: Duration = Duration::from_millis(200);
@@ -59,15 +59,15 @@ const QUEUE_MAX_NS: u64 = 100_000_000;
 const SMALL_BYTES: usize = 1_500;
 
 /// Handles the connections and calls that a host accepts.
-pub(super) trait Accepts: Send + Sync {
+pub(crate) trait Accepts: Send + Sync {
     fn control(&self, stream: PeerStream) -> BoxFuture<'static, ()>;
     fn call(&self, request: http::Request<tonic::body::Body>) -> BoxFuture<'static, Response>;
 }
 
 #[derive(Clone)]
-pub(super) struct Listening {
-    pub(super) host: Host,
-    pub(super) accepts: Arc<dyn Accepts>,
+pub(crate) struct Listening {
+    pub(crate) host: Host,
+    pub(crate) accepts: Arc<dyn Accepts>,
 }
 
 enum Address {
@@ -132,7 +132,7 @@ impl Net {
     }
 
     /// Returns the time that a link's limits add to a message of this size; `None` if it never arrives.
-    pub(super) fn transmit(&self, from: u64, to: u64, bytes: usize) -> Option<Duration> {
+    pub(crate) fn transmit(&self, from: u64, to: u64, bytes: usize) -> Option<Duration> {
         let limits = self.limits(from, to);
         if limits.packet_bytes_max.is_some_and(|most| bytes > most) {
             return None;
@@ -221,19 +221,19 @@ impl Net {
         }
     }
 
-    pub(super) fn listen(&self, address: String, host: Host, accepts: Arc<dyn Accepts>) {
+    pub(crate) fn listen(&self, address: String, host: Host, accepts: Arc<dyn Accepts>) {
         let id = host.id();
         self.state.lock().addresses.insert(address, Address::Open(Listening { host, accepts }));
         // Connections to the machine from before its restart are reset when the next segment arrives.
         self.update(|conn, delay| conn.reset_if(delay, |end| end.id() == id && end.is_dead()));
     }
 
-    pub(super) fn is_cut(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
         self.state.lock().cuts.contains(&(from, to))
     }
 
     /// Draws the delay of the next message, and whether it resets its connection.
-    pub(super) fn next_delivery(&self) -> (Duration, bool) {
+    pub(crate) fn next_delivery(&self) -> (Duration, bool) {
         let mut state = self.state.lock();
         let Weather { delay_us, spikes_ppm, spike_us, losses_ppm, resets_ppm } = state.weather;
         let rng = &mut state.rng;
@@ -247,7 +247,7 @@ impl Net {
         (Duration::from_micros(us), rng.below(1_000_000) < resets_ppm)
     }
 
-    pub(super) fn add(&self, conn: &Arc<Conn>) {
+    pub(crate) fn add(&self, conn: &Arc<Conn>) {
         let mut state = self.state.lock();
         state.conns.retain(|conn| conn.strong_count() > 0);
         state.conns.push(Arc::downgrade(conn));
@@ -264,7 +264,7 @@ impl Net {
     }
 
     /// Finds the host that listens at an address. Takes a round trip, and retries while there is no response.
-    pub(super) async fn reach(&self, from: &Host, address: &str) -> io::Result<Listening> {
+    pub(crate) async fn reach(&self, from: &Host, address: &str) -> io::Result<Listening> {
         loop {
             let round = self.next_delivery().0 + self.next_delivery().0;
             sleep(round).await;

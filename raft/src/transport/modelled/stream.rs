@@ -17,11 +17,11 @@ pub(crate) struct PeerStream {
 }
 
 impl PeerStream {
-    pub(super) fn new(end: End, peer: u64) -> Self {
+    pub(crate) fn new(end: End, peer: u64) -> Self {
         Self { end, peer, held: Bytes::new() }
     }
 
-    pub(in crate::transport) const fn peer(&self) -> u64 {
+    pub(crate) const fn peer(&self) -> u64 {
         self.peer
     }
 }

@@ -14,45 +14,39 @@ use super::one_frame::end_forward_early;
 use super::purpose::Purpose;
 use super::stream::PeerStream;
 use super::tls::{self, Tls};
-use crate::host::Handle;
+use crate::base::host::Handle;
 use crate::transport::dials::Dials;
 use crate::transport::{Link, SILENCE_MAX};
 
 type Request = http::Request<tonic::body::Body>;
 
 /// A connection for gRPC.
-pub(in crate::transport) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> Request>;
+pub(crate) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> Request>;
 
 /// HTTP/2 sends a ping on a connection on which nothing has arrived for this long.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// How long that ping may wait behind data. The dialling side of a data connection notices silence much sooner.
-pub(super) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A full window passes in this time at the supported bandwidth, and an interrupted snapshot continues where it stopped.
-pub(super) const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// HTTP/2 windows that are large enough for one big entry without window updates.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Opens a control connection.
-pub(in crate::transport) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<PeerStream> {
+pub(crate) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<PeerStream> {
     let socket = connect(address, Purpose::Control).await?;
     let stream = tls.control_connector().connect(tls::server_name(id), socket).await?;
     Ok(PeerStream::new(stream, id))
 }
 
 /// Prepares a connection for the log. The current runtime opens it on first use and reopens it when it is lost.
-pub(in crate::transport) fn data(
-    id: u64,
-    address: &str,
-    tls: Arc<Tls>,
-    dials: Dials,
-    link: Arc<Link>,
-) -> Result<Channel, String> {
+pub(crate) fn data(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Arc<Link>) -> Result<Channel, String> {
     channel(id, address, tls, dials, Some(link))
 }
 
 /// Prepares a connection for snapshots, like [`data`] but on the runtime `on`.
-pub(in crate::transport) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, on: &Handle) -> Result<Channel, String> {
+pub(crate) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, on: &Handle) -> Result<Channel, String> {
     let _on = on.enter();
     channel(id, address, tls, Dials::default(), None)
 }

@@ -1,20 +1,16 @@
 //! The product's transport: sockets with mutual TLS. This is the only part of the crate that uses tokio beyond
 //! openraft's runtime abstraction.
 
-mod accept;
-mod dial;
+pub(crate) mod dial;
 mod one_frame;
-#[cfg(test)]
-mod peer_authentication;
-mod purpose;
-mod stream;
-mod tls;
+pub(crate) mod purpose;
+pub(crate) mod stream;
+pub(crate) mod tls;
 
 use std::io;
 
-pub(crate) use accept::listen;
-pub(super) use dial::{Channel, control, data, snapshots};
-pub(super) use stream::{PeerId, PeerStream};
+pub(crate) use dial::{Channel, control, data, snapshots};
+pub(crate) use stream::{PeerId, PeerStream};
 pub(crate) use tls::Tls;
 pub use tls::{PeerIdentity, peer_name, replica_of};
 

@@ -15,7 +15,7 @@ use tonic::body::Body;
 const FORWARD: &str = "/quilt.peer.v1.Data/Forward";
 
 /// Leaves all other requests as they are.
-pub(super) fn end_forward_early(request: Request<Body>) -> Request<Body> {
+pub(crate) fn end_forward_early(request: Request<Body>) -> Request<Body> {
     if request.uri().path() == FORWARD { request.map(|body| Body::new(OneFrame(Some(body)))) } else { request }
 }
 
@@ -47,8 +47,8 @@ mod tests {
     use quilt_proto::Txn;
 
     use super::*;
-    use crate::peer::ForwardRequest;
-    use crate::peer::data_client::DataClient;
+    use crate::base::peer::ForwardRequest;
+    use crate::base::peer::data_client::DataClient;
 
     /// The first frame has the whole message, however large, and ends the request.
     #[tokio::test]

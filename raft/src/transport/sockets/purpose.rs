@@ -3,7 +3,7 @@
 /// What a connection is used for. The client sends it in one byte before TLS. It only selects the runtime that serves
 /// the connection: TLS authenticates the peer and confirms the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// Votes, heartbeats, read index: small frames.
     Control,
     /// The log, and writes forwarded to the leader.
@@ -13,7 +13,7 @@ pub(super) enum Purpose {
 
 impl Purpose {
     /// The byte on the wire. No TLS record starts with one of them.
-    pub(super) const fn byte(self) -> u8 {
+    pub(crate) const fn byte(self) -> u8 {
         match self {
             Self::Control => b'C',
             Self::Data => b'D',
@@ -21,7 +21,7 @@ impl Purpose {
         }
     }
 
-    pub(super) fn of(byte: u8) -> Option<Self> {
+    pub(crate) fn of(byte: u8) -> Option<Self> {
         [Self::Control, Self::Data, Self::Snapshots].into_iter().find(|purpose| purpose.byte() == byte)
     }
 }

@@ -13,15 +13,15 @@ use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
+use crate::base::types::TypeConfig;
 use crate::transport::{Link, SILENCE_MAX};
-use crate::types::TypeConfig;
 
 /// The replica at the other end of a connection, proven by its certificate.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::transport) struct PeerId(pub(in crate::transport) u64);
+pub(crate) struct PeerId(pub(crate) u64);
 
 /// A connection with an authenticated peer.
-pub(in crate::transport) struct PeerStream {
+pub(crate) struct PeerStream {
     stream: TlsStream<TcpStream>,
     peer: PeerId,
     /// On the accepting side of a data connection: where the bytes that arrive are counted.
@@ -54,20 +54,20 @@ impl SilenceTimer {
 }
 
 impl PeerStream {
-    pub(in crate::transport) fn new(stream: impl Into<TlsStream<TcpStream>>, peer: u64) -> Self {
+    pub(crate) fn new(stream: impl Into<TlsStream<TcpStream>>, peer: u64) -> Self {
         Self { stream: stream.into(), peer: PeerId(peer), counted_on: None, silence: None }
     }
 
-    pub(super) fn count_received(&mut self, link: Arc<Link>) {
+    pub(crate) fn count_received(&mut self, link: Arc<Link>) {
         self.counted_on = Some(link);
     }
 
-    pub(super) fn fail_on_silence(&mut self, link: Arc<Link>) {
+    pub(crate) fn fail_on_silence(&mut self, link: Arc<Link>) {
         let timer = Box::pin(tokio::time::sleep(SILENCE_MAX));
         self.silence = Some(SilenceTimer { link, read_at: Instant::now(), timer });
     }
 
-    pub(in crate::transport) const fn peer(&self) -> u64 {
+    pub(crate) const fn peer(&self) -> u64 {
         self.peer.0
     }
 

@@ -14,7 +14,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use crate::error::OpenError;
+use crate::base::error::OpenError;
 
 const NAME_PREFIX: &str = "replica-";
 
@@ -41,7 +41,7 @@ impl std::fmt::Debug for PeerIdentity {
 
 /// The protocol of a connection, agreed in TLS (ALPN).
 const DATA: &[u8] = b"h2";
-pub(super) const CONTROL: &[u8] = b"quilt-control/1";
+pub(crate) const CONTROL: &[u8] = b"quilt-control/1";
 
 /// The identity in use; new connections take the latest.
 pub(crate) struct Tls {
@@ -107,19 +107,19 @@ impl Tls {
         Ok(())
     }
 
-    pub(in crate::transport) fn data_acceptor(&self) -> TlsAcceptor {
+    pub(crate) fn data_acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.current.read().data.0))
     }
 
-    pub(in crate::transport) fn data_connector(&self) -> TlsConnector {
+    pub(crate) fn data_connector(&self) -> TlsConnector {
         TlsConnector::from(Arc::clone(&self.current.read().data.1))
     }
 
-    pub(in crate::transport) fn control_acceptor(&self) -> TlsAcceptor {
+    pub(crate) fn control_acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.current.read().control.0))
     }
 
-    pub(in crate::transport) fn control_connector(&self) -> TlsConnector {
+    pub(crate) fn control_connector(&self) -> TlsConnector {
         TlsConnector::from(Arc::clone(&self.current.read().control.1))
     }
 }

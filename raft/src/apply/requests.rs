@@ -1,0 +1,543 @@
+//! The requests that this replica has accepted and not yet answered.
+//!
+//! A request is answered when its entry is applied here, which also gives read-your-writes on this replica, or by the
+//! leader's answer when this replica lags. It is reported as *not applied* only on proof from the log: all entries in
+//! which it could have taken effect have been applied, and it was in none.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use prost::Message;
+use quilt_proto::{Outcome, RequestId, Txn, outcome};
+use quilt_state::{Machine, RequestOutcome, Store};
+use tokio::sync::{Notify, oneshot};
+
+use crate::apply::queue_pools::WriteClaims;
+use crate::base::error::{OverBudget, ProposeError};
+use crate::base::host::{self, watch};
+use crate::base::leader_id::LeaderId;
+use crate::base::stopwatch::{Stage, Stopwatch};
+use crate::base::trace_id::TraceId;
+use crate::base::types::TypeConfig;
+use crate::state::applied::Mark;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// Maximum encoded size of one transaction: the limit of a raft entry, less room for framing.
+pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
+/// A request whose attempt has ended without an answer is resent, but no sooner than this after it was sent.
+const RESEND_AFTER: Duration = Duration::from_millis(200);
+/// How often open requests are checked for that.
+const RESEND_CHECK: Duration = Duration::from_millis(50);
+/// For this long after a connection has stalled, requests are sent one by one, the smallest first. On a path that drops large
+/// packets, those that have waited would otherwise stall each new connection together.
+const ONE_BY_ONE_FOR: Duration = Duration::from_secs(1);
+/// How long an outcome from the leader waits for the local apply.
+const LOCAL_APPLY_WAIT: Duration = Duration::from_millis(250);
+/// How long a request that is undecided at its deadline is followed further.
+const RESOLVE_FOR: Duration = Duration::from_secs(20);
+
+/// How a request ended.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum RequestResult {
+    /// It was applied with this outcome.
+    Outcome(Outcome),
+    /// It had no effect and never will; this is proven.
+    NotApplied,
+    /// It had no effect because its leadership ended first; this is proven.
+    NotLeader,
+    /// The leader rejected it at a limit, and it had not been sent before: it had no effect and never will.
+    Overloaded(&'static str),
+    /// The leader's meter refused it: it had no effect and never will.
+    OverBudget(Box<OverBudget>),
+    /// Its outcome cannot be determined.
+    Unknown,
+}
+
+/// A transaction that has its place in the pools.
+#[derive(Default)]
+pub(crate) struct AdmittedTxn {
+    pub(crate) txn: Txn,
+    pub(crate) claims: WriteClaims,
+}
+
+struct Open {
+    txn: Arc<Txn>,
+    bytes: usize,
+    claims: WriteClaims,
+    reply: oneshot::Sender<RequestResult>,
+    fence: Option<LeaderId>,
+    deadline: Instant,
+    /// When it was last sent.
+    sent: Option<Instant>,
+    /// Whether it is in the queue of requests to send.
+    due: bool,
+    /// Whether a call to the leader still carries it.
+    is_under_way: bool,
+    /// How often it was sent, less the times that a meter refused it.
+    sends: u32,
+    /// Set once a meter has refused it. It is not sent again, but an earlier attempt may still be applied.
+    refusal: Option<Box<OverBudget>>,
+    /// The outcome that the leader sent, and when it arrived.
+    leader_outcome: Option<(Outcome, Instant)>,
+    stopwatch: Option<Stopwatch>,
+    trace_id: Option<TraceId>,
+}
+
+impl Open {
+    const fn is_unanswered(&self) -> bool {
+        self.leader_outcome.is_none() && self.refusal.is_none()
+    }
+}
+
+struct Table {
+    /// The session that numbers the requests; `None` before it is registered and after it was closed.
+    session: Option<u64>,
+    /// The session that this replica is trying to register.
+    candidate: u64,
+    next: u64,
+    open: BTreeMap<u64, Open>,
+    /// Requests to send, in order, so that sending does not search all open ones.
+    due: VecDeque<u64>,
+    /// The leadership that requests were last sent to.
+    sent_to: u64,
+    /// When the first one was sent to it.
+    led_since: Instant,
+    /// When to check open requests for resends again.
+    check_at: Instant,
+    one_by_one_until: Option<Instant>,
+    /// How far the log has been searched for this replica's requests.
+    seen: Mark,
+    stopped: bool,
+}
+
+/// A batch of requests for the leader.
+pub(crate) struct Outgoing {
+    pub(crate) session: u64,
+    /// The client has received all outcomes below this sequence number.
+    pub(crate) answered_below: u64,
+    pub(crate) txns: Vec<(Arc<Txn>, Option<LeaderId>)>,
+    pub(crate) trace_ids: Vec<TraceId>,
+}
+
+pub(crate) struct Requests {
+    table: Mutex<Table>,
+    /// Signals that there may be something to send.
+    pub(crate) wake: Notify,
+    session: watch::Sender<Option<u64>>,
+}
+
+fn new_session() -> u64 {
+    // 64 random bits; zero means "none" in messages.
+    host::random_u64().max(1)
+}
+
+impl Requests {
+    pub(crate) fn new(seen: Mark) -> Self {
+        let table = Table {
+            session: None,
+            candidate: new_session(),
+            next: 1,
+            open: BTreeMap::new(),
+            due: VecDeque::new(),
+            sent_to: 0,
+            led_since: TypeConfig::now(),
+            check_at: TypeConfig::now(),
+            one_by_one_until: None,
+            seen,
+            stopped: false,
+        };
+        Self { table: Mutex::new(table), wake: Notify::new(), session: watch::Sender::new(None) }
+    }
+
+    /// The registered session, which may change.
+    pub(crate) fn session(&self) -> watch::Receiver<Option<u64>> {
+        self.session.subscribe()
+    }
+
+    /// The session to register, unless one is registered.
+    pub(crate) fn to_register(&self) -> Option<u64> {
+        let table = self.table.lock();
+        (table.session.is_none() && !table.stopped).then_some(table.candidate)
+    }
+
+    /// Whether any request is open.
+    pub(crate) fn any(&self) -> bool {
+        !self.table.lock().open.is_empty()
+    }
+
+    /// Number of open requests.
+    #[cfg(all(test, not(simulated)))]
+    pub(crate) fn open(&self) -> usize {
+        self.table.lock().open.len()
+    }
+
+    /// Accepts a request. `session` is the registered session that the caller has seen.
+    pub(crate) fn begin(
+        &self,
+        session: u64,
+        AdmittedTxn { mut txn, claims }: AdmittedTxn,
+        expires_at_ms: u64,
+        deadline: Duration,
+        fence: Option<LeaderId>,
+        stopwatch: Option<Stopwatch>,
+    ) -> Result<oneshot::Receiver<RequestResult>, ProposeError> {
+        let mut table = self.table.lock();
+        if table.stopped {
+            return Err(ProposeError::Stopped);
+        }
+        if table.session != Some(session) {
+            // The session was closed since the caller saw it; nothing was sent.
+            return Err(ProposeError::NotApplied);
+        }
+        let sequence = table.next;
+        txn.request_id = Some(RequestId { session, sequence });
+        txn.expires_at_ms = expires_at_ms;
+        let bytes = txn.encoded_len();
+        table.next += 1;
+        let (reply, answer) = oneshot::channel();
+        let deadline = TypeConfig::now() + deadline;
+        let open = Open {
+            txn: Arc::new(txn),
+            bytes,
+            claims,
+            reply,
+            fence,
+            deadline,
+            sent: None,
+            due: true,
+            is_under_way: false,
+            sends: 0,
+            refusal: None,
+            leader_outcome: None,
+            stopwatch,
+            trace_id: TraceId::current(),
+        };
+        table.open.insert(sequence, open);
+        table.due.push_back(sequence);
+        drop(table);
+        self.wake.notify_one();
+        Ok(answer)
+    }
+
+    /// Returns requests to send to the current leadership: those never sent, sent to an earlier one, or left
+    /// unanswered by their last attempt.
+    pub(crate) fn take_due(&self, leadership: u64, count_max: usize, bytes_max: usize) -> Option<Outgoing> {
+        let mut table = self.table.lock();
+        let session = table.session?;
+        let now = TypeConfig::now();
+        let table = &mut *table;
+        if leadership != table.sent_to {
+            table.led_since = now;
+            table.one_by_one_until = None;
+        }
+        let is_one_by_one = table.one_by_one_until.is_some_and(|until| now < until);
+        if leadership != table.sent_to || is_one_by_one || now >= table.check_at {
+            table.queue_resends(now, leadership != table.sent_to);
+            table.sent_to = leadership;
+            table.check_at = now + RESEND_CHECK;
+        }
+
+        if is_one_by_one {
+            if table.open.values().any(|open| open.is_under_way) {
+                return None;
+            }
+            table.due.make_contiguous().sort_by_key(|sequence| table.open.get(sequence).map(|open| open.bytes));
+        }
+
+        let count_max = if is_one_by_one { 1 } else { count_max };
+        let answered_below = table.open.keys().next().copied().unwrap_or(table.next);
+        let mut txns = Vec::new();
+        let mut trace_ids = Vec::new();
+        let mut bytes = 0;
+        while let Some(sequence) = table.due.front() {
+            // Answered while it was queued.
+            let Some(open) = table.open.get_mut(sequence).filter(|open| open.is_unanswered()) else {
+                table.due.pop_front();
+                continue;
+            };
+            if !txns.is_empty() && (txns.len() >= count_max || bytes + open.bytes > bytes_max) {
+                break;
+            }
+            bytes += open.bytes;
+            if let Some(stopwatch) = open.stopwatch.as_ref().filter(|_| open.sent.is_none_or(|at| at < table.led_since))
+            {
+                // Also the time in which it has waited for an earlier leader.
+                stopwatch.correct(Stage::Forward);
+                stopwatch.switch(Stage::Sync, now);
+            }
+            open.sent = Some(now);
+            open.due = false;
+            open.is_under_way = true;
+            open.sends = open.sends.saturating_add(1);
+            txns.push((Arc::clone(&open.txn), open.fence));
+            trace_ids.extend(open.trace_id.clone());
+            table.due.pop_front();
+        }
+        (!txns.is_empty()).then_some(Outgoing { session, answered_below, txns, trace_ids })
+    }
+
+    /// The call that carried these requests has ended. Those that it has not answered are resent.
+    pub(crate) fn end_attempt(&self, ids: &[RequestId]) {
+        let mut table = self.table.lock();
+        for id in ids {
+            if let Some(open) = table.open.get_mut(&id.sequence) {
+                open.is_under_way = false;
+            }
+        }
+    }
+
+    pub(crate) fn note_stalled_connection(&self) {
+        self.table.lock().one_by_one_until = Some(TypeConfig::now() + ONE_BY_ONE_FOR);
+    }
+
+    /// Records the outcome that the leader sent. Local apply will confirm it, or already has.
+    pub(crate) fn leader_answered(&self, session: u64, sequence: u64, outcome: Outcome) {
+        // An invalid outcome can also mean that the session is closed; only the local log tells which.
+        if matches!(outcome.result, None | Some(outcome::Result::Invalid(_))) {
+            return;
+        }
+        let mut table = self.table.lock();
+        if table.session == Some(session)
+            && let Some(open) = table.open.get_mut(&sequence)
+        {
+            open.leader_outcome.get_or_insert_with(|| (outcome, TypeConfig::now()));
+        }
+    }
+
+    /// The leader dropped a fenced request before appending it.
+    pub(crate) fn refused(&self, session: u64, sequence: u64) {
+        let mut table = self.table.lock();
+        if table.session == Some(session) {
+            table.answer(sequence, RequestResult::NotLeader);
+        }
+    }
+
+    /// The leader rejected a request at a limit. That settles a request sent only once; one that an earlier attempt may
+    /// have got into the log is resent.
+    pub(crate) fn shed(&self, session: u64, sequence: u64, limit: &'static str) {
+        let mut table = self.table.lock();
+        if table.session == Some(session) && table.open.get(&sequence).is_some_and(|open| open.sends == 1) {
+            table.answer(sequence, RequestResult::Overloaded(limit));
+        }
+    }
+
+    /// The leader's meter refused one attempt of a request. That settles it once every attempt was refused.
+    pub(crate) fn over_budget(&self, session: u64, sequence: u64, refusal: OverBudget) {
+        let mut table = self.table.lock();
+        if table.session == Some(session)
+            && let Some(open) = table.open.get_mut(&sequence)
+        {
+            open.sends = open.sends.saturating_sub(1);
+            if open.sends == 0 {
+                table.answer(sequence, RequestResult::OverBudget(refusal.into()));
+            } else {
+                open.refusal = Some(refusal.into());
+            }
+        }
+    }
+
+    /// Entries have been applied here, from `began` on. Called in log order, after their rows became readable.
+    pub(crate) fn applied<S: Store + ?Sized>(
+        &self,
+        outcomes: &[RequestOutcome],
+        mark: Mark,
+        machine: &Machine<S>,
+        began: Instant,
+    ) {
+        let mut table = self.table.lock();
+        if let Some(session) = table.session {
+            for RequestOutcome { request_id, outcome, .. } in outcomes {
+                let Some(id) = request_id.filter(|id| id.session == session) else { continue };
+                let invalid = matches!(outcome.result, None | Some(outcome::Result::Invalid(_)));
+                if invalid && !machine.session_is_open(session) {
+                    continue; // refused because the session is closed: `settle_session` answers all of these
+                }
+                if let Some(stopwatch) = table.open.get(&id.sequence).and_then(|open| open.stopwatch.as_ref()) {
+                    stopwatch.switch(Stage::Apply, began);
+                }
+                table.answer(id.sequence, RequestResult::Outcome(outcome.clone()));
+            }
+        }
+        table.seen = mark;
+        self.settle_session(&mut table, machine, &RequestResult::NotApplied);
+    }
+
+    /// A snapshot has replaced the state. Its session table holds the outcomes of entries that were never applied here.
+    pub(crate) fn installed<S: Store + ?Sized>(&self, mark: Mark, machine: &Machine<S>) {
+        let mut table = self.table.lock();
+        if let Some(session) = table.session {
+            let open: Vec<u64> = table.open.keys().copied().collect();
+            for sequence in open {
+                if let Some(outcome) = machine.outcome(RequestId { session, sequence }) {
+                    table.answer(sequence, RequestResult::Outcome(outcome));
+                }
+            }
+        }
+        table.seen = mark;
+        // A session that was closed before the snapshot took its outcomes with it.
+        self.settle_session(&mut table, machine, &RequestResult::Unknown);
+    }
+
+    /// Updates the session after it was registered or closed.
+    fn settle_session<S: Store + ?Sized>(&self, table: &mut Table, machine: &Machine<S>, rest: &RequestResult) {
+        match table.session {
+            None if machine.session_is_open(table.candidate) => {
+                table.session = Some(table.candidate);
+                table.next = 1;
+                self.session.send_replace(table.session);
+                self.wake.notify_one();
+            }
+            Some(session) if !machine.session_is_open(session) => {
+                // Another process has registered with this replica's id. Nothing of the old session can be applied any
+                // more, and what was applied before has been answered above.
+                tracing::error!(session, "another process with this replica's id has closed its session");
+                table.session = None;
+                table.due.clear();
+                table.candidate = new_session();
+                self.session.send_replace(None);
+                let open: Vec<u64> = table.open.keys().copied().collect();
+                for sequence in open {
+                    table.answer(sequence, rest.clone());
+                }
+                self.wake.notify_one();
+            }
+            _ => {}
+        }
+    }
+
+    /// Answers requests that the log or a deadline has decided. Returns whether a request past its deadline needs
+    /// cluster time to advance before its outcome is proven.
+    pub(crate) fn settle(&self, cluster_time_ms: u64) -> bool {
+        let mut table = self.table.lock();
+        let now = TypeConfig::now();
+        let seen = table.seen;
+        let mut answers = Vec::new();
+        let mut stuck = false;
+        for (sequence, open) in &table.open {
+            if let Some((outcome, at)) = &open.leader_outcome {
+                if now >= *at + LOCAL_APPLY_WAIT {
+                    answers.push((*sequence, RequestResult::Outcome(outcome.clone())));
+                }
+                continue;
+            }
+            if let Some(fence) = open.fence
+                && seen.term > fence.term
+            {
+                // An entry of a later term has been applied, so no entry of the fenced term can follow.
+                answers.push((*sequence, RequestResult::NotLeader));
+            } else if open.sent.is_some() && seen.cluster_time_ms >= open.txn.expires_at_ms {
+                // Every later entry is applied at or after the request's expiry, and it was in no earlier one.
+                answers.push((
+                    *sequence,
+                    open.refusal.clone().map_or(RequestResult::NotApplied, RequestResult::OverBudget),
+                ));
+            } else if now >= open.deadline {
+                if open.sent.is_none() {
+                    answers.push((*sequence, RequestResult::NotApplied));
+                } else if now >= open.deadline + RESOLVE_FOR {
+                    answers.push((*sequence, RequestResult::Unknown));
+                } else {
+                    stuck |= cluster_time_ms >= open.txn.expires_at_ms;
+                }
+            }
+        }
+        for (sequence, answer) in answers {
+            table.answer(sequence, answer);
+        }
+        stuck
+    }
+
+    /// Answers all open requests because the replica stops: nothing more can be learned here.
+    pub(crate) fn stop(&self) {
+        let mut table = self.table.lock();
+        table.stopped = true;
+        for (_, open) in std::mem::take(&mut table.open) {
+            let answer = if open.sent.is_none() { RequestResult::NotApplied } else { RequestResult::Unknown };
+            // The caller may have given up.
+            let _ = open.reply.send(answer);
+        }
+    }
+}
+
+impl Table {
+    /// Queues requests to be resent: all of them to a new leadership, otherwise those whose attempt has ended.
+    fn queue_resends(&mut self, now: Instant, all: bool) {
+        for (sequence, open) in &mut self.open {
+            let again = match open.sent {
+                None => false,
+                // A fenced request is sent once: its leadership either has appended it or never will.
+                Some(_) if open.fence.is_some() => false,
+                // A write that the link cannot carry must not block the connection beyond its deadline.
+                Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER && now < open.deadline,
+            };
+            open.is_under_way &= !all;
+            if again && !open.due && open.is_unanswered() {
+                open.due = true;
+                self.due.push_back(*sequence);
+            }
+        }
+    }
+
+    fn answer(&mut self, sequence: u64, answer: RequestResult) {
+        if let Some(open) = self.open.remove(&sequence) {
+            drop(open.claims);
+            // The caller may have given up.
+            let _ = open.reply.send(answer);
+        }
+    }
+}
+
+#[cfg(all(test, not(simulated)))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn after_a_stalled_connection_the_smallest_request_goes_alone() {
+        let requests = Requests::new(Mark::default());
+        requests.table.lock().session = Some(7);
+        requests.table.lock().one_by_one_until = Some(TypeConfig::now() + Duration::from_secs(3_600));
+        let key = quilt_proto::Key::new("c", "", "things", "default", "a").expect("valid");
+        let _answers = [9_000, 20, 10].map(|bytes| {
+            let txn = Txn::new(Vec::new(), vec![quilt_proto::Op::put(&key, vec![b'x'; bytes])]);
+            let admitted = AdmittedTxn { txn, ..AdmittedTxn::default() };
+            requests.begin(7, admitted, 1_000, Duration::from_secs(60), None, None).expect("accepted")
+        });
+
+        for sequence in [3, 2, 1] {
+            let batch = requests.take_due(0, 9, usize::MAX).expect("one is due");
+            let ids: Vec<_> = batch.txns.iter().filter_map(|(txn, _)| txn.request_id).collect();
+            assert_eq!(ids, [RequestId { session: 7, sequence }]);
+            assert!(requests.take_due(0, 9, usize::MAX).is_none(), "the next waits for the answer");
+            requests.refused(7, sequence);
+        }
+    }
+
+    /// While one attempt may still be applied, the refusal of another one is no answer.
+    #[tokio::test]
+    async fn a_request_is_over_budget_once_every_attempt_was_refused() {
+        let requests = Requests::new(Mark::default());
+        requests.table.lock().session = Some(7);
+        let begin =
+            || requests.begin(7, AdmittedTxn::default(), 1_000, Duration::from_secs(60), None, None).expect("accepted");
+        let mut refused_twice = begin();
+        let mut lost_once = begin();
+        let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
+        assert_eq!([send_to(1), send_to(2)], [2, 2]);
+        requests.over_budget(7, 1, OverBudget::default());
+        requests.over_budget(7, 2, OverBudget::default());
+        assert!(refused_twice.try_recv().is_err());
+        assert!(lost_once.try_recv().is_err());
+        assert_eq!(send_to(3), 0, "neither is sent again");
+
+        let refusal = Ok(RequestResult::OverBudget(Box::default()));
+        requests.over_budget(7, 1, OverBudget::default());
+        assert_eq!(refused_twice.try_recv(), refusal);
+        requests.table.lock().seen.cluster_time_ms = 1_000;
+        requests.settle(1_000);
+        assert_eq!(lost_once.try_recv(), refusal, "it has expired, so the lost attempt can have no effect");
+    }
+}

@@ -1,0 +1,203 @@
+//! How much log a replica keeps, measured in bytes. Entries are purged once the flushed state and the newest snapshot
+//! both cover them, but enough stay to catch up a peer that was away. A peer that is receiving a snapshot continues
+//! with the entries after it, so those stay too, within bounds, however long the transfer takes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use quilt_state::{Store, persisted_position};
+use quilt_storage::LogEngine;
+
+use crate::apply::state_machine::Raft;
+use crate::base::error::AdminError;
+use crate::base::types::TypeConfig;
+use crate::disk::snapshot::SnapshotHome;
+use crate::disk::space::{Room, Space};
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// How often the size of the log is checked.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Time limit for taking a snapshot, which flushes the state and checksums new files.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How much longer it may take if nobody waits for it.
+const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
+/// With snapshots under way, the log may grow to this many times its usual size.
+const FOR_SNAPSHOTS_MAX: u64 = 8;
+/// How long entries are kept after a snapshot was sent, until its receiver reads the log or the snapshot is resent.
+const AFTER_SENDING: Duration = Duration::from_secs(60);
+
+/// Snapshots being sent to peers. Each peer continues in the log after what its snapshot covers.
+#[derive(Default)]
+pub(crate) struct OutgoingSnapshots {
+    to: Mutex<BTreeMap<u64, Needed>>,
+}
+
+struct Needed {
+    /// The last entry that the snapshot covers: those after it are needed.
+    index: u64,
+    /// When sending ended, if it has.
+    ended: Option<Instant>,
+}
+
+/// Keeps log entries for one snapshot; dropped when sending ends.
+pub(crate) struct Sending<'a> {
+    all: &'a OutgoingSnapshots,
+    to: u64,
+}
+
+impl OutgoingSnapshots {
+    /// Starts or resumes sending a snapshot that covers `index` to a peer.
+    pub(crate) fn begin(&self, to: u64, index: u64) -> Sending<'_> {
+        self.to.lock().insert(to, Needed { index, ended: None });
+        Sending { all: self, to }
+    }
+
+    /// The log must keep the entries after this one.
+    fn needed(&self) -> Option<u64> {
+        use openraft::Instant as _;
+
+        let mut to = self.to.lock();
+        to.retain(|_, needed| needed.ended.is_none_or(|at| at.elapsed() < AFTER_SENDING));
+        to.values().map(|needed| needed.index).min()
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        if let Some(needed) = self.all.to.lock().get_mut(&self.to) {
+            needed.ended = Some(TypeConfig::now());
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Retention {
+    pub(crate) raft: Raft,
+    pub(crate) log: Arc<dyn LogEngine>,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) snapshots: Arc<dyn SnapshotHome>,
+    /// Log size that is kept, unless the disk is too small for it.
+    pub(crate) keep_bytes: u64,
+    /// With little room on the disk, a quarter of `keep_bytes` is kept, and nothing for outgoing snapshots.
+    pub(crate) space: Space,
+    pub(crate) outgoing: Arc<OutgoingSnapshots>,
+}
+
+impl Retention {
+    /// Keeps the log within bounds until the replica stops.
+    pub(crate) async fn run(self) {
+        loop {
+            TypeConfig::sleep(INTERVAL).await;
+            if let Err(error) = self.enforce().await {
+                tracing::warn!(error, "could not purge the log");
+            }
+        }
+    }
+
+    /// Purges the log if it is too large. Returns the last index purged, if any.
+    pub(crate) async fn enforce(&self) -> Result<Option<u64>, String> {
+        let bytes = self.log.bytes();
+        let usual = self.keep_bytes.min(self.space.log_bytes_max());
+        let (keep_bytes, needed) = match self.space.room() {
+            Room::Enough if bytes <= usual.saturating_mul(FOR_SNAPSHOTS_MAX) => (usual, self.outgoing.needed()),
+            Room::Enough => (usual, None),
+            Room::Low | Room::Out => (usual / 4, None),
+        };
+        // Wait until a quarter more than that has gathered, so that a snapshot is worth its cost.
+        if bytes > keep_bytes.saturating_add(keep_bytes / 4) {
+            if self.space.room() == Room::Enough && bytes < keep_bytes.saturating_mul(2) {
+                self.snapshots.allow_pauses(SNAPSHOT_PAUSES);
+            }
+            let purged = self.purge_up_to(keep_bytes, needed.unwrap_or(u64::MAX)).await;
+            self.snapshots.allow_pauses(Duration::ZERO);
+            return purged;
+        }
+        Ok(None)
+    }
+
+    /// Purges the log down to about `keep_bytes`, as far as that is safe. Returns the last index purged, if any.
+    pub(crate) async fn purge(&self, keep_bytes: u64) -> Result<Option<u64>, String> {
+        self.snapshots.allow_pauses(Duration::ZERO);
+        self.purge_up_to(keep_bytes, u64::MAX).await
+    }
+
+    /// Like [`Self::purge`], but keeps the entries after `needed`.
+    async fn purge_up_to(&self, keep_bytes: u64, needed: u64) -> Result<Option<u64>, String> {
+        let Some(wanted) = self.log.purgeable(keep_bytes).map_err(|error| error.to_string())? else {
+            return Ok(None);
+        };
+        let store = Arc::clone(&self.store);
+        let flushed = TypeConfig::spawn_blocking(move || {
+            store.flush().map_err(|error| error.to_string())?;
+            persisted_position(&*store).map_err(|error| error.to_string())
+        });
+        let flushed = flushed.await.map_err(|error| error.to_string())??;
+        let Some(flushed) = flushed else { return Ok(None) };
+        let upto = wanted.min(flushed.index).min(needed);
+        let purged = self.raft.metrics().borrow_watched().purged.map(|id| id.index);
+        if purged.is_some_and(|purged| purged >= upto) {
+            return Ok(purged);
+        }
+        let covered = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
+        if covered.is_none_or(|covered| covered < upto) {
+            take_snapshot(&self.raft, upto, SNAPSHOT_TIMEOUT).await.map_err(|error| error.to_string())?;
+        }
+        self.raft.trigger().purge_log(upto).await.map_err(|error| error.to_string())?;
+        tracing::info!(upto, "purging the log");
+        Ok(Some(upto))
+    }
+}
+
+/// openraft ignores a request for a snapshot while it builds one, which may be too old. So the request is repeated.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
+
+/// Builds a snapshot that covers `index`.
+pub(crate) async fn take_snapshot(raft: &Raft, index: u64, timeout: Duration) -> Result<(), AdminError> {
+    let take = async {
+        loop {
+            raft.trigger().snapshot().await.map_err(|_| AdminError::Stopped)?;
+            let wait = raft.wait(Some(SNAPSHOT_RETRY));
+            let covered = wait.metrics(
+                |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= index),
+                "snapshot covers the applied state",
+            );
+            if covered.await.is_ok() {
+                return Ok(());
+            }
+        }
+    };
+    let taken = TypeConfig::timeout(timeout, take).await;
+    taken.map_err(|_| AdminError::Timeout("the snapshot is not finished yet".into()))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The log is kept after the lowest entry that an outgoing snapshot covers, also when one is interrupted and
+    /// resent, and for a while after sending has ended.
+    #[tokio::test]
+    async fn outgoing_snapshots_keep_the_log_after_them() {
+        let all = OutgoingSnapshots::default();
+        assert_eq!(all.needed(), None);
+        let first = all.begin(2, 500);
+        let second = all.begin(3, 300);
+        assert_eq!(all.needed(), Some(300));
+        drop(second);
+        assert_eq!(all.needed(), Some(300), "its receiver has not read the log yet");
+        let ended = |to| all.to.lock().get_mut(&to).expect("known").ended = Some(TypeConfig::now() - AFTER_SENDING);
+        ended(3);
+        assert_eq!(all.needed(), Some(500));
+        drop(first);
+        let again = all.begin(2, 700);
+        assert_eq!(all.needed(), Some(700), "a newer snapshot replaced it");
+        drop(again);
+        ended(2);
+        assert_eq!(all.needed(), None);
+    }
+}

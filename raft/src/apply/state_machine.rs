@@ -1,0 +1,307 @@
+//! openraft's state machine on top of [`quilt_state::Machine`]: applies committed entries in batches, then notifies the
+//! waiting parts, always in the same order: rows, meter, horizon, watchers, this replica's requests, forwarded requests.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::{Stream, StreamExt};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
+use openraft::type_config::TypeConfigExt;
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use quilt_proto::Outcome;
+use quilt_state::{Input, Machine, Payload, Position, Store, feature};
+
+use crate::apply::outcome_waiters::OutcomeWaiters;
+use crate::apply::requests::Requests;
+use crate::base::codec;
+use crate::base::host;
+use crate::base::types::{LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id};
+use crate::disk::snapshot::{SnapshotHome, SnapshotSink, SnapshotSource};
+use crate::state::applied::{Applied, Mark};
+use crate::state::clock::Clock;
+use crate::state::hash_consensus::MILESTONE;
+use crate::state::history::Written;
+use crate::state::hub::Hub;
+
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Maximum number of entries applied as one batch; bounds how long readers of the newest state wait for it.
+const BATCH_ENTRIES: usize = 64;
+
+/// A snapshot in openraft's hands: one of this replica to send, or a received one to install.
+pub(crate) enum SnapshotData {
+    Own(Arc<dyn SnapshotSource>),
+    Received(Box<dyn SnapshotSink>),
+}
+
+/// The parts that apply notifies.
+pub(crate) struct Listeners {
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) waiters: Arc<OutcomeWaiters>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) written: Arc<Written>,
+}
+
+/// Maximum size of entries that are applied on the Raft thread. Larger batches would delay heartbeats, and are worth
+/// waking another thread.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// The replicated state machine of one replica.
+pub(crate) struct StateMachine {
+    /// Taken while a batch is applied; stays `None` if that panicked.
+    applier: Option<Box<Applier>>,
+    home: Arc<dyn SnapshotHome>,
+}
+
+/// The machine and the parts it notifies.
+struct Applier {
+    machine: Machine<dyn Store>,
+    listeners: Listeners,
+}
+
+fn failed(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(error.to_string())
+}
+
+fn unfinished() -> io::Error {
+    failed("an earlier apply did not finish")
+}
+
+fn stored_membership(bytes: &[u8]) -> Result<StoredMembership, io::Error> {
+    if bytes.is_empty() {
+        return Ok(StoredMembership::default());
+    }
+    let (id, membership) = codec::decode_membership_at(bytes)?;
+    Ok(StoredMembership::new(Some(id), membership))
+}
+
+/// openraft's description of a snapshot.
+pub(crate) fn meta(position: Position, membership: &[u8]) -> Result<SnapshotMeta, io::Error> {
+    Ok(SnapshotMeta {
+        last_log_id: Some(log_id(position.term, position.index)),
+        last_membership: stored_membership(membership)?,
+    })
+}
+
+impl StateMachine {
+    pub(crate) fn new(machine: Machine<dyn Store>, home: Arc<dyn SnapshotHome>, listeners: Listeners) -> Self {
+        Self { applier: Some(Box::new(Applier { machine, listeners })), home }
+    }
+
+    fn applier(&mut self) -> Result<&mut Applier, io::Error> {
+        self.applier.as_deref_mut().ok_or_else(unfinished)
+    }
+
+    async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
+        let bytes = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
+            EntryPayload::Normal(bytes) => bytes.0.len(),
+            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+        };
+        if batch.iter().map(bytes).sum::<usize>() > INLINE_BYTES_MAX {
+            return self.apply_blocking(move || Decoded::of(batch)).await;
+        }
+        let batch = Decoded::of(batch)?;
+        // Recording a feature level waits for the disk.
+        if feature::raised(&batch.inputs).is_some() {
+            return self.apply_blocking(move || Ok(batch)).await;
+        }
+        self.applier()?.apply(batch)
+    }
+
+    async fn apply_blocking(
+        &mut self,
+        batch: impl FnOnce() -> Result<Decoded, io::Error> + Send + 'static,
+    ) -> Result<(), io::Error> {
+        let home = Arc::clone(&self.home);
+        self.blocking(move |applier| {
+            let batch = batch()?;
+            if let Some(level) = feature::raised(&batch.inputs) {
+                // Recorded first, so that no release takes data for its own that it cannot read.
+                home.raise_level(level).map_err(failed)?;
+            }
+            applier.apply(batch)
+        })
+        .await
+    }
+
+    /// Runs work with the applier on a blocking thread.
+    async fn blocking(
+        &mut self,
+        work: impl FnOnce(&mut Applier) -> Result<(), io::Error> + Send + 'static,
+    ) -> Result<(), io::Error> {
+        let mut applier = self.applier.take().ok_or_else(unfinished)?;
+        let working = host::blocking(move || {
+            let result = work(&mut applier);
+            (applier, result)
+        });
+        let (applier, result) = working.await?;
+        self.applier = Some(applier);
+        result
+    }
+}
+
+/// Entries as the machine's input, and the responder of each by its index.
+struct Decoded {
+    inputs: Vec<Input>,
+    responders: Vec<(u64, Option<ApplyResponder<TypeConfig>>)>,
+}
+
+impl Decoded {
+    fn of(batch: Vec<EntryResponder<TypeConfig>>) -> Result<Self, io::Error> {
+        let mut inputs = Vec::with_capacity(batch.len());
+        let mut responders = Vec::with_capacity(batch.len());
+        for (entry, responder) in batch {
+            inputs.push(codec::input(&entry)?);
+            responders.push((entry.log_id.index, responder));
+        }
+        Ok(Self { inputs, responders })
+    }
+}
+
+impl Applier {
+    fn mark(&self) -> Mark {
+        self.listeners.applied.mark()
+    }
+
+    fn apply(&mut self, batch: Decoded) -> Result<(), io::Error> {
+        let Decoded { inputs, responders } = batch;
+        let Some(term) = inputs.last().map(|input| input.position.term) else { return Ok(()) };
+        let listeners = &self.listeners;
+        let entries = inputs.iter().filter_map(|input| match &input.payload {
+            Payload::Entry(entry) => Some(entry),
+            Payload::Blank | Payload::Membership(_) => None,
+        });
+        let began = TypeConfig::now();
+        let changing = listeners.applied.metering().changing();
+        listeners.applied.announce_removals(entries.clone());
+        let mut done = self.machine.apply(&inputs).map_err(failed)?;
+        let horizon = self.machine.horizon();
+        changing.applied(entries, &done.events, &horizon);
+        listeners.clock.applied(horizon.cluster_time_ms);
+        let revision = horizon.revision;
+        listeners.applied.recent().note(&done.events);
+        listeners.applied.publish(horizon, term, self.machine.hash().halves());
+        listeners.written.note(&done.events);
+        listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);
+        listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
+        listeners.waiters.applied(&done.outcomes);
+        listeners.applied.statistics.apply.observe_since(began);
+        listeners.applied.statistics.head_cache_bytes.store(self.machine.head_cache_bytes() as u64, Ordering::Relaxed);
+        let mut outcomes = done.outcomes.into_iter().peekable();
+        for (index, responder) in responders {
+            let mut own: Vec<Outcome> = Vec::new();
+            while let Some(outcome) = outcomes.next_if(|outcome| outcome.index == index) {
+                own.push(outcome.outcome);
+            }
+            if let Some(responder) = responder {
+                responder.send(Reply { outcomes: Arc::new(own) });
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the state with a snapshot.
+    fn install(&mut self, sink: Box<dyn SnapshotSink>, last: Option<LogId>) -> Result<(), io::Error> {
+        let listeners = &self.listeners;
+        let changing = listeners.applied.metering().changing();
+        let revision = {
+            let _replacing = listeners.applied.replacing();
+            sink.install().map_err(failed)?;
+            let store = Arc::clone(self.machine.store());
+            let audit = Arc::clone(self.machine.audit());
+            self.machine = Machine::open(Arc::clone(&store)).map_err(failed)?.with_audit(audit);
+            let horizon = self.machine.horizon();
+            let term = self.machine.position().unwrap_or_default().term;
+            listeners.clock.applied(horizon.cluster_time_ms);
+            let revision = horizon.revision;
+            listeners.applied.replace(store, horizon, term, self.machine.hash().halves());
+            revision
+        };
+        changing.replaced();
+        tracing::info!(?last, %revision, "installed a snapshot");
+        listeners.hub.reset(revision);
+        listeners.requests.installed(self.mark(), &self.machine);
+        Ok(())
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        // openraft calls this while opening, before anything is applied, so the position is durable.
+        let machine = &self.applier()?.machine;
+        let applied = machine.position().map(|position| log_id(position.term, position.index));
+        Ok((applied, stored_membership(machine.membership())?))
+    }
+
+    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut batches = entries.ready_chunks(BATCH_ENTRIES);
+        while let Some(batch) = batches.next().await {
+            let mut batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
+            // A batch ends at a milestone, so that every replica records its hash there.
+            while let Some(at) = batch.iter().position(|(entry, _)| entry.log_id.index.is_multiple_of(MILESTONE)) {
+                let rest = batch.split_off(at + 1);
+                self.apply_batch(std::mem::replace(&mut batch, rest)).await?;
+            }
+            if !batch.is_empty() {
+                self.apply_batch(batch).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Postpones a snapshot of an empty state: openraft would take the builder's error for a broken store, and stop. A
+    /// snapshot that it insists on is tried, and fails: the state that openraft expects is missing.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        let empty = self.applier.as_ref().is_some_and(|applier| applier.machine.position().is_none());
+        if empty && !force {
+            return None;
+        }
+        Some(self.get_snapshot_builder().await)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        Builder { home: Arc::clone(&self.home) }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
+        let SnapshotData::Received(sink) = snapshot else {
+            // A stored snapshot is a flushed checkpoint, so the state cannot be older than it.
+            return Err(failed("the state is older than its own snapshot: the data directory is incomplete"));
+        };
+        let last = meta.last_log_id;
+        self.blocking(move |applier| applier.install(sink, last)).await
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>>, io::Error> {
+        let Some(source) = self.home.newest() else { return Ok(None) };
+        let meta = meta(source.position(), &source.membership())?;
+        Ok(Some(openraft::Snapshot { meta, snapshot: SnapshotData::Own(source) }))
+    }
+}
+
+/// Builds a snapshot while apply continues.
+pub(crate) struct Builder {
+    home: Arc<dyn SnapshotHome>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> Result<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
+        let home = Arc::clone(&self.home);
+        let source = TypeConfig::spawn_blocking(move || home.build()).await?.map_err(failed)?;
+        let meta = meta(source.position(), &source.membership())?;
+        Ok(openraft::Snapshot { meta, snapshot: SnapshotData::Own(source) })
+    }
+}

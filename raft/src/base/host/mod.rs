@@ -1,0 +1,20 @@
+//! The host that a replica runs on: runtime, threads, clocks and randomness.
+//!
+//! In the product these are tokio and the operating system. The simulation ([decision 22](../../../../docs/decisions))
+//! models them and compiles the rest of this crate unchanged.
+
+#[cfg(simulated)]
+pub(crate) mod modelled;
+#[cfg(not(simulated))]
+mod real;
+#[cfg(not(simulated))]
+mod threads;
+
+#[cfg(simulated)]
+pub(crate) use modelled::{
+    Handle, JoinHandle, Runtime, Threads, blocking, random_u64, waited_for_cpu, wall_ms, watch, yield_now,
+};
+#[cfg(not(simulated))]
+pub(crate) use real::{Handle, JoinHandle, Runtime, blocking, random_u64, waited_for_cpu, wall_ms, watch, yield_now};
+#[cfg(not(simulated))]
+pub(crate) use threads::Threads;

@@ -1,0 +1,40 @@
+//! The product's host: tokio and the operating system. The only place in this crate that reads a wall clock or draws
+//! random numbers.
+
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub(crate) use openraft_rt_tokio::TokioRuntime as Runtime;
+pub(crate) use tokio::runtime::Handle;
+pub(crate) use tokio::sync::watch;
+pub(crate) use tokio::task::{JoinHandle, yield_now};
+
+use crate::base::duration::millis;
+
+/// Milliseconds since the Unix epoch by this host's clock.
+pub(crate) fn wall_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
+}
+
+/// 64 random bits.
+pub(crate) fn random_u64() -> u64 {
+    uuid::Uuid::new_v4().as_u64_pair().0
+}
+
+/// Runs work that takes long on another thread, which is kept for the next such work. `TypeConfig::spawn_blocking` starts
+/// a thread each time, whose allocator has no cache yet.
+///
+/// # Errors
+/// The replica is stopping.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+}
+
+/// How long this thread has been ready to run without getting a CPU, since it started. Zero if the kernel does not
+/// count it.
+pub(crate) fn waited_for_cpu() -> Duration {
+    // Nanoseconds on a CPU, nanoseconds waiting for one, and the number of time slices.
+    let counts = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let waited = counts.split_ascii_whitespace().nth(1).and_then(|waited| waited.parse().ok());
+    Duration::from_nanos(waited.unwrap_or(0))
+}

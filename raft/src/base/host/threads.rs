@@ -1,0 +1,69 @@
+//! [`Threads`]: a replica's own threads, separate from its caller's.
+//!
+//! One thread runs Raft only: `RaftCore`, votes, heartbeats, the read index, and the log on its way to and from peers.
+//! Nothing slow may run there, or a busy replica looks like a dead one. A write passes through that thread from end to
+//! end, so each step finds the next one there and wakes no other thread. Heartbeats, 17 a second, stay there too, so an
+//! idle replica wakes no second thread. Snapshots are transferred on a thread of their own, a large apply runs on a
+//! blocking one, and the log writer has its own ([decision 24](../../../../docs/decisions)).
+
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Time limit for the threads to end.
+const END: Duration = Duration::from_secs(5);
+
+/// The threads, which end with the replica.
+pub(crate) struct Threads {
+    control: Option<Runtime>,
+    apart: Option<Runtime>,
+    watchdog: Option<Runtime>,
+    /// The runtime that has opened the replica.
+    caller: Option<Handle>,
+}
+
+impl Threads {
+    pub(crate) fn start() -> std::io::Result<Self> {
+        let start = |name: &str| Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
+        Ok(Self {
+            control: Some(start("raft")?),
+            apart: Some(start("raft-snapshots")?),
+            watchdog: Some(start("raft-watchdog")?),
+            caller: Handle::try_current().ok(),
+        })
+    }
+
+    /// The runtime of the Raft thread.
+    pub(crate) fn control(&self) -> Handle {
+        self.control.as_ref().expect("taken only at the end").handle().clone()
+    }
+
+    pub(crate) fn apart(&self) -> Handle {
+        self.apart.as_ref().expect("taken only at the end").handle().clone()
+    }
+
+    pub(crate) fn watchdog(&self) -> Handle {
+        self.watchdog.as_ref().expect("taken only at the end").handle().clone()
+    }
+
+    /// The runtime that serves clients.
+    pub(crate) fn api(&self) -> Handle {
+        self.caller.clone().unwrap_or_else(|| self.control())
+    }
+
+    /// Waits until the threads have ended. Must not be called on one of them, or where blocking is forbidden.
+    pub(crate) fn end(mut self) {
+        // Snapshots first: no new one starts while Raft shuts down.
+        for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
+            runtime.shutdown_timeout(END);
+        }
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
+            runtime.shutdown_background();
+        }
+    }
+}

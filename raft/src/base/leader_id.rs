@@ -1,0 +1,10 @@
+//! [`LeaderId`]: identifies one period in which one replica leads.
+
+use quilt_proto::ReplicaId;
+
+/// One leadership: a replica in a term. Each is unique.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
+pub struct LeaderId {
+    pub term: u64,
+    pub replica: ReplicaId,
+}

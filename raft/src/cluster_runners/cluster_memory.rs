@@ -1,0 +1,382 @@
+//! [`ClusterMemory`]: keeps the caches of the runners within the memory of the process.
+//!
+//! The memory that the process really uses decides *when* something is done, and an estimate only *to which* cluster.
+//! First the controllers of the largest cluster create nothing more, but still delete. If memory grows further, that
+//! cluster is *set aside*: its runners are dropped, and started again after a pause to see whether it fits.
+//! A follower sets it aside in the first step already: it serves nobody with these caches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use quilt_proto::Record;
+
+use crate::base::host::watch;
+use crate::base::types::TypeConfig;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// From this share of the limit on, the controllers of the largest cluster create nothing.
+const CROWDED_PERCENT: u64 = 70;
+/// From this share on, it is set aside.
+const FULL_PERCENT: u64 = 85;
+/// Freed memory stays in the process for a while, and is used again. So after a cluster was set aside, only growth by
+/// this share counts, unless the process has more than [`ALWAYS_PERCENT`].
+const GROWTH_PERCENT: u64 = 2;
+const ALWAYS_PERCENT: u64 = 93;
+/// If all caches together are estimated at less than this share, they are not the cause.
+const CACHES_PERCENT_MIN: u64 = 12;
+/// Memory is measured whenever the estimate of a cache has changed by this much.
+const CHECK_BYTES: u64 = 256 << 10;
+/// A cluster stays aside for this many times as long as it took to find that it does not fit, within bounds.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MIN: Duration = Duration::from_secs(20);
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The memory of one replica, shared by its controllers and its scheduler.
+pub struct ClusterMemory {
+    limit_bytes: u64,
+    used_bytes: Box<dyn Fn() -> Option<u64> + Send + Sync>,
+    caches: Mutex<Caches>,
+    /// The sum of all estimates, including the changes that are too small to be reported to `caches`.
+    estimated_bytes: AtomicU64,
+    set_aside: watch::Sender<()>,
+    /// The runners that exist, by their name.
+    pub(crate) runners: Family<[(&'static str, &'static str); 1], Gauge>,
+}
+
+#[derive(Default)]
+struct Caches {
+    /// The estimated bytes of each cluster that has any.
+    sizes: BTreeMap<String, u64>,
+    /// When each cluster that was set aside is tried again. It is here until it has been loaded.
+    aside: BTreeMap<String, Instant>,
+    /// The cluster whose controllers create nothing.
+    crowded: Option<String>,
+    /// The least that the process has used since a cluster was last set aside.
+    least_bytes: u64,
+    is_leading: bool,
+}
+
+impl ClusterMemory {
+    /// `used_bytes` measures the process.
+    #[must_use]
+    pub fn new(limit_bytes: u64, used_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            limit_bytes,
+            used_bytes: Box::new(used_bytes),
+            caches: Mutex::default(),
+            estimated_bytes: AtomicU64::new(0),
+            set_aside: watch::Sender::new(()),
+            runners: Family::default(),
+        })
+    }
+
+    /// Sets no cluster aside.
+    #[must_use]
+    pub fn unlimited() -> Arc<Self> {
+        Self::new(u64::MAX, || None)
+    }
+
+    const fn share(&self, percent: u64) -> u64 {
+        self.limit_bytes / 100 * percent
+    }
+
+    /// Measures the process, and decides about the largest cluster.
+    fn check(&self, now: Instant) {
+        let Some(used) = (self.used_bytes)() else { return };
+        let mut caches = self.caches.lock();
+        // The runners of a cluster that was just set aside may still be adding to their caches.
+        let is_stopping = caches.aside.iter().any(|(cluster, at)| now < *at && caches.sizes.contains_key(cluster));
+        caches.least_bytes = if is_stopping { used } else { caches.least_bytes.min(used) };
+        let has_grown = used > (caches.least_bytes + self.share(GROWTH_PERCENT)).min(self.share(ALWAYS_PERCENT));
+        let is_crowded = has_grown && !is_stopping && used > self.share(CROWDED_PERCENT);
+        let largest = if is_crowded { caches.largest(self.share(CACHES_PERCENT_MIN), now) } else { None };
+        match largest {
+            Some(cluster) if !caches.is_leading => {
+                tracing::warn!(
+                    cluster,
+                    used,
+                    limit = self.limit_bytes,
+                    "memory is short: this replica drops the indexes of a cluster, and has to load them if it is elected"
+                );
+                caches.aside.insert(cluster, now + PAUSE_MAX);
+                caches.least_bytes = used;
+                drop(caches);
+                self.set_aside.send_replace(());
+            }
+            Some(cluster) if used > self.share(FULL_PERCENT) => {
+                tracing::error!(
+                    cluster,
+                    used,
+                    limit = self.limit_bytes,
+                    "a cluster does not fit into memory: set aside"
+                );
+                let loading = caches.aside.get(&cluster).map_or(Duration::ZERO, |since| now - *since);
+                caches.aside.insert(cluster, now + (loading * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
+                (caches.crowded, caches.least_bytes) = (None, used);
+                drop(caches);
+                self.set_aside.send_replace(());
+            }
+            largest => caches.crowded = largest,
+        }
+    }
+
+    /// One sentence for each cluster that is not served as usual.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<String> {
+        self.check(TypeConfig::now());
+        let (caches, limit) = (self.caches.lock(), self.limit_bytes >> 20);
+        let aside = caches.aside.keys().filter(|_| caches.is_leading).map(|cluster| {
+            format!(
+                "cluster {cluster} does not fit into {limit} MiB of memory and is set aside: it has no controllers and no \
+                 scheduler until objects of it are deleted"
+            )
+        });
+        let crowded = caches.crowded.iter().filter(|cluster| !caches.aside.contains_key(*cluster)).map(|cluster| {
+            format!("cluster {cluster} nearly fills {limit} MiB of memory: its controllers create no objects")
+        });
+        aside.chain(crowded).collect()
+    }
+
+    /// The estimated size of the caches of all runners.
+    #[must_use]
+    pub fn estimated_bytes(&self) -> u64 {
+        self.estimated_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let (aside, crowded) = {
+            let caches = self.caches.lock();
+            (if caches.is_leading { caches.aside.len() } else { 0 }, usize::from(caches.crowded.is_some()))
+        };
+        let help = "Clusters without controllers and scheduler because they do not fit into the leader's memory";
+        registry.register("quiltd_clusters_set_aside", help, ConstGauge::new(aside));
+        let help = "Clusters whose controllers create no objects because the leader's memory is nearly full";
+        registry.register("quiltd_clusters_near_memory_limit", help, ConstGauge::new(crowded));
+        registry.register(
+            "quiltd_clusters_indexed",
+            "Clusters whose index this replica keeps in memory",
+            self.runners.clone(),
+        );
+    }
+
+    /// Whether the cluster must have no runners now.
+    pub(crate) fn is_aside(&self, cluster: &str, now: Instant) -> bool {
+        self.caches.lock().aside.get(cluster).is_some_and(|until| now < *until)
+    }
+
+    /// When the next cluster is tried again that is aside at `now`.
+    pub(crate) fn next_retry(&self, now: Instant) -> Option<Instant> {
+        self.caches.lock().aside.values().copied().filter(|until| now < *until).min()
+    }
+
+    /// Changes whenever a cluster is set aside, and when all are tried again.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.set_aside.subscribe()
+    }
+
+    /// Ends the alarm about a cluster that this replica has no reason to serve any more.
+    pub(crate) fn forget(&self, cluster: &str) {
+        self.caches.lock().aside.remove(cluster);
+    }
+
+    /// Leader and followers have different limits, so all clusters are tried again when the role changes.
+    pub(crate) fn set_leading(&self, is_leading: bool) {
+        let mut caches = self.caches.lock();
+        if caches.is_leading != is_leading {
+            (caches.is_leading, caches.crowded, caches.least_bytes) = (is_leading, None, 0);
+            let retried = std::mem::take(&mut caches.aside);
+            drop(caches);
+            self.set_aside.send_if_modified(|()| !retried.is_empty());
+        }
+    }
+}
+
+impl Caches {
+    /// The largest cluster with runners, but before it one that is being tried again.
+    fn largest(&self, total_min: u64, now: Instant) -> Option<String> {
+        let running = || self.sizes.iter().filter(|(cluster, _)| self.aside.get(*cluster).is_none_or(|at| *at <= now));
+        let largest = running().max_by_key(|(cluster, size)| (self.aside.contains_key(*cluster), **size));
+        largest
+            .filter(|_| running().map(|(_, size)| size).sum::<u64>() >= total_min)
+            .map(|(cluster, _)| cluster.clone())
+    }
+}
+
+/// The estimated size of one runner's cache. It counts until it is dropped.
+pub struct CacheSize {
+    memory: Arc<ClusterMemory>,
+    cluster: String,
+    bytes: u64,
+    /// What [`ClusterMemory`] knows of it.
+    reported: u64,
+}
+
+impl CacheSize {
+    pub(crate) fn new(memory: &Arc<ClusterMemory>, cluster: &str) -> Self {
+        Self { memory: Arc::clone(memory), cluster: cluster.to_owned(), bytes: 0, reported: 0 }
+    }
+
+    /// The cache has `after` in place of `before`.
+    pub fn replace(&mut self, before: Option<&Record>, after: Option<&Record>) {
+        self.set_bytes((self.bytes + after.map_or(0, estimate)).saturating_sub(before.map_or(0, estimate)));
+        if self.bytes.abs_diff(self.reported) >= CHECK_BYTES {
+            self.report();
+            self.memory.check(TypeConfig::now());
+        }
+    }
+
+    /// The cache is empty.
+    pub fn clear(&mut self) {
+        self.set_bytes(0);
+        self.report();
+    }
+
+    /// The whole cluster is in the cache. If it was being tried again, it fits.
+    pub fn note_loaded(&self) {
+        if !self.memory.is_aside(&self.cluster, TypeConfig::now())
+            && self.memory.caches.lock().aside.remove(&self.cluster).is_some()
+        {
+            tracing::warn!(cluster = self.cluster, "a cluster that was set aside fits into memory again");
+        }
+    }
+
+    /// Why the runner must not create objects now, if so.
+    #[must_use]
+    pub fn refuse_growth(&self) -> Option<String> {
+        self.memory.check(TypeConfig::now());
+        let is_crowded = self.memory.caches.lock().crowded.as_ref() == Some(&self.cluster);
+        let why =
+            "the cluster nearly fills the memory of the control plane: delete objects, or ask the operator for more";
+        is_crowded.then(|| why.to_owned())
+    }
+
+    fn set_bytes(&mut self, bytes: u64) {
+        // The addition wraps around as well, so a smaller size lowers the sum.
+        self.memory.estimated_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        self.bytes = bytes;
+    }
+
+    fn report(&mut self) {
+        let mut caches = self.memory.caches.lock();
+        let others = caches.sizes.remove(&self.cluster).unwrap_or(0) - self.reported;
+        if others + self.bytes > 0 {
+            caches.sizes.insert(self.cluster.clone(), others + self.bytes);
+        }
+        drop(caches);
+        self.reported = self.bytes;
+    }
+}
+
+impl Drop for CacheSize {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// The memory for a cached object, within a factor of a few. Many short strings, such as labels, cost far more than their
+/// bytes. Long ones are mostly not cached.
+fn estimate(record: &Record) -> u64 {
+    let quotes = memchr::memchr_iter(b'"', &record.value).count() as u64;
+    512 + 24 * quotes + record.value.len() as u64 / 4
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// 100 MiB of memory, and how many of them the process uses.
+    fn memory() -> (Arc<ClusterMemory>, Arc<AtomicU64>) {
+        let used = Arc::new(AtomicU64::new(0));
+        let measured = Arc::clone(&used);
+        let memory = ClusterMemory::new(100 * MIB, move || Some(measured.load(Ordering::Relaxed) * MIB));
+        memory.set_leading(true);
+        (memory, used)
+    }
+
+    #[test]
+    fn the_estimate_has_small_caches_until_they_are_dropped() {
+        let memory = ClusterMemory::unlimited();
+        let mut size = CacheSize::new(&memory, "small");
+
+        size.replace(None, Some(&Record::default()));
+        assert_eq!(memory.estimated_bytes(), 512);
+
+        drop(size);
+        assert_eq!(memory.estimated_bytes(), 0);
+    }
+
+    fn cache(memory: &Arc<ClusterMemory>, cluster: &str, mib: usize) -> CacheSize {
+        let mut size = CacheSize::new(memory, cluster);
+        size.replace(None, Some(&Record { value: vec![b'x'; mib << 22].into(), ..Record::default() }));
+        size
+    }
+
+    /// Only the largest cluster is stopped, and then set aside. Memory that it has left behind harms no other, and when
+    /// it is tried again, it goes before a larger one.
+    #[tokio::test]
+    async fn the_largest_cluster_gives_way() {
+        let (memory, used) = memory();
+        let large = cache(&memory, "large", 15);
+        let other = cache(&memory, "other", 13);
+        let refused = || [&large, &other].map(|cache| cache.refuse_growth().is_some());
+        used.store(69, Ordering::Relaxed);
+        assert_eq!((refused(), memory.alarms().len()), ([false, false], 0));
+        used.store(71, Ordering::Relaxed);
+        assert_eq!(refused(), [true, false]);
+        assert_eq!(
+            memory.alarms(),
+            ["cluster large nearly fills 100 MiB of memory: its controllers create no objects"]
+        );
+
+        used.store(86, Ordering::Relaxed);
+        assert!(memory.alarms()[0].starts_with("cluster large does not fit into 100 MiB"));
+        large.note_loaded();
+        drop(large);
+        let now = TypeConfig::now();
+        assert!(other.refuse_growth().is_none());
+        assert!(memory.is_aside("large", now));
+        assert!(!memory.is_aside("other", now));
+
+        let retry = memory.next_retry(now).expect("it is tried again");
+        used.store(40, Ordering::Relaxed);
+        let _loading = cache(&memory, "large", 1);
+        used.store(86, Ordering::Relaxed);
+        let found = retry + Duration::from_secs(5);
+        memory.check(found);
+        assert_eq!(memory.next_retry(found), Some(found + Duration::from_secs(50)));
+        assert!(!memory.is_aside("other", found));
+    }
+
+    /// A follower drops the caches that a leader would keep, raises no alarm for that, and loads them when it is elected.
+    #[tokio::test]
+    async fn a_follower_gives_way_earlier() {
+        let (memory, used) = memory();
+        memory.set_leading(false);
+        let _large = cache(&memory, "large", 15);
+        used.store(71, Ordering::Relaxed);
+        assert!(memory.alarms().is_empty());
+        assert!(memory.is_aside("large", TypeConfig::now()));
+        memory.set_leading(true);
+        assert!(memory.alarms()[0].contains("nearly fills"));
+        assert!(!memory.is_aside("large", TypeConfig::now()));
+    }
+
+    /// Small clusters stay when something else has taken the memory.
+    #[tokio::test]
+    async fn small_clusters_are_not_the_cause() {
+        let (memory, used) = memory();
+        let small = cache(&memory, "small", 5);
+        used.store(99, Ordering::Relaxed);
+        assert_eq!((small.refuse_growth(), memory.alarms()), (None, Vec::new()));
+    }
+}

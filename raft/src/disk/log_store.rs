@@ -1,0 +1,262 @@
+//! openraft's log storage on top of a [`LogEngine`]. Translates positions and payloads; the engine guarantees
+//! durability and order.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::{Stream, StreamExt, stream};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use openraft::{LogState, OptionalSend, RaftLogReader};
+use quilt_storage::{LogEngine, LogError, LogPosition};
+use tokio::sync::oneshot;
+
+use crate::base::codec;
+use crate::base::types::{Entry, LogId, TypeConfig, Vote, log_id};
+use crate::disk::Disk;
+
+/// Size limit of entries read at a time for replication and apply; openraft limits only their number.
+const READ_BYTES_MAX: u64 = 1 << 20;
+/// The same for a read that does not continue the previous one. A new leader finds the end of a follower's log by binary
+/// search, and each probe carries entries that the follower most likely has. No write is committed until then.
+const PROBE_BYTES_MAX: u64 = 16 << 10;
+
+/// The log as openraft sees it, which also serves as its reader. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct LogStore {
+    engine: Arc<dyn LogEngine>,
+    disk: Arc<Disk>,
+    /// Whether an append has failed. Until openraft has learned of that, the log may be shorter than it believes.
+    refused: Arc<AtomicBool>,
+    /// Where the last read for replication ended. Each follower has a reader of its own.
+    read_until: Option<u64>,
+}
+
+fn failed(error: &LogError) -> io::Error {
+    io::Error::other(error.to_string())
+}
+
+fn id(position: LogPosition) -> LogId {
+    log_id(position.term, position.index)
+}
+
+/// Completion of a write that nobody awaits. If it fails, the engine accepts no further write, so the next awaited call
+/// returns the error.
+fn report(what: &'static str) -> quilt_storage::Completion {
+    Box::new(move |result| {
+        if let Err(error) = result {
+            tracing::error!(%error, what, "log write failed");
+        }
+    })
+}
+
+impl LogStore {
+    pub(crate) fn new(engine: Arc<dyn LogEngine>, disk: Arc<Disk>) -> Self {
+        Self { engine, disk, refused: Arc::default(), read_until: None }
+    }
+
+    /// Wraps a completion so that the write counts as under way to the disk from now on.
+    fn timed(&self, done: impl FnOnce(Result<(), LogError>) + Send + 'static) -> quilt_storage::Completion {
+        let disk = Arc::clone(&self.disk);
+        let began = TypeConfig::now();
+        disk.pace.begin();
+        Box::new(move |result| {
+            disk.pace.end();
+            disk.latency.observe_since(began);
+            done(result);
+        })
+    }
+
+    /// First and one-past-last index of `range`; open ends are limited to the entries held.
+    fn range<R: RangeBounds<u64>>(&self, range: &R) -> Range<u64> {
+        let bounds = self.engine.bounds();
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index.saturating_add(1),
+            Bound::Unbounded => bounds.purged.map_or(0, |position| position.index + 1),
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index.saturating_add(1),
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => bounds.last.map_or(0, |position| position.index + 1),
+        };
+        start..end
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        R: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        // Apply may lag far: read its entries in chunks instead of as one vector.
+        let engine = Arc::clone(&self.engine);
+        let held = self.range(&..);
+        let mut range = self.range(&range);
+        // At the end of the log the stream just ends. Purged entries are not skipped: apply must never miss an entry,
+        // and the engine refuses a read with a gap.
+        let ends_early = range.end > held.end && self.refused.load(Ordering::Relaxed);
+        // openraft stops after a failed append. Until it does, it must not take the missing entries for applied.
+        let refused = ends_early.then(|| Err(io::Error::other("cannot read entries after a failed append")));
+        range.end = range.end.min(held.end);
+        stream::unfold(range, move |range| {
+            let engine = Arc::clone(&engine);
+            async move {
+                if range.is_empty() {
+                    return None;
+                }
+                let start = range.start;
+                let end = range.end;
+                match engine.read_limited(range, READ_BYTES_MAX) {
+                    Ok(records) => {
+                        let next = start + records.len() as u64;
+                        let entries = records.into_iter().map(|record| codec::from_record(record).map_err(Into::into));
+                        Some((entries.collect::<Vec<Result<Entry, io::Error>>>(), next..end))
+                    }
+                    Err(error) => Some((vec![Err(failed(&error))], end..end)),
+                }
+            }
+        })
+        .flat_map(stream::iter)
+        .chain(stream::iter(refused))
+        .boxed()
+    }
+
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> Result<Vec<Entry>, io::Error> {
+        // openraft may ask for purged entries, or for some not appended yet: return all entries of the range that
+        // exist, or an error.
+        let range = self.range(&range);
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let records = match self.engine.read(range.clone()) {
+            Err(LogError::Missing { first, end, .. }) => {
+                let held = range.start.max(first)..range.end.min(end);
+                if held.is_empty() {
+                    return Ok(Vec::new());
+                }
+                self.engine.read(held)
+            }
+            read => read,
+        };
+        let records = records.map_err(|error| failed(&error))?;
+        records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        let vote = self.engine.vote().map(|bytes| codec::decode_vote(&bytes)).transpose()?;
+        self.disk.note_vote(vote);
+        Ok(vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        if start >= end {
+            return Ok(Vec::new());
+        }
+        let bytes_max = if self.read_until == Some(start) { READ_BYTES_MAX } else { PROBE_BYTES_MAX };
+        let records = self.engine.read_limited(start..end, bytes_max).map_err(|error| failed(&error))?;
+        self.read_until = Some(start + records.len() as u64);
+        records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let bounds = self.engine.bounds();
+        Ok(LogState { last_purged_log_id: bounds.purged.map(id), last_log_id: bounds.last.map(id) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let (done, durable) = oneshot::channel();
+        let done = self.timed(move |result| {
+            // The receiver is dropped only when the replica has stopped.
+            let _ = done.send(result);
+        });
+        self.disk.begin_vote();
+        self.engine.save_vote(codec::encode_vote(vote), done);
+        match durable.await {
+            Ok(Ok(())) => {
+                self.disk.note_vote(Some(*vote));
+                Ok(())
+            }
+            Ok(Err(error)) => Err(failed(&error)),
+            Err(_) => Err(io::Error::other("the log dropped a vote")),
+        }
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        if let Some(committed) = committed {
+            self.engine.save_committed(codec::encode_log_id(&committed));
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
+        let committed = self.engine.committed().map(|bytes| codec::decode_log_id(&bytes)).transpose()?;
+        // The stored commit index is only a hint. Entries after the end of the log cannot be applied from here.
+        let last = self.engine.bounds().last.map(id);
+        Ok(committed.filter(|committed| Some(*committed) <= last))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let records = entries.into_iter().map(|entry| codec::to_record(&entry)).collect();
+        let refused = Arc::clone(&self.refused);
+        let done = self.timed(move |result| {
+            refused.fetch_or(result.is_err(), Ordering::Relaxed);
+            callback.io_completed(result.map_err(|error| failed(&error)));
+        });
+        self.engine.append(records, done);
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+        self.engine.truncate_after(last.map(|id| id.index), self.timed(report("truncate")));
+        Ok(())
+    }
+
+    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+        let position = LogPosition { index: upto.index, term: *upto.leader_id, leader: 0 };
+        self.engine.purge(position, report("purge"));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry as _;
+    use quilt_storage::LogRecord;
+
+    use super::*;
+    use crate::disk::parts::Parts;
+
+    /// Probes of a follower's log are small; replication that continues after one is not.
+    #[tokio::test]
+    async fn only_a_read_that_continues_is_large() {
+        let log = Parts::memory().log;
+        let blank = codec::to_record(&Entry::new_blank(log_id(1, 0)));
+        log.append((0..50_000).map(|index| LogRecord { index, ..blank.clone() }).collect(), report("append"));
+        let mut reader = LogStore::new(log, Arc::default());
+        let probed = reader.limited_get_log_entries(0, 20_000).await.expect("they are there").len() as u64;
+        assert!((1..=PROBE_BYTES_MAX).contains(&probed), "{probed}");
+        let continued = reader.limited_get_log_entries(probed, 20_000).await.expect("they are there").len() as u64;
+        assert!(continued > probed * 10, "{continued} after {probed}");
+        let again = reader.limited_get_log_entries(30_000, 50_000).await.expect("they are there").len() as u64;
+        assert_eq!(again, probed);
+    }
+}

@@ -1,0 +1,160 @@
+//! [`DiskWatch`]: measures the disk all the time, and acts on what [`super::disk_policy`] decides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::type_config::TypeConfigExt;
+use quilt_storage::LogEngine;
+
+use super::disk_policy::{RecentSyncs, Slowness, Voter};
+use crate::apply::state_machine::Raft;
+use crate::base::duration::millis;
+use crate::base::types::{Metrics, TypeConfig};
+use crate::disk::pace::SLOT;
+use crate::disk::space::Measurement;
+use crate::disk::{Disk, Instant};
+use crate::election::{Lease, priority};
+use crate::leader::membership::Membership;
+use crate::transport::Peers;
+use crate::transport::liveness::{alive, matched_index};
+
+/// A replica whose disk is slow, or has less room than another's, starts an election only after this many times the
+/// usual time without a leader: by then no other replica will.
+const RELUCTANCE: u32 = 4;
+
+/// What the watch measures and controls.
+pub(crate) struct DiskWatch {
+    pub(crate) id: u64,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) log: Arc<dyn LogEngine>,
+    pub(crate) raft: Raft,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) lease: Arc<Lease>,
+    pub(crate) membership: Arc<Membership>,
+    /// A sync that takes longer than this is slow.
+    pub(crate) slow: Duration,
+    /// Longest time without a leader before an ordinary replica starts an election.
+    pub(crate) election: Duration,
+    /// A disk on which nothing becomes durable for this long has stalled for good.
+    pub(crate) stalled: Duration,
+}
+
+impl DiskWatch {
+    /// Watches until the disk has stalled, and returns a description.
+    pub(crate) async fn run(self) -> String {
+        let mut recent = RecentSyncs::default();
+        let mut slowness = Slowness::new(self.slow);
+        let mut reluctance = Reluctance { leader_seen_at: TypeConfig::now(), campaigns: true };
+        loop {
+            let slot = self.disk.pace.sample(TypeConfig::now(), self.log.syncs());
+            if slot.stuck >= self.stalled {
+                return format!(
+                    "the disk with the log has stalled: nothing has become durable for {} s; check the disk and its host",
+                    slot.stuck.as_secs()
+                );
+            }
+            recent.push(slot.sync);
+            let was_slow = slowness.is_slow();
+            let room = self.disk.space.room();
+            // Compare only when the disk may be slow.
+            if was_slow || recent.fastest().is_some_and(|sync| sync >= self.slow) {
+                let metrics = self.raft.metrics().borrow_watched().clone();
+                let voters = self.others(&metrics);
+                slowness.update(&recent, &voters);
+                self.log_change(was_slow, slowness.is_slow(), &recent, &voters);
+                if !self.disk.handed_over_lately()
+                    && let Some(to) = slowness.successor(&recent, room, &voters)
+                {
+                    self.hand_over(&metrics, to, &recent).await;
+                }
+            }
+            self.disk.record(recent.median(), slowness.is_slow());
+            let campaigns_last =
+                priority::campaigns_last(&self.disk, &self.raft.metrics().borrow_watched(), &self.peers);
+            self.hold_back(campaigns_last, &mut reluctance);
+            self.note_other_disks();
+            TypeConfig::sleep(SLOT).await;
+        }
+    }
+
+    /// Every voter has to store what the leader accepts. One that does not answer holds nothing back.
+    fn note_other_disks(&self) {
+        let voters: Vec<u64> = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let reports = voters.into_iter().filter_map(|id| self.peers.fresh_report(id));
+        self.disk.space.note_others(reports.filter_map(|report| {
+            Some(Measurement { room: report.room?, spare_bytes: report.spare_bytes.unwrap_or(u64::MAX) })
+        }));
+    }
+
+    /// The other voters, as far as this replica knows them.
+    fn others(&self, metrics: &Metrics) -> Vec<Voter> {
+        let last = metrics.last_log_index.unwrap_or(0);
+        let others = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
+        others
+            .map(|id| {
+                let report = self.peers.fresh_report(id);
+                Voter {
+                    id,
+                    sync: report.as_ref().and_then(|report| report.sync),
+                    is_slow: report.as_ref().is_some_and(|report| report.disk_is_slow),
+                    room: report.as_ref().and_then(|report| report.room),
+                    answers: alive(metrics, &self.peers, id) && report.is_none_or(|it| it.linked_voters != Some(0)),
+                    lag_entries: matched_index(metrics, id).map_or(u64::MAX, |matched| last.saturating_sub(matched)),
+                }
+            })
+            .collect()
+    }
+
+    fn log_change(&self, was_slow: bool, is_slow: bool, recent: &RecentSyncs, voters: &[Voter]) {
+        let sync_ms = recent.median().map(millis);
+        if is_slow && !was_slow {
+            let best_ms = voters.iter().filter_map(|voter| voter.sync).min().map(millis);
+            tracing::warn!(sync_ms, best_ms, "the disk is slow: this replica should not lead while another one can");
+        } else if was_slow && !is_slow {
+            tracing::info!(sync_ms, "the disk is fast again");
+        }
+    }
+
+    /// Transfers leadership, if this replica leads and no membership change is under way.
+    async fn hand_over(&self, metrics: &Metrics, to: u64, recent: &RecentSyncs) {
+        let leads = metrics.current_leader == Some(self.id) && metrics.state == openraft::ServerState::Leader;
+        if !leads || metrics.membership_config.get_joint_config().len() > 1 {
+            return;
+        }
+        let sync_ms = recent.median().map(millis);
+        let handing_over = self.membership.hand_over_unless_busy(to, || {
+            tracing::warn!(to, sync_ms, "the disk is slow: handing leadership over");
+            self.disk.begin_handover();
+        });
+        // If that replica does not take over, an election decides: this one sends no more heartbeats.
+        handing_over.await;
+    }
+
+    /// Lets other replicas start an election first while their disks are better.
+    fn hold_back(&self, campaigns_last: bool, reluctance: &mut Reluctance) {
+        if !campaigns_last && reluctance.campaigns {
+            return;
+        }
+        let now = TypeConfig::now();
+        // Only heartbeats show that there is a leader: the last known one may have restarted and no longer lead,
+        // although it answers. This replica may have the most complete log, so that no other can be elected.
+        let leads = self.raft.server_metrics().borrow_watched().state == openraft::ServerState::Leader;
+        let timeout = self.election * RELUCTANCE;
+        if leads || self.disk.followed_within(timeout) {
+            reluctance.leader_seen_at = now;
+        }
+        let campaigns = !campaigns_last || now >= reluctance.leader_seen_at + timeout;
+        if campaigns != reluctance.campaigns {
+            reluctance.campaigns = campaigns;
+            self.lease.allow_campaign(campaigns);
+        }
+    }
+}
+
+/// Whether this replica starts elections by itself.
+struct Reluctance {
+    /// When there last was a leader.
+    leader_seen_at: Instant,
+    campaigns: bool,
+}

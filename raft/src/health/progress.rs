@@ -1,0 +1,248 @@
+//! [`ProgressWatch`]: whether writes make progress, and whether the others would do better without this leader.
+//!
+//! Heartbeats and reads are small. They pass a link that drops large packets, and a disk that hangs. So once a second each
+//! replica looks at what has become of real writes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::type_config::TypeConfigExt;
+
+use crate::apply::requests::Requests;
+use crate::apply::state_machine::Raft;
+use crate::base::types::{Metrics, TypeConfig};
+use crate::leader::membership::{Membership, Obstacle};
+use crate::request::contact::{Health, STEP, STEPS};
+use crate::state::applied::Applied;
+use crate::transport::liveness::{alive, matched_index};
+use crate::transport::{PeerReport, Peers};
+
+/// While entries are still moving to the followers, commits count as stalled only after this many steps.
+const MOVING_STALLS_AFTER: u32 = 12;
+/// The leader gives way after this many. The largest entry takes 45 s at the supported bandwidth.
+const MOVING_ENDS_AFTER: u32 = 60;
+/// A step with slow reads outweighs this many without: each read that ends interrupts the complaint.
+const SLOW_READS_WEIGHT: u32 = 2;
+
+/// A leader that has given way leads again if nobody is elected within this many steps. It may have the only log that can win.
+const RESUME_AFTER: u32 = 2 * STEPS;
+
+/// Where the first entry is that is not committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Pending {
+    #[default]
+    Nothing,
+    /// A majority waits for its disks, or for a snapshot. Another leader would wait as well, and send its snapshot anew.
+    Received,
+    Moving,
+    Stuck,
+}
+
+/// What a leader sees at one step.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    committed: u64,
+    applied: u64,
+    pending: Pending,
+    /// The other voters that answer are a majority.
+    is_replaceable: bool,
+    /// A majority has applied more than the leader.
+    is_overtaken: bool,
+    has_slow_reads: bool,
+}
+
+/// For how many steps each kind of work of a leader has stood still.
+#[derive(Default)]
+struct Standstill {
+    last: Sample,
+    uncommitted: u32,
+    stuck: u32,
+    unapplied: u32,
+    slow_reads: u32,
+}
+
+const fn count_while(steps: u32, condition: bool) -> u32 {
+    if condition { steps.saturating_add(1) } else { 0 }
+}
+
+impl Standstill {
+    fn add_sample(&mut self, now: Sample) {
+        let waits = now.pending != Pending::Nothing && now.committed == self.last.committed;
+        self.uncommitted = count_while(self.uncommitted, waits);
+
+        let is_stuck =
+            now.pending == Pending::Stuck || now.pending == Pending::Moving && self.uncommitted > MOVING_ENDS_AFTER;
+        self.stuck = count_while(self.stuck, waits && is_stuck && now.is_replaceable);
+        self.unapplied = count_while(self.unapplied, now.is_overtaken && now.applied == self.last.applied);
+
+        // Reads also wait behind a large entry, which a new leader would have to send again.
+        let counts = now.has_slow_reads && now.is_replaceable && !(waits && now.pending == Pending::Moving);
+        self.slow_reads = if counts { self.slow_reads + SLOW_READS_WEIGHT } else { self.slow_reads.saturating_sub(1) };
+        self.last = now;
+    }
+
+    fn commits_stall(&self) -> bool {
+        self.uncommitted >= if self.last.pending == Pending::Moving { MOVING_STALLS_AFTER } else { STEPS }
+    }
+
+    fn find_obstacle(&self) -> Option<Obstacle> {
+        let steps = [
+            (Obstacle::Replication, self.stuck),
+            (Obstacle::Apply, self.unapplied),
+            (Obstacle::Reads, self.slow_reads / SLOW_READS_WEIGHT),
+        ];
+        steps.into_iter().find(|(_, steps)| *steps >= STEPS).map(|(obstacle, _)| obstacle)
+    }
+}
+
+pub(crate) struct ProgressWatch {
+    pub(crate) raft: Raft,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) health: Arc<Health>,
+}
+
+impl ProgressWatch {
+    /// Runs until the replica stops.
+    pub(crate) async fn run(self) {
+        let mut standstill = Standstill::default();
+        let mut term = 0;
+        let mut unforwarded: u32 = 0;
+        let mut stepped_down = None;
+        loop {
+            TypeConfig::sleep(STEP).await;
+            let metrics = self.raft.metrics().borrow_watched().clone();
+
+            if std::mem::replace(&mut term, metrics.current_term) != metrics.current_term {
+                standstill = Standstill::default();
+                unforwarded = 0;
+                stepped_down = None;
+            }
+
+            // The count falls slowly, because a client pauses before it repeats a write that blocks the connection.
+            unforwarded = if self.cannot_forward(&metrics) {
+                (unforwarded + 1).min(STEPS + 2)
+            } else {
+                unforwarded.saturating_sub(1)
+            };
+            self.health.forwarding_stalls.store(unforwarded >= STEPS, Ordering::Relaxed);
+
+            let leads = metrics.state == ServerState::Leader;
+            standstill.add_sample(if leads { self.take_sample(&metrics) } else { Sample::default() });
+            self.health.commits_stall.store(standstill.commits_stall(), Ordering::Relaxed);
+
+            stepped_down = match stepped_down {
+                None => {
+                    standstill.find_obstacle().is_some_and(|obstacle| self.membership.step_down(obstacle)).then_some(0)
+                }
+                Some(RESUME_AFTER) => {
+                    self.membership.resume_leading(term);
+                    standstill = Standstill {
+                        last: standstill.last,
+                        uncommitted: standstill.uncommitted,
+                        ..Standstill::default()
+                    };
+                    None
+                }
+                Some(steps) => Some(steps + 1),
+            };
+        }
+    }
+
+    /// Whether writes do not reach a leader that answers reads.
+    fn cannot_forward(&self, metrics: &Metrics) -> bool {
+        let Some(leader) = metrics.current_leader.filter(|_| self.health.contact.borrow().has_leader()) else {
+            return false;
+        };
+
+        let fails = self.requests.any() && self.health.forwarding_fails.load(Ordering::Relaxed);
+        fails || self.requests.to_register().is_some() || self.peers.undialable().contains(&leader)
+    }
+
+    fn take_sample(&self, metrics: &Metrics) -> Sample {
+        let committed = metrics.cluster_committed.as_ref().map_or(0, |id| id.index);
+        let applied = self.applied.mark().index;
+
+        let voters = || metrics.membership_config.voter_ids();
+        let quorum = voters().count() / 2 + 1;
+        let answering = voters().filter(|id| alive(metrics, &self.peers, *id));
+        let others: Vec<_> = answering.filter_map(|id| Some((id, self.peers.fresh_report(id)?))).collect();
+        let count = |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, it)| holds(*id, it)).count();
+
+        // The follower waits for its disk or for a snapshot. Release 0.4.0 does not say.
+        let is_busy = |report: &PeerReport| {
+            report.health.is_syncing || report.health.last_log_id.is_none_or(|last| Some(last) < metrics.purged)
+        };
+        let has_received = |id, report: &PeerReport| matched_index(metrics, id) > Some(committed) || is_busy(report);
+        let pending = if metrics.last_log_index <= Some(committed) {
+            Pending::Nothing
+        } else if 1 + count(&has_received) >= quorum {
+            Pending::Received
+        } else if 1 + count(&|id, report| has_received(id, report) || self.peers.link(id).is_moving()) >= quorum {
+            Pending::Moving
+        } else {
+            Pending::Stuck
+        };
+
+        Sample {
+            committed,
+            applied,
+            pending,
+            is_replaceable: others.len() >= quorum,
+            is_overtaken: count(&|_, report| report.applied_index > applied) >= quorum,
+            has_slow_reads: count(&|_, report| report.health.leader_is_slow) >= quorum,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first step at which commits stall, and the first at which the leader gives way.
+    fn judge(sample: impl Fn(u64) -> Sample) -> (Option<u64>, Option<(u64, Obstacle)>) {
+        let mut standstill = Standstill::default();
+        let mut stalls = None;
+        for step in 1..100 {
+            standstill.add_sample(sample(step));
+            stalls = stalls.or_else(|| standstill.commits_stall().then_some(step));
+            if let Some(obstacle) = standstill.find_obstacle() {
+                return (stalls, Some((step, obstacle)));
+            }
+        }
+        (stalls, None)
+    }
+
+    fn sample(pending: Pending) -> Sample {
+        Sample { pending, is_replaceable: true, ..Sample::default() }
+    }
+
+    #[test]
+    fn a_leader_gives_way_only_if_another_could_commit() {
+        assert_eq!(judge(|_| sample(Pending::Nothing)), (None, None));
+        assert_eq!(judge(|committed| Sample { committed, ..sample(Pending::Stuck) }), (None, None));
+        assert_eq!(judge(|_| sample(Pending::Stuck)), (Some(5), Some((5, Obstacle::Replication))));
+        assert_eq!(judge(|_| sample(Pending::Moving)), (Some(12), Some((65, Obstacle::Replication))));
+        assert_eq!(judge(|_| sample(Pending::Received)), (Some(5), None));
+        assert_eq!(judge(|_| Sample { is_replaceable: false, ..sample(Pending::Stuck) }), (Some(5), None));
+    }
+
+    #[test]
+    fn a_leader_may_apply_late_but_not_stand_still() {
+        let overtaken = Sample { is_overtaken: true, ..sample(Pending::Nothing) };
+        assert_eq!(judge(|applied| Sample { applied, ..overtaken }).1, None);
+        assert_eq!(judge(|_| overtaken).1, Some((5, Obstacle::Apply)));
+    }
+
+    #[test]
+    fn slow_reads_count_when_they_recur() {
+        let slow_every = |steps| judge(|step| Sample { has_slow_reads: step % steps == 0, ..sample(Pending::Nothing) });
+        assert_eq!(slow_every(1).1, Some((5, Obstacle::Reads)));
+        assert_eq!(slow_every(2).1, Some((18, Obstacle::Reads)));
+        assert_eq!(slow_every(3).1, None);
+    }
+}

@@ -1,0 +1,58 @@
+//! Watches the threads of a replica from a thread that never touches the disk.
+//!
+//! The Raft thread applies small entries and asks for free space, so it hangs when the disk does. All other checks of health
+//! run there, and would keep their last result.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::type_config::TypeConfigExt;
+
+use crate::base::host::{Handle, JoinHandle};
+use crate::base::types::TypeConfig;
+use crate::request::contact::{Contact, Health, STEP, STEPS};
+
+/// Gives a runtime an empty task once a step, and counts the steps for which it has not run.
+struct Probe {
+    runtime: Handle,
+    task: JoinHandle<()>,
+    missed: u32,
+}
+
+impl Probe {
+    fn start(runtime: Handle) -> Self {
+        Self { task: runtime.spawn(async {}), runtime, missed: 0 }
+    }
+
+    fn count_missed_steps(&mut self) -> u32 {
+        if futures::FutureExt::now_or_never(&mut self.task).is_some() {
+            self.task = self.runtime.spawn(async {});
+            self.missed = 0;
+        } else {
+            self.missed = self.missed.saturating_add(1);
+        }
+        self.missed
+    }
+}
+
+/// Watches until the Raft thread has not run for `limit`, and returns a description. A suspension of the whole process
+/// counts as one step.
+pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>, limit: Duration) -> String {
+    let mut raft = Probe::start(raft);
+    let mut api = Probe::start(api);
+    loop {
+        TypeConfig::sleep(STEP).await;
+
+        // Such a replica answers no probe, so only its peers need to be told.
+        health.api_hangs.store(api.count_missed_steps() >= STEPS, Ordering::Relaxed);
+
+        let missed = raft.count_missed_steps();
+        if missed >= STEPS {
+            health.publish(Contact::Hung);
+        }
+        if STEP * missed >= limit {
+            return format!("the Raft thread has stalled: it has not run for {limit:?}; check the disk and its host");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! [`Levels`]: the feature levels that the members support, the check that keeps out replicas that support too little,
+//! and the leader's step to a higher level.
+//!
+//! The step is a command that earlier releases cannot read. So it enters the log only after every member, learners
+//! included, has just confirmed that it supports the new level, and no member is added meanwhile.
+//! `quilt_state::feature` defines what a level changes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::type_config::TypeConfigExt;
+use quilt_proto::{FeatureLevel, command};
+
+use crate::base::error::AdminError;
+use crate::base::host::{Handle, watch};
+use crate::base::types::TypeConfig;
+use crate::election::leadership::Leadership;
+use crate::leader::membership::Membership;
+use crate::request::proposer::Proposer;
+use crate::state::applied::Applied;
+use crate::transport::Peers;
+
+/// How often the leader checks whether the members support more than the level in force.
+const TICK: Duration = Duration::from_secs(1);
+/// Time limit for the command to be applied; the next round retries.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// A release that supports every level this one can raise to.
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// While it is set, this replica does not raise the level.
+#[derive(Clone, Debug, Default)]
+pub struct LevelHold(Arc<AtomicBool>);
+
+impl LevelHold {
+    pub fn set(&self, is_held: bool) {
+        self.0.store(is_held, Ordering::SeqCst);
+    }
+
+    #[must_use]
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+/// What this replica knows about the feature levels that replicas support.
+pub(crate) struct Levels {
+    pub(crate) id: u64,
+    /// The highest level this replica supports.
+    pub(crate) supported: u32,
+    pub(crate) hold: LevelHold,
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) peers: Arc<Peers>,
+    /// The replica's own runtime, which owns the connections.
+    pub(crate) control: Handle,
+}
+
+impl Levels {
+    fn in_force(&self) -> u32 {
+        self.applied.mark().feature_level
+    }
+
+    /// Refuses a replica that answers at its address but supports less than the level in force: it could not read the
+    /// log. One that is not running yet is checked when it is promoted to voter.
+    pub(crate) async fn admit(self: &Arc<Self>, id: u64, address: &str) -> Result<(), AdminError> {
+        if self.in_force() == 0 {
+            return Ok(());
+        }
+        let levels = Arc::clone(self);
+        let at = address.to_owned();
+        let asked = self.control.spawn(async move { levels.peers.feature_level_at(id, &at).await }).await;
+        self.check(id, asked.map_err(|_| AdminError::Stopped)?)
+    }
+
+    /// The same check for a member, by its last report.
+    pub(crate) fn admit_member(&self, id: u64) -> Result<(), AdminError> {
+        self.check(id, self.peers.report(id).map(|report| report.feature_level))
+    }
+
+    fn check(&self, id: u64, supports: Option<u32>) -> Result<(), AdminError> {
+        let level = self.in_force();
+        match supports {
+            Some(supported) if supported < level => Err(AdminError::Refused(refusal(id, supported, level))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Raises the level whenever this replica leads and every member supports a higher one, up to the highest this
+    /// release knows.
+    pub(crate) async fn keep_raised(
+        &self,
+        membership: Arc<Membership>,
+        proposer: Arc<Proposer>,
+        mut leadership: watch::Receiver<Leadership>,
+    ) {
+        while self.in_force() < self.supported {
+            if leadership.wait_for(|now| now.held().is_some()).await.is_err() {
+                return;
+            }
+            if self.hold.is_set() || !self.raise(&membership, &proposer).await {
+                TypeConfig::sleep(TICK).await;
+            }
+        }
+    }
+
+    /// Raises the level by one step if every member supports it.
+    async fn raise(&self, membership: &Membership, proposer: &Proposer) -> bool {
+        let in_force = self.in_force();
+        let reported =
+            |id| if id == self.id { Some(self.supported) } else { Some(self.peers.report(id)?.feature_level) };
+        if membership.members().into_iter().map(reported).min().flatten().is_none_or(|lowest| lowest <= in_force) {
+            return false;
+        }
+        // A report may come from the member's previous process. Only what each member says now counts.
+        let _no_member_is_added = membership.turn().await;
+        let asked = membership.members().into_iter().map(|id| async move {
+            if id == self.id { Some(self.supported) } else { self.peers.feature_level(id).await }
+        });
+        let level = match join_all(asked).await.into_iter().min().flatten() {
+            Some(lowest) if lowest > in_force && !self.hold.is_set() => lowest,
+            _ => return false,
+        };
+        let raised = FeatureLevel { level, release: RELEASE.to_owned() };
+        let Ok(done) = proposer.command(command::Kind::RaiseFeatureLevel(raised)) else { return false };
+        let done = matches!(TypeConfig::timeout(COMMAND_TIMEOUT, done).await, Ok(Ok(true)));
+        if done {
+            tracing::info!(level, "raised the feature level: every member supports it");
+        }
+        done
+    }
+}
+
+/// Explains why a replica that supports less than the level in force cannot join.
+#[must_use]
+pub fn refusal(id: impl std::fmt::Display, supported: u32, level: u32) -> String {
+    format!(
+        "replica {id} supports feature level {supported}, and this control plane is at level {level}: \
+         install the release of quiltd there that the other replicas run"
+    )
+}

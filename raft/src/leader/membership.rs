@@ -1,0 +1,504 @@
+//! Membership changes on the leader, one at a time: adding a learner, promoting it once it has caught up, demoting and
+//! removing voters. Refuses what would cost the quorum.
+//!
+//! openraft adds or removes one voter with a single entry (Raft dissertation, section 4.1). Leaders of 0.3.0 and before use
+//! joint consensus (section 4.3 of the dissertation), and may leave a change half done. This module adds the order of the
+//! steps and the checks that protect the operator.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::type_config::TypeConfigExt;
+use quilt_proto::ReplicaId;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::apply::state_machine::Raft;
+use crate::base::duration::millis;
+use crate::base::error::{AdminError, SilentVoter, UnsafeChange};
+use crate::base::host::watch;
+use crate::base::peer::Member;
+use crate::base::types::{Metrics, Node, TypeConfig};
+use crate::disk::Disk;
+use crate::disk::space::Room;
+use crate::election::leadership::Leadership;
+use crate::leader::feature_level::Levels;
+use crate::transport::Peers;
+use crate::transport::liveness::{alive, has_answered_since, last_contact_ms, matched_index};
+use crate::transport::reach::Reach;
+
+const LEFT_BEHIND: &str = "it does not keep up with the log";
+
+/// How long after a change of leader a half-finished change of the previous one is completed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(5);
+/// How long to wait for the next leader's first answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How long a change waits for the voters that it relies on to receive what is committed. They go on with that after a refusal.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+
+/// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+const TIMES_SLOWER: u32 = 3;
+/// Within this time the voters have dialled a learner that runs, and have reported it.
+const LINKS_WITHIN: Duration = Duration::from_secs(5);
+const LINKS_POLL: Duration = Duration::from_millis(250);
+
+/// Outcome of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Changed {
+    /// The replica with this id is in the requested state.
+    Done(u64),
+    /// This replica must give up leadership first and has asked another one to take over: retry there.
+    Moved,
+}
+
+/// Changes the membership, on the leader.
+pub(crate) struct Membership {
+    id: u64,
+    raft: Raft,
+    peers: Arc<Peers>,
+    disk: Arc<Disk>,
+    levels: Arc<Levels>,
+    /// The latest term whose leadership this replica has transferred.
+    transferred_term: watch::Sender<u64>,
+    /// Serializes the changes: openraft refuses one while another is under way.
+    turn: Mutex<()>,
+}
+
+type Written =
+    Result<openraft::raft::ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
+
+impl Membership {
+    pub(crate) fn new(
+        id: u64,
+        raft: Raft,
+        peers: Arc<Peers>,
+        disk: Arc<Disk>,
+        levels: Arc<Levels>,
+        transferred_term: watch::Sender<u64>,
+    ) -> Self {
+        Self { id, raft, peers, disk, levels, transferred_term, turn: Mutex::default() }
+    }
+
+    /// Blocks membership changes until the guard is dropped.
+    pub(crate) async fn turn(&self) -> MutexGuard<'_, ()> {
+        self.turn.lock().await
+    }
+
+    /// All members, learners included.
+    pub(crate) fn members(&self) -> Vec<u64> {
+        self.metrics().membership_config.nodes().map(|(id, _)| *id).collect()
+    }
+
+    fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Adds a replica as a learner. It need not be running yet.
+    pub(crate) async fn add_learner(&self, member: Member) -> Result<Changed, AdminError> {
+        let Member { id, address } = member;
+        let _turn = self.turn.lock().await;
+        if let Some(known) = self.metrics().membership_config.get_node(&id) {
+            return if known.addr == address {
+                Ok(Changed::Done(id)) // repeating it is safe
+            } else {
+                Err(AdminError::Refused(format!("replica {id} is already a member, with address {}", known.addr)))
+            };
+        }
+        self.levels.admit(id, &address).await?;
+        written(self.raft.add_learner(id, Node::new(address), false).await)?;
+        Ok(Changed::Done(id))
+    }
+
+    /// Promotes a learner to voter once it has stored everything that the leader's log held at the time of the request.
+    /// It must also answer now: a voter that is down can leave the others without a majority. And it must be
+    /// fit to vote.
+    pub(crate) async fn promote(&self, id: u64, timeout: Duration) -> Result<Changed, AdminError> {
+        self.must_know(id)?;
+        self.levels.admit_member(id)?;
+        let asked = TypeConfig::now();
+        self.caught_up(id, timeout).await?;
+
+        // The voters' reports about a learner that has just started are from the time when it was down.
+        let links_due = (asked + timeout).min(TypeConfig::now() + LINKS_WITHIN);
+        while let Err(refusal) = self.refuse_if_unfit(id).await {
+            if self.describe_broken_link(id).is_none() || TypeConfig::now() >= links_due {
+                return Err(refusal);
+            }
+            TypeConfig::sleep(LINKS_POLL).await;
+        }
+
+        let _turn = self.turn.lock().await;
+        self.must_know(id)?;
+        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), FormerVoter::Stays).await?;
+        Ok(Changed::Done(id))
+    }
+
+    /// Refuses a learner that would stop or slow down the others as a voter.
+    async fn refuse_if_unfit(&self, id: u64) -> Result<(), AdminError> {
+        let voters = current_voters(&self.metrics());
+        if voters.contains(&id) {
+            return Ok(());
+        }
+        let silent = || AdminError::Timeout(format!("replica {id} does not answer the leader"));
+        let report = self.peers.ask_report(id).await.ok_or_else(silent)?;
+        let slow = SLOW_SYNC.max(self.disk.sync().unwrap_or_default() * TIMES_SLOWER);
+        let why = if report.room > Some(Room::Enough) {
+            "its disk has less room than the reserve, so that new objects would be refused: make room on it".to_owned()
+        } else if let Some(sync) = report.sync.filter(|sync| *sync >= slow) {
+            format!("a sync of its log takes {} ms, which writes would have to wait for: check its disk", millis(sync))
+        } else if let Some(link) = self.describe_broken_link(id) {
+            link
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Refused(format!("replica {id} cannot become a voter: {why}")))
+    }
+
+    /// Describes a link between a learner and a voter that one of them cannot open.
+    fn describe_broken_link(&self, id: u64) -> Option<String> {
+        let metrics = self.metrics();
+        let voters = current_voters(&metrics);
+        let reach = Reach::of(&metrics, &self.peers);
+
+        let with_voter =
+            |(from, to): &(u64, u64)| *from == id && voters.contains(to) || *to == id && voters.contains(from);
+        reach.broken_links().find(with_voter).map(|link| reach.describe(link))
+    }
+
+    /// Demotes a voter to learner.
+    pub(crate) async fn demote(&self, id: u64) -> Result<Changed, AdminError> {
+        self.retire_voter(id, FormerVoter::Stays).await
+    }
+
+    /// Removes a replica permanently.
+    pub(crate) async fn remove(&self, id: u64) -> Result<Changed, AdminError> {
+        if self.metrics().membership_config.get_node(&id).is_none() {
+            return Ok(Changed::Done(id)); // removed already: repeating it is safe
+        }
+        self.retire_voter(id, FormerVoter::Leaves).await
+    }
+
+    async fn retire_voter(&self, id: u64, then: FormerVoter) -> Result<Changed, AdminError> {
+        let _turn = self.turn.lock().await;
+        self.must_know(id)?;
+        let metrics = self.metrics();
+        let voters = current_voters(&metrics);
+        if !voters.contains(&id) && metrics.membership_config.get_joint_config().len() < 2 {
+            if matches!(then, FormerVoter::Leaves) {
+                self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), then).await?;
+            }
+            return Ok(Changed::Done(id));
+        }
+
+        let Majority { reachable, needed } = find_majority_without(&metrics, &self.peers, &voters, id)?;
+        if let Some(voter) = self.find_lagging_voter(&reachable, needed).await {
+            return Err(AdminError::Refused(format!(
+                "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; retry once it has \
+                 caught up, or repair or remove it first"
+            )));
+        }
+
+        if id == self.id {
+            // The next leader completes the change: a leader that removes itself would leave the others to an election.
+            self.hand_over(&metrics, None, FullDisk::Accepted).await?;
+            return Ok(Changed::Moved);
+        }
+        self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), then).await?;
+        if matches!(then, FormerVoter::Leaves) && self.metrics().membership_config.get_node(&id).is_some() {
+            // An earlier change was abandoned half-way and left the replica as a learner.
+            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), then).await?;
+        }
+        Ok(Changed::Done(id))
+    }
+
+    /// Waits until `needed` of these voters have stored what is committed now. If that fails, returns one that has not.
+    /// Answers to heartbeats do not show this: they also get through a link that drops large packets.
+    async fn find_lagging_voter(&self, voters: &[u64], needed: usize) -> Option<u64> {
+        let committed = self.metrics().cluster_committed.map(|id| id.index);
+        let find_lagging = |metrics: &Metrics| {
+            // A replica that no longer leads cannot tell, and cannot make the change either.
+            metrics.replication.as_ref()?;
+            let mut lagging = voters.iter().filter(|id| **id != self.id && matched_index(metrics, **id) < committed);
+            lagging.nth(voters.len().saturating_sub(needed)).copied()
+        };
+
+        let is_decided = |metrics: &Metrics| {
+            let may_catch_up = voters.iter().filter(|id| !is_left_behind(metrics, &self.peers, **id));
+            find_lagging(metrics).is_none() || may_catch_up.count() < needed
+        };
+        let waited = self.raft.wait(Some(CATCH_UP_WITHIN)).metrics(is_decided, "the voters have caught up").await;
+        find_lagging(&waited.unwrap_or_else(|_| self.metrics()))
+    }
+
+    /// Transfers leadership to a voter, or to the best one when none is named.
+    pub(crate) async fn transfer(&self, to: Option<u64>, full: FullDisk) -> Result<Changed, AdminError> {
+        let _turn = self.turn.lock().await;
+        if let Some(to) = to {
+            self.must_know(to)?;
+            // A replica that has just started gets time for its first answer, and an old answer of one that has just
+            // stopped must not count.
+            let asked = TypeConfig::now();
+            let has_answered = |metrics: &Metrics| {
+                let answers = has_answered_since(metrics, to, asked) && alive(metrics, &self.peers, to);
+                metrics.replication.is_none() || answers
+            };
+            let waited = self.raft.wait(Some(ANSWER_WITHIN)).metrics(has_answered, "the next leader answers").await;
+            waited.map_err(|_| does_not_answer(to))?;
+        }
+        let mut handed = self.hand_over(&self.metrics(), to, full).await;
+        if to.is_none() && matches!(handed, Err(AdminError::FullDisk { .. })) {
+            // A leader that was just elected has not received an answer from every voter yet.
+            let own = self.disk.space.room();
+            let has_better = |metrics: &Metrics| {
+                let mut others = current_voters(metrics).into_iter().filter(|id| *id != self.id);
+                others.any(|id| alive(metrics, &self.peers, id) && self.room(id) <= own)
+            };
+            if self.raft.wait(Some(ANSWER_WITHIN)).metrics(has_better, "a voter with room answers").await.is_ok() {
+                handed = self.hand_over(&self.metrics(), to, full).await;
+            }
+        }
+        handed.map(Changed::Done)
+    }
+
+    /// How much room another replica's disk has. Without a recent report it counts as enough.
+    fn room(&self, id: u64) -> Room {
+        self.peers.room(id).unwrap_or(Room::Enough)
+    }
+
+    async fn hand_over(&self, metrics: &Metrics, to: Option<u64>, full: FullDisk) -> Result<u64, AdminError> {
+        let voters = current_voters(metrics);
+        let to = match to {
+            Some(to) if to == self.id => return Ok(to),
+            Some(to) if !voters.contains(&to) => {
+                return Err(AdminError::Refused(format!(
+                    "replica {to} does not vote and cannot lead; promote it first"
+                )));
+            }
+            Some(to) if !alive(metrics, &self.peers, to) => return Err(does_not_answer(to)),
+            Some(to) => to,
+            None => {
+                let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
+                let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
+                let best = able.max_by_key(|id| {
+                    let report = self.peers.fresh_report(*id);
+                    let flaws = report.map(|report| {
+                        (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow)
+                    });
+                    (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
+                });
+                best.ok_or_else(|| AdminError::Refused("no other voter answers that could lead".into()))?
+            }
+        };
+        if full == FullDisk::Refused && self.room(to) > self.disk.space.room() {
+            let alarm = self.room(to).alarm(ReplicaId(to), true).unwrap_or_default();
+            return Err(AdminError::FullDisk { alarm });
+        }
+        if self.find_lagging_voter(&[to], 1).await.is_some() {
+            return Err(AdminError::Refused(format!("replica {to} cannot take over leadership: {LEFT_BEHIND}")));
+        }
+
+        self.transfer_to(to).await?;
+        Ok(to)
+    }
+
+    async fn transfer_to(&self, to: u64) -> Result<(), AdminError> {
+        let metrics = self.metrics();
+        if metrics.state == openraft::ServerState::Leader {
+            self.transferred_term.send_replace(metrics.current_term);
+        }
+        self.raft.trigger().transfer_leader(to).await.map_err(|_| AdminError::Stopped)
+    }
+
+    /// Transfers leadership to a voter unless a membership change is under way. Calls `begun` just before.
+    pub(crate) async fn hand_over_unless_busy(&self, to: u64, begun: impl FnOnce() + Send) {
+        let Ok(_turn) = self.turn.try_lock() else { return };
+        begun();
+        if self.transfer_to(to).await.is_err() {
+            tracing::debug!("Raft has stopped");
+        }
+    }
+
+    /// Transfers leadership, if this replica has it, because another voter reaches more of the others. It does
+    /// not wait for a membership change, which may be stuck for the same reason.
+    pub(crate) async fn give_way(&self, to: u64) {
+        let metrics = self.metrics();
+        if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
+            return;
+        }
+        // It could not win the election, and this replica would have given up for nothing.
+        if is_left_behind(&metrics, &self.peers, to) {
+            return;
+        }
+
+        tracing::warn!(to, "this replica and other voters cannot connect to each other: handing leadership over");
+        if self.transfer_to(to).await.is_err() {
+            tracing::debug!("Raft has stopped");
+        }
+    }
+
+    /// Ends this leadership without naming a successor, which would first have to receive the whole log. The heartbeats end,
+    /// and the others elect a leader. Returns whether there was a leadership to end.
+    pub(crate) fn step_down(&self, obstacle: Obstacle) -> bool {
+        let metrics = self.metrics();
+        let leads =
+            metrics.state == openraft::ServerState::Leader && *self.transferred_term.borrow() < metrics.current_term;
+        if leads {
+            tracing::warn!("this replica gives up its leadership: {obstacle}");
+            self.transferred_term.send_replace(metrics.current_term);
+        }
+        leads
+    }
+
+    /// Takes back [`Membership::step_down`]. As after any silence, the leadership counts once a quorum answers.
+    pub(crate) fn resume_leading(&self, term: u64) {
+        tracing::warn!("no other replica was elected: this one leads again");
+        self.transferred_term.send_replace(term - 1);
+    }
+
+    /// Waits until a learner has stored everything that the log held at the time of the request, and has answered
+    /// since.
+    async fn caught_up(&self, id: u64, timeout: Duration) -> Result<(), AdminError> {
+        let target = self.metrics().last_log_index;
+        let asked = TypeConfig::now();
+        let reached = |metrics: &Metrics| {
+            // A replica that no longer leads cannot tell; the caller retries with the next leader.
+            metrics.replication.is_none()
+                || matched_index(metrics, id) >= target && has_answered_since(metrics, id, asked)
+        };
+        let waited = self.raft.wait(Some(timeout)).metrics(reached, "the learner has caught up").await;
+        let Ok(metrics) = waited else {
+            let now = self.metrics();
+            let behind = target.unwrap_or(0).saturating_sub(matched_index(&now, id).unwrap_or(0));
+            return Err(AdminError::Timeout(if has_answered_since(&now, id, asked) {
+                format!("replica {id} has not caught up yet: it lags by {behind} entries")
+            } else {
+                format!("replica {id} does not answer the leader: is it running and reachable?")
+            }));
+        };
+        if metrics.replication.is_some() { Ok(()) } else { Err(AdminError::NotLeader { leader: None }) }
+    }
+
+    async fn change(&self, change: ChangeMembers<u64, Node>, then: FormerVoter) -> Result<(), AdminError> {
+        written(self.raft.change_membership(change, matches!(then, FormerVoter::Stays)).await)
+    }
+
+    fn must_know(&self, id: u64) -> Result<(), AdminError> {
+        let metrics = self.metrics();
+        let members = || metrics.membership_config.nodes().map(|(id, _)| ReplicaId(*id)).collect();
+        match metrics.membership_config.get_node(&id) {
+            Some(_) => Ok(()),
+            None => Err(AdminError::UnknownMember { id: ReplicaId(id), members: members() }),
+        }
+    }
+
+    /// While this replica leads, completes a change whose leader was lost between its two steps. Until then every
+    /// decision needs both majorities.
+    pub(crate) async fn finish_abandoned(&self, mut leadership: watch::Receiver<Leadership>) {
+        loop {
+            if leadership.wait_for(|now| now.held().is_some()).await.is_err() {
+                return;
+            }
+            TypeConfig::sleep(ABANDONED_AFTER).await;
+            let _turn = self.turn.lock().await;
+            let metrics = self.metrics();
+            let steps = metrics.membership_config.get_joint_config();
+            if let (2.., Some(wanted)) = (steps.len(), steps.last()) {
+                let finished = self.change(ChangeMembers::ReplaceAllVoters(wanted.clone()), FormerVoter::Stays).await;
+                tracing::info!(?finished, voters = ?wanted, "completed a half-finished membership change");
+            }
+        }
+    }
+}
+
+/// Whether leadership may go to a replica whose disk has less room than the current leader's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FullDisk {
+    Refused,
+    Accepted,
+}
+
+/// What happens to a replica that stops being a voter.
+#[derive(Clone, Copy)]
+enum FormerVoter {
+    /// It remains as a learner.
+    Stays,
+    Leaves,
+}
+
+/// The current voters; during a change, those after it.
+fn current_voters(metrics: &Metrics) -> BTreeSet<u64> {
+    metrics.membership_config.get_joint_config().last().cloned().unwrap_or_default()
+}
+
+/// The voters that answer the leader, and how many of them a write needs.
+struct Majority {
+    reachable: Vec<u64>,
+    needed: usize,
+}
+
+/// Refuses to remove `id` when the remaining voters that answer are no majority.
+fn find_majority_without(
+    metrics: &Metrics,
+    peers: &Peers,
+    voters: &BTreeSet<u64>,
+    id: u64,
+) -> Result<Majority, AdminError> {
+    let left: Vec<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
+    if left.is_empty() {
+        return Err(AdminError::Refused(format!("replica {id} is the last voter")));
+    }
+
+    let (reachable, silent): (Vec<u64>, Vec<u64>) = left.iter().partition(|voter| alive(metrics, peers, **voter));
+    let needed = left.len() / 2 + 1;
+    if reachable.len() >= needed {
+        return Ok(Majority { reachable, needed });
+    }
+
+    let silent =
+        silent.into_iter().map(|id| SilentVoter { id: ReplicaId(id), silent_ms: last_contact_ms(metrics, id) });
+    Err(AdminError::Unsafe(UnsafeChange {
+        id: ReplicaId(id),
+        left: left.len() as u64,
+        reachable: reachable.len() as u64,
+        needed: needed as u64,
+        silent: silent.collect(),
+    }))
+}
+
+/// Whether a member lacks committed entries, and has done so for long enough to stop serving. It may still answer heartbeats.
+fn is_left_behind(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
+    let committed = metrics.cluster_committed.as_ref().map(|id| id.index);
+    let is_out_of_service = peers.fresh_report(id).is_some_and(|report| report.health.is_out_of_service);
+    is_out_of_service && matched_index(metrics, id) < committed
+}
+
+fn does_not_answer(to: u64) -> AdminError {
+    AdminError::Refused(format!("replica {to} does not answer the leader, so it cannot take over leadership"))
+}
+
+fn written(result: Written) -> Result<(), AdminError> {
+    match result {
+        Ok(_) => Ok(()),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
+            Err(AdminError::NotLeader { leader: to.leader_id.map(ReplicaId) })
+        }
+        Err(RaftError::APIError(error)) => Err(AdminError::Refused(error.to_string())),
+        Err(RaftError::Fatal(_)) => Err(AdminError::Stopped),
+    }
+}
+
+/// Why a leader gives way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("its entries do not reach a majority; check the MTU and the bandwidth of its links")]
+    Replication,
+    #[error("it does not apply committed entries; check its disk")]
+    Apply,
+    #[error("a majority waits long for its answers; check its links")]
+    Reads,
+}

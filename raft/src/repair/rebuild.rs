@@ -1,0 +1,311 @@
+//! Repairs a replica whose state and log do not match when it starts. One that has lost its state fetches a peer's. One
+//! that has lost log entries replaces them by a state that covers them. One whose state is ahead of its log covers it
+//! with a snapshot.
+//!
+//! Other replicas rely on this one's vote and on the entries it has acknowledged. With both intact, it rejoins under
+//! its own id: a peer's applied state is committed, and a state ahead of the log could also result from a crash. This
+//! works without a leader: two replicas of three, one of them without a state, are a quorum again as soon as it has
+//! fetched one.
+//!
+//! When nobody knows which entries this replica had acknowledged, a leader must first name the end of its log,
+//! confirmed by a quorum of the others. Until this replica has a state that reaches that far, it takes no part in Raft
+//! ([decision 27](../../../docs/decisions)).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::type_config::TypeConfigExt;
+use quilt_state::{Machine, Position, Store, persisted_position};
+use quilt_storage::{Completion, LogEngine, Loss};
+use tokio::sync::oneshot;
+
+use crate::base::codec;
+use crate::base::error::OpenError;
+use crate::base::peer::control_frame::Body;
+use crate::base::peer::{RejoinReply, RejoinRequest, rejoin_reply};
+use crate::base::types::{TypeConfig, Vote};
+use crate::disk::snapshot::{SnapshotFailed, SnapshotHome, blocking, failed};
+use crate::repair::snapshot_transfer::fetch;
+use crate::request::read::ROUND_TIMEOUT;
+use crate::transport::{Connection, Peers, vote_in};
+
+/// Pause between two rounds through all peers.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a peer without a connection is waited for before the next one is asked. The attempt to connect goes on.
+const CONNECTION_WAIT: Duration = Duration::from_secs(2);
+
+/// A replica that finds no state logs this as a warning once in this many rounds.
+const WARN_EVERY: u32 = 30;
+
+/// What had to be repaired when the replica was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Repaired {
+    State,
+    /// Entries of its log.
+    Log,
+}
+
+fn decode_members(text: &[u8]) -> BTreeMap<u64, String> {
+    let text = String::from_utf8_lossy(text);
+    let line = |line: &str| {
+        let (id, address) = line.split_once(' ')?;
+        Some((id.parse().ok()?, address.to_owned()))
+    };
+    text.lines().filter_map(line).collect()
+}
+
+/// Makes sure that there is a state, and that it covers whatever the log has lost. Asks the last known members, or else
+/// the `given` ones, until one of them sends its state.
+pub(crate) async fn repair(
+    id: u64,
+    given: &BTreeMap<u64, String>,
+    peers: &Peers,
+    log: &Arc<dyn LogEngine>,
+    snapshots: &Arc<dyn SnapshotHome>,
+    store: &Arc<dyn Store>,
+) -> Result<Vec<Repaired>, OpenError> {
+    let missing = snapshots.missing();
+    let loss = log.loss();
+    let repaired = [missing.as_ref().map(|_| Repaired::State), loss.map(|_| Repaired::Log)];
+    let repaired: Vec<Repaired> = repaired.into_iter().flatten().collect();
+    let storage = |error: &dyn std::fmt::Display| OpenError::Storage(error.to_string());
+    if missing.is_none() {
+        match loss {
+            None => return Ok(repaired),
+            Some(Loss::Unknown) => {}
+            Some(Loss::Upto(index)) => {
+                let position = persisted_position(&**store).map_err(|error| storage(&error))?;
+                if let Some(position) = position.filter(|position| position.index >= index) {
+                    resume_log_at(log, position).await.map_err(|error| storage(&error))?;
+                    tracing::warn!(
+                        lost = index,
+                        index = position.index,
+                        "the state covers the lost log entries; the log resumes after it"
+                    );
+                    return Ok(repaired);
+                }
+            }
+        }
+    }
+    let reason = missing.unwrap_or_else(|| match loss {
+        Some(Loss::Upto(index)) => format!("its log has lost entries up to {index}"),
+        Some(Loss::Unknown) | None => "its log has lost an unknown number of entries".to_owned(),
+    });
+    if peers.conflict.get().is_some() {
+        return Err(OpenError::Conflict { reason });
+    }
+
+    let noted = snapshots.members().map(|noted| decode_members(&noted)).filter(|noted| !noted.is_empty());
+    let mut asked = noted.unwrap_or_else(|| given.clone());
+    asked.remove(&id);
+    if asked.is_empty() {
+        return Err(OpenError::NoState { reason });
+    }
+    tracing::warn!(reason, peers = asked.len(), "fetching the state of a peer");
+    let purged = log.bounds().purged.map_or(0, |purged| purged.index);
+    let needed = match loss {
+        None => Some(purged),
+        Some(Loss::Upto(index)) => Some(purged.max(index)),
+        Some(Loss::Unknown) => None,
+    };
+
+    let mut search = Search { asked, needed };
+    for round in 0_u32.. {
+        search.asked.remove(&id);
+        for (peer, address) in search.asked.clone() {
+            match fetch_state(peer, &address, &mut search, peers, log, snapshots).await {
+                Ok(position) => {
+                    tracing::warn!(peer, index = position.index, "restored the state from a peer");
+                    return Ok(repaired);
+                }
+                Err(error) if round % WARN_EVERY == 0 => {
+                    tracing::warn!(peer, %error, "could not fetch the state of this peer");
+                }
+                Err(error) => tracing::debug!(peer, %error, "could not fetch the state of this peer"),
+            }
+        }
+        TypeConfig::sleep(PAUSE).await;
+    }
+    Ok(repaired)
+}
+
+/// The search for a peer's state.
+struct Search {
+    /// The peers to ask, with their addresses.
+    asked: BTreeMap<u64, String>,
+    /// The entry that the state must reach, once that is known.
+    needed: Option<u64>,
+}
+
+impl Search {
+    /// Returns how far the state must reach. While that is unknown, the peer has to be the leader and say so.
+    async fn find_end(&mut self, peer: &Connection, log: &Arc<dyn LogEngine>) -> Result<u64, SnapshotFailed> {
+        if let Some(needed) = self.needed {
+            return Ok(needed);
+        }
+
+        let timeout = if peer.is_connected() { ROUND_TIMEOUT } else { CONNECTION_WAIT };
+        let answer = peer.control(Body::Rejoin(RejoinRequest {}), timeout).await.map_err(failed)?;
+        let Body::RejoinReply(RejoinReply { result: Some(result), vote, leader_address }) = answer else {
+            return Err(failed("it sent an answer that this release does not know"));
+        };
+
+        match result {
+            rejoin_reply::Result::LastLogIndex(end) => {
+                adopt_vote(log, vote_in(vote)).await?;
+                tracing::info!(
+                    peer = peer.id,
+                    end,
+                    "the leader named the end of its log: the state must reach that far"
+                );
+                self.needed = Some(end);
+                Ok(end)
+            }
+            rejoin_reply::Result::NotLeader(leader) => {
+                if let Some(address) = leader_address {
+                    self.asked.insert(leader, address);
+                }
+                Err(failed("it is not the leader"))
+            }
+        }
+    }
+}
+
+/// Fetches the state of a peer, and installs it if it reaches far enough.
+async fn fetch_state(
+    peer: u64,
+    address: &str,
+    search: &mut Search,
+    peers: &Peers,
+    log: &Arc<dyn LogEngine>,
+    snapshots: &Arc<dyn SnapshotHome>,
+) -> Result<Position, SnapshotFailed> {
+    let connection = peers.connect(peer, address).ok_or_else(|| failed("cannot connect to it"))?;
+    let needed = search.find_end(&connection, log).await?;
+
+    let mut sink = fetch(&connection, needed, Arc::clone(snapshots)).await?;
+    let position = sink.position();
+    if position.index < needed {
+        let reason = format!("its state ends at entry {}, but must reach entry {needed}", position.index);
+        return Err(SnapshotFailed(reason));
+    }
+    sink = blocking(move || {
+        sink.verify()?;
+        Ok(sink)
+    })
+    .await?;
+    if log.loss().is_none() {
+        truncate_conflict(log, position).await?;
+    }
+    blocking(move || sink.install()).await?;
+    if log.loss().is_some() {
+        resume_log_at(log, position).await?;
+    }
+    Ok(position)
+}
+
+/// Follows the leader, as its heartbeat would make this replica do. In a reverted directory the vote is old too, and would
+/// let the replica vote twice in a term, or follow a leader that was replaced.
+async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), SnapshotFailed> {
+    let own = log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(failed)?;
+    let is_newer = vote.committed && own.is_none_or(|own| vote > own);
+    if !is_newer {
+        return Ok(());
+    }
+
+    write_durably(|done| log.save_vote(codec::encode_vote(&vote), done)).await
+}
+
+/// A durable state covers what the log has lost: the log resumes after it.
+async fn resume_log_at(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
+    truncate_conflict(log, position).await?;
+    write_durably(|done| log.resolve_loss(position, done)).await
+}
+
+/// Truncates the log where it conflicts with the state. The entry at `position` is committed, so a different one there
+/// never was, nor were the entries after it from an older leader.
+async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
+    let bounds = log.bounds();
+    let Some(last) = bounds.last else { return Ok(()) };
+    let first = bounds.purged.map_or(0, |purged| purged.index + 1);
+    let checked = if position.index >= first { position.index } else { position.index + 1 };
+    if checked < first || checked > last.index {
+        return Ok(());
+    }
+    let records = log.read(checked..checked + 1).map_err(failed)?;
+    let fits = |term| if checked == position.index { term == position.term } else { term >= position.term };
+    if records.first().is_some_and(|record| fits(record.term)) {
+        return Ok(());
+    }
+    tracing::warn!(index = checked, "the log ends with entries that were never committed: truncating them");
+    write_durably(|done| log.truncate_after(checked.checked_sub(1), done)).await
+}
+
+/// Starts a write to the log, and waits until it is synced.
+async fn write_durably(write: impl FnOnce(Completion)) -> Result<(), SnapshotFailed> {
+    let (done, durable) = oneshot::channel();
+    write(Box::new(move |result| drop(done.send(result))));
+    durable.await.map_err(|_| failed("the log has stopped"))?.map_err(failed)
+}
+
+/// Takes a snapshot when the state is ahead of its log, as it may be after a power failure. openraft then purges the
+/// whole log and relies on a snapshot for the missing entries; without one, this replica could not bring any other up
+/// to date. The same applies to a log that starts after a state that replaced lost entries.
+pub(crate) async fn cover(
+    machine: &Machine<dyn Store>,
+    log: &dyn LogEngine,
+    snapshots: &Arc<dyn SnapshotHome>,
+) -> Result<(), SnapshotFailed> {
+    let Some(applied) = machine.position() else { return Ok(()) };
+    let ends = log.bounds().last.map_or(0, |last| last.index);
+    let covered = snapshots.newest().map_or(0, |newest| newest.position().index);
+    let purged = log.bounds().purged.map_or(0, |purged| purged.index);
+    let needed = if ends < applied.index { applied.index } else { purged };
+    if covered >= needed {
+        return Ok(());
+    }
+    tracing::info!(applied = applied.index, ends, covered, "the state is ahead of the log");
+    let snapshots = Arc::clone(snapshots);
+    blocking(move || snapshots.build().map(drop)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quilt_storage::{LogRecord, MemoryLog};
+
+    use super::*;
+
+    /// The stored members are read back; an invalid line is skipped.
+    #[test]
+    fn members_are_read_back() {
+        let noted = codec::encode_members([(1, "10.0.0.1:7443"), (2, "host:1")].into_iter());
+        let expected = BTreeMap::from([(1, "10.0.0.1:7443".to_owned()), (2, "host:1".to_owned())]);
+        assert_eq!(decode_members(&noted), expected);
+        assert_eq!(decode_members(b"x y\n\n3\n"), BTreeMap::new());
+    }
+
+    /// The log is truncated only where it conflicts with the fetched state.
+    #[tokio::test]
+    async fn only_a_conflict_is_truncated() {
+        let log: Arc<dyn LogEngine> = Arc::new(MemoryLog::new());
+        let records = (1..=9).map(|index| LogRecord { index, term: 1 + index / 5, leader: 1, payload: Bytes::new() });
+        log.append(records.collect(), Box::new(|_| ()));
+        let at = |index, term| Position { index, term, leader: 0 };
+        for position in [at(4, 1), at(9, 2), at(12, 3)] {
+            truncate_conflict(&log, position).await.expect("fits");
+            assert_eq!(log.bounds().last.expect("held").index, 9, "{position:?}");
+        }
+        truncate_conflict(&log, at(7, 3)).await.expect("truncated");
+        assert_eq!(log.bounds().last.expect("held").index, 6);
+        // Just after the purged entries: the next entry must not be from an older leader.
+        log.purge(at(4, 1), Box::new(|_| ()));
+        truncate_conflict(&log, at(4, 2)).await.expect("fits");
+        assert_eq!(log.bounds().last.expect("held").index, 6);
+        truncate_conflict(&log, at(4, 3)).await.expect("truncated");
+        assert_eq!(log.bounds().last.expect("purged").index, 4);
+    }
+}

@@ -1,0 +1,41 @@
+//! Typed requests to services of the leader: what [`Replica::serve`] and [`Replica::ask_leader`] do with bytes.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use quilt_proto::leader_service::{LeaderRequest, decode, encode};
+
+use crate::base::error::AskError;
+use crate::replica::Replica;
+
+impl Replica {
+    /// Offers the service for requests of type `Q`. To be registered on every replica; only the leader's is asked.
+    pub fn serve_requests<Q, F>(&self, answer: impl Fn(Q) -> F + Send + Sync + 'static)
+    where
+        Q: LeaderRequest + 'static,
+        F: Future<Output = Result<Q::Reply, String>> + Send + 'static,
+    {
+        let handler = move |body: Bytes| match decode(&body) {
+            Ok(request) => answer(request).map(|reply| reply.map(|reply| encode(&reply))).boxed(),
+            Err(error) => ready(Err(format!("malformed request: {error}"))).boxed(),
+        };
+        self.serve(Q::SERVICE, Arc::new(handler));
+    }
+
+    /// Has the leader's service for requests of type `Q` answer one.
+    ///
+    /// # Errors
+    /// See [`AskError`].
+    pub async fn request_leader<Q: LeaderRequest>(
+        &self,
+        request: &Q,
+        deadline: Duration,
+    ) -> Result<Q::Reply, AskError> {
+        // Boxed: it takes 8 KiB, and most callers, such as a request within its budget, never get here.
+        let reply = Box::pin(self.ask_leader(Q::SERVICE, encode(request), deadline)).await?;
+        decode(&reply).map_err(|error| AskError::Failed(format!("malformed reply of service {}: {error}", Q::SERVICE)))
+    }
+}

@@ -1,0 +1,130 @@
+//! [`RunnerPools`]: how tenants share the time of the controllers and the scheduler, however many clusters each has.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+
+use quilt_shares::{Holder, Pool, PoolSpec, Pools, Size, Unit};
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::base::host;
+
+pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
+    name: "controller_threads",
+    holds: "threads for the controllers and the scheduler; every two further cores add one to the common part",
+    unit: Unit::Count,
+    size: Size { total: 32, share: 1, common: 0, reserve: 0 },
+    beyond: "the tenant's clusters take turns",
+};
+
+/// It has no shares, because more checks at once would fill the CPUs after an election. A claim lasts for milliseconds.
+pub(crate) const CLUSTER_CHECKS: PoolSpec = PoolSpec {
+    name: "cluster_checks",
+    holds: "idle clusters that are being loaded after a start or an election",
+    unit: Unit::Count,
+    size: Size { total: 2, share: 0, common: 2, reserve: 0 },
+    beyond: "further ones wait; tenants take turns",
+};
+
+pub(crate) const RESYNC_STEPS: PoolSpec = PoolSpec {
+    name: "resync_steps",
+    holds: "clusters in which a new leader is checking objects that have not changed",
+    unit: Unit::Count,
+    size: Size { total: 8, share: 1, common: 0, reserve: 0 },
+    beyond: "the tenant's clusters take turns",
+};
+
+pub(crate) struct RunnerPools {
+    threads: Arc<Pool>,
+    first_tenant: OnceLock<Holder>,
+    has_several_tenants: AtomicBool,
+    pub(crate) checks: Arc<Pool>,
+    pub(crate) resync_steps: Arc<Pool>,
+}
+
+impl RunnerPools {
+    pub(crate) fn open(pools: &Pools) -> Self {
+        let mut threads = CONTROLLER_THREADS;
+        threads.size.common = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2)) - 1;
+        threads.size.total += threads.size.common;
+
+        Self {
+            threads: pools.open(threads),
+            first_tenant: OnceLock::new(),
+            has_several_tenants: AtomicBool::new(false),
+            checks: pools.open(CLUSTER_CHECKS),
+            resync_steps: pools.open(RESYNC_STEPS),
+        }
+    }
+
+    /// Runs `work`, with a claim for each poll. It holds no claim while it waits for anything else.
+    pub(crate) async fn share_threads<F: Future>(&self, holder: &Holder, mut work: Pin<Box<F>>) -> F::Output {
+        if holder.is_tenant() && self.first_tenant.get_or_init(|| holder.clone()) != holder {
+            self.has_several_tenants.store(true, Ordering::Relaxed);
+        }
+
+        loop {
+            let claim = self.threads.take(holder, 1).await;
+            // The claim must be held while the task is in the thread's queue, or a single thread would always find the pool
+            // empty. This also lets the runtime see timers and the tasks that other threads have woken.
+            host::yield_now().await;
+            let polled = poll_fn(|context| Poll::Ready(self.run_step(|| work.as_mut().poll(context)))).await;
+            if let Poll::Ready(output) = polled {
+                return output;
+            }
+
+            drop(claim);
+            // `work` has the waker of this task.
+            futures::pending!();
+        }
+    }
+
+    /// A tenant can make one reconcile take minutes. So the tasks of other tenants go to another thread meanwhile.
+    ///
+    /// The only tenant is spared that cost. The runtime must have one thread more than a tenant can use, for the next tenant.
+    fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
+        let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
+        if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+            return tokio::task::block_in_place(step);
+        }
+        step()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_step_that_does_not_end_delays_no_other_tenant() {
+        let pools = Arc::new(RunnerPools::open(&Pools::default()));
+        let run = |tenant: &'static str, step: Box<dyn FnOnce() + Send>| {
+            let pools = Arc::clone(&pools);
+            let work = Box::pin(async { step() });
+            Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
+        };
+
+        // The first of them begins as the only tenant. Together they would occupy all threads.
+        let mut releases = Vec::new();
+        let mut rude = Vec::new();
+        for tenant in ["first", "second", "third"] {
+            let (begin, begun) = tokio::sync::oneshot::channel();
+            let (release, released) = std::sync::mpsc::channel();
+            let endless = move || {
+                begin.send(()).expect("awaited");
+                released.recv_timeout(std::time::Duration::from_secs(60)).expect("the other tenant runs meanwhile");
+            };
+            rude.push(run(tenant, Box::new(endless)));
+            releases.push(release);
+            begun.await.expect("begun");
+        }
+
+        run("quiet", Box::new(|| ())).await.expect("done");
+        for release in releases {
+            release.send(()).expect("awaited");
+        }
+        futures::future::try_join_all(rude).await.expect("released");
+    }
+}

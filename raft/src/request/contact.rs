@@ -1,0 +1,104 @@
+//! [`Contact`]: whether this replica can serve, as far as it knows without asking anybody.
+//!
+//! Heartbeats do not show that: a follower also gets them from a leader that has lost its majority, and over a link that
+//! works in one direction only. So once a second each replica does what a linearizable read does. If that succeeds, it
+//! has reached a leader, and the leader has reached a majority. [`crate::health::progress`] watches writes, and
+//! [`crate::health::watchdog`] the thread on which all this runs.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::base::host::watch;
+use crate::base::settings::LEASE_MAX;
+
+/// Contact is lost after this long without a confirmation. It is the longest lease, so an election changes nothing.
+pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
+
+/// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also
+/// the pause between two confirmations.
+pub(crate) const STEPS: u32 = 5;
+pub(crate) const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Contact {
+    /// The replica has just started, and has no confirmation yet.
+    Starting,
+    Held,
+    /// It has contact, but does not apply committed entries in time: reads wait.
+    Behind,
+    /// No leader with a majority answers it.
+    Lost,
+    /// It has contact, but writes through it are not committed.
+    Stalled,
+    /// Its Raft thread does not run, most likely because it waits for the disk.
+    Hung,
+}
+
+impl Contact {
+    /// Whether a leader with a majority has answered within the longest lease.
+    #[must_use]
+    pub const fn has_leader(self) -> bool {
+        matches!(self, Self::Held | Self::Behind | Self::Stalled)
+    }
+
+    /// Whether requests that need a leader fail at once.
+    pub(crate) const fn is_cut_off(self) -> bool {
+        matches!(self, Self::Lost | Self::Hung)
+    }
+}
+
+/// What the tasks that watch a replica have found.
+pub(crate) struct Health {
+    pub(crate) contact: watch::Sender<Contact>,
+    /// The last call that carried writes to the leader has failed on its way.
+    pub(crate) forwarding_fails: AtomicBool,
+    /// Writes have not reached the leader for several seconds.
+    pub(crate) forwarding_stalls: AtomicBool,
+    /// This replica leads, and has committed nothing for several seconds although entries wait.
+    pub(crate) commits_stall: AtomicBool,
+    /// A confirmation takes long, although the links to the other voters are good.
+    pub(crate) leader_is_slow: AtomicBool,
+    /// The threads that serve clients do not run.
+    pub(crate) api_hangs: AtomicBool,
+}
+
+impl Health {
+    pub(crate) fn new(contact: Contact) -> Self {
+        Self {
+            contact: watch::Sender::new(contact),
+            forwarding_fails: AtomicBool::default(),
+            forwarding_stalls: AtomicBool::default(),
+            commits_stall: AtomicBool::default(),
+            leader_is_slow: AtomicBool::default(),
+            api_hangs: AtomicBool::default(),
+        }
+    }
+
+    pub(crate) fn is_out_of_service(&self) -> bool {
+        !matches!(*self.contact.borrow(), Contact::Starting | Contact::Held) || self.api_hangs.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn publish(&self, now: Contact) {
+        let before = *self.contact.borrow();
+        if before == now {
+            return;
+        }
+        self.contact.send_replace(now);
+        let timeout = CONTACT_TIMEOUT;
+        match (before, now) {
+            (_, Contact::Lost) => {
+                tracing::warn!(
+                    "no leader: no contact with a majority for {timeout:?}; sending clients to other replicas"
+                );
+            }
+            (_, Contact::Behind) => tracing::warn!("this replica is more than {timeout:?} behind the leader"),
+            (_, Contact::Stalled) => tracing::warn!("writes through this replica are not committed"),
+            (_, Contact::Hung) => tracing::warn!("the Raft thread has not run for {timeout:?}: check the disk"),
+            (Contact::Stalled | Contact::Hung, _) => tracing::info!("this replica serves again"),
+            (Contact::Lost, _) => tracing::info!("this replica has contact with a majority again"),
+            (Contact::Behind, _) => tracing::info!("this replica has caught up with the leader"),
+            (Contact::Starting | Contact::Held, _) => {}
+        }
+    }
+}

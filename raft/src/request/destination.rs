@@ -1,0 +1,95 @@
+//! Tracks the leader for everything that sends to it, and whether openraft still runs.
+
+use std::sync::Arc;
+
+use futures::future::{Either, select};
+use openraft::type_config::TypeConfigExt;
+
+use crate::apply::state_machine::Raft;
+use crate::base::codec::encode_members;
+use crate::base::host::watch;
+use crate::base::types::TypeConfig;
+use crate::disk::snapshot::SnapshotHome;
+use crate::election::leadership::Leadership;
+use crate::election::role::Role;
+use crate::transport::Peers;
+
+/// The leader to send requests to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Destination {
+    /// Counts changes of leadership; after each one, everything is resent.
+    pub(crate) generation: u64,
+    /// The leader, once it accepts requests; `None` while there is none.
+    pub(crate) leader: Option<u64>,
+}
+
+/// Awaits `work`, or drops it and returns `None` once the destination differs from the one that was last seen.
+pub(crate) async fn unless_changed<T>(
+    destination: &mut watch::Receiver<Destination>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let changed = async {
+        if destination.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let work = std::pin::pin!(work);
+    let changed = std::pin::pin!(changed);
+    match select(work, changed).await {
+        Either::Left((done, _)) => Some(done),
+        Either::Right(_) => None,
+    }
+}
+
+/// Publishes the leader to send to and keeps the peers' addresses current. Returns the reason when openraft stops.
+pub(crate) async fn track(
+    id: u64,
+    raft: Raft,
+    mut role: Role,
+    peers: Arc<Peers>,
+    mut leadership: watch::Receiver<Leadership>,
+    destination: watch::Sender<Destination>,
+    snapshots: Arc<dyn SnapshotHome>,
+) -> String {
+    use openraft::async_runtime::Select2;
+    use openraft::async_runtime::watch::WatchReceiver as _;
+
+    let mut last = (0, None);
+    let mut members = None;
+    loop {
+        let held = leadership.borrow_and_update().held();
+        let seen = {
+            let metrics = role.borrow_and_update();
+            if members.as_ref() != Some(&metrics.membership_config) {
+                let nodes = metrics.membership_config.nodes();
+                peers.members(nodes.map(|(id, node)| (*id, node.addr.clone())));
+                let nodes = metrics.membership_config.nodes();
+                let encoded = encode_members(nodes.map(|(id, node)| (*id, node.addr.as_str())));
+                if !encoded.is_empty() {
+                    let snapshots = Arc::clone(&snapshots);
+                    // Nothing waits for this: it is read only after the state is lost.
+                    drop(TypeConfig::spawn_blocking(move || snapshots.save_members(&encoded)));
+                }
+                members = Some(Arc::clone(&metrics.membership_config));
+            }
+            let leader = metrics.current_leader.filter(|leader| *leader != id || held.is_some());
+            (metrics.vote.leader_id.term, leader)
+        };
+        if seen != last {
+            last = seen;
+            destination.send_modify(|to| {
+                to.generation += 1;
+                to.leader = seen.1;
+            });
+        }
+        let metrics = std::pin::pin!(role.changed());
+        let leadership = std::pin::pin!(leadership.changed());
+        match TypeConfig::select2(metrics, leadership).await {
+            Select2::First(Err(_)) | Select2::Second(Err(_)) => {
+                let state = raft.metrics().borrow_watched().running_state.clone();
+                return state.err().map_or_else(|| "Raft has stopped".to_owned(), |why| why.to_string());
+            }
+            Select2::First(Ok(())) | Select2::Second(Ok(())) => {}
+        }
+    }
+}

@@ -1,0 +1,504 @@
+//! The leader's side of a write: batches commands into raft entries and stamps their time.
+//!
+//! There is no batching delay: while proposals are in flight, the next batch fills. Each entry is bound to the
+//! leadership under which it was stamped, so cluster time never goes back in the log and a former leader appends
+//! nothing.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use openraft::impls::ProgressResponder;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use prost::Message;
+use quilt_proto::state::Acknowledge;
+use quilt_proto::{Command, Entry, Txn, command};
+use quilt_shares::Claim;
+use tokio::sync::{Notify, oneshot};
+
+use crate::apply::requests::Requests;
+use crate::apply::state_machine::Raft;
+use crate::base::codec;
+use crate::base::error::{OverBudget, ProposeError};
+use crate::base::host::watch;
+use crate::base::leader_id::LeaderId;
+use crate::base::types::{TypeConfig, committed_leader};
+use crate::disk::space::{DISK_RESERVE, Space};
+use crate::election::leadership::Leadership;
+use crate::state::applied::Applied;
+use crate::state::clock::Clock;
+use crate::state::meter::{self, Reservation};
+
+/// Maximum size of a raft entry with several commands. On a slow link, nothing commits until all of it has arrived.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of commands in one raft entry.
+pub(crate) const ENTRY_COMMANDS_MAX: usize = 4_096;
+/// Maximum number of commands queued on the leader.
+const QUEUE_COMMANDS_MAX: usize = 65_536;
+/// Maximum size of the commands queued on the leader.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of proposals in flight: one being applied, one being replicated, and one arriving.
+const IN_FLIGHT_MAX: usize = 3;
+
+/// A background entry yields to other writes for at most this long. Otherwise one busy tenant would stop all Events.
+const BACKGROUND_YIELD_MAX: Duration = Duration::from_millis(500);
+/// Maximum size of the background writes in one entry, which bounds how long the next proposal may wait for them.
+const BACKGROUND_ENTRY_BYTES_MAX: usize = 64 << 10;
+/// Maximum rate of background writes.
+const BACKGROUND_BYTES_PER_SECOND: u64 = 1 << 20;
+
+type Key = (u64, u64);
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// Why a command was not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refused {
+    NotLeader,
+    /// The limit with this name is reached.
+    Overloaded(&'static str),
+}
+
+/// Requests of a batch that this leader did not accept because a limit was reached.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Shed {
+    pub(crate) sequences: Vec<u64>,
+    pub(crate) limit: &'static str,
+    /// Further ones, which the meter has refused.
+    pub(crate) over_budget: Vec<(u64, OverBudget)>,
+}
+
+const QUEUE_COMMANDS: &str = "QUEUE_COMMANDS_MAX";
+const QUEUE_BYTES: &str = "QUEUE_BYTES_MAX";
+
+/// Maps a limit's name in a message to the local constant. A name from a later release becomes "the leader's queue".
+pub(crate) fn limit_named(name: &str) -> &'static str {
+    [QUEUE_COMMANDS, QUEUE_BYTES, DISK_RESERVE].into_iter().find(|known| *known == name).unwrap_or("the leader's queue")
+}
+
+struct Item {
+    command: Command,
+    bytes: usize,
+    key: Option<Key>,
+    fence: Option<LeaderId>,
+    done: Option<oneshot::Sender<bool>>,
+    reservation: Option<Reservation>,
+}
+
+#[derive(Default)]
+struct Queue {
+    items: VecDeque<Item>,
+    bytes: usize,
+    /// Proposed while nothing else is queued or in flight, or after [`BACKGROUND_YIELD_MAX`].
+    background: VecDeque<(Item, Claim)>,
+    /// When the next background entry is due, within the rate limit.
+    background_at: Option<Instant>,
+    /// Requests queued or in flight; submitting one of them again has no effect.
+    known: HashSet<Key>,
+    /// Per session: up to where the client has received its outcomes, and up to where the log records that.
+    acknowledged: BTreeMap<u64, (u64, u64)>,
+    /// An entry is needed just for its time stamp.
+    advance_time: bool,
+}
+
+/// The leader's queue, and the task that empties it.
+pub(crate) struct Proposer {
+    queue: Mutex<Queue>,
+    wake: Notify,
+    leadership: watch::Receiver<Leadership>,
+    space: Space,
+    applied: Arc<Applied>,
+}
+
+#[derive(Default)]
+struct Proposal {
+    entry: Entry,
+    keys: Vec<Key>,
+    done: Vec<oneshot::Sender<bool>>,
+    reservations: Vec<Reservation>,
+}
+
+impl Proposer {
+    pub(crate) fn new(leadership: watch::Receiver<Leadership>, space: Space, applied: Arc<Applied>) -> Self {
+        Self { queue: Mutex::default(), wake: Notify::new(), leadership, space, applied }
+    }
+
+    fn leads(&self) -> Result<LeaderId, Refused> {
+        self.leadership.borrow().held().ok_or(Refused::NotLeader)
+    }
+
+    /// Accepts a session's requests as far as the limits allow. Requests already queued or in flight are skipped.
+    pub(crate) fn submit(
+        &self,
+        session: u64,
+        answered_below: u64,
+        txns: impl IntoIterator<Item = (Txn, Option<LeaderId>)>,
+    ) -> Result<Option<Shed>, Refused> {
+        self.leads()?;
+        let mut queue = self.queue.lock();
+        let ack = queue.acknowledged.entry(session).or_default();
+        ack.0 = ack.0.max(answered_below);
+        let mut shed: Option<Shed> = None;
+        for (txn, fence) in txns {
+            let bytes = txn.encoded_len() + 16;
+            let key = txn.request_id.map(|id| (id.session, id.sequence));
+            if key.is_some_and(|key| queue.known.contains(&key)) {
+                continue;
+            }
+            let reservation = match meter::admit(&self.applied, &txn) {
+                Ok(reservation) => reservation,
+                Err(refusal) => {
+                    shed.get_or_insert_default().over_budget.extend(key.map(|(_, sequence)| (sequence, refusal)));
+                    continue;
+                }
+            };
+            // The disk comes last, since it counts what it admits.
+            let limit = if queue.items.len() >= QUEUE_COMMANDS_MAX {
+                Some(QUEUE_COMMANDS)
+            } else if queue.bytes + bytes > QUEUE_BYTES_MAX {
+                Some(QUEUE_BYTES)
+            } else {
+                self.space.admits(&txn).err()
+            };
+            if let Some(limit) = limit {
+                let shed = shed.get_or_insert_default();
+                if shed.sequences.is_empty() {
+                    shed.limit = limit;
+                }
+                shed.sequences.extend(key.map(|(_, sequence)| sequence));
+                continue;
+            }
+            queue.known.extend(key);
+            queue.bytes += bytes;
+            let command = Command { kind: Some(command::Kind::Txn(Txn { uses_reserve: false, ..txn })) };
+            queue.items.push_back(Item { command, bytes, key, fence, done: None, reservation });
+        }
+        drop(queue);
+        self.wake.notify_one();
+        Ok(shed)
+    }
+
+    /// Accepts one of the leader's own commands. The receiver yields `true` once it is applied; if the sender is
+    /// dropped, the outcome is unknown.
+    pub(crate) fn command(&self, kind: command::Kind) -> Result<oneshot::Receiver<bool>, Refused> {
+        let leader = self.leads()?;
+        let command = Command { kind: Some(kind) };
+        let bytes = command.encoded_len() + 16;
+        let (done, receiver) = oneshot::channel();
+        let mut queue = self.queue.lock();
+        if queue.items.len() >= QUEUE_COMMANDS_MAX {
+            return Err(Refused::Overloaded(QUEUE_COMMANDS));
+        }
+        queue.bytes += bytes;
+        queue.items.push_back(Item {
+            command,
+            bytes,
+            key: None,
+            fence: Some(leader),
+            done: Some(done),
+            reservation: None,
+        });
+        drop(queue);
+        self.wake.notify_one();
+        Ok(receiver)
+    }
+
+    /// Accepts a write that no request waits for. It is proposed when there is nothing else to propose, within a rate
+    /// limit, and dropped with the leadership. The receiver yields `true` once it is applied.
+    pub(crate) fn background(
+        &self,
+        txn: Txn,
+        leader: LeaderId,
+        claim: Claim,
+    ) -> Result<oneshot::Receiver<bool>, ProposeError> {
+        if self.leads() != Ok(leader) {
+            return Err(ProposeError::NotLeader);
+        }
+        let bytes = txn.encoded_len() + 16;
+        let mut queue = self.queue.lock();
+        let reservation =
+            meter::admit(&self.applied, &txn).map_err(|refusal| ProposeError::OverBudget(refusal.into()))?;
+        self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
+        let (done, receiver) = oneshot::channel();
+        let command = Command { kind: Some(command::Kind::Txn(txn)) };
+        if queue.background.is_empty() {
+            queue.background_at = queue.background_at.max(Some(TypeConfig::now()));
+        }
+        let item = Item { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
+        queue.background.push_back((item, claim));
+        drop(queue);
+        self.wake.notify_one();
+        Ok(receiver)
+    }
+
+    /// Returns the next background entry if the rate limit admits one. `in_flight` is the number of proposals in flight.
+    fn take_background(&self, leader: LeaderId, in_flight: usize, now: Instant) -> Option<Proposal> {
+        let mut queue = self.queue.lock();
+        let is_idle = in_flight == 0 && queue.items.is_empty() && !queue.advance_time;
+        let delay = if is_idle { Duration::ZERO } else { BACKGROUND_YIELD_MAX };
+        if queue.background.is_empty() || queue.background_at.is_some_and(|at| now < at + delay) {
+            return None;
+        }
+        let mut proposal = Proposal::default();
+        let mut bytes = 0;
+        while bytes < BACKGROUND_ENTRY_BYTES_MAX
+            && let Some((item, _claim)) = queue.background.pop_front()
+        {
+            if item.fence == Some(leader) {
+                bytes += item.bytes;
+                proposal.entry.commands.push(item.command);
+                proposal.done.extend(item.done);
+                proposal.reservations.extend(item.reservation);
+            }
+        }
+        let pause = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_mul(1_000) / BACKGROUND_BYTES_PER_SECOND;
+        queue.background_at = Some(now + Duration::from_millis(pause));
+        (!proposal.entry.commands.is_empty()).then_some(proposal)
+    }
+
+    /// When the next background entry is due.
+    fn background_due(&self) -> Option<Instant> {
+        let queue = self.queue.lock();
+        queue.background_at.filter(|_| !queue.background.is_empty())
+    }
+
+    /// Requests a new time stamp in the log soon.
+    pub(crate) fn advance_time(&self) -> Result<(), Refused> {
+        self.leads()?;
+        self.queue.lock().advance_time = true;
+        self.wake.notify_one();
+        Ok(())
+    }
+
+    /// Whether one of these requests is queued or in flight.
+    pub(crate) fn holds_any(&self, ids: &[quilt_proto::RequestId]) -> bool {
+        let queue = self.queue.lock();
+        ids.iter().any(|id| queue.known.contains(&(id.session, id.sequence)))
+    }
+
+    /// Commands waiting to be proposed.
+    pub(crate) fn waiting(&self) -> usize {
+        self.queue.lock().items.len()
+    }
+
+    /// Requests queued or in flight.
+    #[cfg(all(test, not(simulated)))]
+    pub(crate) fn known(&self) -> usize {
+        self.queue.lock().known.len()
+    }
+
+    fn take(&self, leader: LeaderId, requests: &Requests) -> Option<Proposal> {
+        let mut queue = self.queue.lock();
+        if queue.items.is_empty() && !queue.advance_time {
+            return None;
+        }
+        queue.advance_time = false;
+        let mut proposal = Proposal::default();
+        for (session, (latest, logged)) in &mut queue.acknowledged {
+            if *latest > *logged {
+                *logged = *latest;
+                let ack = Acknowledge { session: *session, answered_below: *latest };
+                proposal.entry.commands.push(Command { kind: Some(command::Kind::Acknowledge(ack)) });
+            }
+        }
+        let mut bytes = 0;
+        while let Some(next) = queue.items.front() {
+            let full = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX || bytes + next.bytes > BATCH_BYTES_MAX;
+            if full && bytes > 0 {
+                break;
+            }
+            let Some(item) = queue.items.pop_front() else { break };
+            queue.bytes -= item.bytes;
+            if item.fence.is_some_and(|fence| fence != leader) {
+                // Requested under a leadership that has ended, and never appended.
+                if let Some(key) = item.key {
+                    queue.known.remove(&key);
+                    requests.refused(key.0, key.1);
+                }
+                continue;
+            }
+            bytes += item.bytes;
+            proposal.entry.commands.push(item.command);
+            proposal.keys.extend(item.key);
+            proposal.done.extend(item.done);
+            proposal.reservations.extend(item.reservation);
+        }
+        Some(proposal)
+    }
+
+    /// Empties the queue because this replica does not lead. The senders retry with the next leader.
+    fn clear(&self, requests: &Requests) {
+        let mut queue = self.queue.lock();
+        // The background writes are dropped too, which notifies their waiters.
+        let Queue { items, .. } = std::mem::take(&mut *queue);
+        drop(queue);
+        for Item { key, fence, .. } in items {
+            if let (Some((session, sequence)), Some(_)) = (key, fence) {
+                requests.refused(session, sequence);
+            }
+        }
+    }
+
+    /// Proposes entries until the replica stops.
+    pub(crate) async fn run(self: Arc<Self>, raft: Raft, clock: Arc<Clock>, requests: Arc<Requests>) {
+        let mut leadership = self.leadership.clone();
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            let held = leadership.borrow_and_update().held();
+            match held {
+                None => self.clear(&requests),
+                Some(leader) => {
+                    while in_flight.len() < IN_FLIGHT_MAX {
+                        let background = self.take_background(leader, in_flight.len(), TypeConfig::now());
+                        let next = background.or_else(|| self.take(leader, &requests));
+                        let Some(mut proposal) = next else { break };
+                        (proposal.entry.at_ms, proposal.entry.wall_ms) = clock.stamp();
+                        let bytes = codec::encode_entry(&proposal.entry);
+                        let (responder, result) = ProgressResponder::complete_only();
+                        let request = raft.write(bytes).responder(responder);
+                        if request.with_leader(committed_leader(leader.term)).await.is_err() {
+                            return;
+                        }
+                        let Proposal { keys, done, reservations, .. } = proposal;
+                        in_flight.push(async move {
+                            let applied = matches!(result.await, Ok(Ok(_)));
+                            drop(reservations);
+                            (applied, keys, done)
+                        });
+                    }
+                }
+            }
+            let idle = in_flight.is_empty();
+            let finished = async {
+                match in_flight.next().await {
+                    Some(finished) => finished,
+                    None => std::future::pending().await,
+                }
+            };
+            let finished = std::pin::pin!(finished);
+            let woken = std::pin::pin!(self.wake.notified());
+            let changed = std::pin::pin!(leadership.changed());
+            // While something is in flight, background writes wait for it to finish, not for their timer.
+            let background = self.background_due().filter(|_| held.is_some() && idle);
+            let due = std::pin::pin!(async {
+                match background {
+                    Some(at) => TypeConfig::sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            });
+            use openraft::async_runtime::Select4;
+            match TypeConfig::select4(finished, changed, woken, due).await {
+                Select4::First((applied, keys, done)) => {
+                    let mut queue = self.queue.lock();
+                    for key in keys {
+                        queue.known.remove(&key);
+                    }
+                    drop(queue);
+                    for done in done {
+                        // The waiter may have given up. An entry that has not been applied may still be, so a failure
+                        // is not reported.
+                        if applied {
+                            let _ = done.send(true);
+                        }
+                    }
+                }
+                Select4::Second(Err(_)) => return,
+                Select4::Second(Ok(())) | Select4::Third(()) | Select4::Fourth(()) => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::{Key, Op, ReplicaId};
+    use quilt_shares::{Holder, Pool};
+    use quilt_state::{Horizon, MemoryStore};
+
+    use super::*;
+    use crate::apply::queue_pools::BACKGROUND_WRITES;
+    use crate::state::applied::Mark;
+
+    const LEADER: LeaderId = LeaderId { term: 3, replica: ReplicaId(1) };
+
+    fn leading() -> (Proposer, watch::Sender<Leadership>) {
+        let (sender, leadership) = watch::channel(Leadership::Leader(LEADER));
+        let applied = Applied::new(Arc::new(MemoryStore::default()), Horizon::default(), 0, (0, 0));
+        (Proposer::new(leadership, Space::default(), Arc::new(applied)), sender)
+    }
+
+    fn txn(bytes: usize) -> Txn {
+        let key = Key::new("c", "", "events", "default", "a").expect("valid");
+        Txn::new(Vec::new(), vec![Op::put(&key, vec![b'x'; bytes])])
+    }
+
+    fn queue_events(proposer: &Proposer, pool: &Arc<Pool>) -> oneshot::Receiver<bool> {
+        let claim = pool.try_take(&Holder::tenant("a"), 60 << 10).expect("there is room");
+        proposer.background(txn(60 << 10), LEADER, claim).expect("accepted")
+    }
+
+    #[tokio::test]
+    async fn constant_writes_do_not_stop_background_writes() {
+        let (proposer, _leadership) = leading();
+        let _done = queue_events(&proposer, &Pool::new(BACKGROUND_WRITES));
+        proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
+
+        let due = proposer.background_due().expect("one waits");
+        assert!(proposer.take_background(LEADER, 2, due + BACKGROUND_YIELD_MAX).is_some());
+    }
+
+    /// Background writes are proposed when nothing else waits, in small entries and within their rate limit. They do not
+    /// outlive the leadership.
+    #[tokio::test]
+    async fn background_writes_yield_to_all_others() {
+        let (proposer, leadership) = leading();
+        let requests = Requests::new(Mark::default());
+        let pool = Pool::new(BACKGROUND_WRITES);
+        let first = queue_events(&proposer, &pool);
+        let _second = queue_events(&proposer, &pool);
+        let _third = queue_events(&proposer, &pool);
+        proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
+        let now = proposer.background_due().expect("three wait");
+        assert!(proposer.take_background(LEADER, 0, now).is_none(), "an ordinary write waits");
+        assert_eq!(proposer.take(LEADER, &requests).map(|proposal| proposal.entry.commands.len()), Some(1));
+        assert!(proposer.take_background(LEADER, 1, now).is_none(), "an ordinary write is in flight");
+        let entry = proposer.take_background(LEADER, 0, now).expect("nothing else waits");
+        assert_eq!(entry.entry.commands.len(), 2, "an entry stays small");
+        assert!(proposer.take_background(LEADER, 0, now).is_none(), "the budget is spent");
+        let due = proposer.background_due().expect("one waits");
+        assert!(due > now + Duration::from_millis(100), "{due:?}");
+        assert!(due < now + Duration::from_millis(200), "{due:?}");
+        let later = LeaderId { term: 4, ..LEADER };
+        leadership.send_replace(Leadership::Leader(later));
+        assert!(proposer.take_background(later, 0, due).is_none(), "it belonged to an earlier leadership");
+        assert_eq!(pool.measure().used, 0);
+        drop(entry);
+        assert!(first.await.is_err(), "its waiter is notified");
+    }
+
+    /// A full queue accepts nothing more and names the rejected requests and the limit. It still recognizes those it
+    /// has accepted, and accepts the others once there is room.
+    #[tokio::test]
+    async fn a_full_queue_names_its_limit() {
+        let (proposer, _leadership) = leading();
+        let requests = Requests::new(Mark::default());
+        let numbered = |from: u64, to: u64, bytes: usize| {
+            (from..to).map(move |sequence| {
+                let request_id = Some(quilt_proto::RequestId { session: 7, sequence });
+                (Txn { request_id, ..txn(bytes) }, None)
+            })
+        };
+        let most = QUEUE_COMMANDS_MAX as u64;
+        assert_eq!(proposer.submit(7, 0, numbered(1, most + 1, 1)), Ok(None));
+        let again = proposer.submit(7, 0, numbered(most, most + 3, 1));
+        let left = Shed { sequences: vec![most + 1, most + 2], limit: "QUEUE_COMMANDS_MAX", ..Shed::default() };
+        assert_eq!(again, Ok(Some(left)));
+        assert_eq!(proposer.waiting(), QUEUE_COMMANDS_MAX);
+        while proposer.take(LEADER, &requests).is_some() {}
+        assert_eq!(proposer.submit(7, 0, numbered(most + 1, most + 3, 1)), Ok(None));
+        let large =
+            proposer.submit(7, 0, numbered(most + 3, most + 9, 15 << 20)).expect("leads").expect("some are rejected");
+        assert_eq!((large.sequences.len(), large.limit), (2, "QUEUE_BYTES_MAX"));
+    }
+}

@@ -1,0 +1,196 @@
+//! Linearizable reads on every replica by batched ReadIndex.
+//!
+//! One confirmation of leadership serves all reads that were waiting when it began; a later read waits for the next
+//! one. A follower asks the leader once per batch, over the control connection. Correctness depends on no clock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ReadPolicy;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::apply::state_machine::Raft;
+use crate::base::error::ReadError;
+use crate::base::host::watch;
+use crate::base::settings::LEASE_MAX;
+use crate::base::types::TypeConfig;
+use crate::request::destination::{Destination, unless_changed};
+use crate::state::applied::Applied;
+use crate::transport::Peers;
+
+/// Time limit of one round. Another one would end no sooner, and a lost connection or a new leader ends the wait.
+pub(crate) const ROUND_TIMEOUT: Duration = LEASE_MAX.saturating_mul(2);
+/// Pause after a failed round, unless a leader is elected sooner.
+const RETRY_AFTER: Duration = Duration::from_millis(15);
+
+/// Receives the log index that must be applied before the read.
+type Waiter = oneshot::Sender<u64>;
+
+pub(crate) struct ReadIndex {
+    id: u64,
+    waiters: Mutex<Vec<Waiter>>,
+    wake: Notify,
+    applied: Arc<Applied>,
+    /// True once this replica has served a linearizable read since it started.
+    ready: watch::Sender<bool>,
+}
+
+impl ReadIndex {
+    pub(crate) fn new(id: u64, applied: Arc<Applied>) -> Self {
+        Self { id, waiters: Mutex::default(), wake: Notify::new(), applied, ready: watch::Sender::new(false) }
+    }
+
+    /// Whether this replica has caught up once since it started.
+    pub(crate) fn ready(&self) -> watch::Receiver<bool> {
+        self.ready.subscribe()
+    }
+
+    fn ask(&self) -> oneshot::Receiver<u64> {
+        let (sender, confirmed) = oneshot::channel();
+        self.waiters.lock().push(sender);
+        self.wake.notify_one();
+        confirmed
+    }
+
+    /// The log index that must be applied before a read that starts now. Waits while there is no leader.
+    pub(crate) async fn index(&self) -> Result<u64, ReadError> {
+        self.ask().await.map_err(|_| ReadError::Stopped)
+    }
+
+    /// Waits until everything acknowledged before this call is applied here.
+    pub(crate) async fn linearize(&self, deadline: Duration) -> Result<(), ReadError> {
+        let confirmed = self.ask();
+        let wait = async {
+            let index = confirmed.await.map_err(|_| ReadError::Stopped)?;
+            let mut applied = self.applied.watch();
+            let reached = applied.wait_for(|mark| mark.index >= index).await.map(drop);
+            reached.map_err(|_| ReadError::Stopped)
+        };
+        match TypeConfig::timeout(deadline, wait).await {
+            Ok(result) => result?,
+            Err(_) => return Err(ReadError::NoLeader),
+        }
+        self.ready.send_if_modified(|ready| !std::mem::replace(ready, true));
+        Ok(())
+    }
+
+    /// Runs one round after the other for the waiting reads, until the replica stops.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        raft: Raft,
+        peers: Arc<Peers>,
+        mut destination: watch::Receiver<Destination>,
+    ) {
+        loop {
+            if self.waiters.lock().is_empty() {
+                self.wake.notified().await;
+            }
+            // Only reads that are waiting now: the confirmation must begin after them.
+            let mut waiting = std::mem::take(&mut *self.waiters.lock());
+            waiting.retain(|waiter| !waiter.is_closed());
+            if waiting.is_empty() {
+                continue;
+            }
+            let leader = destination.borrow_and_update().leader;
+            // A round would wait for a lost leader until its time limit.
+            let Some(round) = unless_changed(&mut destination, self.round(&raft, &peers, leader)).await else {
+                self.waiters.lock().append(&mut waiting);
+                continue;
+            };
+            match round {
+                Ok(index) => {
+                    for waiter in waiting {
+                        // The caller may have given up.
+                        let _ = waiter.send(index);
+                    }
+                }
+                Err(Round::Failed) => {
+                    self.waiters.lock().append(&mut waiting);
+                    unless_changed(&mut destination, TypeConfig::sleep(RETRY_AFTER)).await;
+                }
+                Err(Round::Stopped) => return,
+            }
+        }
+    }
+
+    async fn round(&self, raft: &Raft, peers: &Peers, leader: Option<u64>) -> Result<u64, Round> {
+        match leader {
+            Some(leader) if leader != self.id => {
+                let index = peers.read_index(leader, ROUND_TIMEOUT).await;
+                index.map_err(|error| {
+                    tracing::debug!(%error, leader, "read index round failed");
+                    Round::Failed
+                })
+            }
+            _ => confirm(raft).await,
+        }
+    }
+
+    /// Fails all waiting reads.
+    pub(crate) fn stop(&self) {
+        self.waiters.lock().clear();
+    }
+}
+
+pub(crate) enum Round {
+    Failed,
+    Stopped,
+}
+
+/// The leader's part: its commit index, once a quorum has confirmed that it still leads.
+pub(crate) async fn confirm(raft: &Raft) -> Result<u64, Round> {
+    use openraft::errors::RaftError;
+
+    let asked = TypeConfig::timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await;
+    match asked {
+        Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
+        Ok(Err(RaftError::Fatal(_))) => Err(Round::Stopped),
+        Ok(Err(RaftError::APIError(_))) | Err(_) => Err(Round::Failed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_state::Horizon;
+
+    use super::*;
+    use crate::base::host;
+    use crate::disk::parts::Parts;
+
+    /// openraft's own wait after a restart (fixed in alpha.29) ended with the first commit index that a leader sent,
+    /// which may be older than what this replica had served before. Here a replica is ready after one linearizable
+    /// read, which waits for the index that the leader returned for it.
+    #[tokio::test]
+    async fn a_replica_is_not_ready_before_the_read_index_is_applied() {
+        let store = Parts::memory().store;
+        let at = |applied_index| Horizon { applied_index, ..Horizon::default() };
+        let applied = Arc::new(Applied::new(store, at(3), 1, (0, 0)));
+        let reads = Arc::new(ReadIndex::new(1, Arc::clone(&applied)));
+        let first = {
+            let reads = Arc::clone(&reads);
+            TypeConfig::spawn(async move { reads.linearize(Duration::from_secs(30)).await })
+        };
+        let mut asked = Vec::new();
+        while asked.is_empty() {
+            host::yield_now().await;
+            asked.append(&mut reads.waiters.lock());
+        }
+        for waiter in asked {
+            waiter.send(7).expect("it waits");
+        }
+        let ready = reads.ready();
+        for index in [4, 6] {
+            applied.publish(at(index), 1, (0, 0));
+            // Enough for the read to finish if it could.
+            for _ in 0..100 {
+                host::yield_now().await;
+            }
+            assert!(!*ready.borrow(), "ready with entry {index} of 7");
+        }
+        applied.publish(at(7), 1, (0, 0));
+        assert_eq!(first.await.expect("no panic"), Ok(()));
+        assert!(*ready.borrow());
+    }
+}

@@ -1,0 +1,148 @@
+//! [`Pinger`]: tells idle peers that this replica is alive, collects their reports, compares state hashes with
+//! them, and gives up a leadership that they cannot use.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+
+use crate::apply::state_machine::Raft;
+use crate::base::peer::PingReply;
+use crate::base::types::TypeConfig;
+use crate::disk::snapshot::SnapshotHome;
+use crate::leader::membership::Membership;
+use crate::repair::log_guard::LogGuard;
+use crate::repair::removal::Removal;
+use crate::state::applied::Applied;
+use crate::state::hash_consensus::{Diverged, HashConsensus};
+use crate::transport::connection::Connection;
+use crate::transport::reach::{ROUNDS_BROKEN, Reach};
+use crate::transport::{Peers, SILENCE_MAX};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How long a round waits for the answers.
+const ROUND_WAIT: Duration = Duration::from_secs(1);
+
+/// Pings the peers and evaluates their replies.
+pub(crate) struct Pinger {
+    pub(crate) id: u64,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) applied: Arc<Applied>,
+    pub(crate) snapshots: Arc<dyn SnapshotHome>,
+    /// Receives the alarms, one sentence each.
+    pub(crate) alarms: Arc<Mutex<Vec<String>>>,
+    pub(crate) raft: Raft,
+    pub(crate) removal: Arc<Removal>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) guard: Arc<LogGuard>,
+}
+
+impl Pinger {
+    /// Pings all peers until the replica stops.
+    pub(crate) async fn run(self) {
+        let hashes = HashConsensus::default();
+        let mut known = BTreeSet::new();
+        let mut rounds_behind = 0;
+        loop {
+            let peers = self.peers.all();
+            // Only another attempt shows that a failure is over.
+            peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
+
+            let voters = self.raft.metrics().borrow_watched().membership_config.voter_ids().count();
+            self.applied.wall_time.note_members(voters, |id| peers.iter().any(|peer| peer.id == id));
+
+            let replies = join_all(peers.iter().map(|connection| self.ping_and_note_clock(connection))).await;
+            self.guard.check_reports().await;
+            for (peer, reply) in peers.iter().zip(&replies) {
+                match reply {
+                    Some(reply) => self.record(&hashes, peer.id, reply),
+                    // It may come back with another state.
+                    None => hashes.forget(peer.id),
+                }
+            }
+            let own = self.raft.metrics().borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index);
+            self.removal.record_round(own, &replies.into_iter().flatten().collect::<Vec<_>>());
+            self.compare(&hashes, peers.len() + 1, &mut known);
+            self.check_reach(&mut rounds_behind).await;
+            TypeConfig::sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Asks a peer for a current report. One that comes too late for this round is still recorded.
+async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
+    let pinging = TypeConfig::spawn(async move { connection.ping(SILENCE_MAX).await });
+    TypeConfig::timeout(ROUND_WAIT, pinging).await.ok()?.ok()?
+}
+
+impl Pinger {
+    /// `rounds_behind` counts the rounds in a row in which another voter has reached more.
+    async fn check_reach(&self, rounds_behind: &mut u32) {
+        let reach = Reach::of(&self.raft.metrics().borrow_watched(), &self.peers);
+        self.peers.broken_links.record_round(&reach);
+        let better = reach.better_leader();
+        *rounds_behind = if better.is_some() { ROUNDS_BROKEN.min(*rounds_behind + 1) } else { 0 };
+        if let Some(to) = reach.successor().or_else(|| better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
+            self.membership.give_way(to).await;
+        }
+    }
+
+    async fn ping_and_note_clock(&self, connection: &Arc<Connection>) -> Option<PingReply> {
+        let asked_at = TypeConfig::now();
+        let reply = ping(Arc::clone(connection)).await?;
+        self.applied.wall_time.note_peer(connection.id, reply.wall_ms, asked_at);
+        Some(reply)
+    }
+
+    fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
+        let own = self.applied.mark();
+        // Only entries of one leader prove that both have applied the same log. Otherwise a difference is no damage.
+        if reply.term != own.term || reply.conflict.is_some() || self.peers.conflict.get().is_some() {
+            return hashes.forget(peer);
+        }
+
+        let milestone = (reply.milestone_hash_high, reply.milestone_hash_low);
+        hashes.report(peer, reply.milestone_index, milestone);
+        // Idle replicas are at the same entry, which need not be a milestone.
+        if reply.applied_index == own.index {
+            hashes.report(self.id, own.index, own.hash);
+            hashes.report(peer, reply.applied_index, (reply.hash_high, reply.hash_low));
+        }
+    }
+
+    fn compare(&self, hashes: &HashConsensus, members: usize, known: &mut BTreeSet<String>) {
+        for (index, hash) in self.applied.milestones() {
+            if hashes.has_reports_at(index) {
+                hashes.report(self.id, index, hash);
+            }
+        }
+        let (diverged, split) = hashes.compare(members);
+        let mut alarms = BTreeSet::new();
+        for Diverged { replica, index } in diverged {
+            if replica == self.id {
+                self.snapshots
+                    .mark_all_damaged(&format!("its hash at log entry {index} differs from that of a majority"));
+            }
+            alarms.insert(format!(
+                "the state of replica {replica} differs from that of a majority: it is damaged, and the replica restarts \
+                 with a state from a peer"
+            ));
+        }
+        if !split.is_empty() {
+            alarms.insert(
+                "the states of two replicas differ, and no majority says which is damaged: stop them one after the other \
+                 and run 'quiltd operator data check'"
+                    .to_owned(),
+            );
+        }
+        for alarm in alarms.difference(known) {
+            tracing::error!(alarm, "the states of replicas differ at the same log entry");
+        }
+        *self.alarms.lock() = alarms.iter().cloned().collect();
+        *known = alarms;
+    }
+}

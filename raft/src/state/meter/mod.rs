@@ -1,0 +1,216 @@
+//! [`Meter`]: lets a layer above count what the state holds, and refuse writes on the leader.
+//!
+//! A meter learns of every version that is stored: of new ones from apply, and of those that exist at a start or come
+//! with a snapshot from a scan. The scan takes turns with apply, a page at a time, so nothing waits for its end.
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use prost::Message;
+use quilt_proto::{Entry, Event, Key, Record, Revision, Txn, command};
+use quilt_state::{Family, Feature, Horizon, Step, Store, StoreError, row};
+use tokio::sync::Notify;
+
+use crate::base::error::OverBudget;
+use crate::base::host;
+use crate::state::applied::Applied;
+use crate::state::view::View;
+
+/// Bytes of rows that the scan reads while apply waits.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Stands for a transaction that was admitted. It is dropped once the transaction is applied, or its leadership has ended.
+pub type Reservation = Box<dyn Send>;
+
+/// Its methods are called by apply and by the proposer, so they must not wait.
+pub trait Meter: Any + Send + Sync {
+    /// A snapshot has replaced the state: everything is counted again.
+    fn reset(&self);
+
+    /// The scan has found a version. Unless it is the latest one, it is history since the revision `replaced_at`.
+    fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>);
+
+    /// The scan has ended.
+    fn finish_count(&self);
+
+    /// A key has changed, and its previous version is history now.
+    fn apply(&self, event: &Event);
+
+    /// The versions in `cluster` that were replaced at `floor` or before are removed.
+    fn compact(&self, cluster: &str, floor: Revision);
+
+    fn drop_cluster(&self, cluster: &str);
+
+    /// Decides on the leader whether a transaction may be proposed. `latest` reads the applied record of a key.
+    ///
+    /// # Errors
+    /// It may not.
+    fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget>;
+
+    /// The clusters whose history should be removed as early as watches allow.
+    fn clusters_short_of_room(&self) -> Vec<String>;
+
+    /// Returns the id of the tenant that a cluster belongs to.
+    fn find_tenant(&self, _cluster: &str) -> Option<Arc<str>> {
+        None
+    }
+}
+
+/// How far the scan has come.
+pub(crate) enum Progress {
+    /// The last row of `Versions` that it has counted; empty before the first.
+    After(Vec<u8>),
+    Done,
+}
+
+impl Progress {
+    /// Whether the scan has counted the latest version of `key`. If not, it will find every change of it.
+    fn covers(&self, key: &Key) -> bool {
+        match self {
+            Self::After(last) => row::split_version(last).is_some_and(|(last, _)| &**key.bytes() <= last),
+            Self::Done => true,
+        }
+    }
+}
+
+/// The meter of a replica, if it has one, and its scan.
+pub(crate) struct Metering {
+    meter: OnceLock<Arc<dyn Meter>>,
+    progress: Mutex<Progress>,
+    restart: Notify,
+}
+
+/// Keeps the scan away while the state changes.
+pub(crate) struct Changing<'a> {
+    metering: &'a Metering,
+    progress: MutexGuard<'a, Progress>,
+}
+
+impl Metering {
+    pub(crate) fn new() -> Self {
+        Self { meter: OnceLock::new(), progress: Mutex::new(Progress::After(Vec::new())), restart: Notify::new() }
+    }
+
+    /// Returns the meter. If there is none yet, it becomes the one that `create` returns.
+    pub(crate) fn get_or_create(&self, create: impl FnOnce() -> Arc<dyn Meter>) -> Arc<dyn Meter> {
+        Arc::clone(self.meter.get_or_init(create))
+    }
+
+    pub(crate) fn changing(&self) -> Changing<'_> {
+        Changing { metering: self, progress: self.progress.lock() }
+    }
+
+    pub(crate) fn find_tenant(&self, cluster: &str) -> Option<Arc<str>> {
+        self.meter.get()?.find_tenant(cluster)
+    }
+
+    pub(crate) fn clusters_short_of_room(&self) -> Vec<String> {
+        self.meter.get().map(|meter| meter.clusters_short_of_room()).unwrap_or_default()
+    }
+}
+
+impl Changing<'_> {
+    /// `entries` were applied, and have led to `events` and `horizon`.
+    pub(crate) fn applied<'a>(
+        self,
+        entries: impl Iterator<Item = &'a Entry>,
+        events: &[Arc<Event>],
+        horizon: &Horizon,
+    ) {
+        let Some(meter) = self.metering.meter.get() else { return };
+        for event in events {
+            if self.progress.covers(&event.key) && !horizon.dropped.contains(event.key.cluster()) {
+                meter.apply(event);
+            }
+        }
+        for command in entries.flat_map(|entry| &entry.commands) {
+            match &command.kind {
+                Some(command::Kind::Compact(compact)) => {
+                    meter.compact(&compact.cluster, horizon.floor(&compact.cluster));
+                }
+                Some(command::Kind::DropCluster(dropped)) if horizon.dropped.contains(&dropped.cluster) => {
+                    meter.drop_cluster(&dropped.cluster);
+                }
+                // A replica that catches up may drop and forget a cluster in one batch.
+                Some(command::Kind::ForgetClusters(swept)) => {
+                    swept.clusters.iter().for_each(|cluster| meter.drop_cluster(cluster));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// A snapshot has replaced the state.
+    pub(crate) fn replaced(mut self) {
+        *self.progress = Progress::After(Vec::new());
+        if let Some(meter) = self.metering.meter.get() {
+            meter.reset();
+            self.metering.restart.notify_one();
+        }
+    }
+}
+
+/// Asks the meter whether a transaction may be proposed.
+pub(crate) fn admit(applied: &Arc<Applied>, txn: &Txn) -> Result<Option<Reservation>, OverBudget> {
+    let is_active = || Feature::TenantBudgets.is_active_at(applied.mark().feature_level);
+    let Some(meter) = applied.metering().meter.get().filter(|_| is_active()) else { return Ok(None) };
+    meter.admit(txn, &|key| View::newest(applied).get(key).ok().flatten())
+}
+
+/// Counts the state, and again after every snapshot, until the replica stops.
+pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
+    loop {
+        let own_applied = Arc::clone(&applied);
+        let own_meter = Arc::clone(&meter);
+        let step = host::blocking(move || {
+            let mut progress = own_applied.metering().progress.lock();
+            let (store, horizon) = own_applied.state();
+            count_page(&*store, &horizon, &*own_meter, &mut progress, PAGE_BYTES)?;
+            Ok::<_, StoreError>(matches!(*progress, Progress::Done))
+        });
+        match step.await {
+            Ok(Ok(false)) => continue,
+            Ok(Ok(true)) => {}
+            // The storage records the damage it met, and the replica stops because of that.
+            Ok(Err(error)) => tracing::error!(%error, "cannot count what the tenants use"),
+            Err(_) => return,
+        }
+        applied.metering().restart.notified().await;
+    }
+}
+
+fn count_page(
+    store: &dyn Store,
+    horizon: &Horizon,
+    meter: &dyn Meter,
+    progress: &mut Progress,
+    page_bytes: usize,
+) -> Result<(), StoreError> {
+    let Progress::After(last) = progress else { return Ok(()) };
+    let from = [last.as_slice(), &[0]].concat();
+    let mut bytes = 0;
+    store.scan_uncached(Family::Versions, &from, &[0xff; 64], &mut |row_key, value| {
+        // A tombstone is empty.
+        if let Some((key, _)) = row::split_version(row_key).filter(|_| !value.is_empty())
+            && let (Ok(key), Ok(record)) = (Key::from_bytes(Bytes::copy_from_slice(key)), Record::decode(value))
+            && !horizon.dropped.contains(key.cluster())
+        {
+            // The newest version of a key comes first.
+            let newer = row::split_version(last).filter(|(of, _)| *of == &**key.bytes());
+            meter.count(&key, &record, newer.map(|(_, revision)| revision));
+        }
+        row_key.clone_into(last);
+        bytes += row_key.len() + value.len();
+        if bytes < page_bytes { Step::Next } else { Step::Stop }
+    })?;
+    if bytes < page_bytes {
+        *progress = Progress::Done;
+        meter.finish_count();
+    }
+    Ok(())
+}
+
+#[cfg(all(test, not(simulated)))]
+mod tests;

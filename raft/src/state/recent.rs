@@ -1,0 +1,136 @@
+//! [`Recent`]: when each resource was written, and small records that most requests read. With both, a reader often
+//! knows without the store that nothing has changed.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use quilt_proto::{Event, Key, Record, Revision};
+
+/// Resources whose last write is known. If there are more, all are forgotten.
+const RESOURCES_MAX: usize = 16_384;
+/// Records that are kept. If there are more, all are forgotten.
+const RECORDS_MAX: usize = 2_048;
+const RECORD_BYTES_MAX: usize = 4 << 10;
+/// Parts of a key that name its resource: cluster, group and resource.
+const RESOURCE_PARTS: usize = 3;
+/// Spans that are kept for a resource. If there are more, the oldest two become one.
+pub(crate) const SPANS_MAX: usize = 16;
+/// A write that follows the last one of its resource by at most this many revisions extends its span.
+const SPAN_GAP_MAX: u64 = 32;
+
+pub(crate) struct Recent {
+    writes: RwLock<Writes>,
+    records: RwLock<HashMap<Key, Kept>>,
+}
+
+struct Writes {
+    /// Every write after this revision is known.
+    since: Revision,
+    /// The spans that contain all writes of a resource, oldest first, by its encoded prefix.
+    spans: BTreeMap<Box<[u8]>, Vec<Span>>,
+}
+
+/// The revisions after `after`, up to and including `upto`.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    pub(crate) after: Revision,
+    pub(crate) upto: Revision,
+}
+
+fn add_write(spans: &mut Vec<Span>, revision: Revision) {
+    if let Some(last) = spans.last_mut().filter(|last| revision.get() <= last.upto.get() + SPAN_GAP_MAX) {
+        last.upto = revision;
+        return;
+    }
+    if spans.len() >= SPANS_MAX {
+        let oldest = spans.remove(0);
+        spans[0].after = oldest.after;
+    }
+    spans.push(Span { after: Revision::new(revision.get().saturating_sub(1)), upto: revision });
+}
+
+struct Kept {
+    record: Record,
+    read_at: Revision,
+}
+
+/// The part of a key or prefix that names a resource.
+fn resource(key: &[u8]) -> &[u8] {
+    let mut ends = key.iter().enumerate().filter(|(_, byte)| **byte == 0).map(|(at, _)| at + 1);
+    ends.nth(RESOURCE_PARTS - 1).and_then(|end| key.get(..end)).unwrap_or(key)
+}
+
+impl Recent {
+    pub(crate) fn new(revision: Revision) -> Self {
+        Self { writes: RwLock::new(Writes { since: revision, spans: BTreeMap::new() }), records: RwLock::default() }
+    }
+
+    /// Notes the writes of one apply. Has to be called before a view can show them.
+    pub(crate) fn note(&self, events: &[Arc<Event>]) {
+        if events.is_empty() {
+            return;
+        }
+        let mut writes = self.writes.write();
+        for event in events {
+            let resource = resource(event.key.bytes());
+            if let Some(spans) = writes.spans.get_mut(resource) {
+                add_write(spans, event.revision);
+                continue;
+            }
+            if writes.spans.len() >= RESOURCES_MAX {
+                *writes = Writes { since: event.revision, spans: BTreeMap::new() };
+            }
+            add_write(writes.spans.entry(resource.into()).or_default(), event.revision);
+        }
+    }
+
+    /// The state was replaced by one at `revision`, and the writes in between are unknown.
+    pub(crate) fn reset(&self, revision: Revision) {
+        *self.writes.write() = Writes { since: revision, spans: BTreeMap::new() };
+        self.records.write().clear();
+    }
+
+    /// Forgets the records of swept clusters. A sweep has no events, so they would still count as unchanged.
+    pub(crate) fn forget_records(&self, clusters: &[String]) {
+        self.records.write().retain(|key, _| clusters.iter().all(|cluster| cluster != key.cluster()));
+    }
+
+    /// Whether no resource under `prefix`, or none that it is in, was written after revision `at`. False if that is not
+    /// known.
+    pub(crate) fn is_unchanged(&self, prefix: &[u8], at: Revision) -> bool {
+        let prefix = resource(prefix);
+        let writes = self.writes.read();
+        let from = writes.spans.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        let mut under = from.take_while(|(resource, _)| resource.starts_with(prefix));
+        at >= writes.since && under.all(|(_, spans)| spans.last().is_none_or(|last| last.upto <= at))
+    }
+
+    /// The parts of `within` in which the resource of `prefix` may have been written, in order.
+    pub(crate) fn spans(&self, prefix: &[u8], within: Span) -> Vec<Span> {
+        let writes = self.writes.read();
+        let unknown = Span { after: within.after, upto: writes.since };
+        let known = writes.spans.get(resource(prefix)).into_iter().flatten().copied();
+        let clip = |span: Span| Span { after: span.after.max(within.after), upto: span.upto.min(within.upto) };
+        std::iter::once(unknown).chain(known).map(clip).filter(|span| span.after < span.upto).collect()
+    }
+
+    /// The record of `key` at revision `at`, if it is kept and known to be the same there.
+    pub(crate) fn get(&self, key: &Key, at: Revision) -> Option<Record> {
+        let (record, read_at) = self.records.read().get(key).map(|kept| (kept.record.clone(), kept.read_at))?;
+        self.is_unchanged(key.bytes(), read_at.min(at)).then_some(record)
+    }
+
+    /// Keeps a record that was read at revision `at`, if it is small.
+    pub(crate) fn keep(&self, key: &Key, record: &Record, at: Revision) {
+        if record.value.len() + record.sealed.len() > RECORD_BYTES_MAX {
+            return;
+        }
+        let mut records = self.records.write();
+        if records.len() >= RECORDS_MAX && !records.contains_key(key) {
+            records.clear();
+        }
+        records.insert(key.clone(), Kept { record: record.clone(), read_at: at });
+    }
+}

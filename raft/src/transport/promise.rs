@@ -1,0 +1,29 @@
+//! [`Promise`]: a follower's lease, as the leader knows it.
+
+use std::time::Duration;
+
+use crate::base::types::TypeConfig;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
+
+/// A follower's promise to the leader of a term not to vote for anybody else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Promise {
+    pub(crate) term: u64,
+    /// When the leader sent the heartbeat that this answers.
+    pub(crate) sent: Instant,
+    /// How long the promise holds, counted from `sent`. The follower counts from the later arrival, so this is on the
+    /// safe side.
+    pub(crate) lease: Duration,
+}
+
+impl Promise {
+    pub(crate) fn until(&self) -> Instant {
+        self.sent + self.lease
+    }
+
+    /// Combines this promise with the one in a later answer.
+    pub(crate) fn and(self, next: Self) -> Self {
+        if self.term == next.term && self.until() > next.until() { self } else { next }
+    }
+}

@@ -1,0 +1,198 @@
+//! [`Reach`]: which replicas can open connections to each other.
+//!
+//! Raft needs only the leader's connections, but a follower serves its clients over its own. So a replica that has a new
+//! address, or a firewall, can be elected and keep the others loyal while they serve nothing. Such a leader gives way to
+//! a voter that reaches a majority in both directions, and starts elections last. If there is no such voter, it goes on.
+//! A leader that has a majority gives way later, and only if more voters would serve then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use openraft::alias::StoredMembershipOf;
+use parking_lot::Mutex;
+
+use crate::base::types::{Metrics, TypeConfig};
+use crate::disk::space::Room;
+use crate::transport::Peers;
+use crate::transport::liveness::matched_index;
+
+/// A link counts as broken after this many rounds of pings in a row. A peer that has just started is dialled sooner.
+pub(crate) const ROUNDS_BROKEN: u32 = 4;
+
+/// A voter that reaches a majority. The greatest is the best leader.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    has_good_disk: bool,
+    linked_voters: u32,
+    matched_index: Option<u64>,
+    id: u64,
+}
+
+/// What one replica knows about the connections between all members.
+pub(crate) struct Reach {
+    id: u64,
+    membership: Arc<StoredMembershipOf<TypeConfig>>,
+    /// The first cannot open a connection to the second.
+    undialable: BTreeSet<(u64, u64)>,
+    /// This replica, and the peers that have reported recently.
+    reporting: BTreeSet<u64>,
+    /// This replica, and the peers that it has a connection with.
+    running: BTreeSet<u64>,
+    best: Option<Candidate>,
+}
+
+impl Reach {
+    pub(crate) fn of(metrics: &Metrics, peers: &Peers) -> Self {
+        let id = metrics.id;
+        let membership = Arc::clone(&metrics.membership_config);
+        let mut undialable: BTreeSet<_> = peers.undialable().into_iter().map(|to| (id, to)).collect();
+        let mut reporting = BTreeSet::from([id]);
+        let mut running = BTreeSet::from([id]);
+        let mut best = None;
+        for (peer, _) in membership.nodes() {
+            running.extend(peers.is_running(*peer).then_some(peer));
+            let Some(report) = peers.fresh_report(*peer) else { continue };
+            reporting.insert(*peer);
+            undialable.extend(report.undialable.iter().map(|to| (*peer, *to)));
+            if let Some(linked_voters @ 1..) = report.linked_voters
+                && membership.voter_ids().any(|voter| voter == *peer)
+            {
+                let has_good_disk = !report.disk_is_slow && report.room <= Some(Room::Enough);
+                let matched_index = matched_index(metrics, *peer);
+                best = best.max(Some(Candidate { has_good_disk, linked_voters, matched_index, id: *peer }));
+            }
+        }
+        Self { id, membership, undialable, reporting, running, best }
+    }
+
+    fn is_linked(&self, peer: u64) -> bool {
+        !self.undialable.contains(&(self.id, peer)) && !self.undialable.contains(&(peer, self.id))
+    }
+
+    /// The number of these voters; 0 if they are no majority. During a joint change each configuration needs its own.
+    fn count_majority(&self, counts: impl Fn(&u64) -> bool) -> u32 {
+        let is_majority =
+            |voters: &BTreeSet<u64>| voters.iter().filter(|voter| counts(voter)).count() > voters.len() / 2;
+        let count = self.membership.voter_ids().map(|voter| u32::from(counts(&voter))).sum();
+        if self.membership.get_joint_config().iter().all(is_majority) { count } else { 0 }
+    }
+
+    /// The voters that this replica is known to dial and be dialled by, with itself; 0 if they are no majority.
+    pub(crate) fn linked_voters(&self) -> u32 {
+        self.count_majority(|voter| self.reporting.contains(voter) && self.is_linked(*voter))
+    }
+
+    /// The voter that should lead instead of this replica, if this one is known to lack a majority.
+    pub(crate) fn successor(&self) -> Option<u64> {
+        self.best.map(|best| best.id).filter(|_| self.count_majority(|voter| self.is_linked(*voter)) == 0)
+    }
+
+    /// A voter under which more voters would serve than under this replica.
+    pub(crate) fn better_leader(&self) -> Option<u64> {
+        let own = self.count_majority(|voter| self.is_linked(*voter));
+        self.best.filter(|best| best.has_good_disk && best.linked_voters > own).map(|best| best.id)
+    }
+
+    /// The pairs of running members of which the first cannot dial the second.
+    pub(crate) fn broken_links(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.undialable.iter().copied().filter(|(from, to)| self.running.contains(from) && self.running.contains(to))
+    }
+
+    /// Names a broken link and its cure.
+    pub(crate) fn describe(&self, (from, to): (u64, u64)) -> String {
+        let address = self.membership.get_node(&to).map_or("its address", |node| &node.addr);
+        format!(
+            "replica {from} cannot connect to replica {to} at {address}, although both run: let that port through the \
+             firewall; if the host no longer has that address, give it back, or run quiltd operator raft remove {to} \
+             and let the replica join again with an empty directory"
+        )
+    }
+}
+
+/// The links that stay broken, each with its number of rounds and its description.
+#[derive(Default)]
+pub(crate) struct BrokenLinks(Mutex<BTreeMap<(u64, u64), (u32, String)>>);
+
+impl BrokenLinks {
+    pub(crate) fn record_round(&self, reach: &Reach) {
+        let mut known = self.0.lock();
+        let count = |link| {
+            let (rounds, alarm) = known.get(&link).cloned().unwrap_or_else(|| (0, reach.describe(link)));
+            if rounds + 1 == ROUNDS_BROKEN {
+                tracing::warn!("{alarm}");
+            }
+            (link, (ROUNDS_BROKEN.min(rounds + 1), alarm))
+        };
+        *known = reach.broken_links().map(count).collect();
+    }
+
+    pub(crate) fn alarms(&self) -> Vec<String> {
+        let known = self.0.lock();
+        known.values().filter(|(rounds, _)| *rounds == ROUNDS_BROKEN).map(|(_, alarm)| alarm.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{Membership, StoredMembership};
+
+    use super::*;
+    use crate::base::types::Node;
+
+    /// The view of replica 1 of three, which has reports from both others.
+    fn reach(undialable: &[(u64, u64)], best: Option<(u64, u32)>) -> Reach {
+        let all = BTreeSet::from([1, 2, 3]);
+        let nodes: BTreeMap<_, _> = all.iter().map(|id| (*id, Node::new(format!("10.0.0.{id}:7443")))).collect();
+        let membership = Membership::new(vec![all.clone()], nodes).expect("every voter is a node");
+        Reach {
+            id: 1,
+            membership: Arc::new(StoredMembership::new(None, membership)),
+            undialable: undialable.iter().copied().collect(),
+            reporting: all.clone(),
+            running: all,
+            best: best.map(|(id, linked_voters)| Candidate {
+                has_good_disk: true,
+                linked_voters,
+                matched_index: None,
+                id,
+            }),
+        }
+    }
+
+    #[test]
+    fn a_replica_gives_way_only_to_one_that_reaches_more() {
+        let choices = |undialable, best| {
+            let reach = reach(undialable, best);
+            (reach.successor(), reach.better_leader())
+        };
+        assert_eq!(choices(&[(2, 1), (3, 1)], Some((2, 2))), (Some(2), Some(2)));
+        assert_eq!(choices(&[(1, 2), (3, 1)], Some((3, 2))), (Some(3), Some(3)));
+        assert_eq!(choices(&[(2, 1)], Some((3, 3))), (None, Some(3)), "it has a majority with replica 3");
+        assert_eq!(choices(&[(2, 1)], Some((3, 2))), (None, None), "replica 2 would not serve either");
+        assert_eq!(choices(&[(2, 1), (1, 3)], None), (None, None), "nobody has a majority");
+    }
+
+    #[test]
+    fn a_silent_voter_does_not_count_for_a_majority() {
+        let mut reach = reach(&[(2, 1)], Some((2, 2)));
+        assert_eq!(reach.linked_voters(), 2);
+        reach.reporting.remove(&3);
+        assert_eq!((reach.linked_voters(), reach.successor()), (0, None));
+    }
+
+    #[test]
+    fn only_a_lasting_failure_between_running_replicas_is_an_alarm() {
+        let links = BrokenLinks::default();
+        let mut reach = reach(&[(2, 1), (1, 3)], None);
+        reach.running.remove(&3);
+        let mut rounds = (0..=ROUNDS_BROKEN).map(|_| {
+            links.record_round(&reach);
+            links.alarms()
+        });
+        assert_eq!(rounds.position(|alarms| !alarms.is_empty()), Some(3));
+        let alarms = rounds.next().expect("one more round");
+        assert!(
+            matches!(&alarms[..], [it] if it.starts_with("replica 2 cannot connect to replica 1 at 10.0.0.1:7443"))
+        );
+    }
+}
