@@ -3,6 +3,32 @@
 //! The only crate that uses openraft. Its interface is [`Replica`]: exactly-once writes and linearizable reads on every
 //! replica, watches that neither lose nor repeat a change, and fenced writes for the leader. It does not know HTTP,
 //! kinds or the meaning of values, and leaves storage to `quilt-storage`.
+//!
+//! # Reading order
+//!
+//! Each folder is a layer, and imports only the layers below it:
+//!
+//! | layer | job |
+//! | --- | --- |
+//! | `cluster_runners` | runs the controllers and the scheduler of each cluster |
+//! | `replica` | the handle [`Replica`]; opens a replica and starts its tasks |
+//! | `rpc` | sends and answers the calls between replicas |
+//! | `repair` | finds lost or damaged data, repairs it, and restores backups |
+//! | `health` | watches whether the replica can serve |
+//! | `leader` | changes the membership, and does the leader's other duties |
+//! | `request` | takes writes, reads and calls of services to the leader |
+//! | `election` | decides when an election starts |
+//! | `transport` | the connections to peers, and what is known about each peer |
+//! | `apply` | applies committed entries, and answers the requests that wait for them |
+//! | `state` | reads and watches of the applied state |
+//! | `disk` | the log, snapshots, and measurements of the disk |
+//! | `base` | errors, openraft's types, and the real or simulated host |
+//!
+//! Begin with `replica/mod.rs`. Then follow a write through `request` and `apply`, and a read or a watch through
+//! `request/read.rs` and `state`. `election` and `leader` come next; the other layers can be read when they are needed.
+//!
+//! The simulation compiles a copy of these sources with `cfg(simulated)`, and plants bugs in it by replacing text. Its
+//! build names any planted bug that no longer fits.
 #![forbid(unsafe_code)]
 
 mod apply;

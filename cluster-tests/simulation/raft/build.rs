@@ -1,4 +1,4 @@
-//! Compiles the peer service as `quilt-raft` does, and copies its sources, with the planted bugs in them.
+//! Compiles the peer service as `quilt-raft` does, and copies the sources of that crate with the planted bugs in them.
 
 #[expect(unreachable_pub, reason = "the library exports it")]
 #[path = "src/mutants.rs"]
@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=../../../proto/proto");
     println!("cargo::rerun-if-changed={SOURCES}");
     println!("cargo::rerun-if-changed=src/mutants.rs");
+
     let files = protox::compile(["../../../proto/proto/peer.proto"], ["../../../proto/proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
@@ -29,6 +30,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::remove_dir_all(&copy)?;
     }
     copy_sources(Path::new(""), &copy)?;
+
     for mutant in MUTANTS.iter().filter(|mutant| !copy.join(mutant.file).exists()) {
         println!("cargo::error=planted bug {:?}: there is no raft/src/{}", mutant.name, mutant.file);
     }
@@ -44,10 +46,12 @@ fn copy_sources(directory: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
             copy_sources(&file, copy)?;
             continue;
         }
+
         let mut text = fs::read_to_string(entry.path())?;
         if file == Path::new("lib.rs") {
             text = without_inner_attributes(&text);
         }
+
         let target = copy.join(&file);
         fs::write(&target, mutated(&file, text))?;
         // An editor that follows a compiler error here must not change the copy.
@@ -58,13 +62,14 @@ fn copy_sources(directory: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// `include!` takes no inner attributes. Their lines stay, so that line numbers are those of the original.
+/// Blanks the inner attributes, which `include!` does not take. Their lines stay, so that line numbers are those of the
+/// original.
 fn without_inner_attributes(text: &str) -> String {
     let kept = |line: &'_ str| if line.starts_with("//!") || line.starts_with("#![") { "\n" } else { line }.to_owned();
     text.split_inclusive('\n').map(kept).collect()
 }
 
-/// The file with its planted bugs, each behind its switch.
+/// Returns the text of a file with its planted bugs, each behind its switch.
 fn mutated(file: &Path, mut text: String) -> String {
     let mutants: Vec<&Mutant> = MUTANTS.iter().filter(|mutant| file == Path::new(mutant.file)).collect();
     let mut done = Vec::new();
@@ -73,6 +78,7 @@ fn mutated(file: &Path, mut text: String) -> String {
             continue;
         }
         done.push(original);
+
         let found = text.matches(original).count();
         if found != 1 {
             let file = file.display();
@@ -82,8 +88,9 @@ fn mutated(file: &Path, mut text: String) -> String {
             println!("cargo::error=adapt it in cluster-tests/simulation/raft/src/mutants.rs to what the code is now");
             continue;
         }
+
         let same_place = mutants.iter().filter(|mutant| mutant.original == *original);
-        // On one line, so that line numbers stay.
+        // The mutated code goes on one line, so that line numbers stay.
         let switched: String = same_place
             .map(|Mutant { name, mutated, .. }| {
                 format!("if crate::switch::is_on({name:?}) {{ {} }} else ", mutated.replace('\n', " "))

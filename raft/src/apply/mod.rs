@@ -1,4 +1,11 @@
-//! The layer `apply`.
+//! The end of a write's path: committed entries are applied to the state, and the requests that wait for them are
+//! answered. The path begins in [`crate::request`].
+//!
+//! - [`state_machine`]: applies entries, and notifies everything that waits.
+//! - [`requests`]: the open requests of this replica's own clients. [`queue_pools`] limits how many a tenant may have.
+//! - [`outcome_waiters`]: on the leader, the requests that other replicas have forwarded.
+//! - [`retention`]: takes snapshots and purges the applied log.
+//! - `storage_suite`: openraft's tests of a log and a state machine.
 
 pub(crate) mod outcome_waiters;
 pub(crate) mod queue_pools;

@@ -1,4 +1,5 @@
-//! [`OutcomeWaiters`]: hands outcomes from the leader's apply to the forwarded batches that wait for them.
+//! [`OutcomeWaiters`]: on the leader, hands the outcomes of applied transactions to the calls in which followers have
+//! forwarded them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use quilt_proto::{Outcome, RequestId};
 use quilt_state::RequestOutcome;
 use tokio::sync::mpsc;
 
+/// The session and the sequence number of a request.
 type Key = (u64, u64);
 
 /// Forwarded requests whose outcome is awaited on this leader.
@@ -33,11 +35,13 @@ impl OutcomeWaiters {
         // Carries at most one message per key, so the channel needs no bound of its own.
         let (sender, outcomes) = mpsc::unbounded_channel();
         let keys: Vec<Key> = ids.map(key).collect();
+
         let mut waiting = self.waiting.lock();
         for key in &keys {
             waiting.insert(*key, sender.clone());
         }
         drop(waiting);
+
         Waiting { waiters: Arc::clone(self), keys, outcomes }
     }
 
@@ -46,11 +50,13 @@ impl OutcomeWaiters {
         self.waiting.lock().len()
     }
 
+    /// Delivers the outcomes of one apply to the batches that wait for them.
     pub(crate) fn applied(&self, outcomes: &[RequestOutcome]) {
         let mut waiting = self.waiting.lock();
         if waiting.is_empty() {
             return;
         }
+
         for RequestOutcome { request_id, outcome, .. } in outcomes {
             if let Some(id) = request_id
                 && let Some(sender) = waiting.remove(&key(*id))
@@ -72,6 +78,7 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         self.outcomes.close();
+        // An entry whose channel is still open belongs to a later wait for the same request.
         let mut waiting = self.waiters.waiting.lock();
         for key in &self.keys {
             if waiting.get(key).is_some_and(mpsc::UnboundedSender::is_closed) {

@@ -1,4 +1,4 @@
-//! [`QueuePools`]: how tenants share the way to the leader.
+//! [`QueuePools`]: limits each tenant's share of the reads and writes that are on their way to the leader.
 //!
 //! The forwarder, the proposer and the log keep the order of writes. So a large write waits here, where tenants take turns,
 //! and only a few MiB are ahead of any write that has been sent.
@@ -57,7 +57,7 @@ pub(crate) struct QueuePools {
     open_reads: Arc<Pool>,
 }
 
-/// What a write holds until it has an outcome, even if its caller has left.
+/// The shares of the pools that a write holds until it has an outcome, even if its caller has left.
 #[derive(Debug, Default)]
 pub(crate) struct WriteClaims {
     _open: Option<Claim>,

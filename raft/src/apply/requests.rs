@@ -1,8 +1,11 @@
-//! The requests that this replica has accepted and not yet answered.
+//! [`Requests`]: the writes that this replica has accepted from its clients and not yet answered.
 //!
 //! A request is answered when its entry is applied here, which also gives read-your-writes on this replica, or by the
 //! leader's answer when this replica lags. It is reported as *not applied* only on proof from the log: all entries in
 //! which it could have taken effect have been applied, and it was in none.
+//!
+//! Requests are numbered within a *session*, one process lifetime of this replica, so that the state machine applies a
+//! resent request only once. A *fenced* request may be appended only by the leadership that its fence names.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,8 +35,8 @@ pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 /// How often open requests are checked for that.
 const RESEND_CHECK: Duration = Duration::from_millis(50);
-/// For this long after a connection has stalled, requests are sent one by one, the smallest first. On a path that drops large
-/// packets, those that have waited would otherwise stall each new connection together.
+/// For this long after a connection has stalled, requests are sent one by one, the smallest first. On a path that drops
+/// large packets, a batch of all waiting requests would otherwise stall each new connection.
 const ONE_BY_ONE_FOR: Duration = Duration::from_secs(1);
 /// How long an outcome from the leader waits for the local apply.
 const LOCAL_APPLY_WAIT: Duration = Duration::from_millis(250);
@@ -57,29 +60,29 @@ pub(crate) enum RequestResult {
     Unknown,
 }
 
-/// A transaction that has its place in the pools.
+/// A transaction together with its share of the pools that limit open writes.
 #[derive(Default)]
 pub(crate) struct AdmittedTxn {
     pub(crate) txn: Txn,
     pub(crate) claims: WriteClaims,
 }
 
-struct Open {
+struct OpenRequest {
     txn: Arc<Txn>,
     bytes: usize,
     claims: WriteClaims,
     reply: oneshot::Sender<RequestResult>,
     fence: Option<LeaderId>,
     deadline: Instant,
-    /// When it was last sent.
+    /// When the request was last sent.
     sent: Option<Instant>,
-    /// Whether it is in the queue of requests to send.
+    /// Whether the request is in the queue of requests to send.
     due: bool,
-    /// Whether a call to the leader still carries it.
+    /// Whether a call to the leader still carries the request.
     is_under_way: bool,
-    /// How often it was sent, less the times that a meter refused it.
+    /// How often the request was sent, less the attempts that a meter refused.
     sends: u32,
-    /// Set once a meter has refused it. It is not sent again, but an earlier attempt may still be applied.
+    /// Set once a meter has refused the request. It is not sent again, but an earlier attempt may still be applied.
     refusal: Option<Box<OverBudget>>,
     /// The outcome that the leader sent, and when it arrived.
     leader_outcome: Option<(Outcome, Instant)>,
@@ -87,7 +90,7 @@ struct Open {
     trace_id: Option<TraceId>,
 }
 
-impl Open {
+impl OpenRequest {
     const fn is_unanswered(&self) -> bool {
         self.leader_outcome.is_none() && self.refusal.is_none()
     }
@@ -98,13 +101,15 @@ struct Table {
     session: Option<u64>,
     /// The session that this replica is trying to register.
     candidate: u64,
+    /// The sequence number of the next request.
     next: u64,
-    open: BTreeMap<u64, Open>,
+    /// The open requests by sequence number.
+    open: BTreeMap<u64, OpenRequest>,
     /// Requests to send, in order, so that sending does not search all open ones.
     due: VecDeque<u64>,
     /// The leadership that requests were last sent to.
     sent_to: u64,
-    /// When the first one was sent to it.
+    /// When the first request was sent to that leadership.
     led_since: Instant,
     /// When to check open requests for resends again.
     check_at: Instant,
@@ -193,14 +198,16 @@ impl Requests {
             // The session was closed since the caller saw it; nothing was sent.
             return Err(ProposeError::NotApplied);
         }
+
         let sequence = table.next;
         txn.request_id = Some(RequestId { session, sequence });
         txn.expires_at_ms = expires_at_ms;
         let bytes = txn.encoded_len();
         table.next += 1;
+
         let (reply, answer) = oneshot::channel();
         let deadline = TypeConfig::now() + deadline;
-        let open = Open {
+        let open = OpenRequest {
             txn: Arc::new(txn),
             bytes,
             claims,
@@ -216,27 +223,33 @@ impl Requests {
             stopwatch,
             trace_id: TraceId::current(),
         };
+
         table.open.insert(sequence, open);
         table.due.push_back(sequence);
         drop(table);
+
         self.wake.notify_one();
         Ok(answer)
     }
 
-    /// Returns requests to send to the current leadership: those never sent, sent to an earlier one, or left
-    /// unanswered by their last attempt.
+    /// Returns requests to send to the current leadership: requests that were never sent, were sent to an earlier
+    /// leadership, or were left unanswered by their last attempt.
     pub(crate) fn take_due(&self, leadership: u64, count_max: usize, bytes_max: usize) -> Option<Outgoing> {
         let mut table = self.table.lock();
         let session = table.session?;
+
         let now = TypeConfig::now();
         let table = &mut *table;
-        if leadership != table.sent_to {
+
+        let is_new_leadership = leadership != table.sent_to;
+        if is_new_leadership {
             table.led_since = now;
             table.one_by_one_until = None;
         }
+
         let is_one_by_one = table.one_by_one_until.is_some_and(|until| now < until);
-        if leadership != table.sent_to || is_one_by_one || now >= table.check_at {
-            table.queue_resends(now, leadership != table.sent_to);
+        if is_new_leadership || is_one_by_one || now >= table.check_at {
+            table.queue_resends(now, is_new_leadership);
             table.sent_to = leadership;
             table.check_at = now + RESEND_CHECK;
         }
@@ -253,8 +266,9 @@ impl Requests {
         let mut txns = Vec::new();
         let mut trace_ids = Vec::new();
         let mut bytes = 0;
+
         while let Some(sequence) = table.due.front() {
-            // Answered while it was queued.
+            // Skip a request that was answered while it was queued.
             let Some(open) = table.open.get_mut(sequence).filter(|open| open.is_unanswered()) else {
                 table.due.pop_front();
                 continue;
@@ -262,25 +276,31 @@ impl Requests {
             if !txns.is_empty() && (txns.len() >= count_max || bytes + open.bytes > bytes_max) {
                 break;
             }
+
             bytes += open.bytes;
-            if let Some(stopwatch) = open.stopwatch.as_ref().filter(|_| open.sent.is_none_or(|at| at < table.led_since))
-            {
-                // Also the time in which it has waited for an earlier leader.
+            let is_first_to_this_leader = open.sent.is_none_or(|at| at < table.led_since);
+            if is_first_to_this_leader && let Some(stopwatch) = &open.stopwatch {
+                // The time in which the request has waited for an earlier leader counts as forwarding too.
                 stopwatch.correct(Stage::Forward);
                 stopwatch.switch(Stage::Sync, now);
             }
+
             open.sent = Some(now);
             open.due = false;
             open.is_under_way = true;
             open.sends = open.sends.saturating_add(1);
             txns.push((Arc::clone(&open.txn), open.fence));
-            trace_ids.extend(open.trace_id.clone());
+            if let Some(trace_id) = &open.trace_id {
+                trace_ids.push(trace_id.clone());
+            }
             table.due.pop_front();
         }
+
         (!txns.is_empty()).then_some(Outgoing { session, answered_below, txns, trace_ids })
     }
 
-    /// The call that carried these requests has ended. Those that it has not answered are resent.
+    /// Records that the call that carried these requests has ended. The requests that it has not answered will be
+    /// resent.
     pub(crate) fn end_attempt(&self, ids: &[RequestId]) {
         let mut table = self.table.lock();
         for id in ids {
@@ -296,10 +316,11 @@ impl Requests {
 
     /// Records the outcome that the leader sent. Local apply will confirm it, or already has.
     pub(crate) fn leader_answered(&self, session: u64, sequence: u64, outcome: Outcome) {
-        // An invalid outcome can also mean that the session is closed; only the local log tells which.
+        // An invalid outcome can also mean that the session is closed; only the local log shows which it is.
         if matches!(outcome.result, None | Some(outcome::Result::Invalid(_))) {
             return;
         }
+
         let mut table = self.table.lock();
         if table.session == Some(session)
             && let Some(open) = table.open.get_mut(&sequence)
@@ -308,7 +329,7 @@ impl Requests {
         }
     }
 
-    /// The leader dropped a fenced request before appending it.
+    /// Answers a fenced request that the leader dropped before appending it.
     pub(crate) fn refused(&self, session: u64, sequence: u64) {
         let mut table = self.table.lock();
         if table.session == Some(session) {
@@ -316,8 +337,8 @@ impl Requests {
         }
     }
 
-    /// The leader rejected a request at a limit. That settles a request sent only once; one that an earlier attempt may
-    /// have got into the log is resent.
+    /// Records that the leader rejected a request at a limit. A request that was sent only once is answered. One that
+    /// an earlier attempt may have got into the log is resent.
     pub(crate) fn shed(&self, session: u64, sequence: u64, limit: &'static str) {
         let mut table = self.table.lock();
         if table.session == Some(session) && table.open.get(&sequence).is_some_and(|open| open.sends == 1) {
@@ -325,7 +346,8 @@ impl Requests {
         }
     }
 
-    /// The leader's meter refused one attempt of a request. That settles it once every attempt was refused.
+    /// Records that the leader's meter refused one attempt of a request. The request is answered once every attempt was
+    /// refused.
     pub(crate) fn over_budget(&self, session: u64, sequence: u64, refusal: OverBudget) {
         let mut table = self.table.lock();
         if table.session == Some(session)
@@ -340,7 +362,8 @@ impl Requests {
         }
     }
 
-    /// Entries have been applied here, from `began` on. Called in log order, after their rows became readable.
+    /// Answers the requests whose entries were applied here, in an apply that started at `began`. Called in log order,
+    /// after their rows became readable.
     pub(crate) fn applied<S: Store + ?Sized>(
         &self,
         outcomes: &[RequestOutcome],
@@ -354,19 +377,24 @@ impl Requests {
                 let Some(id) = request_id.filter(|id| id.session == session) else { continue };
                 let invalid = matches!(outcome.result, None | Some(outcome::Result::Invalid(_)));
                 if invalid && !machine.session_is_open(session) {
-                    continue; // refused because the session is closed: `settle_session` answers all of these
+                    // The request was refused because the session is closed. `settle_session` answers all such
+                    // requests.
+                    continue;
                 }
+
                 if let Some(stopwatch) = table.open.get(&id.sequence).and_then(|open| open.stopwatch.as_ref()) {
                     stopwatch.switch(Stage::Apply, began);
                 }
                 table.answer(id.sequence, RequestResult::Outcome(outcome.clone()));
             }
         }
+
         table.seen = mark;
         self.settle_session(&mut table, machine, &RequestResult::NotApplied);
     }
 
-    /// A snapshot has replaced the state. Its session table holds the outcomes of entries that were never applied here.
+    /// Answers requests from a snapshot that has replaced the state. Its session table holds the outcomes of entries
+    /// that were never applied here.
     pub(crate) fn installed<S: Store + ?Sized>(&self, mark: Mark, machine: &Machine<S>) {
         let mut table = self.table.lock();
         if let Some(session) = table.session {
@@ -377,12 +405,14 @@ impl Requests {
                 }
             }
         }
+
         table.seen = mark;
         // A session that was closed before the snapshot took its outcomes with it.
         self.settle_session(&mut table, machine, &RequestResult::Unknown);
     }
 
-    /// Updates the session after it was registered or closed.
+    /// Updates the session if it was registered or closed. The open requests of a closed session are answered with
+    /// `rest`.
     fn settle_session<S: Store + ?Sized>(&self, table: &mut Table, machine: &Machine<S>, rest: &RequestResult) {
         match table.session {
             None if machine.session_is_open(table.candidate) => {
@@ -399,6 +429,7 @@ impl Requests {
                 table.due.clear();
                 table.candidate = new_session();
                 self.session.send_replace(None);
+
                 let open: Vec<u64> = table.open.keys().copied().collect();
                 for sequence in open {
                     table.answer(sequence, rest.clone());
@@ -416,7 +447,8 @@ impl Requests {
         let now = TypeConfig::now();
         let seen = table.seen;
         let mut answers = Vec::new();
-        let mut stuck = false;
+        let mut needs_later_entry = false;
+
         for (sequence, open) in &table.open {
             if let Some((outcome, at)) = &open.leader_outcome {
                 if now >= *at + LOCAL_APPLY_WAIT {
@@ -424,6 +456,7 @@ impl Requests {
                 }
                 continue;
             }
+
             if let Some(fence) = open.fence
                 && seen.term > fence.term
             {
@@ -431,30 +464,30 @@ impl Requests {
                 answers.push((*sequence, RequestResult::NotLeader));
             } else if open.sent.is_some() && seen.cluster_time_ms >= open.txn.expires_at_ms {
                 // Every later entry is applied at or after the request's expiry, and it was in no earlier one.
-                answers.push((
-                    *sequence,
-                    open.refusal.clone().map_or(RequestResult::NotApplied, RequestResult::OverBudget),
-                ));
+                let answer = open.refusal.clone().map_or(RequestResult::NotApplied, RequestResult::OverBudget);
+                answers.push((*sequence, answer));
             } else if now >= open.deadline {
                 if open.sent.is_none() {
                     answers.push((*sequence, RequestResult::NotApplied));
                 } else if now >= open.deadline + RESOLVE_FOR {
                     answers.push((*sequence, RequestResult::Unknown));
                 } else {
-                    stuck |= cluster_time_ms >= open.txn.expires_at_ms;
+                    needs_later_entry |= cluster_time_ms >= open.txn.expires_at_ms;
                 }
             }
         }
+
         for (sequence, answer) in answers {
             table.answer(sequence, answer);
         }
-        stuck
+        needs_later_entry
     }
 
     /// Answers all open requests because the replica stops: nothing more can be learned here.
     pub(crate) fn stop(&self) {
         let mut table = self.table.lock();
         table.stopped = true;
+
         for (_, open) in std::mem::take(&mut table.open) {
             let answer = if open.sent.is_none() { RequestResult::NotApplied } else { RequestResult::Unknown };
             // The caller may have given up.
@@ -467,15 +500,16 @@ impl Table {
     /// Queues requests to be resent: all of them to a new leadership, otherwise those whose attempt has ended.
     fn queue_resends(&mut self, now: Instant, all: bool) {
         for (sequence, open) in &mut self.open {
-            let again = match open.sent {
+            let must_resend = match open.sent {
                 None => false,
                 // A fenced request is sent once: its leadership either has appended it or never will.
                 Some(_) if open.fence.is_some() => false,
                 // A write that the link cannot carry must not block the connection beyond its deadline.
                 Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER && now < open.deadline,
             };
+
             open.is_under_way &= !all;
-            if again && !open.due && open.is_unanswered() {
+            if must_resend && !open.due && open.is_unanswered() {
                 open.due = true;
                 self.due.push_back(*sequence);
             }
@@ -527,6 +561,7 @@ mod tests {
         let mut lost_once = begin();
         let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
         assert_eq!([send_to(1), send_to(2)], [2, 2]);
+
         requests.over_budget(7, 1, OverBudget::default());
         requests.over_budget(7, 2, OverBudget::default());
         assert!(refused_twice.try_recv().is_err());
@@ -536,6 +571,7 @@ mod tests {
         let refusal = Ok(RequestResult::OverBudget(Box::default()));
         requests.over_budget(7, 1, OverBudget::default());
         assert_eq!(refused_twice.try_recv(), refusal);
+
         requests.table.lock().seen.cluster_time_ms = 1_000;
         requests.settle(1_000);
         assert_eq!(lost_once.try_recv(), refusal, "it has expired, so the lost attempt can have no effect");

@@ -1,6 +1,6 @@
-//! How much log a replica keeps, measured in bytes. Entries are purged once the flushed state and the newest snapshot
-//! both cover them, but enough stay to catch up a peer that was away. A peer that is receiving a snapshot continues
-//! with the entries after it, so those stay too, within bounds, however long the transfer takes.
+//! [`Retention`]: limits the size of the Raft log, in bytes. Entries are purged once the flushed state and the newest
+//! snapshot both cover them, but enough stay to catch up a peer that was away. A peer that is receiving a snapshot
+//! continues with the entries after it, so these entries stay too, within bounds, however long the transfer takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for taking a snapshot, which flushes the state and checksums new files.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
-/// How much longer it may take if nobody waits for it.
+/// How much longer a snapshot may take if it is not urgent.
 const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
 /// With snapshots under way, the log may grow to this many times its usual size.
 const FOR_SNAPSHOTS_MAX: u64 = 8;
@@ -34,11 +34,11 @@ const AFTER_SENDING: Duration = Duration::from_secs(60);
 /// Snapshots being sent to peers. Each peer continues in the log after what its snapshot covers.
 #[derive(Default)]
 pub(crate) struct OutgoingSnapshots {
-    to: Mutex<BTreeMap<u64, Needed>>,
+    to: Mutex<BTreeMap<u64, OutgoingSnapshot>>,
 }
 
-struct Needed {
-    /// The last entry that the snapshot covers: those after it are needed.
+struct OutgoingSnapshot {
+    /// The last entry that the snapshot covers. The peer needs the entries after it.
     index: u64,
     /// When sending ended, if it has.
     ended: Option<Instant>,
@@ -53,11 +53,11 @@ pub(crate) struct Sending<'a> {
 impl OutgoingSnapshots {
     /// Starts or resumes sending a snapshot that covers `index` to a peer.
     pub(crate) fn begin(&self, to: u64, index: u64) -> Sending<'_> {
-        self.to.lock().insert(to, Needed { index, ended: None });
+        self.to.lock().insert(to, OutgoingSnapshot { index, ended: None });
         Sending { all: self, to }
     }
 
-    /// The log must keep the entries after this one.
+    /// The index after which the log must keep all entries, if any snapshot needs them.
     fn needed(&self) -> Option<u64> {
         use openraft::Instant as _;
 
@@ -108,16 +108,20 @@ impl Retention {
             Room::Enough => (usual, None),
             Room::Low | Room::Out => (usual / 4, None),
         };
-        // Wait until a quarter more than that has gathered, so that a snapshot is worth its cost.
-        if bytes > keep_bytes.saturating_add(keep_bytes / 4) {
-            if self.space.room() == Room::Enough && bytes < keep_bytes.saturating_mul(2) {
-                self.snapshots.allow_pauses(SNAPSHOT_PAUSES);
-            }
-            let purged = self.purge_up_to(keep_bytes, needed.unwrap_or(u64::MAX)).await;
-            self.snapshots.allow_pauses(Duration::ZERO);
-            return purged;
+
+        // Wait until the log is a quarter larger than what is kept, so that a snapshot is worth its cost.
+        if bytes <= keep_bytes.saturating_add(keep_bytes / 4) {
+            return Ok(None);
         }
-        Ok(None)
+
+        let is_urgent = self.space.room() != Room::Enough || bytes >= keep_bytes.saturating_mul(2);
+        if !is_urgent {
+            self.snapshots.allow_pauses(SNAPSHOT_PAUSES);
+        }
+        let purged = self.purge_up_to(keep_bytes, needed.unwrap_or(u64::MAX)).await;
+        self.snapshots.allow_pauses(Duration::ZERO);
+
+        purged
     }
 
     /// Purges the log down to about `keep_bytes`, as far as that is safe. Returns the last index purged, if any.
@@ -131,6 +135,7 @@ impl Retention {
         let Some(wanted) = self.log.purgeable(keep_bytes).map_err(|error| error.to_string())? else {
             return Ok(None);
         };
+
         let store = Arc::clone(&self.store);
         let flushed = TypeConfig::spawn_blocking(move || {
             store.flush().map_err(|error| error.to_string())?;
@@ -138,15 +143,18 @@ impl Retention {
         });
         let flushed = flushed.await.map_err(|error| error.to_string())??;
         let Some(flushed) = flushed else { return Ok(None) };
+
         let upto = wanted.min(flushed.index).min(needed);
         let purged = self.raft.metrics().borrow_watched().purged.map(|id| id.index);
         if purged.is_some_and(|purged| purged >= upto) {
             return Ok(purged);
         }
+
         let covered = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
         if covered.is_none_or(|covered| covered < upto) {
             take_snapshot(&self.raft, upto, SNAPSHOT_TIMEOUT).await.map_err(|error| error.to_string())?;
         }
+
         self.raft.trigger().purge_log(upto).await.map_err(|error| error.to_string())?;
         tracing::info!(upto, "purging the log");
         Ok(Some(upto))
@@ -171,6 +179,7 @@ pub(crate) async fn take_snapshot(raft: &Raft, index: u64, timeout: Duration) ->
             }
         }
     };
+
     let taken = TypeConfig::timeout(timeout, take).await;
     taken.map_err(|_| AdminError::Timeout("the snapshot is not finished yet".into()))?
 }
@@ -185,17 +194,22 @@ mod tests {
     async fn outgoing_snapshots_keep_the_log_after_them() {
         let all = OutgoingSnapshots::default();
         assert_eq!(all.needed(), None);
+
         let first = all.begin(2, 500);
         let second = all.begin(3, 300);
         assert_eq!(all.needed(), Some(300));
+
         drop(second);
         assert_eq!(all.needed(), Some(300), "its receiver has not read the log yet");
+
         let ended = |to| all.to.lock().get_mut(&to).expect("known").ended = Some(TypeConfig::now() - AFTER_SENDING);
         ended(3);
         assert_eq!(all.needed(), Some(500));
+
         drop(first);
         let again = all.begin(2, 700);
         assert_eq!(all.needed(), Some(700), "a newer snapshot replaced it");
+
         drop(again);
         ended(2);
         assert_eq!(all.needed(), None);

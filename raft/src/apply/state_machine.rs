@@ -24,12 +24,13 @@ use crate::state::hash_consensus::MILESTONE;
 use crate::state::history::Written;
 use crate::state::hub::Hub;
 
+/// The handle of openraft.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Maximum number of entries applied as one batch; bounds how long readers of the newest state wait for it.
 const BATCH_ENTRIES: usize = 64;
 
-/// A snapshot in openraft's hands: one of this replica to send, or a received one to install.
+/// A snapshot as openraft passes it around: this replica's own, to be sent, or a received one, to be installed.
 pub(crate) enum SnapshotData {
     Own(Arc<dyn SnapshotSource>),
     Received(Box<dyn SnapshotSink>),
@@ -100,26 +101,29 @@ impl StateMachine {
             EntryPayload::Normal(bytes) => bytes.0.len(),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
         };
+
         if batch.iter().map(bytes).sum::<usize>() > INLINE_BYTES_MAX {
-            return self.apply_blocking(move || Decoded::of(batch)).await;
+            return self.apply_blocking(move || DecodedBatch::decode(batch)).await;
         }
-        let batch = Decoded::of(batch)?;
+
+        let batch = DecodedBatch::decode(batch)?;
         // Recording a feature level waits for the disk.
         if feature::raised(&batch.inputs).is_some() {
             return self.apply_blocking(move || Ok(batch)).await;
         }
+
         self.applier()?.apply(batch)
     }
 
     async fn apply_blocking(
         &mut self,
-        batch: impl FnOnce() -> Result<Decoded, io::Error> + Send + 'static,
+        batch: impl FnOnce() -> Result<DecodedBatch, io::Error> + Send + 'static,
     ) -> Result<(), io::Error> {
         let home = Arc::clone(&self.home);
         self.blocking(move |applier| {
             let batch = batch()?;
             if let Some(level) = feature::raised(&batch.inputs) {
-                // Recorded first, so that no release takes data for its own that it cannot read.
+                // The level is recorded first, so that an older release never opens data that it cannot read.
                 home.raise_level(level).map_err(failed)?;
             }
             applier.apply(batch)
@@ -137,6 +141,7 @@ impl StateMachine {
             let result = work(&mut applier);
             (applier, result)
         });
+
         let (applier, result) = working.await?;
         self.applier = Some(applier);
         result
@@ -144,19 +149,20 @@ impl StateMachine {
 }
 
 /// Entries as the machine's input, and the responder of each by its index.
-struct Decoded {
+struct DecodedBatch {
     inputs: Vec<Input>,
     responders: Vec<(u64, Option<ApplyResponder<TypeConfig>>)>,
 }
 
-impl Decoded {
-    fn of(batch: Vec<EntryResponder<TypeConfig>>) -> Result<Self, io::Error> {
+impl DecodedBatch {
+    fn decode(batch: Vec<EntryResponder<TypeConfig>>) -> Result<Self, io::Error> {
         let mut inputs = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
         for (entry, responder) in batch {
             inputs.push(codec::input(&entry)?);
             responders.push((entry.log_id.index, responder));
         }
+
         Ok(Self { inputs, responders })
     }
 }
@@ -166,30 +172,39 @@ impl Applier {
         self.listeners.applied.mark()
     }
 
-    fn apply(&mut self, batch: Decoded) -> Result<(), io::Error> {
-        let Decoded { inputs, responders } = batch;
+    fn apply(&mut self, batch: DecodedBatch) -> Result<(), io::Error> {
+        let DecodedBatch { inputs, responders } = batch;
         let Some(term) = inputs.last().map(|input| input.position.term) else { return Ok(()) };
+
         let listeners = &self.listeners;
         let entries = inputs.iter().filter_map(|input| match &input.payload {
             Payload::Entry(entry) => Some(entry),
             Payload::Blank | Payload::Membership(_) => None,
         });
+
         let began = TypeConfig::now();
+        // Readers must learn of the removals before the rows are gone.
         let changing = listeners.applied.metering().changing();
         listeners.applied.announce_removals(entries.clone());
+
         let mut done = self.machine.apply(&inputs).map_err(failed)?;
         let horizon = self.machine.horizon();
         changing.applied(entries, &done.events, &horizon);
+
         listeners.clock.applied(horizon.cluster_time_ms);
         let revision = horizon.revision;
         listeners.applied.recent().note(&done.events);
         listeners.applied.publish(horizon, term, self.machine.hash().halves());
+
         listeners.written.note(&done.events);
         listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);
         listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
         listeners.waiters.applied(&done.outcomes);
+
         listeners.applied.statistics.apply.observe_since(began);
         listeners.applied.statistics.head_cache_bytes.store(self.machine.head_cache_bytes() as u64, Ordering::Relaxed);
+
+        // Answer openraft for each entry with the outcomes of its transactions.
         let mut outcomes = done.outcomes.into_iter().peekable();
         for (index, responder) in responders {
             let mut own: Vec<Outcome> = Vec::new();
@@ -220,6 +235,7 @@ impl Applier {
             listeners.applied.replace(store, horizon, term, self.machine.hash().halves());
             revision
         };
+
         changing.replaced();
         tracing::info!(?last, %revision, "installed a snapshot");
         listeners.hub.reset(revision);
@@ -246,7 +262,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut batches = entries.ready_chunks(BATCH_ENTRIES);
         while let Some(batch) = batches.next().await {
             let mut batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-            // A batch ends at a milestone, so that every replica records its hash there.
+
+            // A batch ends at each multiple of `MILESTONE`, so that every replica records its hash there.
             while let Some(at) = batch.iter().position(|(entry, _)| entry.log_id.index.is_multiple_of(MILESTONE)) {
                 let rest = batch.split_off(at + 1);
                 self.apply_batch(std::mem::replace(&mut batch, rest)).await?;
@@ -259,12 +276,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     /// Postpones a snapshot of an empty state: openraft would take the builder's error for a broken store, and stop. A
-    /// snapshot that it insists on is tried, and fails: the state that openraft expects is missing.
+    /// forced snapshot is tried, and fails, because the state that openraft expects is missing.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let empty = self.applier.as_ref().is_some_and(|applier| applier.machine.position().is_none());
         if empty && !force {
             return None;
         }
+
         Some(self.get_snapshot_builder().await)
     }
 

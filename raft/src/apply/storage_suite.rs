@@ -58,6 +58,7 @@ pub(crate) fn transfer(source: &dyn SnapshotSource, home: &dyn SnapshotHome) -> 
             offset += chunk.len() as u64;
         }
     }
+
     Ok(sink)
 }
 
@@ -77,13 +78,16 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
     {
         let mut last = self.machine.applied_state().await?.0.map(|id| id.index);
         let mut filled: Vec<Result<EntryResponder<TypeConfig>, io::Error>> = Vec::new();
-        for (entry, responder) in entries.collect::<Vec<_>>().await.into_iter().collect::<Result<Vec<_>, _>>()? {
+
+        let entries = entries.collect::<Vec<_>>().await.into_iter().collect::<Result<Vec<_>, _>>()?;
+        for (entry, responder) in entries {
             let id = entry.log_id();
             let missing = last.map_or(id.index, |last| last + 1)..id.index;
             filled.extend(missing.map(|index| Ok((Entry::new_blank(log_id(id.leader_id.term, index)), None))));
             last = Some(id.index);
             filled.push(Ok((entry, responder)));
         }
+
         self.machine.apply(stream::iter(filled)).await
     }
 
@@ -142,16 +146,17 @@ fn stores(parts: Parts) -> (LogStore, SuiteMachine) {
         applied,
         written: Arc::default(),
     };
+
     let home = Arc::clone(&parts.snapshots);
     let machine = StateMachine::new(machine, parts.snapshots, listeners);
     (LogStore::new(parts.log, Arc::default()), SuiteMachine { machine, home })
 }
 
 #[cfg(simulated)]
-struct On<F>(F);
+struct OnParts<F>(F);
 
 #[cfg(simulated)]
-impl<F: Fn() -> Parts + Send + Sync> StoreBuilder<TypeConfig, LogStore, SuiteMachine> for On<F> {
+impl<F: Fn() -> Parts + Send + Sync> StoreBuilder<TypeConfig, LogStore, SuiteMachine> for OnParts<F> {
     async fn build(&self) -> Result<((), LogStore, SuiteMachine), StorageError<TypeConfig>> {
         let (log, state) = stores((self.0)());
         Ok(((), log, state))
@@ -164,7 +169,7 @@ impl<F: Fn() -> Parts + Send + Sync> StoreBuilder<TypeConfig, LogStore, SuiteMac
 /// The message of the first case that fails.
 #[cfg(simulated)]
 pub async fn run_storage_suite(parts: impl Fn() -> Parts + Send + Sync) -> Result<(), String> {
-    Suite::test_all(On(parts)).await.map_err(|error| error.to_string())
+    Suite::test_all(OnParts(parts)).await.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -192,7 +197,8 @@ impl StoreBuilder<TypeConfig, LogStore, SuiteMachine, (TempDir, Home)> for OnDis
     }
 }
 
-/// A replica purges only entries that its state holds. If it were asked for a snapshot of nothing, it would have lost them.
+/// A replica purges only entries that its state holds, so a request for a snapshot of an empty state means that it has
+/// lost them.
 #[cfg(all(test, not(simulated)))]
 #[tokio::test]
 async fn an_empty_state_gets_no_snapshot() {

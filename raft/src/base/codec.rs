@@ -58,8 +58,10 @@ fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, Co
     if *version != VERSION {
         return Err(CodecError::Version { what, found: *version });
     }
+
     let (value, read) =
         bincode::serde::decode_from_slice(body, config()).map_err(|error| damaged(error.to_string()))?;
+
     if read == body.len() { Ok(value) } else { Err(damaged(format!("{} trailing bytes", body.len() - read))) }
 }
 
@@ -79,7 +81,7 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, CodecError> {
     decode("log id", bytes)
 }
 
-/// A membership together with the log id of its entry, as the state stores it.
+/// Encodes a membership together with the log id of its entry, as the state stores it.
 pub(crate) fn encode_membership_at(id: &LogId, membership: &Membership) -> Bytes {
     encode(&(id, membership))
 }
@@ -88,7 +90,7 @@ pub(crate) fn decode_membership_at(bytes: &[u8]) -> Result<(LogId, Membership), 
     decode("membership", bytes)
 }
 
-/// An entry's commands, framed for the log.
+/// Encodes an entry's commands after the tag byte, as the log stores them.
 pub(crate) fn encode_entry(entry: &quilt_proto::Entry) -> EntryBytes {
     let mut bytes = BytesMut::with_capacity(1 + entry.encoded_len());
     bytes.put_u8(TAG_ENTRY);
@@ -96,16 +98,17 @@ pub(crate) fn encode_entry(entry: &quilt_proto::Entry) -> EntryBytes {
     EntryBytes(bytes.freeze())
 }
 
-/// The commands of a framed entry. Keys and values are slices of `bytes`, not copies.
+/// Decodes the result of [`encode_entry`]. Keys and values are slices of `bytes`, not copies.
 pub(crate) fn decode_entry(bytes: &EntryBytes) -> Result<quilt_proto::Entry, CodecError> {
     let damaged = |reason: String| CodecError::Damaged { what: "entry", reason };
     if bytes.0.first() != Some(&TAG_ENTRY) {
         return Err(damaged("not tagged as an entry".into()));
     }
+
     quilt_proto::Entry::decode(bytes.0.slice(1..)).map_err(|error| damaged(error.to_string()))
 }
 
-/// The part of an entry that the log stores besides its log id.
+/// Encodes the part of an entry that the log stores besides its log id.
 pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[TAG_BLANK]),
@@ -122,6 +125,7 @@ pub(crate) fn decode_payload(term: u64, index: u64, payload: Bytes) -> Result<En
         Some(&TAG_MEMBERSHIP) => EntryPayload::Membership(decode("membership", &payload[1..])?),
         other => return Err(CodecError::Damaged { what: "entry", reason: format!("unknown tag {other:?}") }),
     };
+
     Ok(Entry { log_id: log_id(term, index), payload })
 }
 
@@ -141,6 +145,7 @@ pub(crate) fn input(entry: &Entry) -> Result<Input, CodecError> {
         EntryPayload::Normal(bytes) => Payload::Entry(decode_entry(bytes)?),
         EntryPayload::Membership(membership) => Payload::Membership(encode_membership_at(&entry.log_id, membership)),
     };
+
     let position = Position { index: entry.log_id.index, term: entry.log_id.leader_id.term, leader: 0 };
     Ok(Input { position, payload })
 }
@@ -152,6 +157,7 @@ pub(crate) fn encode_members<'a>(members: impl Iterator<Item = (u64, &'a str)>) 
         // Writing to a string does not fail.
         let _ = writeln!(text, "{id} {address}");
     }
+
     text.into()
 }
 
@@ -175,9 +181,10 @@ mod tests {
             encode_payload(&entry),
             encode_entry(&quilt_proto::Entry { at_ms: 300, ..quilt_proto::Entry::default() }).0,
         ];
+
         let mut refused = 0;
         for (record, at) in records.iter().flat_map(|record| (0..record.len()).map(move |at| (record, at))) {
-            // Among them are the bytes that begin a longer number.
+            // The values from 0xfb up begin a longer integer in bincode.
             for byte in [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xfe, 0xff] {
                 let mut changed = record.to_vec();
                 changed[at] = byte;
@@ -194,6 +201,7 @@ mod tests {
                 }
             }
         }
+
         assert!(refused > 0);
     }
 
@@ -202,8 +210,10 @@ mod tests {
     fn records_round_trip_and_versions_are_checked() {
         let vote = Vote::new_committed(7, 3);
         assert_eq!(decode_vote(&encode_vote(&vote)).expect("own record"), vote);
+
         let id = log_id(4, 99);
         assert_eq!(decode_log_id(&encode_log_id(&id)).expect("own record"), id);
+
         let membership = Membership::new_with_defaults(vec![BTreeSet::from([1, 2])], []);
         let bytes = encode_membership_at(&id, &membership);
         assert_eq!(decode_membership_at(&bytes).expect("own record"), (id, membership.clone()));
@@ -215,6 +225,7 @@ mod tests {
 
         let entry = Entry { log_id: id, payload: EntryPayload::Membership(membership) };
         assert_eq!(from_record(to_record(&entry)).expect("own record"), entry);
+
         let nodes = Membership::new(
             vec![BTreeSet::from([1])],
             [(1, Node::new("a:1"))].into_iter().collect::<std::collections::BTreeMap<_, _>>(),

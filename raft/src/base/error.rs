@@ -1,4 +1,4 @@
-//! The errors of this crate, one enum for each kind of call. None of them knows HTTP.
+//! The public errors of this crate, one enum for each kind of call. The API crates map them to HTTP statuses.
 
 use quilt_proto::{ReplicaId, Revision};
 use quilt_shares::allowance::Exceeded;
@@ -39,7 +39,7 @@ pub enum ProposeError {
 pub struct OverBudget {
     /// Names the limit, the usage, and who can raise the limit.
     pub message: String,
-    /// Set if waiting helps.
+    /// Set if a later attempt can succeed.
     pub retry_after_secs: Option<u32>,
 }
 
@@ -128,14 +128,14 @@ pub enum AskError {
 /// Why a change to the control plane itself was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// Another replica leads, or there is no leader: ask that one, or retry later.
+    /// Another replica leads, or there is no leader. The caller can ask the leader, or retry later.
     #[error("not the leader; the leader is {}", leader.map_or_else(|| "unknown".into(), |id| id.to_string()))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<ReplicaId>,
     },
     /// There is no such replica.
-    #[error("no replica {id}: the members are {}", listed(members))]
+    #[error("no replica {id}: the members are {}", join_ids(members))]
     UnknownMember { id: ReplicaId, members: Vec<ReplicaId> },
     /// The remaining voters would have no quorum.
     #[error("{0}")]
@@ -164,13 +164,13 @@ pub enum AdminError {
 pub struct UnsafeChange {
     /// The voter to remove or demote.
     pub id: ReplicaId,
-    /// Voters that would remain.
+    /// The number of voters that would remain.
     pub left: u64,
-    /// How many of them answer the leader.
+    /// The number of remaining voters that answer the leader.
     pub reachable: u64,
-    /// How many of them a majority needs.
+    /// The size of a majority of the remaining voters.
     pub needed: u64,
-    /// Those that do not answer.
+    /// The remaining voters that do not answer.
     pub silent: Vec<SilentVoter>,
 }
 
@@ -186,17 +186,19 @@ impl std::fmt::Display for UnsafeChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { id, left, reachable, needed, silent } = self;
         write!(f, "without replica {id}, {reachable} of {left} voters would be reachable, and {needed} are needed")?;
+
         for SilentVoter { id, silent_ms } in silent {
             match silent_ms {
                 Some(ms) => write!(f, "; replica {id} has not answered for {} s", ms / 1000)?,
                 None => write!(f, "; replica {id} has not answered")?,
             }
         }
+
         Ok(())
     }
 }
 
-fn listed(members: &[ReplicaId]) -> String {
+fn join_ids(members: &[ReplicaId]) -> String {
     members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 

@@ -19,7 +19,7 @@ pub fn membership(bytes: &[u8]) -> Option<Vec<BTreeSet<u64>>> {
     Some(membership.get_joint_config().clone())
 }
 
-/// The same for a log entry; `None` for any other entry than a membership.
+/// The voters of a membership entry in the log; `None` for any other entry.
 #[must_use]
 pub fn proposed_membership(record: &quilt_storage::LogRecord) -> Option<Vec<BTreeSet<u64>>> {
     let openraft::EntryPayload::Membership(membership) = codec::from_record(record.clone()).ok()?.payload else {

@@ -10,7 +10,7 @@ pub(crate) struct Latency(pub(crate) Histogram);
 
 #[cfg(not(simulated))]
 impl Default for Latency {
-    /// From 125 µs to 8 s.
+    /// Creates buckets from 125 µs to 8 s.
     fn default() -> Self {
         Self(Histogram::new(exponential_buckets(0.000_125, 2.0, 17)))
     }

@@ -2,7 +2,7 @@
 
 use quilt_proto::ReplicaId;
 
-/// One leadership: a replica in a term. Each is unique.
+/// One leadership: a replica and the term in which it leads. No two leaderships have the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
 pub struct LeaderId {
     pub term: u64,

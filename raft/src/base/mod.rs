@@ -1,4 +1,12 @@
-//! The layer `base`.
+//! The lowest layer: the types and the host that all other layers use.
+//!
+//! - [`host`]: the runtime, threads, clocks and randomness, real or simulated.
+//! - [`types`], [`settings`] and [`codec`]: openraft's type parameters, its configuration, and the encoding of its
+//!   records. `inspect` decodes these records for the simulation.
+//! - [`peer`]: the messages between replicas.
+//! - [`error`] and [`leader_id`]: the public errors, and the id of one leadership.
+//! - [`wall`]: wall time, corrected by the clocks of a majority. [`duration`] converts durations to numbers.
+//! - [`stopwatch`], [`trace_id`] and [`latency`]: the timing and the tracing of requests.
 
 pub(crate) mod codec;
 pub(crate) mod duration;

@@ -1,4 +1,4 @@
-//! The settings of openraft, with reasons.
+//! [`Timing`], and the configuration of openraft with the reason for each setting.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For hosts where a process may be paused for tens of milliseconds at a time.
+    /// The timing for hosts where a process may be paused for tens of milliseconds at a time.
     #[must_use]
     pub const fn relaxed() -> Self {
         Self { heartbeat_ms: 150, election_min_ms: 600, election_max_ms: 1_200 }
@@ -47,13 +47,13 @@ const ANSWERED_WITHIN_MS: u64 = 2_000;
 /// Longest transfer of one snapshot, including its installation.
 const SNAPSHOT_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 
-/// openraft's configuration. Every deliberate choice is written out.
+/// Builds openraft's configuration. Every deliberate choice is written out, even where it is the default.
 pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, OpenError> {
     let config = openraft::Config {
         cluster_name: cluster.to_owned(),
         // The `election` module decides when a leader sends heartbeats and when a follower starts an election.
-        // openraft's own timers must not interfere on a slow host: how long it waits for answers to heartbeats and vote
-        // requests, and its lease.
+        // openraft's own timers must not interfere on a slow host, so its timeouts for heartbeats and vote requests and
+        // its lease are long.
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,
@@ -69,7 +69,7 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         // `retention` decides on snapshots and purges by bytes, not by number of entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Only a blocking `add_learner` uses it; `membership` decides when a learner has caught up.
+        // Only a blocking `add_learner` uses this threshold; `membership` decides when a learner has caught up.
         replication_lag_threshold: u64::MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         max_payload_entries: 1_024,
@@ -78,8 +78,9 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         backoff: Some("20ms 40ms 80ms ...200ms".to_owned()),
         ..openraft::Config::default()
     };
+
     config.validate().map_err(|error| OpenError::Settings(error.to_string()))
 }
 
-/// However large the delays are, a leader that stays silent for this long is replaced.
+/// The longest lease. However large the measured delays are, a leader that stays silent for this long is replaced.
 pub(crate) const LEASE_MAX: Duration = Duration::from_secs(5);

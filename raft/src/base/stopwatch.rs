@@ -1,6 +1,7 @@
 //! [`Stopwatch`]: how long a client's request has spent in each [`Stage`].
 //!
-//! It belongs to the task that serves the request, so no function has to pass it on. Other tasks measure nothing.
+//! The stopwatch is a task-local of the task that serves the request, so no function has to pass it on. Other tasks
+//! measure nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,31 +18,33 @@ tokio::task_local! {
     static CURRENT: Option<Stopwatch>;
 }
 
+/// What a request is doing or waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Waits for its turn.
+    /// The request waits to be admitted.
     Queue,
-    /// Receives the body from the client.
+    /// The body arrives from the client.
     Receive,
-    /// Waits until this replica has the state that the request has to see.
+    /// The request waits until this replica has the state that it has to see.
     Read,
-    /// Plans and checks a write.
+    /// A write is planned and checked.
     Admission,
-    /// Waits for another service.
+    /// The request waits for another service.
     Webhook,
-    /// Waits for a leader, or for the answer of one of its services.
+    /// The request waits for a leader, or for the answer of one of the leader's services.
     Forward,
     /// The leader has been sent the write, and a majority stores it.
     Sync,
     /// This replica applies the write.
     Apply,
-    /// Streams the response.
+    /// The response is streamed.
     Send,
     Other,
 }
 
 impl Stage {
-    /// The request of this task is in this stage until the guard is dropped. A stage within another one counts for that.
+    /// Puts the request of this task into this stage until the guard is dropped. Inside another stage this does
+    /// nothing: the time counts for the outer stage.
     #[must_use]
     pub fn enter(self) -> Option<StageGuard> {
         Stopwatch::current()?.enter(self)
@@ -53,6 +56,7 @@ impl Stage {
     }
 }
 
+/// Ends a stage when dropped.
 pub struct StageGuard(pub(crate) Stopwatch);
 
 impl Drop for StageGuard {
@@ -73,7 +77,8 @@ struct Laps {
 impl Laps {
     fn switch(&mut self, stage: Stage, at: Instant) {
         self.spent[self.stage as usize] += at.saturating_duration_since(self.since);
-        (self.stage, self.since) = (stage, at.max(self.since));
+        self.stage = stage;
+        self.since = at.max(self.since);
     }
 }
 
@@ -83,7 +88,7 @@ impl Stopwatch {
         Self(Arc::new(Mutex::new(Laps { stage: Stage::Other, since: TypeConfig::now(), spent: Default::default() })))
     }
 
-    /// That of the request which this task serves.
+    /// The stopwatch of the request that this task serves.
     #[must_use]
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Clone::clone).ok().flatten()
@@ -94,13 +99,14 @@ impl Stopwatch {
         CURRENT.scope(stopwatch, work)
     }
 
-    /// As [`Stage::enter`], in any task.
+    /// Like [`Stage::enter`], but for this stopwatch, so that any task can call it.
     #[must_use]
     pub fn enter(self, stage: Stage) -> Option<StageGuard> {
         let mut laps = self.0.lock();
         if laps.stage != Stage::Other {
             return None;
         }
+
         laps.switch(stage, TypeConfig::now());
         drop(laps);
         Some(StageGuard(self))
@@ -122,7 +128,7 @@ impl Stopwatch {
         self.0.lock().switch(stage, at);
     }
 
-    /// The time since the last switch turns out to belong to another stage.
+    /// Attributes the time since the last switch to `stage`.
     pub(crate) fn correct(&self, stage: Stage) {
         self.0.lock().stage = stage;
     }

@@ -1,7 +1,8 @@
 //! [`TraceId`]: the id under which every replica logs a client's request.
 //!
-//! It belongs to the task that serves the request, so no function has to pass it on. It is sent to the leader beside a
-//! write and is never part of the Raft log. Unlike the `RequestId` of a transaction, it need not be unique.
+//! The id is a task-local of the task that serves the request, so no function has to pass it on. It is sent to the
+//! leader beside a write and is never part of the Raft log. Unlike the `RequestId` of a transaction, it need not be
+//! unique.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ pub struct TraceId(Arc<str>);
 impl TraceId {
     pub const BYTES_MAX: usize = 256;
 
-    /// Cuts off what is longer than [`Self::BYTES_MAX`].
+    /// Creates an id from `text`, truncated to [`Self::BYTES_MAX`].
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self(text[..text.floor_char_boundary(Self::BYTES_MAX)].into())
@@ -34,7 +35,7 @@ impl TraceId {
         CURRENT.scope(id, work)
     }
 
-    /// A client has chosen this text. Log it as a string, which is escaped, and not with `%`.
+    /// Returns the id as the client chose it. Log it as a string, which is escaped, and not with `%`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -1,4 +1,5 @@
-//! The types that openraft is used with. Knows how entries are framed, but not what they mean.
+//! The type parameters of openraft, and short names for the types that follow from them. Log entries are opaque bytes
+//! here.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! Finds replicas with wrong wall clocks by comparing them with each other, and gives those the time of the majority.
+//! Compares the wall clocks of the replicas. A replica whose clock is wrong raises an alarm and uses the majority's
+//! time.
 //!
-//! Cluster time is no reference: it stops while all replicas are down, after which every clock would seem to be ahead.
+//! Cluster time, by which keys expire, is no reference: it stops while all replicas are down, after which every clock
+//! would seem to be ahead.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -27,9 +29,9 @@ const PRECISION_MS: u64 = 2_000;
 /// even while no peer answers.
 pub(crate) struct WallTime {
     origin: Instant,
-    /// For each peer, what its clock would have shown at `origin`, and its id. The earliest comes first.
+    /// Pairs of the time that a peer's clock would have shown at `origin` and the peer's id, sorted by time.
     peers: RwLock<Vec<(u64, u64)>>,
-    /// The number of voters. Those that have not reported yet count for the size of a majority.
+    /// The number of voters. Voters that have not reported yet also count for the size of a majority.
     voters: AtomicUsize,
 }
 
@@ -63,13 +65,14 @@ impl WallTime {
         self.correct_time(host::wall_ms(), millis(self.origin.elapsed()))
     }
 
-    /// Returns the time when this host's clock shows `own_ms`, `elapsed_ms` after the origin.
+    /// Returns the corrected time, given that this host's clock shows `own_ms` at `elapsed_ms` after the origin.
     fn correct_time(&self, own_ms: u64, elapsed_ms: u64) -> u64 {
         let peers = self.peers.read();
         let clocks = self.voters.load(Ordering::Relaxed).max(peers.len() + 1);
         let majority = clocks / 2 + 1;
         let Some(spare) = peers.len().checked_sub(majority) else { return own_ms };
 
+        // Outside these bounds, a majority of the clocks is on one side of this host's clock.
         let earliest_ms = peers[spare].0.saturating_add(elapsed_ms);
         let latest_ms = peers[majority - 1].0.saturating_add(elapsed_ms);
         let agreed_ms = own_ms.clamp(earliest_ms, latest_ms);
@@ -84,12 +87,13 @@ pub(crate) struct WallClock {
     pub(crate) ahead_ms: i64,
 }
 
-/// Alarms about wrong clocks. A majority that agrees is right. A single clock can only be compared with cluster time:
-/// `behind` is by how much it is behind that, while being ahead proves nothing.
+/// Returns the alarms about wrong clocks. Clocks on which a majority agrees count as right. A single clock can only be
+/// compared with cluster time: `behind` is how far it is behind cluster time, while being ahead proves nothing.
 pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
     let mut sorted = clocks.to_vec();
     sorted.sort_unstable_by_key(|clock| clock.ahead_ms);
     let (Some(first), Some(last)) = (sorted.first(), sorted.last()) else { return Vec::new() };
+
     if sorted.len() == 1 {
         let id = first.id;
         let seconds = behind.as_secs();
@@ -98,10 +102,12 @@ pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
         );
         return if behind > Duration::from_millis(APART_MS_MAX) { vec![text] } else { Vec::new() };
     }
+
     let apart_ms = last.ahead_ms.abs_diff(first.ahead_ms);
     if apart_ms <= APART_MS_MAX {
         return Vec::new();
     }
+
     let middle = sorted[(sorted.len() - 1) / 2].ahead_ms;
     let is_right = |clock: &&WallClock| clock.ahead_ms.abs_diff(middle) <= APART_MS_MAX;
     if clocks.iter().filter(is_right).count() * 2 <= clocks.len() {
@@ -113,6 +119,7 @@ pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
              is right: check both clocks"
         )];
     }
+
     let alarms = clocks.iter().filter(|clock| !is_right(clock)).map(|clock| {
         let way = if clock.ahead_ms > middle { "ahead of" } else { "behind" };
         let seconds = clock.ahead_ms.abs_diff(middle) / 1_000;
@@ -139,9 +146,11 @@ mod tests {
     fn a_majority_is_right() {
         assert_eq!(alarms_of(&[0, 0, 0]), Vec::<String>::new());
         assert_eq!(alarms_of(&[0, 10_000, 5_000]), Vec::<String>::new(), "ten seconds are within the limit");
+
         let ahead = "the clock of replica 2 is 37 s ahead of those of a majority: check that clock";
         assert_eq!(alarms_of(&[0, 37_900, 0]), [ahead]);
         assert_eq!(alarms_of(&[-37_900, 0, -37_900]), [ahead]);
+
         assert_eq!(
             alarms_of(&[0, 0, -60_000]),
             ["the clock of replica 3 is 60 s behind those of a majority: check that clock"]
@@ -149,7 +158,7 @@ mod tests {
         assert_eq!(alarms_of(&[0, 100, 60_000, -60_000, 200]).len(), 2);
     }
 
-    /// Of two clocks that differ, the alarm names both.
+    /// When two clocks differ, the alarm names both.
     #[test]
     fn without_a_majority_both_are_named() {
         let alarms = [alarms_of(&[0, 60_000]), alarms_of(&[-60_000, 0])];
@@ -157,7 +166,8 @@ mod tests {
             alarms[0][0].starts_with("the clock of replica 2 is 60 s ahead of that of replica 1, and no majority"),
             "{alarms:?}"
         );
-        assert_eq!((alarms[0].len(), &alarms[0]), (1, &alarms[1]));
+        assert_eq!(alarms[0].len(), 1);
+        assert_eq!(alarms[0], alarms[1]);
     }
 
     /// The only replica raises an alarm when its clock was set back. A clock ahead of cluster time is fine: the replica
@@ -204,13 +214,16 @@ mod tests {
     fn each_member_counts_once() {
         let time = WallTime::new();
         let later_ms = host::wall_ms() + 86_400_000;
-        // The answer cannot be late.
+        // The time of the request is in the future, so that the answer never counts as late.
         let report = |peer| time.note_peer(peer, later_ms + 1_000, TypeConfig::now() + Duration::from_secs(600));
+
         report(2);
         report(2);
         assert!(time.now_ms() < later_ms);
+
         report(3);
         assert!(time.now_ms() > later_ms);
+
         time.note_members(2, |peer| peer == 2);
         assert!(time.now_ms() < later_ms);
     }

@@ -1,5 +1,6 @@
-//! [`Audit`]: compares the index of a runner with one that is built anew, through a history with changes of the leader. It
-//! serves the property tests of the controllers and of the scheduler.
+//! [`Audit`]: plays a history of writes and changes of the leader, and compares the index that a runner maintains with
+//! one that is built anew from the stored records. It serves the property tests of the controllers and of the
+//! scheduler.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::state::view::Limit;
 pub struct Audit<R: ClusterRunner> {
     pub replica: Replica,
     pub new: Box<dyn Fn(RunnerInbox<R::Message>) -> R + Send + Sync>,
-    /// The revision of an index, and all of it that must not depend on its history.
+    /// Returns the revision of an index, and a description of all its content that must not depend on its history.
     pub describe: fn(&R) -> (Revision, String),
 }
 
@@ -38,7 +39,8 @@ pub enum AuditStep {
 type Comparisons = Arc<Mutex<Vec<[String; 2]>>>;
 
 impl<R: ClusterRunner> Audit<R> {
-    /// Returns the description of the index and that of a listed one, for each start and each end of a leadership.
+    /// Plays the steps. For each start and each end of a leadership, returns the descriptions of the maintained index
+    /// and of the one built anew.
     ///
     /// # Panics
     /// The replica does not lead, or refuses a write.
@@ -50,6 +52,7 @@ impl<R: ClusterRunner> Audit<R> {
             ClusterRunners::new("audited", 1, ClusterMemory::unlimited()).with_delays(Duration::ZERO, Duration::ZERO);
         let kept = Arc::clone(&compared);
         let new = move |_: &str, inbox| Audited((audit.new)(inbox), Arc::clone(&audit), Arc::clone(&kept));
+
         let history = async {
             for step in steps {
                 match step {
@@ -57,7 +60,8 @@ impl<R: ClusterRunner> Audit<R> {
                         replica.propose(Txn::new(Vec::new(), vec![op]), READ_DEADLINE).await.expect("written");
                     }
                     AuditStep::Lead(turns) => {
-                        let (leader, known) = (replica.leadership().borrow().held(), compared.lock().len());
+                        let leader = replica.leadership().borrow().held();
+                        let known = compared.lock().len();
                         let waiting = async {
                             while compared.lock().len() == known {
                                 host::yield_now().await;
@@ -72,17 +76,20 @@ impl<R: ClusterRunner> Audit<R> {
                 }
             }
         };
+
         select(pin!(runners.keep_running(&replica, new, |_| {})), pin!(history)).await;
         std::mem::take(&mut *compared.lock())
     }
 }
 
+/// A runner that compares its index whenever a leadership begins or ends.
 struct Audited<R: ClusterRunner>(R, Arc<Audit<R>>, Comparisons);
 
 impl<R: ClusterRunner> Audited<R> {
     fn compare(&self) -> Result<(), RunnerError> {
         let Self(runner, audit, compared) = self;
         let (revision, found) = (audit.describe)(runner);
+
         let mut listed = (audit.new)(RunnerInbox {
             holder: Holder::operators(),
             record: watch::Sender::default().subscribe(),
@@ -90,12 +97,16 @@ impl<R: ClusterRunner> Audited<R> {
             run_requests: RunRequests::new(mpsc::channel(1).1),
             cache_size: CacheSize::new(&ClusterMemory::unlimited(), ""),
         });
+
         let view = audit.replica.own_view().at(revision)?;
         for prefix in R::list_prefixes("default")? {
             let page = view.scan(&prefix, None, Limit { records: usize::MAX, bytes: usize::MAX })?;
-            page.records.iter().for_each(|(key, record)| listed.add_record(key, record));
+            for (key, record) in &page.records {
+                listed.add_record(key, record);
+            }
         }
         listed.follow(&Batch { events: Vec::new(), upto: revision });
+
         compared.lock().push([found, (audit.describe)(&listed).1]);
         Ok(())
     }

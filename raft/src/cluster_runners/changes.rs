@@ -1,5 +1,5 @@
-//! [`Changes`]: the watch of one runner. It also knows whether the cluster is idle, and when the runner may do work that
-//! can wait.
+//! [`Changes`]: the watch that feeds one cluster's runner. It also knows whether the cluster is idle, and when the
+//! runner may do work that is not urgent.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,28 +19,29 @@ use crate::base::types::TypeConfig;
 use crate::state::hub::{Batch, EventStream};
 use crate::state::view::Consistency;
 
-/// A cluster with more than this is never idle, because its index takes too long to load.
+/// A cluster whose records have more bytes than this is never idle, because its index takes too long to load.
 const IDLE_BYTES_MAX: u64 = 2 << 20;
 
-/// Events that a follower looks at together.
+/// The most events that a follower merges into one batch.
 const MERGED_MAX: usize = 2_048;
 
 pub struct Changes {
     pub(super) events: EventStream,
     listed: Vec<KeyPrefix>,
-    /// Of the records under `listed`.
+    /// The size of the records under `listed`.
     bytes: u64,
     is_woken_by: fn(&Key) -> bool,
     idle_after: Duration,
     /// `None` once the cluster has not changed for `idle_after`.
     active_until: Option<Instant>,
-    /// Until when none of the work can wait, because a part of it is what has woken the runner.
+    /// Until this time all work is urgent and needs no [`Turn`], because the change that has woken the runner is part
+    /// of it.
     urgent_until: Instant,
     turns: Arc<Pool>,
     holder: Holder,
 }
 
-/// Permits a few milliseconds of work that can wait. Of the clusters of a tenant, one has it at a time.
+/// A permit for a few milliseconds of work that is not urgent. Among the clusters of a tenant, one has it at a time.
 pub struct Turn {
     _claim: Option<Claim>,
 }
@@ -49,7 +50,8 @@ fn count_bytes(record: Option<&Record>) -> u64 {
     record.map_or(0, |record| record.value.len() as u64)
 }
 
-/// Makes one event of all that write a key in a row, so that a Pod is not parsed for its creation and again for its binding.
+/// Merges consecutive writes of a key into one event, so that a Pod is not parsed for its creation and again for its
+/// binding.
 fn merge_versions(events: &[Arc<Event>]) -> Vec<Arc<Event>> {
     let mut merged: Vec<Arc<Event>> = Vec::with_capacity(events.len());
     let mut places: HashMap<&Key, usize> = HashMap::with_capacity(events.len());
@@ -63,6 +65,7 @@ fn merge_versions(events: &[Arc<Event>]) -> Vec<Arc<Event>> {
             merged.push(Arc::clone(event));
         }
     }
+
     merged
 }
 
@@ -72,14 +75,16 @@ impl Changes {
         common: &Common<R>,
         cluster: &str,
         runner: &mut R,
-        Wake { cause, from, .. }: &Wake,
+        wake: &Wake,
     ) -> Result<Self, RunnerError> {
+        let Wake { cause, from, .. } = wake;
         let listed = R::list_prefixes(cluster)?;
         let mut bytes = 0;
         let add = |key: &Key, record: &Record| {
             bytes += count_bytes(Some(record));
             runner.add_record(key, record);
         };
+
         let watched = KeyPrefix::cluster(cluster)?;
         let newest = common.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = from.map(|revision| newest.at(revision)).transpose()?.unwrap_or(newest);
@@ -104,7 +109,7 @@ impl Changes {
         })
     }
 
-    /// As [`EventStream::next`], but returns an empty batch once when the cluster ceases to be active.
+    /// Like [`EventStream::next`], but returns an empty batch once when the cluster ceases to be active.
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -119,18 +124,22 @@ impl Changes {
                 }
             },
         };
+
         for event in batch.events.iter().filter(|event| self.listed.iter().any(|prefix| prefix.contains(&event.key))) {
             let before = count_bytes(event.previous.as_deref());
             let after = count_bytes(event.record.as_deref());
             self.bytes = (self.bytes + after).saturating_sub(before);
         }
+
         if batch.events.iter().any(|event| (self.is_woken_by)(&event.key)) {
             self.active_until = Some(TypeConfig::now() + self.idle_after);
         }
+
         Ok(batch)
     }
 
-    /// Has the runner follow all changes up to `revision`. It does not see every version. Returns their number.
+    /// Feeds the runner all changes up to `revision`, with consecutive writes of a key merged. Returns the number of
+    /// changes.
     pub(super) async fn catch_up(
         &mut self,
         runner: &mut impl ClusterRunner,
@@ -145,10 +154,12 @@ impl Changes {
                 all.events.extend(batch.events);
                 all.upto = all.upto.max(batch.upto);
             }
+
             count += all.events.len();
             runner.follow(&Batch { events: merge_versions(&all.events), ..all });
             host::yield_now().await;
         }
+
         Ok(count)
     }
 
@@ -169,7 +180,8 @@ impl Changes {
         self.active_until.is_some()
     }
 
-    /// Lets the work that can wait take turns. What has woken the runner of a follower was left to the leader of that time.
+    /// Makes work that is not urgent take turns from now on. The change that has woken a follower's runner was handled
+    /// by the leader of that time.
     pub(super) fn end_urgency(&mut self) {
         self.urgent_until = TypeConfig::now();
     }

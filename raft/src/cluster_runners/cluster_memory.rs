@@ -1,9 +1,10 @@
-//! [`ClusterMemory`]: keeps the caches of the runners within the memory of the process.
+//! [`ClusterMemory`]: keeps the caches of the controllers and the scheduler (the *runners*) within the memory of the
+//! process.
 //!
-//! The memory that the process really uses decides *when* something is done, and an estimate only *to which* cluster.
-//! First the controllers of the largest cluster create nothing more, but still delete. If memory grows further, that
-//! cluster is *set aside*: its runners are dropped, and started again after a pause to see whether it fits.
-//! A follower sets it aside in the first step already: it serves nobody with these caches.
+//! The memory that the process really uses decides *when* to act, and an estimate of each cache only decides *on which*
+//! cluster. First the largest cluster becomes *crowded*: its controllers create nothing more, but still delete. If
+//! memory grows further, that cluster is *set aside*: its runners are dropped, and started again after a pause to see
+//! whether it fits. A follower sets the cluster aside in the first step already, because its caches serve no client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// From this share of the limit on, the controllers of the largest cluster create nothing.
 const CROWDED_PERCENT: u64 = 70;
-/// From this share on, it is set aside.
+/// From this share of the limit on, the largest cluster is set aside.
 const FULL_PERCENT: u64 = 85;
 /// Freed memory stays in the process for a while, and is used again. So after a cluster was set aside, only growth by
 /// this share counts, unless the process has more than [`ALWAYS_PERCENT`].
@@ -55,7 +56,7 @@ pub struct ClusterMemory {
 struct Caches {
     /// The estimated bytes of each cluster that has any.
     sizes: BTreeMap<String, u64>,
-    /// When each cluster that was set aside is tried again. It is here until it has been loaded.
+    /// When each cluster that was set aside is tried again. A cluster stays in this map until it has been loaded.
     aside: BTreeMap<String, Instant>,
     /// The cluster whose controllers create nothing.
     crowded: Option<String>,
@@ -65,7 +66,7 @@ struct Caches {
 }
 
 impl ClusterMemory {
-    /// `used_bytes` measures the process.
+    /// Creates the account for a process with this limit. `used_bytes` measures the process.
     #[must_use]
     pub fn new(limit_bytes: u64, used_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
@@ -78,7 +79,7 @@ impl ClusterMemory {
         })
     }
 
-    /// Sets no cluster aside.
+    /// Creates an account that never sets a cluster aside.
     #[must_use]
     pub fn unlimited() -> Arc<Self> {
         Self::new(u64::MAX, || None)
@@ -92,12 +93,15 @@ impl ClusterMemory {
     fn check(&self, now: Instant) {
         let Some(used) = (self.used_bytes)() else { return };
         let mut caches = self.caches.lock();
+
         // The runners of a cluster that was just set aside may still be adding to their caches.
         let is_stopping = caches.aside.iter().any(|(cluster, at)| now < *at && caches.sizes.contains_key(cluster));
         caches.least_bytes = if is_stopping { used } else { caches.least_bytes.min(used) };
+
         let has_grown = used > (caches.least_bytes + self.share(GROWTH_PERCENT)).min(self.share(ALWAYS_PERCENT));
         let is_crowded = has_grown && !is_stopping && used > self.share(CROWDED_PERCENT);
         let largest = if is_crowded { caches.largest(self.share(CACHES_PERCENT_MIN), now) } else { None };
+
         match largest {
             Some(cluster) if !caches.is_leading => {
                 tracing::warn!(
@@ -120,7 +124,8 @@ impl ClusterMemory {
                 );
                 let loading = caches.aside.get(&cluster).map_or(Duration::ZERO, |since| now - *since);
                 caches.aside.insert(cluster, now + (loading * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
-                (caches.crowded, caches.least_bytes) = (None, used);
+                caches.crowded = None;
+                caches.least_bytes = used;
                 drop(caches);
                 self.set_aside.send_replace(());
             }
@@ -128,21 +133,32 @@ impl ClusterMemory {
         }
     }
 
-    /// One sentence for each cluster that is not served as usual.
+    /// Returns one sentence for each cluster that is not served as usual.
     #[must_use]
     pub fn alarms(&self) -> Vec<String> {
         self.check(TypeConfig::now());
-        let (caches, limit) = (self.caches.lock(), self.limit_bytes >> 20);
-        let aside = caches.aside.keys().filter(|_| caches.is_leading).map(|cluster| {
-            format!(
-                "cluster {cluster} does not fit into {limit} MiB of memory and is set aside: it has no controllers and no \
-                 scheduler until objects of it are deleted"
-            )
-        });
-        let crowded = caches.crowded.iter().filter(|cluster| !caches.aside.contains_key(*cluster)).map(|cluster| {
-            format!("cluster {cluster} nearly fills {limit} MiB of memory: its controllers create no objects")
-        });
-        aside.chain(crowded).collect()
+        let caches = self.caches.lock();
+        let limit = self.limit_bytes >> 20;
+
+        let mut alarms = Vec::new();
+        // On a follower, a cluster that is set aside is no alarm.
+        if caches.is_leading {
+            for cluster in caches.aside.keys() {
+                alarms.push(format!(
+                    "cluster {cluster} does not fit into {limit} MiB of memory and is set aside: it has no controllers and no \
+                     scheduler until objects of it are deleted"
+                ));
+            }
+        }
+        if let Some(cluster) = &caches.crowded
+            && !caches.aside.contains_key(cluster)
+        {
+            alarms.push(format!(
+                "cluster {cluster} nearly fills {limit} MiB of memory: its controllers create no objects"
+            ));
+        }
+
+        alarms
     }
 
     /// The estimated size of the caches of all runners.
@@ -154,8 +170,10 @@ impl ClusterMemory {
     pub fn register_metrics(&self, registry: &mut Registry) {
         let (aside, crowded) = {
             let caches = self.caches.lock();
-            (if caches.is_leading { caches.aside.len() } else { 0 }, usize::from(caches.crowded.is_some()))
+            let aside = if caches.is_leading { caches.aside.len() } else { 0 };
+            (aside, usize::from(caches.crowded.is_some()))
         };
+
         let help = "Clusters without controllers and scheduler because they do not fit into the leader's memory";
         registry.register("quiltd_clusters_set_aside", help, ConstGauge::new(aside));
         let help = "Clusters whose controllers create no objects because the leader's memory is nearly full";
@@ -172,7 +190,7 @@ impl ClusterMemory {
         self.caches.lock().aside.get(cluster).is_some_and(|until| now < *until)
     }
 
-    /// When the next cluster is tried again that is aside at `now`.
+    /// The earliest time at which a cluster that is set aside at `now` is tried again.
     pub(crate) fn next_retry(&self, now: Instant) -> Option<Instant> {
         self.caches.lock().aside.values().copied().filter(|until| now < *until).min()
     }
@@ -191,7 +209,9 @@ impl ClusterMemory {
     pub(crate) fn set_leading(&self, is_leading: bool) {
         let mut caches = self.caches.lock();
         if caches.is_leading != is_leading {
-            (caches.is_leading, caches.crowded, caches.least_bytes) = (is_leading, None, 0);
+            caches.is_leading = is_leading;
+            caches.crowded = None;
+            caches.least_bytes = 0;
             let retried = std::mem::take(&mut caches.aside);
             drop(caches);
             self.set_aside.send_if_modified(|()| !retried.is_empty());
@@ -200,13 +220,16 @@ impl ClusterMemory {
 }
 
 impl Caches {
-    /// The largest cluster with runners, but before it one that is being tried again.
+    /// The largest cluster with runners; a cluster that is being tried again goes first. `None` if all of them together
+    /// are smaller than `total_min`.
     fn largest(&self, total_min: u64, now: Instant) -> Option<String> {
         let running = || self.sizes.iter().filter(|(cluster, _)| self.aside.get(*cluster).is_none_or(|at| *at <= now));
-        let largest = running().max_by_key(|(cluster, size)| (self.aside.contains_key(*cluster), **size));
-        largest
-            .filter(|_| running().map(|(_, size)| size).sum::<u64>() >= total_min)
-            .map(|(cluster, _)| cluster.clone())
+        if running().map(|(_, size)| size).sum::<u64>() < total_min {
+            return None;
+        }
+
+        let (cluster, _) = running().max_by_key(|(cluster, size)| (self.aside.contains_key(*cluster), **size))?;
+        Some(cluster.clone())
     }
 }
 
@@ -215,7 +238,7 @@ pub struct CacheSize {
     memory: Arc<ClusterMemory>,
     cluster: String,
     bytes: u64,
-    /// What [`ClusterMemory`] knows of it.
+    /// The size that was last reported to [`ClusterMemory`].
     reported: u64,
 }
 
@@ -224,7 +247,7 @@ impl CacheSize {
         Self { memory: Arc::clone(memory), cluster: cluster.to_owned(), bytes: 0, reported: 0 }
     }
 
-    /// The cache has `after` in place of `before`.
+    /// Records that the cache has `after` in place of `before`.
     pub fn replace(&mut self, before: Option<&Record>, after: Option<&Record>) {
         self.set_bytes((self.bytes + after.map_or(0, estimate)).saturating_sub(before.map_or(0, estimate)));
         if self.bytes.abs_diff(self.reported) >= CHECK_BYTES {
@@ -233,17 +256,20 @@ impl CacheSize {
         }
     }
 
-    /// The cache is empty.
+    /// Records that the cache is empty.
     pub fn clear(&mut self) {
         self.set_bytes(0);
         self.report();
     }
 
-    /// The whole cluster is in the cache. If it was being tried again, it fits.
+    /// Records that the whole cluster is in the cache. If the cluster was being tried again, it fits.
     pub fn note_loaded(&self) {
-        if !self.memory.is_aside(&self.cluster, TypeConfig::now())
-            && self.memory.caches.lock().aside.remove(&self.cluster).is_some()
-        {
+        if self.memory.is_aside(&self.cluster, TypeConfig::now()) {
+            return;
+        }
+
+        let was_aside = self.memory.caches.lock().aside.remove(&self.cluster).is_some();
+        if was_aside {
             tracing::warn!(cluster = self.cluster, "a cluster that was set aside fits into memory again");
         }
     }
@@ -281,8 +307,8 @@ impl Drop for CacheSize {
     }
 }
 
-/// The memory for a cached object, within a factor of a few. Many short strings, such as labels, cost far more than their
-/// bytes. Long ones are mostly not cached.
+/// Estimates the memory for a cached object, within a factor of a few. Many short strings, such as labels, cost far
+/// more than their bytes. Long strings are mostly not cached.
 fn estimate(record: &Record) -> u64 {
     let quotes = memchr::memchr_iter(b'"', &record.value).count() as u64;
     512 + 24 * quotes + record.value.len() as u64 / 4
@@ -294,7 +320,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// 100 MiB of memory, and how many of them the process uses.
+    /// Creates an account of 100 MiB on a leader, and the number of MiB that the process uses.
     fn memory() -> (Arc<ClusterMemory>, Arc<AtomicU64>) {
         let used = Arc::new(AtomicU64::new(0));
         let measured = Arc::clone(&used);
@@ -321,16 +347,19 @@ mod tests {
         size
     }
 
-    /// Only the largest cluster is stopped, and then set aside. Memory that it has left behind harms no other, and when
-    /// it is tried again, it goes before a larger one.
+    /// Only the largest cluster is stopped, and then set aside. Memory that it has left behind harms no other cluster,
+    /// and when it is tried again, it is set aside before a larger one.
     #[tokio::test]
     async fn the_largest_cluster_gives_way() {
         let (memory, used) = memory();
         let large = cache(&memory, "large", 15);
         let other = cache(&memory, "other", 13);
         let refused = || [&large, &other].map(|cache| cache.refuse_growth().is_some());
+
         used.store(69, Ordering::Relaxed);
-        assert_eq!((refused(), memory.alarms().len()), ([false, false], 0));
+        assert_eq!(refused(), [false, false]);
+        assert_eq!(memory.alarms().len(), 0);
+
         used.store(71, Ordering::Relaxed);
         assert_eq!(refused(), [true, false]);
         assert_eq!(
@@ -363,9 +392,11 @@ mod tests {
         let (memory, used) = memory();
         memory.set_leading(false);
         let _large = cache(&memory, "large", 15);
+
         used.store(71, Ordering::Relaxed);
         assert!(memory.alarms().is_empty());
         assert!(memory.is_aside("large", TypeConfig::now()));
+
         memory.set_leading(true);
         assert!(memory.alarms()[0].contains("nearly fills"));
         assert!(!memory.is_aside("large", TypeConfig::now()));
@@ -376,7 +407,9 @@ mod tests {
     async fn small_clusters_are_not_the_cause() {
         let (memory, used) = memory();
         let small = cache(&memory, "small", 5);
+
         used.store(99, Ordering::Relaxed);
-        assert_eq!((small.refuse_growth(), memory.alarms()), (None, Vec::new()));
+        assert_eq!(small.refuse_growth(), None);
+        assert_eq!(memory.alarms(), Vec::<String>::new());
     }
 }

@@ -1,4 +1,5 @@
-//! [`RunnerInbox`]: what a runner receives besides the changes of its cluster.
+//! [`RunnerInbox`]: what the controllers or the scheduler of one cluster (its *runner*) receive besides the cluster's
+//! changes.
 
 use bytes::Bytes;
 use quilt_proto::Revision;
@@ -7,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cluster_runners::cluster_memory::CacheSize;
 
-/// It outlives the runners of its cluster.
+/// The channels to a cluster's runner. The inbox outlives the runner, which is dropped while the cluster is idle.
 pub struct RunnerInbox<M> {
     /// The tenant of the cluster.
     pub holder: Holder,
@@ -16,12 +17,12 @@ pub struct RunnerInbox<M> {
     pub record: watch::Receiver<Bytes>,
     pub messages: mpsc::Receiver<M>,
     pub run_requests: RunRequests,
-    /// To be told of every change of the runner's cache.
+    /// The runner reports every change of its cache here.
     pub cache_size: CacheSize,
 }
 
 impl<M> RunnerInbox<M> {
-    /// Drops what only a leader can answer.
+    /// Drops the requests and messages, which only a leader can answer.
     pub(super) fn discard_requests(&mut self) {
         self.run_requests.open.clear();
         while self.run_requests.incoming.try_recv().is_ok() || self.messages.try_recv().is_ok() {}
@@ -47,13 +48,13 @@ impl RunRequests {
         self.incoming.recv().await
     }
 
-    /// Takes a request that came when `head` was the newest revision here.
+    /// Accepts a request that came when `head` was the newest revision on this replica.
     pub fn accept(&mut self, request: oneshot::Sender<()>, head: Revision) {
         self.open.push(request);
         self.raise_barrier(head);
     }
 
-    /// To be called with the revision of each write of the runner.
+    /// Raises the barrier. The runner must call this with the revision of each of its writes.
     pub fn raise_barrier(&mut self, revision: Revision) {
         self.barrier = self.barrier.max(revision);
     }
@@ -70,7 +71,8 @@ impl RunRequests {
         !self.open.is_empty()
     }
 
-    /// Nothing is left to do on a view at `reached`: answers the requests, unless the barrier is ahead of it.
+    /// Answers the requests because nothing is left to do on a view at `reached`, unless the barrier is ahead of that
+    /// view.
     pub fn answer(&mut self, reached: Revision) {
         if self.is_reached(reached) {
             for request in self.open.drain(..) {
@@ -92,15 +94,18 @@ mod tests {
         let (_sender, incoming) = mpsc::channel(1);
         let mut requests = RunRequests::new(incoming);
         assert!(requests.is_reached(Revision::ZERO));
+
         let (request, mut done) = oneshot::channel();
         requests.accept(request, Revision::new(7));
         requests.raise_barrier(Revision::new(9));
         requests.answer(Revision::new(8));
         assert!(requests.is_waiting(), "its own write may make work");
         assert!(done.try_recv().is_err(), "its own write may make work");
+
         requests.raise_barrier(Revision::new(3));
         requests.answer(Revision::new(8));
         assert!(requests.is_waiting(), "a lower revision takes nothing back");
+
         requests.answer(Revision::new(9));
         assert!(!requests.is_waiting());
         assert!(done.try_recv().is_ok());

@@ -1,6 +1,13 @@
-//! One task per cluster on every replica: what the controllers and the scheduler have in common. A runner keeps its index
-//! current wherever it runs, and acts only on the leader (decision 68). A cluster has no task while its tenant is disabled,
-//! or while it does not fit into memory.
+//! [`ClusterRunners`]: runs one task per cluster on every replica, for the controllers and for the scheduler.
+//!
+//! A *runner* ([`ClusterRunner`]) keeps an in-memory *index* of its cluster's objects current wherever it runs, and
+//! acts only on the leader (decision 68). A cluster has no task while its tenant is disabled, or while it does not fit
+//! into memory.
+//!
+//! - [`task`]: the life of one cluster's runner.
+//! - [`changes`] and [`inbox`]: what a runner receives.
+//! - [`cluster_memory`]: keeps all indexes within the memory of the process.
+//! - [`audit`]: checks an index in property tests.
 
 mod audit;
 mod changes;
@@ -46,19 +53,20 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// Pause before a runner that failed, or the watch of the clusters, is restarted.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// Requests to run now that may wait at one runner.
+/// The most requests to run now that may wait at one runner.
 const RUN_REQUESTS_MAX: usize = 16;
 /// A runner stays for this long after the last change of its cluster.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// A new leader works only for clusters that change for this long, so that what has waited for it gets all of its CPU time.
+/// For this long a new leader works only for clusters that change, so that the work that has waited for a leader gets
+/// all of its CPU time.
 const CHECK_AFTER: Duration = Duration::from_millis(500);
 
 /// The index of one cluster, and the work of the leader on it. It is dropped while the cluster is idle.
 pub trait ClusterRunner: Send + 'static {
-    /// What else it can be sent.
+    /// The type of the messages that the runner can be sent.
     type Message: Send + 'static;
 
-    /// The records that the index is made of.
+    /// The prefixes of the records that the index is made of.
     ///
     /// # Errors
     /// The name of the cluster is invalid.
@@ -82,7 +90,7 @@ pub trait ClusterRunner: Send + 'static {
     fn lead(&mut self, leader: LeaderId, changes: &mut Changes)
     -> impl Future<Output = Result<(), RunnerError>> + Send;
 
-    /// Forgets all that belongs to a leadership, so that the index shows only what is stored.
+    /// Forgets all state that belongs to a leadership, so that the index shows only what is stored.
     ///
     /// # Errors
     /// The index has to be built again.
@@ -116,7 +124,7 @@ pub struct NotRunning {
     pub cluster: String,
 }
 
-/// The way to a runner. Its task is aborted when this is dropped.
+/// The channels to one cluster's runner. The runner's task is aborted when this is dropped.
 struct RunnerHandle<M> {
     record: watch::Sender<Bytes>,
     messages: mpsc::Sender<M>,
@@ -132,15 +140,15 @@ impl<M> Drop for RunnerHandle<M> {
     }
 }
 
-/// The runners of all clusters, one for each. `M` is what else they can be sent.
+/// The runners of all clusters, one for each. `M` is the type of the messages that they can be sent.
 pub struct ClusterRunners<M> {
-    /// What one of them is called in errors and logs.
+    /// What a runner is called in errors and logs.
     name: &'static str,
     messages_max: usize,
     memory: Arc<ClusterMemory>,
     idle_after: Duration,
     check_after: Duration,
-    /// The leadership under which they act.
+    /// The leadership under which the runners act.
     leader: watch::Sender<Option<LeaderId>>,
     /// Changes `check_after` after a leadership has begun. Tasks of clusters without changes wait for this instead of `leader`.
     check_due: watch::Sender<()>,
@@ -155,7 +163,7 @@ struct Directory {
     feature_level: u32,
 }
 
-/// What is read of the record of a cluster or a tenant.
+/// The fields that are read from the record of a cluster or a tenant.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct DirectoryFields {
@@ -164,7 +172,7 @@ struct DirectoryFields {
 }
 
 impl Directory {
-    /// Returns whether the tenant was disabled or enabled by this.
+    /// Records the change of a tenant. Returns whether it has disabled or enabled the tenant.
     fn put_tenant(&mut self, key: &Key, record: Option<&Record>) -> bool {
         let tenant = key.parts().name;
         if record.is_some_and(|record| decode::<DirectoryFields>(&record.value).is_ok_and(|fields| fields.disabled)) {
@@ -199,19 +207,18 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 }
 
 impl<M: Send + 'static> ClusterRunners<M> {
-    /// No runners yet. Up to `messages_max` messages may wait at each.
+    /// Creates an empty set of runners. Up to `messages_max` messages may wait at each runner.
     #[must_use]
     pub fn new(name: &'static str, messages_max: usize, memory: Arc<ClusterMemory>) -> Self {
-        let (leader, check_due, running) = Default::default();
         Self {
             name,
             messages_max,
             memory,
             idle_after: IDLE_AFTER,
             check_after: CHECK_AFTER,
-            leader,
-            check_due,
-            running,
+            leader: watch::Sender::default(),
+            check_due: watch::Sender::default(),
+            running: Mutex::default(),
         }
     }
 
@@ -220,7 +227,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
         Self { idle_after, check_after, ..self }
     }
 
-    /// Has the runners act under this leadership until the future is dropped.
+    /// Lets the runners act under this leadership until the future is dropped.
     pub async fn lead(&self, leader: LeaderId) {
         let set_leader = |leader: Option<LeaderId>| {
             self.memory.set_leading(leader.is_some());
@@ -228,13 +235,14 @@ impl<M: Send + 'static> ClusterRunners<M> {
         };
         set_leader(Some(leader));
         let _guard = OnDrop(|| set_leader(None));
+
         TypeConfig::sleep(self.check_after).await;
         self.check_due.send_replace(());
         pending::<()>().await;
     }
 
-    /// Has the runner of `cluster` do all work now. Returns when nothing is left to do, or at `deadline` while the runner
-    /// continues.
+    /// Asks the runner of `cluster` to do all work now. Returns when nothing is left to do, or at `deadline` while the
+    /// runner continues.
     ///
     /// # Errors
     /// This replica does not lead, or does not serve the cluster.
@@ -242,13 +250,14 @@ impl<M: Send + 'static> ClusterRunners<M> {
         let run_requests = self.find(cluster, |runner| runner.run_requests.clone())?;
         let (request, done) = oneshot::channel();
         run_requests.send(request).await.map_err(|_| self.not_running(cluster))?;
+
         match TypeConfig::timeout(deadline, done).await {
             Ok(Err(_)) => Err(self.not_running(cluster)),
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
-    /// Where messages to the runner of `cluster` go.
+    /// Returns the channel for messages to the runner of `cluster`.
     ///
     /// # Errors
     /// This replica does not lead, or does not serve the cluster.
@@ -256,10 +265,16 @@ impl<M: Send + 'static> ClusterRunners<M> {
         self.find(cluster, |runner| runner.messages.clone())
     }
 
+    /// Wakes the runner of `cluster`, and returns a part of its handle. Fails unless this replica leads.
     fn find<T>(&self, cluster: &str, part: impl FnOnce(&RunnerHandle<M>) -> T) -> Result<T, NotRunning> {
         let running = self.running.lock();
-        let runner = running.get(cluster).filter(|_| self.leader.borrow().is_some());
-        runner.inspect(|runner| runner.wanted.notify_one()).map(part).ok_or_else(|| self.not_running(cluster))
+        let runner = running.get(cluster).ok_or_else(|| self.not_running(cluster))?;
+        if self.leader.borrow().is_none() {
+            return Err(self.not_running(cluster));
+        }
+
+        runner.wanted.notify_one();
+        Ok(part(runner))
     }
 
     fn not_running(&self, cluster: &str) -> NotRunning {
@@ -290,6 +305,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
     ) -> Result<Infallible, RunnerError> {
         let _guard = OnDrop(|| self.running.lock().clear());
         let replica = &common.replica;
+
         let mut directory = Directory { feature_level: replica.feature_level(), ..Directory::default() };
         directory.clusters.insert(ClusterId::built_in().as_str().to_owned(), Bytes::new());
         let mut tenants = list(replica, "tenants", |key, record| {
@@ -300,6 +316,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
             directory.clusters.insert(key.parts().name.to_owned(), record.value.clone());
         })
         .await?;
+
         let update = |cluster: &str, directory: &Directory, now: Instant, cause: Cause| {
             match directory.active(cluster) {
                 Some(record) if !self.memory.is_aside(cluster, now) => {
@@ -308,20 +325,26 @@ impl<M: Send + 'static> ClusterRunners<M> {
                 Some(_) => {}
                 None => self.memory.forget(cluster),
             }
+
+            // The cluster is deleted, paused or set aside, so its task stops.
             let runner = self.running.lock().remove(cluster);
             if runner.is_some() {
                 stopped(cluster);
             }
         };
+
         let mut set_aside = self.memory.subscribe();
-        // When all clusters were last looked at. `None` if that is due.
+        // When all clusters were last updated. `None` if such an update is due.
         let mut updated: Option<Instant> = None;
         loop {
-            let at = *updated.get_or_insert_with(|| {
-                let now = TypeConfig::now();
-                directory.clusters.keys().for_each(|cluster| update(cluster, &directory, now, Cause::Check));
-                now
-            });
+            let at = updated.unwrap_or_else(TypeConfig::now);
+            if updated.is_none() {
+                for cluster in directory.clusters.keys() {
+                    update(cluster, &directory, at, Cause::Check);
+                }
+                updated = Some(at);
+            }
+
             let inactive = Feature::ALL.into_iter().filter(|feature| !feature.is_active_at(directory.feature_level));
             let awaited = inactive.min_by_key(|feature| feature.level());
             let retry = self.memory.next_retry(at);
@@ -337,13 +360,15 @@ impl<M: Send + 'static> ClusterRunners<M> {
                     None => drop(set_aside.changed().await),
                 }
             });
-            let of_clusters = pin!(clusters.next());
-            let of_tenants = pin!(tenants.next());
-            match TypeConfig::select4(memory, of_tenants, of_clusters, activation).await {
+            let cluster_changes = pin!(clusters.next());
+            let tenant_changes = pin!(tenants.next());
+
+            match TypeConfig::select4(memory, tenant_changes, cluster_changes, activation).await {
                 Select4::First(()) => updated = None,
                 Select4::Second(batch) => {
                     for event in &batch?.events {
-                        if directory.put_tenant(&event.key, event.record.as_deref()) {
+                        let has_switched = directory.put_tenant(&event.key, event.record.as_deref());
+                        if has_switched {
                             updated = None;
                         }
                     }
@@ -359,8 +384,12 @@ impl<M: Send + 'static> ClusterRunners<M> {
                     }
                 }
                 Select4::Fourth(()) => {
-                    (directory.feature_level, updated) = (replica.feature_level(), None);
-                    self.running.lock().values().for_each(|runner| runner.record.send_modify(|_| {}));
+                    directory.feature_level = replica.feature_level();
+                    updated = None;
+                    // The runners learn of the new level as a change of their cluster's record.
+                    for runner in self.running.lock().values() {
+                        runner.record.send_modify(|_| {});
+                    }
                 }
             }
         }
@@ -376,9 +405,14 @@ impl<M: Send + 'static> ClusterRunners<M> {
     ) {
         let mut running = self.running.lock();
         if let Some(runner) = running.get(cluster) {
-            runner.record.send_if_modified(|known| std::mem::replace(known, record.clone()) != *record);
+            runner.record.send_if_modified(|known| {
+                let has_changed = known != record;
+                *known = record.clone();
+                has_changed
+            });
             return;
         }
+
         let holder = read_holder(cluster, record);
         let (record, record_changes) = watch::channel(record.clone());
         let (messages, incoming_messages) = mpsc::channel(self.messages_max);
@@ -390,6 +424,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
             run_requests: RunRequests::new(incoming_requests),
             cache_size: CacheSize::new(&self.memory, cluster),
         };
+
         let common = Arc::clone(common);
         let wanted = Arc::new(Notify::new());
         let leader = self.leader.subscribe();

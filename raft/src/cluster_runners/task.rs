@@ -1,5 +1,8 @@
-//! [`Task`]: the life of one cluster's runner on one replica. It loads the index, follows or leads with it, drops it when the
-//! cluster is idle, and waits for a reason to load it again.
+//! [`Task`]: the life of one cluster's runner (its controllers or its scheduler) on one replica. The task loads the
+//! runner's index of the cluster, follows or leads with it, drops it when the cluster is idle, and waits for a reason
+//! to load it again.
+//!
+//! One such reason is a *check*: after a start or an election, each cluster is loaded once to see whether work is left.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ use crate::state::view::Consistency;
 
 /// A follower collects changes for this long, so that a write does not wake its runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
-/// The check of one cluster holds up that of the next for at most this long.
+/// The check of one cluster holds up the check of the next for at most this long.
 const CHECK_TURN: Duration = Duration::from_millis(20);
 
 type NewRunner<R> = Box<dyn Fn(&str, RunnerInbox<<R as ClusterRunner>::Message>) -> R + Send + Sync>;
@@ -35,7 +38,7 @@ pub(super) struct Common<R: ClusterRunner> {
     name: &'static str,
     pub(super) idle_after: Duration,
     new: NewRunner<R>,
-    /// The runners that exist.
+    /// The number of runners that exist.
     count: Gauge,
 }
 
@@ -64,7 +67,7 @@ pub(super) enum Cause {
     Check,
 }
 
-/// The end of a sleep.
+/// Why and from where a sleeping task loads the index again.
 pub(super) struct Wake {
     pub(super) cause: Cause,
     /// The index is listed at this revision, so that the runner gets the changes that have woken it. `None` for the newest.
@@ -81,9 +84,10 @@ pub(super) struct Task<R: ClusterRunner> {
 }
 
 impl<R: ClusterRunner> Task<R> {
-    /// Ends when the cluster is gone.
+    /// Runs until the cluster is gone or the replica stops.
     pub(super) async fn run(mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
         let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
+
         let mut wake = Wake { cause, from: None, claim: None };
         if cause == Cause::Check {
             let replica = &self.common.replica;
@@ -99,6 +103,7 @@ impl<R: ClusterRunner> Task<R> {
             let check = wake.claim.take();
             let serving = Box::pin(self.serve(&mut runner, &wake));
             let served = Box::pin(hold_for_a_turn(check, replica.runner_pools().share_threads(&holder, serving))).await;
+
             inbox = runner.into_inbox();
             inbox.cache_size.clear();
             match served {
@@ -131,6 +136,7 @@ impl<R: ClusterRunner> Task<R> {
                 }
             }
         };
+
         let check = pin!(async {
             while !is_check_due {
                 let changed = select(pin!(check_due.changed()), pin!(inbox.record.changed())).await.factor_first().0;
@@ -138,6 +144,7 @@ impl<R: ClusterRunner> Task<R> {
             }
             Some(Box::pin(common.replica.runner_pools().checks.take(&inbox.holder, 1)).await)
         });
+
         let (cause, claim) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
             Either::Left((from, _)) => return Wake { cause: Cause::Change, from, claim: None },
             Either::Right((Either::Left(_), _)) => (Cause::Change, None),
@@ -153,8 +160,10 @@ impl<R: ClusterRunner> Task<R> {
         let _counted = OnDrop(|| {
             count.dec();
         });
+
         let mut changes = Changes::load(&self.common, &self.cluster, runner, wake).await?;
         runner.inbox().cache_size.note_loaded();
+
         loop {
             self.check_due.mark_unchanged();
             let leader = *self.leader.borrow_and_update();
@@ -165,11 +174,13 @@ impl<R: ClusterRunner> Task<R> {
                 changes.end_urgency();
                 continue;
             };
+
             let acting = lead(&self.common, &self.cluster, runner, leader, &mut changes);
             let ended = match select(pin!(self.leader.changed()), pin!(acting)).await {
                 Either::Left((changed, _)) => changed.is_err().then_some(Err(WatchError::Stopped.into())),
                 Either::Right((ended, _)) => Some(ended),
             };
+
             if let Some(ended) = ended {
                 self.skip_check();
                 return ended.map(|()| changes.events);
@@ -191,6 +202,7 @@ impl<R: ClusterRunner> Task<R> {
     async fn follow(&mut self, runner: &mut R, changes: &mut Changes) -> Result<Followed, RunnerError> {
         let Self { wanted, leader, check_due, .. } = self;
         runner.inbox().discard_requests();
+
         while !changes.is_idle() || runner.has_timed_objects() {
             let is_active = changes.is_active();
             let turn = changes.take_turn();
@@ -207,10 +219,12 @@ impl<R: ClusterRunner> Task<R> {
                 };
                 select(pin!(wanted.notified().map(Ok)), pin!(checked)).await.factor_first().0
             };
+
             match select(pin!(elected), pin!(changes.next())).await {
                 Either::Left((changed, _)) => return Followed::until_election(changed),
                 Either::Right((batch, _)) => runner.follow(&batch?),
             }
+
             match select(pin!(leader.changed()), pin!(follow_with_pauses(runner, changes))).await {
                 Either::Left((changed, _)) => return Followed::until_election(changed),
                 Either::Right((followed, _)) => followed?,
@@ -266,7 +280,8 @@ async fn lead<R: ClusterRunner>(
     changes: &mut Changes,
 ) -> Result<(), RunnerError> {
     loop {
-        // A write whose outcome is unknown, ours included, has been applied by then or never will be.
+        // After this read, a write whose outcome is unknown, the runner's own included, has been applied or never will
+        // be.
         let error = match common.replica.read(Consistency::Linearizable, READ_DEADLINE).await {
             Ok(view) => {
                 changes.catch_up(runner, view.revision()).await?;
@@ -277,6 +292,7 @@ async fn lead<R: ClusterRunner>(
             }
             Err(error) => error.into(),
         };
+
         common.report(&error, cluster);
         TypeConfig::sleep(RESTART_AFTER).await;
     }

@@ -1,4 +1,4 @@
-//! The tasks on a single replica, with runners that report what happens to them.
+//! Tests of the tasks of clusters on a single replica, with runners that report what happens to them.
 
 use futures::FutureExt;
 use futures::future::select;
@@ -11,7 +11,7 @@ use crate::replica::shares::runner_pools::CONTROLLER_THREADS;
 const DEADLINE: Duration = Duration::from_secs(30);
 const LEADER: LeaderId = LeaderId { term: 1, replica: ReplicaId(1) };
 
-/// Its index is the number of ConfigMaps. A Secret is a timed object.
+/// A runner that reports its life to the test. Its index is the number of ConfigMaps. A Secret is a timed object.
 struct Echo {
     cluster: String,
     inbox: RunnerInbox<&'static str>,
@@ -104,7 +104,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// The cluster has these records before its task starts.
+    /// Starts the runners. The cluster has these records before its task starts.
     async fn start(records: Vec<Op>) -> Self {
         Self::start_with_check_after(records, Duration::ZERO).await
     }
@@ -117,9 +117,11 @@ impl Scene {
         let unchanged = Arc::new(Notify::new());
         let scene =
             Self { replica: replica.clone(), runners: Arc::new(runners), log, unchanged: Arc::clone(&unchanged) };
+
         for op in records.into_iter().chain([Op::put(&Self::record(), "{}")]) {
             scene.write(op).await;
         }
+
         let runners = Arc::clone(&scene.runners);
         let stops = sender.clone();
         let new = move |cluster: &str, inbox| {
@@ -169,19 +171,25 @@ fn put(resource: &str, name: &str, bytes: usize) -> Op {
 async fn the_index_outlives_leaderships() {
     let mut scene = Scene::start(vec![put("secrets", "timed", 1)]).await;
     scene.expect(&["made with 0"]).await;
+
     scene.write(put("configmaps", "a", 1)).await;
     let refused = scene.runners.run_now("c", DEADLINE).await.expect_err("a follower");
     assert_eq!(refused.to_string(), "cluster 'c' has no running echo on this replica");
+
     let leading = scene.lead();
     scene.expect(&["leads with 1"]).await;
     scene.runners.run_now("c", DEADLINE).await.expect("answered");
+
     scene.runners.messages("c").expect("running").send("fail").await.expect("received");
     scene.expect(&["leads with 1"]).await;
+
     drop(leading);
     scene.expect(&["stands down with 1"]).await;
+
     scene.write(put("configmaps", "b", 1)).await;
     let _leading = scene.lead();
     scene.expect(&["leads with 2"]).await;
+
     scene.write(Op::delete(&Scene::record())).await;
     scene.expect(&["stopped c"]).await;
     assert!(scene.runners.messages("c").is_err());
@@ -194,16 +202,21 @@ async fn the_index_outlives_leaderships() {
 async fn an_idle_cluster_has_no_runner() {
     let mut scene = Scene::start(Vec::new()).await;
     scene.expect(&["made with 0", "dropped with 0"]).await;
+
     scene.write(put("events", "ignored", 1)).await;
     scene.write(put("configmaps", "a", 1)).await;
     scene.expect(&["made with 0", "dropped with 1"]).await;
+
     let led = ["made with 0", "leads with 1", "dropped with 1"];
     let _leading = scene.lead();
     scene.expect(&led).await;
+
     scene.write(Op::put(&Scene::record(), r#"{"node_timeout_secs": 5}"#)).await;
     scene.expect(&led).await;
+
     scene.runners.run_now("c", DEADLINE).await.expect("answered");
     scene.expect(&led).await;
+
     // The change that wakes the runner reaches it as an event.
     scene.write(Op::delete(&Key::new("c", "", "configmaps", "n", "a").expect("valid"))).await;
     scene.expect(&["made with 0", "sees a deletion with 1", "leads with 1", "dropped with 1"]).await;
@@ -215,8 +228,10 @@ async fn an_idle_cluster_has_no_runner() {
 async fn a_large_cluster_is_never_idle() {
     let mut scene = Scene::start(["a", "b", "c"].map(|name| put("configmaps", name, 1 << 20)).into()).await;
     scene.expect(&["made with 0"]).await;
+
     let _leading = scene.lead();
     scene.expect(&["leads with 3"]).await;
+
     for name in ["a", "b"] {
         scene.write(put("configmaps", name, 1)).await;
     }
@@ -235,11 +250,13 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
         if !has_index {
             scene.expect(&["dropped with 0"]).await;
         }
+
         let _leading = scene.lead();
         yield_now().await;
         // A runner that the election has woken would get its read done during this write to another cluster.
         scene.write(Op::put(&Key::new("other", "", "events", "n", "a").expect("valid"), "{}")).await;
         assert!(scene.log.is_empty(), "has an index: {has_index}");
+
         if is_requested {
             scene.runners.run_now("c", DEADLINE).await.expect("answered");
         } else {
@@ -260,11 +277,13 @@ async fn a_leader_checks_a_cluster_once() {
     let mut scene = Scene::start_with_check_after(large.into(), 100 * DEADLINE).await;
     let _leading = scene.lead();
     scene.expect(&["made with 0", "leads with 3"]).await;
+
     scene.runners.check_due.send_replace(());
     for name in ["a", "b"] {
         scene.write(put("configmaps", name, 1)).await;
     }
     scene.expect(&["dropped with 5"]).await;
+
     yield_now().await;
     assert!(scene.log.is_empty());
     scene.replica.shutdown().await;
@@ -342,6 +361,7 @@ async fn more_clusters_give_a_tenant_no_more_time() {
         }
         assert!(of_quiet > 200, "{of_quiet} steps; an equal part for each cluster would be 20");
     };
+
     let running = futures::future::join(runners.lead(LEADER), runners.keep_running(&replica, new, |_| {}));
     select(pin!(running), pin!(counting)).await;
     replica.shutdown().await;

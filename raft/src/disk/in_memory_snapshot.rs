@@ -65,6 +65,7 @@ impl InMemorySnapshot {
             let family = u32::try_from(family).unwrap_or_default();
             content.rows.extend(rows.into_iter().map(|(key, value)| Row { family, key, value }));
         }
+
         let content = Bytes::from(content.encode_to_vec());
         let Position { index, term, .. } = position;
         let bytes = content.len() as u64;
@@ -153,9 +154,11 @@ impl SnapshotSink for Sink {
         if self.content.len() as u64 != self.manifest.bytes {
             return Err(failed("chunks are missing"));
         }
+
         if xxh3_64(&self.content) != self.manifest.sum {
             return Err(failed("the content does not match its checksum"));
         }
+
         let snapshot = InMemorySnapshot { manifest: self.manifest, content: self.content.into() };
         let rows = snapshot.rows()?;
         (self.install)(snapshot, rows);
@@ -178,6 +181,7 @@ mod tests {
     fn a_changed_byte_is_not_installed() {
         let snapshot = small();
         let content = snapshot.read(0, 0, usize::MAX).expect("its content");
+
         for changed in std::iter::once(None).chain((0..content.len()).map(Some)) {
             let (installed, arrived) = std::sync::mpsc::channel();
             let mut sink =
@@ -187,6 +191,7 @@ mod tests {
             if let Some(at) = changed {
                 sent[at] ^= 1;
             }
+
             sink.write(0, 0, &sent).expect("the next chunk");
             assert_eq!(sink.install().is_ok(), changed.is_none(), "byte {changed:?}");
             assert_eq!(arrived.try_recv().ok(), changed.is_none().then(|| snapshot.rows().expect("its rows")));

@@ -20,8 +20,9 @@ use crate::disk::Disk;
 
 /// Size limit of entries read at a time for replication and apply; openraft limits only their number.
 const READ_BYTES_MAX: u64 = 1 << 20;
-/// The same for a read that does not continue the previous one. A new leader finds the end of a follower's log by binary
-/// search, and each probe carries entries that the follower most likely has. No write is committed until then.
+/// Size limit of a read that does not continue the previous one. A new leader finds the end of a follower's log by
+/// binary search, and each probe carries entries that the follower most likely has. No write is committed until the
+/// search ends.
 const PROBE_BYTES_MAX: u64 = 16 << 10;
 
 /// The log as openraft sees it, which also serves as its reader. Cheap to clone.
@@ -35,17 +36,17 @@ pub(crate) struct LogStore {
     read_until: Option<u64>,
 }
 
-fn failed(error: &LogError) -> io::Error {
+fn to_io_error(error: &LogError) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-fn id(position: LogPosition) -> LogId {
+fn to_log_id(position: LogPosition) -> LogId {
     log_id(position.term, position.index)
 }
 
-/// Completion of a write that nobody awaits. If it fails, the engine accepts no further write, so the next awaited call
-/// returns the error.
-fn report(what: &'static str) -> quilt_storage::Completion {
+/// Returns the completion for a write that is not awaited, which only logs a failure. After a failure the engine
+/// accepts no further write, so the next awaited call returns the error.
+fn log_failure(what: &'static str) -> quilt_storage::Completion {
     Box::new(move |result| {
         if let Err(error) = result {
             tracing::error!(%error, what, "log write failed");
@@ -59,10 +60,11 @@ impl LogStore {
     }
 
     /// Wraps a completion so that the write counts as under way to the disk from now on.
-    fn timed(&self, done: impl FnOnce(Result<(), LogError>) + Send + 'static) -> quilt_storage::Completion {
+    fn measure_write(&self, done: impl FnOnce(Result<(), LogError>) + Send + 'static) -> quilt_storage::Completion {
         let disk = Arc::clone(&self.disk);
         let began = TypeConfig::now();
         disk.pace.begin();
+
         Box::new(move |result| {
             disk.pace.end();
             disk.latency.observe_since(began);
@@ -96,18 +98,21 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let engine = Arc::clone(&self.engine);
         let held = self.range(&..);
         let mut range = self.range(&range);
+
         // At the end of the log the stream just ends. Purged entries are not skipped: apply must never miss an entry,
         // and the engine refuses a read with a gap.
         let ends_early = range.end > held.end && self.refused.load(Ordering::Relaxed);
         // openraft stops after a failed append. Until it does, it must not take the missing entries for applied.
         let refused = ends_early.then(|| Err(io::Error::other("cannot read entries after a failed append")));
         range.end = range.end.min(held.end);
+
         stream::unfold(range, move |range| {
             let engine = Arc::clone(&engine);
             async move {
                 if range.is_empty() {
                     return None;
                 }
+
                 let start = range.start;
                 let end = range.end;
                 match engine.read_limited(range, READ_BYTES_MAX) {
@@ -116,7 +121,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                         let entries = records.into_iter().map(|record| codec::from_record(record).map_err(Into::into));
                         Some((entries.collect::<Vec<Result<Entry, io::Error>>>(), next..end))
                     }
-                    Err(error) => Some((vec![Err(failed(&error))], end..end)),
+                    Err(error) => Some((vec![Err(to_io_error(&error))], end..end)),
                 }
             }
         })
@@ -135,6 +140,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if range.is_empty() {
             return Ok(Vec::new());
         }
+
         let records = match self.engine.read(range.clone()) {
             Err(LogError::Missing { first, end, .. }) => {
                 let held = range.start.max(first)..range.end.min(end);
@@ -145,7 +151,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             read => read,
         };
-        let records = records.map_err(|error| failed(&error))?;
+
+        let records = records.map_err(|error| to_io_error(&error))?;
         records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
     }
 
@@ -159,9 +166,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
+
         let bytes_max = if self.read_until == Some(start) { READ_BYTES_MAX } else { PROBE_BYTES_MAX };
-        let records = self.engine.read_limited(start..end, bytes_max).map_err(|error| failed(&error))?;
+        let records = self.engine.read_limited(start..end, bytes_max).map_err(|error| to_io_error(&error))?;
         self.read_until = Some(start + records.len() as u64);
+
         records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
     }
 }
@@ -171,7 +180,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let bounds = self.engine.bounds();
-        Ok(LogState { last_purged_log_id: bounds.purged.map(id), last_log_id: bounds.last.map(id) })
+        Ok(LogState { last_purged_log_id: bounds.purged.map(to_log_id), last_log_id: bounds.last.map(to_log_id) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -180,18 +189,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, durable) = oneshot::channel();
-        let done = self.timed(move |result| {
+        let done = self.measure_write(move |result| {
             // The receiver is dropped only when the replica has stopped.
             let _ = done.send(result);
         });
+
         self.disk.begin_vote();
         self.engine.save_vote(codec::encode_vote(vote), done);
+
         match durable.await {
             Ok(Ok(())) => {
                 self.disk.note_vote(Some(*vote));
                 Ok(())
             }
-            Ok(Err(error)) => Err(failed(&error)),
+            Ok(Err(error)) => Err(to_io_error(&error)),
             Err(_) => Err(io::Error::other("the log dropped a vote")),
         }
     }
@@ -206,7 +217,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let committed = self.engine.committed().map(|bytes| codec::decode_log_id(&bytes)).transpose()?;
         // The stored commit index is only a hint. Entries after the end of the log cannot be applied from here.
-        let last = self.engine.bounds().last.map(id);
+        let last = self.engine.bounds().last.map(to_log_id);
         Ok(committed.filter(|committed| Some(*committed) <= last))
     }
 
@@ -217,22 +228,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let records = entries.into_iter().map(|entry| codec::to_record(&entry)).collect();
         let refused = Arc::clone(&self.refused);
-        let done = self.timed(move |result| {
+        let done = self.measure_write(move |result| {
             refused.fetch_or(result.is_err(), Ordering::Relaxed);
-            callback.io_completed(result.map_err(|error| failed(&error)));
+            callback.io_completed(result.map_err(|error| to_io_error(&error)));
         });
+
         self.engine.append(records, done);
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.engine.truncate_after(last.map(|id| id.index), self.timed(report("truncate")));
+        self.engine.truncate_after(last.map(|id| id.index), self.measure_write(log_failure("truncate")));
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let position = LogPosition { index: upto.index, term: *upto.leader_id, leader: 0 };
-        self.engine.purge(position, report("purge"));
+        self.engine.purge(position, log_failure("purge"));
         Ok(())
     }
 }
@@ -250,12 +262,15 @@ mod tests {
     async fn only_a_read_that_continues_is_large() {
         let log = Parts::memory().log;
         let blank = codec::to_record(&Entry::new_blank(log_id(1, 0)));
-        log.append((0..50_000).map(|index| LogRecord { index, ..blank.clone() }).collect(), report("append"));
+        log.append((0..50_000).map(|index| LogRecord { index, ..blank.clone() }).collect(), log_failure("append"));
         let mut reader = LogStore::new(log, Arc::default());
+
         let probed = reader.limited_get_log_entries(0, 20_000).await.expect("they are there").len() as u64;
         assert!((1..=PROBE_BYTES_MAX).contains(&probed), "{probed}");
+
         let continued = reader.limited_get_log_entries(probed, 20_000).await.expect("they are there").len() as u64;
         assert!(continued > probed * 10, "{continued} after {probed}");
+
         let again = reader.limited_get_log_entries(30_000, 50_000).await.expect("they are there").len() as u64;
         assert_eq!(again, probed);
     }

@@ -1,9 +1,14 @@
-//! How fast this replica's disk is compared with its peers', and how much room it has. A leader with a slow disk
-//! transfers leadership to a replica with a fast one, and a stalled disk stops the process ([decision
-//! 28](../../../docs/decisions)).
+//! The replica's storage: the Raft log, snapshots, and measurements of the disk that they are on.
 //!
-//! A slow disk never endangers data: nothing counts as stored before it is. [`crate::health::disk_policy`] decides on plain values and
-//! knows no clock, no Raft and no peers.
+//! - [`parts`]: the three stores that a replica is opened with.
+//! - [`log_store`]: openraft's log storage.
+//! - [`snapshot`] and [`in_memory_snapshot`]: how snapshots are built, read and installed.
+//! - [`pace`] and [`space`]: how long a sync of the log takes, and how much room the disk has.
+//!
+//! [`Disk`] collects the measurements. [`crate::health::disk_watch`] acts on them: a leader with a slow disk transfers
+//! leadership to a replica with a fast one (a *handover*), and a stalled disk stops the process ([decision
+//! 28](../../../docs/decisions)). A slow disk never endangers data, because nothing counts as stored before it is
+//! durable.
 
 pub(crate) mod in_memory_snapshot;
 pub(crate) mod log_store;
@@ -41,23 +46,23 @@ const ELECTION_SYNCS: u32 = 3;
 pub(crate) struct Disk {
     pub(crate) pace: Pace,
     pub(crate) space: Space,
-    /// Of a write to the log, until it is durable.
+    /// The time that a write to the log takes to become durable.
     pub(crate) latency: Latency,
     is_slow: AtomicBool,
-    seen: Mutex<Seen>,
+    seen: Mutex<Observations>,
     /// The durable vote, which no crash can take back.
     vote: Mutex<Option<Vote>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// Duration of a typical recent log sync, if there was one.
     sync: Option<Duration>,
     /// When a leader last handed over because of its disk, as far as this replica knows.
     handed_over: Option<Instant>,
-    /// When this replica last did.
+    /// When this replica last began such a handover.
     handing_over: Option<Instant>,
-    /// When the last heartbeat of a leader arrived that this replica follows.
+    /// When the last heartbeat arrived from a leader that this replica follows.
     followed: Option<Instant>,
     /// When the write of a vote began that is not durable yet.
     voting_since: Option<Instant>,
@@ -76,7 +81,7 @@ impl Disk {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// A vote is handed to the log. Until it is durable, nothing may rely on it or on the previous one.
+    /// Records that a vote is handed to the log. Until it is durable, nothing may rely on it or on the previous vote.
     pub(crate) fn begin_vote(&self) {
         *self.vote.lock() = None;
         self.seen.lock().voting_since = Some(TypeConfig::now());
@@ -85,7 +90,9 @@ impl Disk {
     /// Records the durable vote.
     pub(crate) fn note_vote(&self, vote: Option<Vote>) {
         *self.vote.lock() = vote;
-        let (now, mut seen) = (TypeConfig::now(), self.seen.lock());
+
+        let now = TypeConfig::now();
+        let mut seen = self.seen.lock();
         if let Some(since) = seen.voting_since.take() {
             seen.voting_until = Some(now + ((now - since) * ELECTION_SYNCS).min(LEASE_MAX));
         }
@@ -102,22 +109,22 @@ impl Disk {
         self.vote.lock().as_ref() == Some(vote)
     }
 
-    /// Whether a later vote is durable, so that the leader elected by this one no longer leads.
+    /// Whether a vote later than `vote` is durable, so that the leader elected by `vote` no longer leads.
     pub(crate) fn has_voted_beyond(&self, vote: &Vote) -> bool {
         self.vote.lock().as_ref().is_some_and(|durable| durable > vote)
     }
 
-    /// A heartbeat has arrived from a leader that this replica follows.
+    /// Records a heartbeat from a leader that this replica follows.
     pub(crate) fn note_followed(&self) {
         self.seen.lock().followed = Some(TypeConfig::now());
     }
 
-    /// Whether such a heartbeat has arrived within the last `span`.
+    /// Whether a heartbeat from a leader that this replica follows has arrived within the last `span`.
     pub(crate) fn followed_within(&self, span: Duration) -> bool {
         self.within(span, |seen| seen.followed)
     }
 
-    /// Some leader hands over because its disk is slow.
+    /// Records that some leader hands over because its disk is slow.
     pub(crate) fn note_handover(&self) {
         self.seen.lock().handed_over = Some(TypeConfig::now());
     }
@@ -132,11 +139,12 @@ impl Disk {
         self.within(ONE_HANDOVER_IN, |seen| seen.handed_over)
     }
 
-    fn within(&self, span: Duration, when: impl Fn(&Seen) -> Option<Instant>) -> bool {
+    fn within(&self, span: Duration, when: impl Fn(&Observations) -> Option<Instant>) -> bool {
         let now = TypeConfig::now();
         when(&self.seen.lock()).is_some_and(|at| now < at + span)
     }
 
+    /// Records the typical duration of a sync, and whether the disk counts as slow.
     pub(crate) fn record(&self, sync: Option<Duration>, is_slow: bool) {
         self.seen.lock().sync = sync;
         self.is_slow.store(is_slow, Ordering::Relaxed);

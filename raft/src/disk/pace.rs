@@ -18,10 +18,10 @@ use crate::base::types::TypeConfig;
 
 /// How often the pace is sampled.
 pub(crate) const SLOT: Duration = Duration::from_millis(500);
-/// A sync that takes less is not slow, so nobody asks what it waited for.
+/// A shorter sync is not slow, so the wait for a CPU is not looked up for it.
 const NOTABLE: Duration = Duration::from_millis(10);
 
-/// Writes on their way to the log's disk.
+/// Tracks the writes to the log that are not durable yet, and measures their syncs.
 #[derive(Default)]
 pub(crate) struct Pace {
     state: Mutex<PaceState>,
@@ -37,7 +37,7 @@ struct PaceState {
     busy: Duration,
     /// Time of the last sample, and the number of syncs by then.
     sampled: Option<(Instant, u64)>,
-    /// How long the log writer had waited for a CPU when it was last asked.
+    /// The log writer's total wait for a CPU when it was last looked up.
     waited: Duration,
 }
 
@@ -51,12 +51,12 @@ pub(crate) struct Slot {
 }
 
 impl Pace {
-    /// A write is handed to the log.
+    /// Records that a write is handed to the log.
     pub(crate) fn begin(&self) {
         self.begin_at(TypeConfig::now());
     }
 
-    /// A write is durable, or has failed. Called on the log writer's thread.
+    /// Records that a write is durable or has failed. Must be called on the log writer's thread.
     pub(crate) fn end(&self) {
         self.end_at(TypeConfig::now(), host::waited_for_cpu);
     }
@@ -84,6 +84,7 @@ impl Pace {
             }
             state.busy += took;
         }
+
         state.waiting = state.waiting.saturating_sub(1);
         state.since = (state.waiting > 0).then_some(now);
     }
@@ -93,13 +94,15 @@ impl Pace {
         let mut state = self.state.lock();
         let before = state.sampled.replace((now, syncs));
         let stuck = state.since.map_or(Duration::ZERO, |since| now - since);
-        let asleep = before.is_none_or(|(at, _)| now - at > SLOT * 3);
-        if asleep {
+
+        let was_paused = before.is_none_or(|(at, _)| now - at > SLOT * 3);
+        if was_paused {
             // The process was paused, so the write under way may have finished long ago.
             state.busy = Duration::ZERO;
             state.since = state.since.map(|_| now);
             return Slot::default();
         }
+
         let busy = std::mem::take(&mut state.busy);
         let syncs = syncs.saturating_sub(before.map_or(0, |(_, syncs)| syncs));
         let sync = if busy.is_zero() {
@@ -108,6 +111,7 @@ impl Pace {
             // A sync may be counted a moment before its writes are reported durable.
             (busy / u32::try_from(syncs.max(1)).unwrap_or(u32::MAX)).max(stuck)
         };
+
         Slot { sync: Some(sync).filter(|sync| !sync.is_zero()), stuck }
     }
 }
@@ -125,6 +129,7 @@ mod tests {
         let pace = Pace::default();
         let begun = TypeConfig::now();
         pace.sample(begun, 0);
+
         let mut now = begun;
         (0..3).for_each(|_| pace.begin_at(now));
         for _ in 0..10 {
@@ -133,6 +138,7 @@ mod tests {
             (0..3).for_each(|_| pace.end_at(now, || Duration::ZERO));
         }
         (0..3).for_each(|_| pace.end_at(now, || Duration::ZERO));
+
         let slot = pace.sample(begun + SLOT, 10);
         assert_eq!(slot, Slot { sync: Some(MS * 20), stuck: Duration::ZERO });
         assert_eq!(pace.sample(begun + SLOT * 2, 10), Slot::default());
@@ -145,10 +151,12 @@ mod tests {
         let begun = TypeConfig::now();
         pace.sample(begun, 0);
         pace.begin_at(begun);
+
         for half_seconds in 1..20 {
             let slot = pace.sample(begun + SLOT * half_seconds, 0);
             assert_eq!(slot, Slot { sync: Some(SLOT * half_seconds), stuck: SLOT * half_seconds });
         }
+
         pace.end_at(begun + SLOT * 19 + MS * 100, || Duration::ZERO);
         let slot = pace.sample(begun + SLOT * 20, 1);
         assert_eq!(slot, Slot { sync: Some(SLOT * 19 + MS * 100), stuck: Duration::ZERO });
@@ -160,9 +168,11 @@ mod tests {
         let pace = Pace::default();
         let begun = TypeConfig::now();
         pace.sample(begun, 0);
+
         pace.begin_at(begun);
         pace.end_at(begun + MS * 80, || MS * 70);
         assert_eq!(pace.sample(begun + SLOT, 1).sync, Some(MS * 10));
+
         pace.begin_at(begun + SLOT);
         pace.end_at(begun + SLOT + MS * 80, || MS * 75);
         assert_eq!(pace.sample(begun + SLOT * 2, 2).sync, Some(MS * 75), "only what was waited since");
@@ -175,9 +185,11 @@ mod tests {
         let begun = TypeConfig::now();
         pace.sample(begun, 0);
         pace.begin_at(begun + MS);
+
         let woken = begun + Duration::from_secs(60);
         assert_eq!(pace.sample(woken, 0), Slot::default());
         assert_eq!(pace.sample(woken + SLOT, 0).stuck, SLOT, "it counts from when the process went on");
+
         pace.end_at(woken + SLOT + MS, || Duration::ZERO);
         assert_eq!(pace.sample(woken + SLOT * 2, 1).sync, Some(SLOT + MS));
     }

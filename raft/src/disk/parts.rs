@@ -16,6 +16,7 @@ pub struct Parts {
 }
 
 impl Parts {
+    /// The storage in an opened data directory.
     #[must_use]
     pub fn of(home: &quilt_storage::Home) -> Self {
         let log: Arc<dyn LogEngine> = home.log.clone();

@@ -1,5 +1,6 @@
-//! Snapshots as this crate needs them: built on one replica, read in chunks by the sender, and reassembled by the
-//! receiver. The storage defines their content.
+//! The traits through which this crate uses snapshots: a [`SnapshotHome`] builds and keeps them, the sender reads a
+//! [`SnapshotSource`] in chunks, and the receiver writes the chunks to a [`SnapshotSink`]. They are implemented here
+//! for RocksDB and for a state in memory. The storage defines a snapshot's content.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,20 +40,26 @@ pub struct WantedFile {
     pub offset: u64,
 }
 
+/// A complete snapshot that can be read and sent.
 pub trait SnapshotSource: Send + Sync + 'static {
     /// The snapshot's description, opaque to the sender.
     fn manifest(&self) -> Bytes;
+
     /// The last log entry that the snapshot covers.
     fn position(&self) -> Position;
+
     /// The encoded membership at that entry.
     fn membership(&self) -> Bytes;
+
     /// Total size, for progress.
     fn bytes(&self) -> u64;
+
     /// Reads a chunk of a file; it is empty at the end.
     ///
     /// # Errors
     /// The file cannot be read.
     fn read(&self, file: usize, offset: u64, bytes_max: usize) -> Result<Bytes, SnapshotFailed>;
+
     /// Reads a whole file and returns a description of any damage.
     ///
     /// # Errors
@@ -69,15 +76,19 @@ pub trait SnapshotSink: Send + Sync + 'static {
     /// # Errors
     /// The parts received earlier cannot be read.
     fn wanted(&self) -> Result<Vec<WantedFile>, SnapshotFailed>;
+
     /// The last log entry that the snapshot covers.
     fn position(&self) -> Position;
+
     /// The encoded membership at that entry.
     fn membership(&self) -> Bytes;
+
     /// Adds a chunk.
     ///
     /// # Errors
     /// The chunk is out of place or cannot be written.
     fn write(&mut self, file: usize, offset: u64, chunk: &[u8]) -> Result<(), SnapshotFailed>;
+
     /// Reads everything received, so that a damaged snapshot is refused before it replaces anything.
     ///
     /// # Errors
@@ -85,6 +96,7 @@ pub trait SnapshotSink: Send + Sync + 'static {
     fn verify(&mut self) -> Result<(), SnapshotFailed> {
         Ok(())
     }
+
     /// Replaces the state with the snapshot in one step.
     ///
     /// # Errors
@@ -99,8 +111,10 @@ pub trait SnapshotHome: Send + Sync + 'static {
     /// # Errors
     /// The store failed, or nothing has been applied yet.
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed>;
-    /// Lets a build take this much longer, and leave CPU and disk to requests. Also acts on one that runs.
+
+    /// Lets a build pause for up to `total` in all, to leave CPU and disk to requests. Also applies to a running build.
     fn allow_pauses(&self, _total: Duration) {}
+
     /// Discards the newest snapshot because it is damaged, if it is still the one at `position`, and takes another.
     ///
     /// # Errors
@@ -108,56 +122,69 @@ pub trait SnapshotHome: Send + Sync + 'static {
     fn replace_damaged(&self, _position: Position, _what: &str) -> Result<(), SnapshotFailed> {
         self.build().map(drop)
     }
+
     /// Describes the damage found in the state, if any: the replica then stops.
     fn damage(&self) -> Option<String> {
         None
     }
+
     /// Marks the state as damaged.
     fn mark_state_damaged(&self, what: &str) {
         tracing::error!(what, "the state is damaged");
     }
-    /// Marks the state as damaged when it is unknown since when, which also discards the snapshots taken from it.
+
+    /// Marks the state as damaged since an unknown time, which also discards the snapshots taken from it.
     fn mark_all_damaged(&self, what: &str) {
         self.mark_state_damaged(what);
     }
+
     /// Records that the state has committed entries which the other replicas have lost.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The record cannot be written.
     fn save_conflict(&self, _what: &str) -> Result<(), SnapshotFailed> {
         Ok(())
     }
+
     /// Reads what [`SnapshotHome::save_conflict`] has recorded.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The record cannot be read.
     fn read_conflict(&self) -> Result<Option<String>, SnapshotFailed> {
         Ok(None)
     }
+
     /// Why there is no state to start with, if there is none.
     fn missing(&self) -> Option<String> {
         None
     }
+
     /// Free and total bytes of the disk; `None` when nothing is stored on one.
     fn space(&self) -> Option<(u64, u64)> {
         None
     }
+
     /// The members stored last.
     fn members(&self) -> Option<Bytes> {
         None
     }
+
     /// Records the feature level that the state is about to reach, where an older release finds it before it reads the
     /// state.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The level cannot be written.
     fn raise_level(&self, _level: &FeatureLevel) -> Result<(), SnapshotFailed> {
         Ok(())
     }
-    /// Stores the members outside the state, so that they survive its loss. A failure has no consequence now.
+
+    /// Stores the members outside the state, so that they survive its loss. A failure is not returned, because the
+    /// members are needed only after such a loss.
     fn save_members(&self, _members: &[u8]) {}
+
     /// The newest complete snapshot.
     fn newest(&self) -> Option<Arc<dyn SnapshotSource>>;
+
     /// Starts to receive a snapshot from another replica.
     ///
     /// # Errors
@@ -288,6 +315,7 @@ impl SnapshotHome for Snapshots {
     }
 }
 
+/// The snapshots of a state that is kept in memory.
 pub(crate) struct MemorySnapshots {
     store: Arc<MemoryStore>,
     newest: Arc<Mutex<Option<Arc<InMemorySnapshot>>>>,
@@ -306,6 +334,7 @@ impl SnapshotHome for MemorySnapshots {
         copy.load(rows.clone());
         let machine = Machine::open(copy).map_err(failed)?;
         let position = machine.position().ok_or_else(|| failed("nothing has been applied yet"))?;
+
         let snapshot = Arc::new(InMemorySnapshot::new(rows, position, machine.membership().clone()));
         *self.newest.lock() = Some(Arc::clone(&snapshot));
         Ok(snapshot)

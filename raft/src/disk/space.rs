@@ -1,9 +1,11 @@
-//! Room on the disks. When that of any voter has less than a reserve, the leader accepts no new objects, and below three
-//! quarters of it only deletions. What is left is enough to flush, to compact and to recover. Both limits lift by
+//! [`Space`]: tracks the free space on the voters' disks, and refuses writes before one is full.
+//!
+//! When any voter has less free space than a *reserve*, the leader accepts no new objects, and below three quarters of
+//! the reserve it accepts only deletions. The rest is enough to flush, to compact and to recover. Both limits lift by
 //! themselves when there is room again.
 //!
-//! Disks are measured once a second, which is too seldom for fast writes. So the leader also counts what it has accepted
-//! since, and never accepts more than the fullest disk had to spare.
+//! Disks are measured once a second, which is too seldom for fast writes. So the leader also counts the bytes that it
+//! has accepted since, and never accepts more than the fullest disk had to spare.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +21,18 @@ use crate::disk::snapshot::SnapshotHome;
 pub const DISK_RESERVE: &str = "DISK_RESERVE";
 
 /// Default size of the reserve. Three quarters of it hold a flush of all memtables, and a compaction of one table with
-/// the ten below it. On a small disk they are half of the disk, since a compaction may rewrite all that is stored.
+/// the ten below it. On a small disk these three quarters are half of the disk, since a compaction may rewrite all
+/// data.
 pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 
 /// How often free space is checked.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A write is in the leader's measurements of all disks after this many intervals.
+/// After this many intervals, a write shows in the leader's measurements of all disks.
 const INTERVALS_UNSEEN: usize = 4;
-/// How often a write is on the disk before the log is purged: in the write-ahead log, in the log and in the state.
+/// The copies of a write on the disk before the log is purged: in the write-ahead log, in the log and in the state.
 const COPIES: u64 = 3;
-/// Writes of more bytes than this stop first: they leave [`FOR_SMALL_BYTES`] to others, such as the reports of nodes.
+/// Writes of more bytes than this stop first: they leave [`FOR_SMALL_BYTES`] to small writes, such as the reports of
+/// nodes.
 const LARGE_BYTES: u64 = 32 << 10;
 const FOR_SMALL_BYTES: u64 = 16 << 20;
 
@@ -79,7 +83,7 @@ impl Room {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Measurement {
     pub(crate) room: Room,
-    /// What may be written until there is room for deletions only.
+    /// The bytes that may be written before only deletions are accepted.
     pub(crate) spare_bytes: u64,
 }
 
@@ -98,9 +102,9 @@ impl Measurement {
 #[derive(Debug, Default)]
 struct Disks {
     own: Measurement,
-    /// The worst of the other voters.
+    /// The worst measurement among the other voters.
     others: Measurement,
-    /// The size of the own disk without its reserve.
+    /// The size of this replica's disk without its reserve.
     usable_bytes: Option<u64>,
     /// The free and the total bytes of this replica's disk.
     measured: Option<(u64, u64)>,
@@ -108,14 +112,14 @@ struct Disks {
     accepted: [u64; INTERVALS_UNSEEN],
 }
 
-/// The current room, shared by all clones.
+/// The room on the voters' disks. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Space {
     disks: Arc<Mutex<Disks>>,
 }
 
 impl Space {
-    /// Of this replica's disk.
+    /// The last measurement of this replica's disk.
     pub(crate) fn own(&self) -> Measurement {
         self.disks.lock().own
     }
@@ -135,7 +139,7 @@ impl Space {
         self.disks.lock().own.room = room;
     }
 
-    /// Takes the recent reports of the other voters.
+    /// Records the worst of the other voters' recent measurements.
     pub(crate) fn note_others(&self, others: impl Iterator<Item = Measurement>) {
         let worst = others.fold(Measurement::default(), Measurement::worst);
         self.disks.lock().others = worst;
@@ -148,12 +152,17 @@ impl Space {
 
     /// Accepts a transaction and counts it, or names the limit that forbids it.
     pub(crate) fn admits(&self, txn: &Txn) -> Result<(), &'static str> {
-        let puts =
-            || txn.ops.iter().filter_map(|op| if let Some(op::Kind::Put(put)) = &op.kind { Some(put) } else { None });
+        let puts = || {
+            txn.ops.iter().filter_map(|op| match &op.kind {
+                Some(op::Kind::Put(put)) => Some(put),
+                _ => None,
+            })
+        };
         let bytes: u64 = puts().map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum();
         if bytes == 0 || txn.uses_reserve || shrinks_tenant_range(txn) {
             return Ok(());
         }
+
         let mut disks = self.disks.lock();
         let Measurement { room, spare_bytes } = disks.own.worst(disks.others);
         let is_allowed = match room {
@@ -161,18 +170,22 @@ impl Space {
             Room::Low => puts().all(|put| only_updates(txn, &put.key)),
             Room::Out => false,
         };
+
         let needed = (disks.accepted.iter().sum::<u64>() + bytes) * COPIES;
-        if !is_allowed || needed + if bytes > LARGE_BYTES { FOR_SMALL_BYTES } else { 0 } > spare_bytes {
+        let kept_free = if bytes > LARGE_BYTES { FOR_SMALL_BYTES } else { 0 };
+        if !is_allowed || needed + kept_free > spare_bytes {
             return Err(DISK_RESERVE);
         }
+
         disks.accepted[0] += bytes;
         drop(disks);
         Ok(())
     }
 
-    /// Takes the free and the total bytes of this replica's disk. Returns its room.
+    /// Records the free and the total bytes of this replica's disk, and returns its room.
     fn measure(&self, free: u64, total: u64, reserve_bytes: u64) -> Room {
         let reserve = disk_reserve(total, reserve_bytes);
+
         let mut disks = self.disks.lock();
         let room = classify(disks.own.room, free, reserve);
         disks.own = Measurement { room, spare_bytes: free.saturating_sub(for_deletions(reserve)) };
@@ -210,6 +223,7 @@ impl Space {
                     tracing::warn!(free, ?now, "the disk has room again");
                 }
             }
+
             self.begin_interval();
             TypeConfig::sleep(INTERVAL).await;
         }
@@ -227,8 +241,9 @@ const fn for_deletions(reserve: u64) -> u64 {
     reserve / 4 * 3
 }
 
-/// Whether a transaction deletes more records of the tenant range than it writes there. The deletion of a cluster does: it
-/// has to write down that the data is still to be removed.
+/// Whether most operations of a transaction delete records of the tenant range, which holds the records outside any
+/// cluster. The deletion of a cluster is such a transaction: it also has to write a record that its data is still to be
+/// removed.
 fn shrinks_tenant_range(txn: &Txn) -> bool {
     let deletes =
         txn.ops.iter().filter(|op| matches!(op.kind, Some(op::Kind::Delete(_))) && op.key().starts_with(&[0]));
@@ -247,14 +262,15 @@ fn only_updates(txn: &Txn, key: &[u8]) -> bool {
     })
 }
 
-/// A limit lifts only once a sixteenth more than it is free, so that writes are not accepted and refused in turn.
+/// Classifies free space with hysteresis: a limit lifts only once a sixteenth more than it is free, so that writes are
+/// not accepted and refused in turn.
 fn classify(before: Room, free: u64, reserve: u64) -> Room {
-    let slack = |limit: u64| limit + limit / 16;
+    let with_slack = |limit: u64| limit + limit / 16;
     let out = for_deletions(reserve);
     match before {
-        Room::Out if free < slack(out) => Room::Out,
+        Room::Out if free < with_slack(out) => Room::Out,
         _ if free < out => Room::Out,
-        Room::Out | Room::Low if free < slack(reserve) => Room::Low,
+        Room::Out | Room::Low if free < with_slack(reserve) => Room::Low,
         _ if free < reserve => Room::Low,
         _ => Room::Enough,
     }
@@ -270,11 +286,13 @@ mod tests {
     fn a_cluster_can_be_deleted_on_a_full_disk() {
         let space = Space::default();
         space.set(Room::Out);
+
         let admits = |cluster: &str, deleted: &[&str]| {
             let key = |name: &str| Key::new(cluster, "quilt.sh", "records", "", name).expect("valid");
             let ops = deleted.iter().map(|name| Op::delete(&key(name))).chain([Op::put(&key("mark"), "{}")]);
             space.admits(&Txn::new(vec![], ops.collect())).is_ok()
         };
+
         assert!(admits("", &["entry", "name"]));
         assert!(!admits("", &["entry"]));
         assert!(!admits("c", &["entry", "name"]));
@@ -315,6 +333,7 @@ mod tests {
         let create = Txn::new(vec![Compare::absent(&key)], vec![Op::put(&key, "v")]);
         let blind = Txn::new(vec![], vec![Op::put(&key, "v")]);
         let space = Space::default();
+
         let expected = [
             (Room::Enough, [true; 4]),
             (Room::Low, [true, true, false, false]),
@@ -342,6 +361,7 @@ mod tests {
             let follower = Space::default();
             let large = write(compare, 240 << 10);
             let mut free = vec![TOTAL; 3];
+
             for second in 0..60 {
                 if is_follower {
                     follower.measure(free[second], TOTAL, DISK_RESERVE_BYTES);
@@ -353,6 +373,7 @@ mod tests {
                 let accepted = (0..1_000).filter(|_| leader.admits(&large).is_ok()).count() as u64;
                 free.push(free[second + 2].saturating_sub(accepted * COPIES * (240 << 10)));
             }
+
             let left = *free.last().expect("measured");
             assert!((TOTAL / 2 - 1..TOTAL / 3 * 2).contains(&left), "{} MiB are left", left >> 20);
             assert_eq!(leader.admits(&large), Err(DISK_RESERVE));

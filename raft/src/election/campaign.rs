@@ -32,11 +32,11 @@ pub(crate) struct Elections {
 /// This replica's role in elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ElectionRole {
-    /// It leads, or does not vote, or is the only voter and has already voted for itself.
+    /// The replica leads, or does not vote, or is the only voter and has already voted for itself.
     None,
-    /// It is the only voter.
+    /// The replica is the only voter.
     Alone,
-    /// It becomes a candidate when there is no leader.
+    /// The replica becomes a candidate when there is no leader.
     Voter,
 }
 
@@ -51,14 +51,19 @@ fn election_role(metrics: &Metrics) -> ElectionRole {
     }
 }
 
-/// Starts an election with a pre-vote: a new term begins only if a quorum would vote for this replica.
+/// Starts an election with a pre-vote: a new term begins only if a quorum would vote for this replica. Returns false if
+/// openraft has stopped.
 pub(super) async fn campaign(raft: &Raft) -> bool {
     let vote = raft.metrics().borrow_watched().vote;
-    // openraft keeps a lease of its own, as long as the longest one here. This request ends it.
-    if vote.committed && raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_REPLICA, None)).await.is_err()
-    {
-        return false;
+    // openraft keeps a lease of its own, as long as the longest lease here. A transfer of leadership to no replica ends
+    // it.
+    if vote.committed {
+        let end_lease = TransferLeaderRequest::new(vote, NO_REPLICA, None);
+        if raft.handle_transfer_leader(end_lease).await.is_err() {
+            return false;
+        }
     }
+
     raft.trigger().elect(true).await.is_ok()
 }
 
@@ -68,10 +73,11 @@ impl Elections {
         let mut server = self.role.clone();
         let mut timeout = self.delays.election_timeout(TypeConfig::now());
         let mut last_attempt = None;
+
         loop {
             drop(server.borrow_and_update());
-            let now = election_role(&self.raft.metrics().borrow_watched());
-            let at = match now {
+            let role = election_role(&self.raft.metrics().borrow_watched());
+            let at = match role {
                 ElectionRole::None => None,
                 ElectionRole::Alone => self.peers.conflict.get().is_none().then(TypeConfig::now),
                 ElectionRole::Voter => {
@@ -79,25 +85,30 @@ impl Elections {
                     self.lease.campaign_at(self.delays.stretch_timeout(timeout, round_trip, TypeConfig::now()))
                 }
             };
+
             if let Some(at) = at
                 && TypeConfig::now() >= at
             {
                 self.lease.postpone_election();
-                if now == ElectionRole::Voter && self.disk.is_voting() {
+                if role == ElectionRole::Voter && self.disk.is_voting() {
                     continue;
                 }
-                // Without a majority, attempts follow each other for as long as that lasts.
-                if last_attempt.replace(at).is_none_or(|last| at > last + LEASE_MAX) {
+
+                // Without a majority, attempts follow each other indefinitely. Only the first of a series is logged as
+                // info.
+                let previous_attempt = last_attempt.replace(at);
+                if previous_attempt.is_none_or(|last| at > last + LEASE_MAX) {
                     tracing::info!("there is no leader: starting an election");
                 } else {
                     tracing::debug!("there is no leader: starting another election");
                 }
+
                 if !campaign(&self.raft).await {
                     return;
                 }
                 timeout = self.delays.election_timeout(TypeConfig::now());
-                if now == ElectionRole::Alone {
-                    // Its own vote is enough, once that is durable.
+                if role == ElectionRole::Alone {
+                    // This replica's own vote is enough, once it is durable.
                     let changed = std::pin::pin!(server.changed());
                     let late = std::pin::pin!(TypeConfig::sleep(timeout));
                     if matches!(TypeConfig::select2(changed, late).await, Select2::First(Err(_))) {
@@ -106,6 +117,7 @@ impl Elections {
                 }
                 continue;
             }
+
             let due = async {
                 match at {
                     Some(at) => TypeConfig::sleep_until(at).await,

@@ -1,5 +1,5 @@
-//! [`Delays`]: measures how late timers fire and heartbeats arrive here, and derives lease and election timeout from
-//! that. On a calm host they are the configured ones.
+//! [`Delays`]: measures how late timers fire and heartbeats arrive on this host, and derives the lease and the election
+//! timeout from that. On a calm host both have their configured values.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,8 +8,7 @@ use parking_lot::Mutex;
 
 use super::Instant;
 use crate::base::host::random_u64;
-use crate::base::settings::LEASE_MAX;
-use crate::base::settings::Timing;
+use crate::base::settings::{LEASE_MAX, Timing};
 
 /// How long a delay counts.
 const REMEMBERED: Duration = Duration::from_secs(120);
@@ -17,7 +16,7 @@ const REMEMBERED: Duration = Duration::from_secs(120);
 const ONE_CAUSE: Duration = Duration::from_secs(1);
 /// A longer pause means that the process was suspended, not that it waited for a CPU.
 const SUSPENDED: Duration = Duration::from_millis(1_500);
-/// Delays with this many causes are those of a busy host; fewer are accidents.
+/// With this many separate delays the host counts as busy; fewer are outliers.
 const BUSY_CAUSES: usize = 10;
 /// A lease covers this many times the usual delay.
 const COVERS: u32 = 4;
@@ -25,18 +24,19 @@ const COVERS: u32 = 4;
 /// The delays of the last minutes.
 pub(crate) struct Delays {
     timing: Timing,
-    seen: Mutex<Seen>,
+    seen: Mutex<RecentDelays>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct RecentDelays {
+    /// When each delay occurred, and how long it was.
     late: VecDeque<(Instant, Duration)>,
     /// When short-lived leaderships ended.
     short: VecDeque<Instant>,
 }
 
-impl Seen {
-    fn forget(&mut self, now: Instant) {
+impl RecentDelays {
+    fn forget_old(&mut self, now: Instant) {
         while self.late.front().is_some_and(|(at, _)| *at + REMEMBERED < now) {
             self.late.pop_front();
         }
@@ -45,7 +45,7 @@ impl Seen {
         }
     }
 
-    /// The second largest delay: a single one is an accident.
+    /// The usual delay, which is the second largest: the largest may be an outlier.
     fn usual(&self) -> Duration {
         let mut largest = Duration::ZERO;
         let mut second = Duration::ZERO;
@@ -57,6 +57,7 @@ impl Seen {
                 second = second.max(*late);
             }
         }
+
         second
     }
 }
@@ -78,31 +79,34 @@ impl Delays {
     /// Records a delay.
     pub(crate) fn note(&self, late: Duration, now: Instant) {
         if late * COVERS <= self.shortest_lease() || late > SUSPENDED {
-            return; // either the shortest lease covers it, or no lease should
+            // Either the shortest lease covers this delay, or no lease should.
+            return;
         }
+
         tracing::debug!(?late, "a timer or a heartbeat was late");
         let mut seen = self.seen.lock();
-        seen.forget(now);
+        seen.forget_old(now);
         match seen.late.back_mut() {
             Some((at, known)) if now < *at + ONE_CAUSE => *known = late.max(*known),
             _ => seen.late.push_back((now, late)),
         }
     }
 
-    /// A leader was replaced soon after its election although its process was still running: that election did not
-    /// help.
+    /// Records that a leader was replaced soon after its election although its process was still running, which means
+    /// that the election did not help.
     pub(crate) fn note_short_leadership(&self, now: Instant) {
         let mut seen = self.seen.lock();
-        seen.forget(now);
+        seen.forget_old(now);
         seen.short.push_back(now);
         tracing::debug!(short = seen.short.len(), "a leader was replaced soon after its election");
     }
 
-    /// How long a leader may be silent at this time: several times the usual delay. On a busy host it is doubled for each
-    /// recent short-lived leadership; elsewhere those leaders were really silent.
+    /// How long a leader may be silent at this time: several times the usual delay. On a busy host the lease backs off
+    /// exponentially, doubling for each recent short-lived leadership. On a calm host such leaders were really silent.
     pub(crate) fn lease(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
-        seen.forget(now);
+        seen.forget_old(now);
+
         let shortest = self.shortest_lease();
         let short = if seen.late.len() < BUSY_CAUSES { 0 } else { seen.short.len() };
         let doubled = u32::try_from(short).unwrap_or(u32::MAX).min(8);
@@ -118,13 +122,14 @@ impl Delays {
 
     /// Stretches an election timeout by the two round trips of an election, and its random part in proportion.
     pub(crate) fn stretch_timeout(&self, timeout: Duration, round_trip: Duration, now: Instant) -> Duration {
-        timeout + (round_trip * 2).mul_f64(timeout.div_duration_f64(self.vote_timeout(now)).min(2.0))
+        let proportion = timeout.div_duration_f64(self.vote_timeout(now)).min(2.0);
+        timeout + (round_trip * 2).mul_f64(proportion)
     }
 
     /// How long an election takes at most at this time, on a fast network.
     fn vote_timeout(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
-        seen.forget(now);
+        seen.forget_old(now);
         Duration::from_millis(self.timing.election_min_ms) + seen.usual() * 2
     }
 
@@ -133,6 +138,7 @@ impl Delays {
     pub(crate) fn election_timeout(&self, now: Instant) -> Duration {
         let shortest = self.vote_timeout(now);
         let width = Duration::from_millis(self.timing.election_max_ms - self.timing.election_min_ms);
+
         // The slower votes arrive, the wider the range.
         let width_us = width.as_micros() * shortest.as_micros() / u128::from(self.timing.election_min_ms * 1_000);
         let width_us = u64::try_from(width_us).unwrap_or(u64::MAX).max(1);
@@ -154,15 +160,17 @@ mod tests {
         (Delays::new(Timing::default()), TypeConfig::now())
     }
 
-    /// On a calm host, where no delay exceeds a heartbeat, and after a single accident, the configured times apply.
+    /// On a calm host, where no delay exceeds a heartbeat, and after a single outlier, the configured times apply.
     #[test]
     fn a_calm_host_uses_the_configured_times() {
         let (delays, began) = delays();
         (0..100).for_each(|second| delays.note(MS * 60, began + SECOND * second));
         delays.note(MS * 900, began + SECOND * 100);
         delays.note(MS * 800, began + SECOND * 100 + MS * 10);
+
         let now = began + SECOND * 101;
-        assert_eq!((delays.lease(now), delays.vote_timeout(now)), (MS * 250, MS * 150));
+        assert_eq!(delays.lease(now), MS * 250);
+        assert_eq!(delays.vote_timeout(now), MS * 150);
         for _ in 0..100 {
             assert!((MS * 150..MS * 250).contains(&delays.election_timeout(now)));
         }
@@ -174,10 +182,12 @@ mod tests {
         let (delays, began) = delays();
         delays.note(MS * 300, began);
         delays.note(MS * 400, began + SECOND * 2);
+
         assert_eq!(delays.lease(began + SECOND * 3), MS * 1_200);
         assert_eq!(delays.vote_timeout(began + SECOND * 3), MS * 750);
         let longest = (0..1_000).map(|_| delays.election_timeout(began + SECOND * 3)).max();
         assert!((Some(MS * 1_000)..Some(MS * 1_250)).contains(&longest), "{longest:?}");
+
         (0..10).for_each(|second| delays.note(MS * 1_400, began + SECOND * (10 + second)));
         assert_eq!(delays.lease(began + SECOND * 20), LEASE_MAX);
         assert_eq!(delays.lease(began + SECOND * 140), MS * 250);
@@ -197,12 +207,14 @@ mod tests {
         let (calm, began) = delays();
         (0..7).for_each(|_| calm.note_short_leadership(began));
         assert_eq!(calm.lease(began), MS * 250);
+
         let (delays, began) = delays();
         (0..10).rev().for_each(|second| delays.note(MS * 63, began - SECOND * second));
         let leases = (0..7).map(|_| {
             delays.note_short_leadership(began);
             delays.lease(began)
         });
+
         let expected = [504, 1_008, 2_016, 4_032, 5_000, 5_000, 5_000].map(|ms| MS * ms);
         assert_eq!(leases.collect::<Vec<_>>(), expected);
         assert_eq!(delays.lease(began + SECOND * 121), MS * 250);

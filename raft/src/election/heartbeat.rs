@@ -1,4 +1,6 @@
-//! The leader's side of leases: it sends heartbeats while a quorum follows and falls silent when none does.
+//! [`Heartbeats`]: the leader sends heartbeats while a quorum follows it, and falls silent when none does.
+//!
+//! A follower answers a heartbeat with a *promise* not to vote for another replica for the length of its lease.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,31 +19,42 @@ use crate::election::role::Role;
 use crate::transport::Peers;
 use crate::transport::promise::Promise;
 
-/// Until when a quorum votes for nobody else, by the followers' promises and by what openraft has seen acknowledged;
-/// `None` when none has answered. In a joint configuration each part needs its own quorum.
+/// The time until which a quorum votes for no other replica, by the followers' promises and by what openraft has seen
+/// acknowledged; `None` when no quorum has answered. In a joint configuration each part needs its own quorum.
 pub(crate) fn promised_until(
     metrics: &Metrics,
     shortest: Duration,
     promise: impl Fn(u64) -> Option<Promise>,
 ) -> Option<Instant> {
     let acknowledged = metrics.last_quorum_acked.as_ref().map(|at| **at + shortest);
-    let by_promise = |voters: &BTreeSet<u64>| {
-        let others = voters.iter().filter(|id| **id != metrics.id);
-        let promises = others.filter_map(|id| promise(*id).filter(|promise| promise.term == metrics.current_term));
-        let mut untils: Vec<Instant> = promises.map(|promise| promise.until()).collect();
-        untils.sort_unstable_by(|one, other| other.cmp(one));
-        let needed = voters.len() / 2 + usize::from(!voters.contains(&metrics.id));
-        untils.get(needed.checked_sub(1)?).copied()
-    };
-    let configs = metrics.membership_config.get_joint_config();
-    // Where this replica is the only voter, its own vote is enough.
-    let others_vote = |voters: &&BTreeSet<u64>| voters.iter().any(|id| *id != metrics.id);
-    let promised =
-        configs.iter().filter(others_vote).map(by_promise).try_fold(None, |least: Option<Instant>, until| {
-            let until = until?;
-            Some(Some(least.map_or(until, |least| least.min(until))))
-        });
-    acknowledged.max(promised.flatten())
+
+    let mut promised: Option<Instant> = None;
+    for voters in metrics.membership_config.get_joint_config() {
+        // Where this replica is the only voter, its own vote is enough.
+        if voters.iter().all(|id| *id == metrics.id) {
+            continue;
+        }
+        let Some(until) = quorum_promised_until(metrics, voters, &promise) else { return acknowledged };
+        promised = Some(promised.map_or(until, |earliest| earliest.min(until)));
+    }
+
+    acknowledged.max(promised)
+}
+
+/// The time until which enough of `voters` have promised to form a quorum, together with this replica if it is one
+/// of them.
+fn quorum_promised_until(
+    metrics: &Metrics,
+    voters: &BTreeSet<u64>,
+    promise: impl Fn(u64) -> Option<Promise>,
+) -> Option<Instant> {
+    let others = voters.iter().filter(|id| **id != metrics.id);
+    let promises = others.filter_map(|id| promise(*id).filter(|promise| promise.term == metrics.current_term));
+    let mut latest_first: Vec<Instant> = promises.map(|promise| promise.until()).collect();
+    latest_first.sort_unstable_by(|one, other| other.cmp(one));
+
+    let needed = voters.len() / 2 + usize::from(!voters.contains(&metrics.id));
+    latest_first.get(needed.checked_sub(1)?).copied()
 }
 
 /// Sends heartbeats while this replica leads.
@@ -55,7 +68,7 @@ pub(crate) struct Heartbeats {
     pub(crate) transferred_term: watch::Receiver<u64>,
 }
 
-/// What to do next.
+/// What the task that sends heartbeats does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     Send,
@@ -69,32 +82,36 @@ enum Next {
 impl Heartbeats {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        let mut part = self.role.clone();
+        let mut role = self.role.clone();
         let mut leads = None;
         let mut due = TypeConfig::now();
-        // How late the timer was, until a quorum still follows. If another replica leads by then, this process may have
-        // been suspended, which is no delay that a lease should cover.
+        // How late the timer was. It is recorded as a delay only once a quorum is seen to follow still. If another
+        // replica leads by then, this process may have been suspended, which is no delay that a lease should cover.
         let mut late = Duration::ZERO;
+
         loop {
-            drop(part.borrow_and_update());
+            drop(role.borrow_and_update());
             let next = self.next(&mut leads);
             self.lease.be_silent(next == Next::Silence);
             if matches!(next, Next::Follow | Next::Alone) {
-                if part.changed().await.is_err() {
+                if role.changed().await.is_err() {
                     return;
                 }
-                (due, late) = (TypeConfig::now(), Duration::ZERO);
+                due = TypeConfig::now();
+                late = Duration::ZERO;
                 continue;
             }
+
             if self.lease.holds() {
                 self.delays.note(std::mem::take(&mut late), TypeConfig::now());
             }
             if next == Next::Send && self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
+
             // Missed heartbeats are not made up for.
             due = (due + self.delays.heartbeat()).max(TypeConfig::now());
-            match TypeConfig::select2(std::pin::pin!(part.changed()), std::pin::pin!(TypeConfig::sleep_until(due)))
+            match TypeConfig::select2(std::pin::pin!(role.changed()), std::pin::pin!(TypeConfig::sleep_until(due)))
                 .await
             {
                 Select2::First(Err(_)) => return,
@@ -106,7 +123,8 @@ impl Heartbeats {
         }
     }
 
-    /// `leads` holds the vote by which this replica leads, and since when.
+    /// Decides what to do next, and updates the lease. `leads` holds the vote by which this replica leads, and since
+    /// when.
     fn next(&self, leads: &mut Option<(Vote, Instant)>) -> Next {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -114,25 +132,31 @@ impl Heartbeats {
             *leads = None;
             return Next::Follow;
         }
+
         let now = TypeConfig::now();
         let since = match *leads {
             Some((vote, since)) if vote == metrics.vote => since,
             _ => now,
         };
         *leads = Some((metrics.vote, since));
+
         if metrics.current_term <= *self.transferred_term.borrow() {
             self.lease.transferred(metrics.vote);
             return Next::Silence;
         }
+
         let shortest = self.delays.shortest_lease();
         if metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id) {
             self.lease.lead(metrics.vote, now, now);
             return Next::Alone;
         }
+
+        // Before the first answers, the leader counts on the shortest lease from its election.
         let first_answers = || since + Delays::cover_round_trip(shortest, self.peers.majority_round_trip(&metrics));
         let until = promised_until(&metrics, shortest, |id| self.peers.promise(id)).unwrap_or_else(first_answers);
         self.lease.lead(metrics.vote, now, until);
-        // Long enough for every follower's lease to expire and for one of them to be elected.
+
+        // The silence is long enough for every follower's lease to expire and for one of them to be elected.
         let leases = metrics.membership_config.voter_ids().filter_map(|id| self.peers.promise(id));
         let silence = leases.map(|promise| promise.lease).fold(shortest, Duration::max) * 2;
         if sends_heartbeats(now, until, silence) { Next::Send } else { Next::Silence }
@@ -140,8 +164,8 @@ impl Heartbeats {
 }
 
 /// Whether a leader sends heartbeats, given that a quorum has promised to follow until `until`. After that it falls
-/// silent, so that a one-way network failure cannot keep followers loyal to it. Later it sends again at intervals: a
-/// quorum may be back and have elected nobody.
+/// silent, so that a one-way network failure cannot keep followers from electing another. Later it sends again at
+/// intervals, because a quorum may be back and have elected no leader.
 fn sends_heartbeats(now: Instant, until: Instant, silence: Duration) -> bool {
     let over = now.saturating_duration_since(until);
     over.is_zero() || (over.as_micros() / silence.as_micros().max(1)) % 2 == 1
@@ -177,11 +201,13 @@ mod tests {
         let until = |metrics: &Metrics, promise: &dyn Fn(u64) -> Option<Promise>| {
             promised_until(metrics, MS * 250, promise).map(|until| until - sent)
         };
+
         assert_eq!(until(&metrics(&[&[1, 2, 3]]), &lasts), Some(MS * 3_000));
         assert_eq!(until(&metrics(&[&[1, 2, 3, 4, 5]]), &lasts), Some(MS * 4_000));
         assert_eq!(until(&metrics(&[&[1, 2, 3], &[2, 3, 4]]), &lasts), Some(MS * 3_000));
         assert_eq!(until(&metrics(&[&[1, 2, 3], &[1, 4, 5]]), &|id| lasts(id).filter(|_| id < 4)), None);
         assert_eq!(until(&metrics(&[&[1, 2, 3]]), &|id| lasts(id).map(|it| Promise { term: 2, ..it })), None);
+
         let mut acknowledged = metrics(&[&[1, 2, 3]]);
         acknowledged.last_quorum_acked = Some((sent + MS * 10).into());
         assert_eq!(

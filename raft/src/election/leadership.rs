@@ -1,8 +1,9 @@
-//! Publishes whether this replica leads, in a form that the layers above can rely on.
+//! [`Leadership`]: publishes whether this replica leads, in a form that the layers above can rely on.
 //!
-//! *Gained* is published after the first entry of the term has been applied here, so the new leader's work starts from
-//! a state that holds everything earlier leaders committed. *Lost* is published on a higher vote, when no quorum has
-//! acknowledged this leader within its lease, or when it asks another replica to take over, whichever comes first.
+//! A leadership is published only after the first entry of its term has been applied here, so the new leader's work
+//! starts from a state that holds everything earlier leaders committed. It is withdrawn on a higher vote, when no
+//! quorum has acknowledged this leader within its lease, or when it asks another replica to take over, whichever comes
+//! first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,9 +41,9 @@ impl Leadership {
     }
 }
 
-/// Derives the leadership from metrics, and when its lease expires unless a quorum answers again. `promised` is the
-/// remaining time that a quorum has promised. A leadership up to `transferred_term` has been transferred; its lease
-/// says nothing, since the next leader need not wait for it.
+/// Derives the leadership from metrics, and the time left until its lease expires unless a quorum answers again.
+/// `promised` is the remaining time for which a quorum has promised to follow. A leadership up to `transferred_term`
+/// has been transferred, so its lease does not count: the next leader need not wait for it.
 fn evaluate(
     metrics: &Metrics,
     applied_term: u64,
@@ -58,12 +59,14 @@ fn evaluate(
     if !leads || metrics.running_state.is_err() {
         return (Leadership::Follower, None);
     }
+
     let leader = Leadership::Leader(LeaderId { term: metrics.current_term, replica: ReplicaId(metrics.id) });
     let mut voters = metrics.membership_config.voter_ids();
     if voters.next() == Some(metrics.id) && voters.next().is_none() {
         // The only voter is its own quorum.
         return (leader, None);
     }
+
     // A quorum committed the first entry of the term moments ago. Until an acknowledgement is on record, the next
     // metrics decide.
     let left = promised.unwrap_or(lease);
@@ -72,10 +75,10 @@ fn evaluate(
 
 /// The event to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum WakeOn {
     /// A change of this replica's role.
     Role,
-    /// The same, or the end of the lease.
+    /// A change of the role, or the end of the lease.
     LeaseEnd(Duration),
     /// Any change: this replica was elected, and only its first entry or a quorum's answer is missing.
     Any,
@@ -101,25 +104,29 @@ pub(crate) async fn publish(
     let mut led_term = None;
     loop {
         let term = mark.borrow_and_update().term;
-        // Marks both as seen, so that any later change wakes this task.
+        // Mark the role as seen, so that any later change wakes this task.
         drop(role.borrow_and_update());
         let (now, next) = {
             let seen = metrics.borrow_and_update();
-            if seen.current_leader.is_some()
-                && led_term.replace(seen.current_term).is_some_and(|led| led != seen.current_term)
-            {
-                applied.statistics.leader_changes.fetch_add(1, Ordering::Relaxed);
+            if seen.current_leader.is_some() {
+                if led_term.is_some_and(|led| led != seen.current_term) {
+                    applied.statistics.leader_changes.fetch_add(1, Ordering::Relaxed);
+                }
+                led_term = Some(seen.current_term);
             }
+
             let promised = promised_until(&seen, lease, |id| peers.promise(id));
             let promised = promised.map(|until| until.saturating_duration_since(TypeConfig::now()));
             let (now, left) = evaluate(&seen, term, *transferred_term.borrow_and_update(), promised, lease);
+
             let next = match (now, left) {
-                (Leadership::Leader(_), Some(left)) => Next::LeaseEnd(left),
-                (Leadership::Follower, _) if seen.state == ServerState::Leader => Next::Any,
-                _ => Next::Role,
+                (Leadership::Leader(_), Some(left)) => WakeOn::LeaseEnd(left),
+                (Leadership::Follower, _) if seen.state == ServerState::Leader => WakeOn::Any,
+                _ => WakeOn::Role,
             };
             (now, next)
         };
+
         let changed = leadership.send_if_modified(|held| {
             let changed = *held != now;
             *held = now;
@@ -128,17 +135,18 @@ pub(crate) async fn publish(
         if changed {
             tracing::info!(?now, "leadership changed");
         }
+
         let lease_end = async {
             match next {
-                Next::LeaseEnd(left) => TypeConfig::sleep(left).await,
+                WakeOn::LeaseEnd(left) => TypeConfig::sleep(left).await,
                 _ => std::future::pending().await,
             }
         };
-        let other =
-            async { if next == Next::Any { metrics.changed().await.is_ok() } else { std::future::pending().await } };
+        let new_metrics =
+            async { if next == WakeOn::Any { metrics.changed().await.is_ok() } else { std::future::pending().await } };
         // The mark changes with every apply; only a new term matters here.
         let new_term = async {
-            while next == Next::Any && mark.changed().await.is_ok() {
+            while next == WakeOn::Any && mark.changed().await.is_ok() {
                 if mark.borrow_and_update().term != term {
                     return;
                 }
@@ -153,11 +161,12 @@ pub(crate) async fn publish(
                 Select2::Second(changed) => changed.is_ok(),
             }
         };
+
         let changed = std::pin::pin!(changed);
         let lease_end = std::pin::pin!(lease_end);
-        let other = std::pin::pin!(other);
+        let new_metrics = std::pin::pin!(new_metrics);
         let new_term = std::pin::pin!(new_term);
-        match TypeConfig::select4(changed, lease_end, other, new_term).await {
+        match TypeConfig::select4(changed, lease_end, new_metrics, new_term).await {
             Select4::First(false) | Select4::Third(false) => {
                 leadership.send_replace(Leadership::Follower);
                 return;

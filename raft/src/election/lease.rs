@@ -1,5 +1,5 @@
-//! [`Lease`]: how long this replica votes for nobody but the leader it follows, and when it may start an election
-//! itself.
+//! [`Lease`]: how long this replica votes for no replica but the leader that it follows, and when it may start an
+//! election itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,18 +21,20 @@ pub(crate) struct Lease {
     state: Mutex<LeaseState>,
     /// Signals that the next election may be due sooner.
     pub(super) sooner: Notify,
-    /// This replica leads, but no quorum follows.
+    /// Set while this replica leads but no quorum follows.
     is_silent: AtomicBool,
 }
 
 struct LeaseState {
     /// The vote of the leader that is followed, or of this replica's own leadership.
     vote: Option<Vote>,
+    /// When this replica began to follow or to lead by that vote.
     since: Instant,
+    /// Arrival of the last heartbeat.
     heartbeat: Instant,
     /// Arrival of the last heartbeat or append.
     received: Instant,
-    /// Until then this replica votes for nobody else.
+    /// The end of the lease. Until then this replica votes for no other replica.
     until: Instant,
     /// The leader's process has ended or it has transferred leadership, so the end of this leadership says nothing
     /// about delays.
@@ -73,8 +75,8 @@ impl Lease {
         self.delays.shortest_lease()
     }
 
-    /// A heartbeat arrived at `now` from the leader that this replica follows. Returns for how long this replica votes
-    /// for nobody else.
+    /// Renews the lease for a heartbeat that arrived at `now` from the leader that this replica follows. Returns the
+    /// length of the lease.
     pub(crate) fn renew(&self, vote: Vote, now: Instant, round_trip: Duration) -> Duration {
         let mut state = self.state.lock();
         if state.vote == Some(vote) {
@@ -83,12 +85,14 @@ impl Lease {
         } else {
             self.follow(&mut state, vote, now);
         }
+
         let lease = Delays::cover_round_trip(self.delays.lease(now), round_trip);
         state.heartbeat = now;
         state.received = state.received.max(now);
         state.until = state.until.max(now + lease);
         state.is_over = false;
         state.lacks_entries = false;
+
         lease
     }
 
@@ -101,7 +105,7 @@ impl Lease {
         state.until = now;
     }
 
-    /// An append from a leader has arrived. It has no effect unless this replica already follows that leader.
+    /// Extends the lease for an append from a leader. Has no effect unless this replica already follows that leader.
     pub(crate) fn appended(&self, vote: Vote, now: Instant) {
         let mut state = self.state.lock();
         if state.vote == Some(vote) && !state.is_over {
@@ -110,14 +114,17 @@ impl Lease {
         }
     }
 
-    /// This replica leads, and a quorum follows until `until`.
+    /// Records that this replica leads, and that a quorum follows until `until`.
     pub(super) fn lead(&self, vote: Vote, now: Instant, until: Instant) {
         let mut state = self.state.lock();
         if state.vote != Some(vote) {
             self.follow(&mut state, vote, now);
             state.is_over = false;
         }
-        (state.heartbeat, state.received, state.until) = (now, now, until);
+
+        state.heartbeat = now;
+        state.received = now;
+        state.until = until;
     }
 
     /// Suppresses all heartbeats of this leader, including those that openraft sends for each read.
@@ -130,13 +137,13 @@ impl Lease {
         self.is_silent.load(Ordering::Relaxed)
     }
 
-    /// The connection to the leader was reset, so its process may have ended: its last message counts for the shortest
-    /// lease only, whatever the delays are here.
+    /// Shortens the lease because the connection to the leader was reset, so its process may have ended. The leader's
+    /// last message then counts for the shortest lease only, whatever the delays are here.
     pub(super) fn connection_ended(&self, leader: u64) {
         self.shorten(leader, |state| state.received + self.delays.shortest_lease());
     }
 
-    /// The leader's process has ended, and the lease with it.
+    /// Ends the lease because the leader's process has ended.
     pub(super) fn process_ended(&self, leader: u64) {
         self.shorten(leader, |_| TypeConfig::now());
     }
@@ -150,41 +157,42 @@ impl Lease {
         }
     }
 
-    /// The leader has asked another replica to take over.
+    /// Ends the lease because the leader has asked another replica to take over.
     pub(crate) fn transferred(&self, vote: Vote) {
         let mut state = self.state.lock();
         if state.vote == Some(vote) {
             let now = TypeConfig::now();
-            (state.is_over, state.until) = (true, now);
+            state.is_over = true;
+            state.until = now;
             state.postponed = state.postponed.max(now);
             self.sooner.notify_one();
         }
     }
 
-    /// Whether this replica votes for nobody else now.
+    /// Whether the lease still runs, so that this replica votes for no other replica.
     pub(crate) fn holds(&self) -> bool {
         TypeConfig::now() < self.state.lock().until
     }
 
-    /// Postpones the next election: this replica has voted, has started an election, or cannot tell whether the leader
+    /// Postpones the next election: this replica has voted, has started an election, or cannot know whether the leader
     /// was silent.
     pub(crate) fn postpone_election(&self) {
         let mut state = self.state.lock();
         state.postponed = state.postponed.max(TypeConfig::now());
     }
 
-    /// A voter has a more complete log.
+    /// Records that a voter has a more complete log.
     pub(crate) fn note_incomplete_log(&self) {
         self.state.lock().lacks_entries = true;
     }
 
-    /// This replica stands for election until `until`, and other followers may do so at the same moment.
+    /// Records that this replica stands for election until `until`. Other followers may do so at the same moment.
     pub(super) fn stand(&self, until: Instant) {
         self.state.lock().stands_until = until;
     }
 
-    /// Whether it does so now. It then refuses the pre-vote of a candidate with the same log and a higher id, so that two
-    /// candidates do not encourage each other and split the vote.
+    /// Whether this replica stands for election now. It then refuses the pre-vote of a candidate with the same log and
+    /// a higher id, so that two candidates do not grant each other's pre-vote and split the vote.
     pub(crate) fn stands(&self) -> bool {
         TypeConfig::now() < self.state.lock().stands_until
     }
@@ -214,9 +222,13 @@ impl Lease {
     /// When this replica starts an election if it receives nothing until then; `None` while it may not.
     pub(super) fn campaign_at(&self, timeout: Duration) -> Option<Instant> {
         let state = self.state.lock();
-        // A replica with a more complete log starts one within one lease and one timeout.
+        if !state.may_campaign || state.abstains {
+            return None;
+        }
+
+        // A replica with a more complete log starts an election within one lease and one timeout.
         let others_first = if state.lacks_entries { self.delays.shortest_lease() * 2 } else { Duration::ZERO };
-        (state.may_campaign && !state.abstains).then(|| state.until.max(state.postponed) + timeout + others_first)
+        Some(state.until.max(state.postponed) + timeout + others_first)
     }
 }
 
@@ -243,6 +255,7 @@ mod tests {
         let (lease, began) = lease();
         let leader = Vote::new_committed(1, 2);
         assert_eq!(lease.renew(leader, began, MS), MS * 250);
+
         let mut now = began;
         for _ in 0..3 {
             now += MS * 1_060;
@@ -250,13 +263,17 @@ mod tests {
         }
         assert_eq!(lease.renew(leader, now + MS * 60, MS), MS * 4_000);
         assert_eq!(until(&lease), now + MS * 4_060);
+
         lease.connection_ended(3);
         lease.process_ended(3);
         assert_eq!(until(&lease), now + MS * 4_060, "it did not lead");
+
         lease.connection_ended(2);
         assert_eq!(until(&lease), now + MS * 310);
+
         lease.renew(leader, now + MS * 400, MS);
         assert_eq!(until(&lease), now + MS * 4_400, "only the connection was lost");
+
         lease.process_ended(2);
         assert!(!lease.holds());
     }
@@ -268,13 +285,16 @@ mod tests {
         let (lease, began) = lease();
         // On a calm host, a leadership that ends soon is no reason for a longer lease.
         (0..10).rev().for_each(|second| lease.delays.note(MS * 63, began - MS * 1_000 * second));
+
         let vote = |term| Vote::new_committed(term, 1 + term % 3);
         lease.renew(vote(1), began, MS);
         lease.process_ended(2);
         assert_eq!(lease.renew(vote(2), began + MS * 500, MS), MS * 252);
+
         lease.transferred(vote(2));
         assert!(!lease.holds());
         assert_eq!(lease.renew(vote(3), began + MS * 900, MS), MS * 252);
+
         assert_eq!(lease.renew(vote(4), began + MS * 1_500, MS), MS * 504);
         assert_eq!(lease.renew(vote(5), began + MS * 21_500, MS), MS * 504, "the previous leadership had lasted");
     }
@@ -286,8 +306,10 @@ mod tests {
         lease.renew(Vote::new_committed(1, 2), began, MS);
         let usual = lease.campaign_at(MS * 200).expect("it may");
         assert_eq!(usual, began + MS * 450);
+
         lease.note_incomplete_log();
         assert_eq!(lease.campaign_at(MS * 200), Some(usual + MS * 500));
+
         lease.allow_campaign(false);
         assert_eq!(lease.campaign_at(MS * 200), None);
     }

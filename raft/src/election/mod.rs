@@ -1,4 +1,4 @@
-//! When a leader counts as lost, and who starts an election then.
+//! Decides when a leader counts as lost, and which replica starts an election then.
 //!
 //! openraft runs the election; this module decides when one starts, because openraft's timeouts are fixed for as long
 //! as a replica runs. On an overloaded host a heartbeat may be half a second late, and with a lease of 250 ms a healthy
@@ -6,10 +6,16 @@
 //! ([`Delays`]), and adapts its lease to that ([`Lease`]).
 //!
 //! **Why leases of different lengths are safe.** No data depends on them: votes and logs decide what is committed, and
-//! a linearizable read asks a quorum. A lease is a follower's promise not to vote for anybody else for that time. The
-//! follower sends its length with every answer to a heartbeat, so a leader counts only on what a quorum has promised,
-//! whatever its own delays are. A follower with a longer lease only votes later. A follower that finds the
-//! leader's process ended is free of its promise; should it be wrong, the fence refuses the old leader's writes.
+//! a linearizable read asks a quorum. A lease is a follower's promise not to vote for another replica for that time.
+//! The follower sends its length with every answer to a heartbeat, so a leader counts only on what a quorum has
+//! promised, whatever its own delays are. A follower with a longer lease only votes later. A follower that finds the
+//! leader's process ended is free of its promise. Should it be wrong, the old leader's own writes are still refused,
+//! because each is *fenced*: it names its leadership.
+//!
+//! - [`delays`], [`lease`] and [`campaign`]: the follower's side. [`reset`] elects at once when the leader's process
+//!   has ended, and [`priority`] lets fitter replicas go first.
+//! - [`heartbeat`]: the leader's side.
+//! - [`role`] and [`leadership`]: publish the result to the layers above.
 
 mod campaign;
 mod delays;

@@ -12,7 +12,9 @@ pub(crate) fn campaigns_last(disk: &Disk, metrics: &Metrics, peers: &Peers) -> b
     let own = disk.space.room();
     let has_more_room = |id| peers.room(id).is_some_and(|room| room < own);
     let mut others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-    disk.is_slow() || own > Room::Enough && others.any(has_more_room) || Reach::of(metrics, peers).successor().is_some()
+    disk.is_slow()
+        || own > Room::Enough && others.any(has_more_room)
+        || Reach::new(metrics, peers).successor().is_some()
 }
 
 #[cfg(all(test, not(simulated)))]
@@ -33,8 +35,7 @@ mod tests {
     use crate::transport::authority::Authority;
     use crate::transport::{Dialer, Tls};
 
-    /// A replica with little room lets a voter with more room go first, but only while that voter reports: a silent one
-    /// holds nobody back.
+    /// A replica with little room lets a voter with more room go first, but only while that voter reports.
     #[tokio::test]
     async fn a_silent_voter_holds_nobody_back() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -46,6 +47,7 @@ mod tests {
         let apart = Handle::current();
         let peers = Peers::new(Some(Dialer { id, cluster, epoch: 0, tls, resets, apart }));
         let voter = peers.connect(2, &address).expect("an address");
+
         let nodes = BTreeMap::from([(1, Node::default()), (2, Node::default())]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("every voter is a node");
         let mut metrics = Metrics::new_initial(1);
@@ -54,9 +56,11 @@ mod tests {
         let disk = Disk::default();
         disk.space.set(Room::Low);
         assert!(!campaigns_last(&disk, &metrics, &peers), "the voter has not reported yet");
+
         voter.note_report(&PingReply { disk_room: Room::Enough.code(), ..PingReply::default() });
         assert!(campaigns_last(&disk, &metrics, &peers));
         assert_eq!(peers.room(2), Some(Room::Enough));
+
         voter.age_report(Duration::from_secs(4));
         assert!(!campaigns_last(&disk, &metrics, &peers), "the voter is silent");
         assert_eq!(peers.room(2), None);

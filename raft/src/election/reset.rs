@@ -1,9 +1,10 @@
-//! A faster election when the leader's process has ended.
+//! Elects a new leader without waiting for the lease when the leader's process has ended.
 //!
 //! A *reset* of the control connection means that the process at the other end may have ended, not that it is slow. If
-//! the leader's own connection is closed too and its host refuses a new one, it has: the lease ends, and the followers
-//! start an election at once. Otherwise they do so one after the other by rank, and only if the leader stays silent for
-//! the shortest lease. Pre-vote makes a mistaken attempt harmless.
+//! the leader's own connection is closed too and its host refuses a new one, the process has ended for certain: the
+//! lease ends, and the followers start an election at once. Otherwise they do so one after the other, in the order of
+//! their ids (their *rank*), and only if the leader stays silent for the shortest lease. Pre-vote makes a mistaken
+//! attempt harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,7 @@ pub(crate) async fn campaign_on_reset(
         }
 
         campaign_at_once(&raft, &peers, peer, at, &lease, &disk).await;
-        if led_by(&raft, peer).is_some() {
+        if rank_under(&raft, peer).is_some() {
             campaign_in_turn(&raft, &peers, peer, at, lease.shortest(), &disk).await;
         }
     }
@@ -55,12 +56,13 @@ fn rank(metrics: &Metrics, leader: u64) -> Option<u32> {
     if metrics.current_leader != Some(leader) || metrics.id == leader {
         return None;
     }
+
     let mut voters: Vec<u64> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
     voters.sort_unstable();
     u32::try_from(voters.iter().position(|id| *id == metrics.id)?).ok()
 }
 
-fn led_by(raft: &Raft, leader: u64) -> Option<u32> {
+fn rank_under(raft: &Raft, leader: u64) -> Option<u32> {
     rank(&raft.metrics().borrow_watched(), leader)
 }
 
@@ -79,10 +81,11 @@ async fn still_follows(raft: &Raft, leader: u64) -> bool {
 async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
     let until = reset_at + lease.shortest() / 2;
     let mut turn = None;
-    // The other voters may notice the end a moment later, so the first attempts follow each other closely.
+    // The other voters may notice the end a moment later, so the attempts back off exponentially from a short pause.
     let mut pause = POLL;
+
     while TypeConfig::now() < until
-        && let Some(rank) = led_by(raft, leader)
+        && let Some(rank) = rank_under(raft, leader)
     {
         if peers.has_ended(leader) {
             let (voters, campaigns_last) = {
@@ -90,6 +93,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
                 let metrics = metrics.borrow_watched();
                 (metrics.membership_config.voter_ids().count(), priority::campaigns_last(disk, &metrics, peers))
             };
+
             let now = TypeConfig::now();
             let due = *turn.get_or_insert_with(|| {
                 tracing::info!(leader, "the leader's process has ended");
@@ -97,6 +101,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
                 // Of two remaining voters, only one grants the other's pre-vote, so neither has to wait.
                 if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank }
             });
+
             lease.process_ended(leader);
             if now >= due && !campaigns_last {
                 lease.stand(until);
@@ -108,6 +113,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
                 turn = Some(TypeConfig::now() + pause);
             }
         }
+
         TypeConfig::sleep(POLL).await;
     }
 }
@@ -119,23 +125,28 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
     for round in 0..ROUNDS_MAX {
         let last_message = peers.silent_for(leader).map(|silent_for| TypeConfig::now() - silent_for);
         if last_message.is_some_and(|at| at > alive_from) {
-            return; // the leader is alive: only the connection was lost
+            // The leader is alive: only the connection was lost.
+            return;
         }
+
         let lease_end = last_message.unwrap_or(reset_at) + lease;
-        let Some(rank) = led_by(raft, leader) else { return };
-        // A replica with a worse disk lets all others go first.
+        let Some(rank) = rank_under(raft, leader) else { return };
+
+        // A replica with a worse disk lets all other voters go first.
         let campaigns_last = priority::campaigns_last(disk, &raft.metrics().borrow_watched(), peers);
         let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
         let stagger = measure_stagger(raft, peers);
         let turn = lease_end + stagger * rank + disk_delay;
         let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + stagger * (rank + 2)) };
         TypeConfig::sleep_until(turn).await;
-        if led_by(raft, leader).is_none() || disk.is_voting() {
+
+        if rank_under(raft, leader).is_none() || disk.is_voting() {
             return;
         }
         if peers.silent_for(leader).is_some_and(|silent_for| TypeConfig::now() - silent_for > alive_from) {
             return;
         }
+
         if round == 0 {
             tracing::info!(leader, "the leader is silent since its connection ended: starting an election");
         }

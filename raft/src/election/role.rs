@@ -11,21 +11,27 @@ use crate::base::types::TypeConfig;
 /// A replica's vote, state, leader and membership. The channel closes when openraft stops.
 pub(crate) type Role = watch::Receiver<RaftServerMetrics<TypeConfig>>;
 
-/// openraft's own channel also changes with every message from the leader. That would wake all its readers, and keep the timer
-/// of elections from firing.
+/// Starts a task that publishes the [`Role`]. openraft's own channel also changes with every message from the leader,
+/// which would wake all its readers and keep the election timer from firing.
 pub(crate) fn watch_role(raft: &Raft) -> Role {
     let without_contact = |metrics: &RaftServerMetrics<TypeConfig>| {
         let mut metrics = metrics.clone();
         metrics.last_leader_contact = None;
         metrics
     };
+
     let mut metrics = raft.server_metrics();
     let (sender, role) = watch::channel(without_contact(&metrics.borrow_watched()));
     TypeConfig::spawn(async move {
         while metrics.changed().await.is_ok() {
             let now = without_contact(&metrics.borrow_watched());
-            sender.send_if_modified(|role| std::mem::replace(role, now) != *role);
+            sender.send_if_modified(|role| {
+                let changed = *role != now;
+                *role = now;
+                changed
+            });
         }
     });
+
     role
 }

@@ -1,24 +1,25 @@
-//! Decides when a disk is slow, and to which replica a leader with a slow disk transfers leadership. Plain values in, a
-//! decision out.
+//! Decides when a disk is slow, and to which replica a leader with a slow disk transfers leadership. The functions here
+//! are pure: they know no clock, no Raft and no connections.
 //!
-//! Slow is relative: for several half seconds in a row, each sync must take longer than a heartbeat interval *and*
-//! several times longer than another voter's. Where all disks are slow, a transfer would help nobody.
+//! The duration of a log sync is sampled in *slots* of half a second. Slow is relative: for several slots in a row,
+//! each sync must take longer than a heartbeat interval *and* several times longer than another voter's. Where all
+//! disks are slow, a transfer would not help.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::disk::space::Room;
 
-/// Number of consecutive half seconds that must be slow, or fast, before anything follows.
+/// Number of consecutive slots that must be slow, or fast, before anything follows.
 const SLOTS: usize = 5;
-/// Half seconds without a sync after which earlier measurements are discarded.
+/// Number of slots without a sync after which earlier measurements are discarded.
 const QUIET_MAX: u32 = 20;
 /// How much faster another disk must be.
 const TIMES_FASTER: u32 = 3;
 /// How many entries the next leader may lack: a replica stores as many in far less time than an election takes.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 
-/// How long syncs took in each of the last half seconds that had any.
+/// How long syncs took in each of the last slots that had any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentSyncs {
     slots: VecDeque<Duration>,
@@ -26,7 +27,7 @@ pub(super) struct RecentSyncs {
 }
 
 impl RecentSyncs {
-    /// Adds the measurement of another half second.
+    /// Adds the measurement of another slot.
     pub(super) fn push(&mut self, sync: Option<Duration>) {
         match sync {
             Some(sync) => {
@@ -45,21 +46,22 @@ impl RecentSyncs {
         }
     }
 
+    /// The measurements, once there are enough for a decision.
     fn complete(&self) -> Option<impl Iterator<Item = Duration>> {
         (self.slots.len() >= SLOTS).then(|| self.slots.iter().copied())
     }
 
-    /// The fastest of the last half seconds.
+    /// The shortest sync time of the last slots.
     pub(super) fn fastest(&self) -> Option<Duration> {
         self.complete()?.min()
     }
 
-    /// The slowest of the last half seconds.
+    /// The longest sync time of the last slots.
     fn slowest(&self) -> Option<Duration> {
         self.complete()?.max()
     }
 
-    /// The median of the last half seconds.
+    /// The median sync time of the last slots.
     pub(super) fn median(&self) -> Option<Duration> {
         let mut sorted: Vec<Duration> = self.slots.iter().copied().collect();
         sorted.sort_unstable();
@@ -67,18 +69,19 @@ impl RecentSyncs {
     }
 }
 
+/// What the leader knows about another voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Voter {
     pub(super) id: u64,
-    /// Duration of a sync of its log, by its recent report.
+    /// The duration of a sync of the voter's log, by its recent report.
     pub(super) sync: Option<Duration>,
-    /// Whether it considers its own disk slow.
+    /// Whether the voter considers its own disk slow.
     pub(super) is_slow: bool,
-    /// How much room its disk has, by its recent report.
+    /// How much room the voter's disk has, by its recent report.
     pub(super) room: Option<Room>,
-    /// Whether it answers the leader, and reaches a majority itself.
+    /// Whether the voter answers the leader, and reaches a majority itself.
     pub(super) answers: bool,
-    /// Entries of the leader's log that it has not stored yet.
+    /// The number of entries of the leader's log that the voter has not stored yet.
     pub(super) lag_entries: u64,
 }
 
@@ -106,7 +109,8 @@ impl Slowness {
 
     pub(super) fn update(&mut self, own: &RecentSyncs, voters: &[Voter]) {
         if self.is_slow {
-            // Half of the limit, so that a disk near the limit does not change back and forth.
+            // The disk recovers only below half of the limit, so that one near the limit does not change back and
+            // forth.
             self.is_slow = own.slowest().is_none_or(|sync| sync >= self.limit / 2);
         } else {
             let slow = own.fastest().filter(|sync| *sync >= self.limit);
@@ -114,12 +118,13 @@ impl Slowness {
         }
     }
 
-    /// The voter to which a leader with a slow disk transfers leadership, if any: among those with a much faster disk
-    /// than its own, and one not much slower than the fastest of them, the one with the most complete log. A disk with
-    /// less room than the leader's own is excluded, however fast it is.
+    /// Chooses the voter to which a leader with a slow disk transfers leadership, if any. A candidate's disk must be
+    /// much faster than the leader's, not much slower than the fastest candidate's, and have at least as much room as
+    /// the leader's. The candidate with the most complete log wins.
     pub(super) fn successor(&self, own: &RecentSyncs, room: Room, voters: &[Voter]) -> Option<u64> {
         // The disk may have been slow earlier; only its current speed counts.
         let sync = own.fastest().filter(|sync| self.is_slow && *sync >= self.limit)?;
+
         let has_room = |voter: &Voter| voter.room.is_none_or(|other| other <= room);
         let able =
             |voter: &&Voter| voter.answers && !voter.is_slow && has_room(voter) && voter.lag_entries <= LAG_ENTRIES_MAX;
@@ -129,6 +134,7 @@ impl Slowness {
             .filter_map(|voter| Some((voter.sync?, voter)))
             .filter(|(other, _)| *other * TIMES_FASTER <= sync)
             .collect();
+
         let best = faster.iter().map(|(other, _)| *other).min()?;
         let fast_enough = (best * TIMES_FASTER).max(self.limit / 4);
         let candidates = faster.into_iter().filter(|(other, _)| *other <= fast_enough);
@@ -205,8 +211,10 @@ mod tests {
         (1..QUIET_MAX).for_each(|_| own.push(None));
         own.push(Some(ms(50)));
         assert_eq!(own.fastest(), Some(ms(50)));
+
         (0..QUIET_MAX).for_each(|_| own.push(None));
-        assert_eq!((own.fastest(), own.median()), (None, None));
+        assert_eq!(own.fastest(), None);
+        assert_eq!(own.median(), None);
     }
 
     /// A slow disk counts as slow until it has been fast for a while, whatever the others do. A single fast moment is
@@ -218,15 +226,18 @@ mod tests {
         let mut own = recent(&[50; 5]);
         slowness.update(&own, &voters);
         assert!(slowness.is_slow());
+
         for sync in [1, 1, 25, 1, 1, 1, 1] {
             own.push(Some(ms(sync)));
             slowness.update(&own, &[]);
             assert!(slowness.is_slow(), "{own:?}");
             assert_eq!(slowness.successor(&own, Room::Enough, &voters), None, "it is not slow now");
         }
+
         own.push(Some(ms(1)));
         slowness.update(&own, &[]);
         assert!(!slowness.is_slow());
+
         own.push(Some(ms(50)));
         slowness.update(&own, &voters);
         assert!(!slowness.is_slow());
@@ -246,6 +257,7 @@ mod tests {
         let mut habits = [1_u64; 3];
         let mut leader = 0_usize;
         let mut moved = 0;
+
         for _ in 0..500_000 {
             if draw(40) == 0 {
                 habits[draw(3) as usize] = [0, 1, 1, 5, 30, 60, 400, 5_000][draw(8) as usize];
@@ -253,6 +265,7 @@ mod tests {
             for ((own, _), habit) in disks.iter_mut().zip(habits) {
                 own.push((habit > 0).then(|| ms(habit + draw(habit + 1))));
             }
+
             let voters: Vec<Voter> = (0..3)
                 .map(|at| Voter {
                     id: at as u64,
@@ -267,15 +280,20 @@ mod tests {
             for (at, (own, slowness)) in disks.iter_mut().enumerate() {
                 slowness.update(own, &others(at));
             }
+
             let (own, slowness) = &disks[leader];
             if let Some(next) = slowness.successor(own, Room::Enough, &others(leader)) {
                 let next = usize::try_from(next).expect("small");
                 assert_ne!(next, leader);
                 let theirs = disks[next].0.median().expect("known");
-                assert!(own.fastest().is_some_and(|own| own >= LIMIT && own >= theirs * 3));
-                (leader, moved) = (next, moved + 1);
+                let ours = own.fastest().expect("known");
+                assert!(ours >= LIMIT);
+                assert!(ours >= theirs * 3);
+                leader = next;
+                moved += 1;
             }
         }
+
         assert!(moved > 1_000, "{moved}");
     }
 }

@@ -20,10 +20,10 @@ use crate::transport::Peers;
 use crate::transport::liveness::{alive, matched_index};
 
 /// A replica whose disk is slow, or has less room than another's, starts an election only after this many times the
-/// usual time without a leader: by then no other replica will.
+/// usual time without a leader: by then no other replica is going to start one.
 const RELUCTANCE: u32 = 4;
 
-/// What the watch measures and controls.
+/// The task that watches the disk, with the parts that it measures and controls.
 pub(crate) struct DiskWatch {
     pub(crate) id: u64,
     pub(crate) disk: Arc<Disk>,
@@ -46,6 +46,7 @@ impl DiskWatch {
         let mut recent = RecentSyncs::default();
         let mut slowness = Slowness::new(self.slow);
         let mut reluctance = Reluctance { leader_seen_at: TypeConfig::now(), campaigns: true };
+
         loop {
             let slot = self.disk.pace.sample(TypeConfig::now(), self.log.syncs());
             if slot.stuck >= self.stalled {
@@ -54,13 +55,14 @@ impl DiskWatch {
                     slot.stuck.as_secs()
                 );
             }
+
             recent.push(slot.sync);
             let was_slow = slowness.is_slow();
             let room = self.disk.space.room();
-            // Compare only when the disk may be slow.
+            // Compare with the other voters only when the disk may be slow.
             if was_slow || recent.fastest().is_some_and(|sync| sync >= self.slow) {
                 let metrics = self.raft.metrics().borrow_watched().clone();
-                let voters = self.others(&metrics);
+                let voters = self.other_voters(&metrics);
                 slowness.update(&recent, &voters);
                 self.log_change(was_slow, slowness.is_slow(), &recent, &voters);
                 if !self.disk.handed_over_lately()
@@ -69,16 +71,19 @@ impl DiskWatch {
                     self.hand_over(&metrics, to, &recent).await;
                 }
             }
+
             self.disk.record(recent.median(), slowness.is_slow());
             let campaigns_last =
                 priority::campaigns_last(&self.disk, &self.raft.metrics().borrow_watched(), &self.peers);
             self.hold_back(campaigns_last, &mut reluctance);
             self.note_other_disks();
+
             TypeConfig::sleep(SLOT).await;
         }
     }
 
-    /// Every voter has to store what the leader accepts. One that does not answer holds nothing back.
+    /// Records the room on the other voters' disks, since every voter has to store what the leader accepts. A voter
+    /// that does not answer limits nothing.
     fn note_other_disks(&self) {
         let voters: Vec<u64> = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
         let reports = voters.into_iter().filter_map(|id| self.peers.fresh_report(id));
@@ -88,10 +93,10 @@ impl DiskWatch {
     }
 
     /// The other voters, as far as this replica knows them.
-    fn others(&self, metrics: &Metrics) -> Vec<Voter> {
+    fn other_voters(&self, metrics: &Metrics) -> Vec<Voter> {
         let last = metrics.last_log_index.unwrap_or(0);
-        let others = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
-        others
+        let other_voters = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
+        other_voters
             .map(|id| {
                 let report = self.peers.fresh_report(id);
                 Voter {
@@ -99,7 +104,8 @@ impl DiskWatch {
                     sync: report.as_ref().and_then(|report| report.sync),
                     is_slow: report.as_ref().is_some_and(|report| report.disk_is_slow),
                     room: report.as_ref().and_then(|report| report.room),
-                    answers: alive(metrics, &self.peers, id) && report.is_none_or(|it| it.linked_voters != Some(0)),
+                    answers: alive(metrics, &self.peers, id)
+                        && report.is_none_or(|report| report.linked_voters != Some(0)),
                     lag_entries: matched_index(metrics, id).map_or(u64::MAX, |matched| last.saturating_sub(matched)),
                 }
             })
@@ -122,6 +128,7 @@ impl DiskWatch {
         if !leads || metrics.membership_config.get_joint_config().len() > 1 {
             return;
         }
+
         let sync_ms = recent.median().map(millis);
         let handing_over = self.membership.hand_over_unless_busy(to, || {
             tracing::warn!(to, sync_ms, "the disk is slow: handing leadership over");
@@ -136,6 +143,7 @@ impl DiskWatch {
         if !campaigns_last && reluctance.campaigns {
             return;
         }
+
         let now = TypeConfig::now();
         // Only heartbeats show that there is a leader: the last known one may have restarted and no longer lead,
         // although it answers. This replica may have the most complete log, so that no other can be elected.
@@ -144,6 +152,7 @@ impl DiskWatch {
         if leads || self.disk.followed_within(timeout) {
             reluctance.leader_seen_at = now;
         }
+
         let campaigns = !campaigns_last || now >= reluctance.leader_seen_at + timeout;
         if campaigns != reluctance.campaigns {
             reluctance.campaigns = campaigns;

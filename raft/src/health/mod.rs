@@ -1,4 +1,10 @@
-//! The layer `health`.
+//! The tasks that watch whether a replica can serve. They publish what they find in [`crate::request::contact`], and
+//! make a leader hand over when another voter would do better.
+//!
+//! - [`monitor`]: whether linearizable reads succeed.
+//! - [`progress`]: whether writes are forwarded, committed and applied.
+//! - [`disk_watch`]: whether the disk is slow or has stalled, by the rules of [`disk_policy`].
+//! - [`watchdog`]: whether the threads run at all.
 
 mod disk_policy;
 pub(crate) mod disk_watch;

@@ -1,4 +1,7 @@
 //! [`Monitor`]: checks once a second that this replica reaches a leader, and keeps its [`Contact`] up to date.
+//!
+//! The check asks for a read index, as a linearizable read does; the answer is called a *confirmation*. Time is counted
+//! in steps of one second, so that a suspension of the process counts as a single step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,7 +30,10 @@ struct Backlog(VecDeque<(u64, Duration)>);
 
 impl Backlog {
     fn add_time(&mut self, time: Duration) {
-        self.0.iter_mut().for_each(|(_, waited)| *waited += time);
+        for (_, waited) in &mut self.0 {
+            *waited += time;
+        }
+
         // Of the overdue indexes, the newest decides.
         while self.0.get(1).is_some_and(|(_, waited)| *waited >= CONTACT_TIMEOUT) {
             self.0.pop_front();
@@ -55,23 +61,28 @@ impl Monitor {
         let mut silent = BTreeMap::new();
         let mut backlog = Backlog::default();
         loop {
-            if self.confirm(&mut backlog).await {
+            let is_confirmed = self.confirm(&mut backlog).await;
+            if is_confirmed {
                 self.health.leader_is_slow.store(false, Ordering::Relaxed);
                 self.health.publish(self.judge_contact(&mut backlog));
                 self.log_silent_voters(&mut silent);
             }
+
             TypeConfig::sleep(STEP).await;
             self.count_step(&mut backlog);
         }
     }
 
-    /// Waits for a read index, for as long as that takes, and adds it to `backlog`. `false` if the queue of reads is full.
+    /// Waits for a read index, for as long as that takes, and adds it to `backlog`. Returns false if the replica stops
+    /// first.
     async fn confirm(&self, backlog: &mut Backlog) -> bool {
         let mut confirmed = std::pin::pin!(self.reads.index());
         for step in 1..=STEPS {
             let begun = TypeConfig::now();
             if let Ok(index) = TypeConfig::timeout(STEP, confirmed.as_mut()).await {
-                backlog.0.extend(index.iter().map(|index| (*index, Duration::ZERO)));
+                if let Ok(index) = &index {
+                    backlog.0.push_back((*index, Duration::ZERO));
+                }
                 backlog.add_time((TypeConfig::now() - begun).min(STEP));
                 return index.is_ok();
             }
@@ -82,8 +93,11 @@ impl Monitor {
                 self.health.leader_is_slow.store(round_trip < SLOW_ROUND_TRIP, Ordering::Relaxed);
             }
         }
+
         self.health.publish(Contact::Lost);
-        confirmed.await.map(|index| backlog.0.push_back((index, Duration::ZERO))).is_ok()
+        let Ok(index) = confirmed.await else { return false };
+        backlog.0.push_back((index, Duration::ZERO));
+        true
     }
 
     fn count_step(&self, backlog: &mut Backlog) {
@@ -110,10 +124,12 @@ impl Monitor {
         }
     }
 
-    /// `silent` has the number of checks in a row at which each voter was silent.
+    /// Logs voters that fall silent or answer again. `silent` has the number of checks in a row at which each voter was
+    /// silent.
     fn log_silent_voters(&self, silent: &mut BTreeMap<u64, u32>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let now = liveness::silent_voters(&metrics, &self.peers);
+
         silent.retain(|replica, checks| {
             let is_silent = now.contains(replica);
             if !is_silent && *checks >= SILENT_CHECKS && metrics.membership_config.voter_ids().any(|id| id == *replica)
@@ -122,6 +138,7 @@ impl Monitor {
             }
             is_silent
         });
+
         for replica in now {
             let checks = silent.entry(replica).or_default();
             *checks = checks.saturating_add(1);
@@ -136,16 +153,22 @@ impl Monitor {
 mod tests {
     use super::*;
 
-    /// Each step confirms the index `10 * step`.
+    /// Returns the steps at which the backlog is overdue. Each step confirms the index `10 * step`, and `applied` has
+    /// the applied index at each step.
     fn find_overdue_steps(step_time: Duration, applied: &[u64]) -> Vec<u64> {
         let mut backlog = Backlog::default();
-        let overdue = (1..).zip(applied).filter(|(step, applied)| {
+
+        let mut overdue = Vec::new();
+        for (step, applied) in (1..).zip(applied) {
             backlog.0.push_back((10 * step, Duration::ZERO));
             backlog.add_time(step_time);
             assert!(backlog.0.len() <= STEPS as usize);
-            backlog.is_overdue(**applied)
-        });
-        overdue.map(|(step, _)| step).collect()
+            if backlog.is_overdue(*applied) {
+                overdue.push(step);
+            }
+        }
+
+        overdue
     }
 
     #[test]

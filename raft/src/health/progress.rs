@@ -1,7 +1,8 @@
-//! [`ProgressWatch`]: whether writes make progress, and whether the others would do better without this leader.
+//! [`ProgressWatch`]: checks whether writes make progress, and makes a leader step down if the other voters would do
+//! better without it.
 //!
-//! Heartbeats and reads are small. They pass a link that drops large packets, and a disk that hangs. So once a second each
-//! replica looks at what has become of real writes.
+//! Heartbeats and reads are small and need no disk, so they succeed over a link that drops large packets, and with a
+//! disk that hangs. So once a second, a *step*, each replica looks at what has become of real writes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,22 +22,28 @@ use crate::transport::{PeerReport, Peers};
 
 /// While entries are still moving to the followers, commits count as stalled only after this many steps.
 const MOVING_STALLS_AFTER: u32 = 12;
-/// The leader gives way after this many. The largest entry takes 45 s at the supported bandwidth.
+/// While entries are still moving, they count as stuck after this many steps. The largest entry takes 45 s at the
+/// supported bandwidth.
 const MOVING_ENDS_AFTER: u32 = 60;
-/// A step with slow reads outweighs this many without: each read that ends interrupts the complaint.
+/// A step with slow reads outweighs this many steps without, because a follower stops reporting slow reads whenever a
+/// read ends.
 const SLOW_READS_WEIGHT: u32 = 2;
 
-/// A leader that has given way leads again if nobody is elected within this many steps. It may have the only log that can win.
+/// A leader that has stepped down leads again if no other is elected within this many steps. It may have the only log
+/// that can win.
 const RESUME_AFTER: u32 = 2 * STEPS;
 
-/// Where the first entry is that is not committed.
+/// The state of the first entry that is not committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Pending {
+    /// All entries are committed.
     #[default]
     Nothing,
     /// A majority waits for its disks, or for a snapshot. Another leader would wait as well, and send its snapshot anew.
     Received,
+    /// The entry is on its way to a majority.
     Moving,
+    /// The entry does not reach a majority.
     Stuck,
 }
 
@@ -46,14 +53,14 @@ struct Sample {
     committed: u64,
     applied: u64,
     pending: Pending,
-    /// The other voters that answer are a majority.
+    /// Whether the other voters that answer are a majority.
     is_replaceable: bool,
-    /// A majority has applied more than the leader.
+    /// Whether a majority has applied more than the leader.
     is_overtaken: bool,
     has_slow_reads: bool,
 }
 
-/// For how many steps each kind of work of a leader has stood still.
+/// The number of steps for which each kind of work of a leader has stood still.
 #[derive(Default)]
 struct Standstill {
     last: Sample,
@@ -84,7 +91,8 @@ impl Standstill {
     }
 
     fn commits_stall(&self) -> bool {
-        self.uncommitted >= if self.last.pending == Pending::Moving { MOVING_STALLS_AFTER } else { STEPS }
+        let steps_max = if self.last.pending == Pending::Moving { MOVING_STALLS_AFTER } else { STEPS };
+        self.uncommitted >= steps_max
     }
 
     fn find_obstacle(&self) -> Option<Obstacle> {
@@ -112,12 +120,14 @@ impl ProgressWatch {
         let mut standstill = Standstill::default();
         let mut term = 0;
         let mut unforwarded: u32 = 0;
+        // The number of steps since this leader has stepped down, if it has.
         let mut stepped_down = None;
         loop {
             TypeConfig::sleep(STEP).await;
             let metrics = self.raft.metrics().borrow_watched().clone();
 
-            if std::mem::replace(&mut term, metrics.current_term) != metrics.current_term {
+            if term != metrics.current_term {
+                term = metrics.current_term;
                 standstill = Standstill::default();
                 unforwarded = 0;
                 stepped_down = None;
@@ -137,7 +147,9 @@ impl ProgressWatch {
 
             stepped_down = match stepped_down {
                 None => {
-                    standstill.find_obstacle().is_some_and(|obstacle| self.membership.step_down(obstacle)).then_some(0)
+                    let Some(obstacle) = standstill.find_obstacle() else { continue };
+                    let has_stepped_down = self.membership.step_down(obstacle);
+                    has_stepped_down.then_some(0)
                 }
                 Some(RESUME_AFTER) => {
                     self.membership.resume_leading(term);
@@ -155,9 +167,10 @@ impl ProgressWatch {
 
     /// Whether writes do not reach a leader that answers reads.
     fn cannot_forward(&self, metrics: &Metrics) -> bool {
-        let Some(leader) = metrics.current_leader.filter(|_| self.health.contact.borrow().has_leader()) else {
+        let Some(leader) = metrics.current_leader else { return false };
+        if !self.health.contact.borrow().has_leader() {
             return false;
-        };
+        }
 
         let fails = self.requests.any() && self.health.forwarding_fails.load(Ordering::Relaxed);
         fails || self.requests.to_register().is_some() || self.peers.undialable().contains(&leader)
@@ -171,9 +184,11 @@ impl ProgressWatch {
         let quorum = voters().count() / 2 + 1;
         let answering = voters().filter(|id| alive(metrics, &self.peers, *id));
         let others: Vec<_> = answering.filter_map(|id| Some((id, self.peers.fresh_report(id)?))).collect();
-        let count = |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, it)| holds(*id, it)).count();
+        let count =
+            |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, report)| holds(*id, report)).count();
 
-        // The follower waits for its disk or for a snapshot. Release 0.4.0 does not say.
+        // A busy follower waits for its disk or for a snapshot. One of release 0.4.0 does not report that, and counts
+        // as busy.
         let is_busy = |report: &PeerReport| {
             report.health.is_syncing || report.health.last_log_id.is_none_or(|last| Some(last) < metrics.purged)
         };
@@ -203,7 +218,7 @@ impl ProgressWatch {
 mod tests {
     use super::*;
 
-    /// Returns the first step at which commits stall, and the first at which the leader gives way.
+    /// Returns the first step at which commits stall, and the first at which the leader steps down.
     fn judge(sample: impl Fn(u64) -> Sample) -> (Option<u64>, Option<(u64, Obstacle)>) {
         let mut standstill = Standstill::default();
         let mut stalls = None;

@@ -1,7 +1,7 @@
 //! Watches the threads of a replica from a thread that never touches the disk.
 //!
-//! The Raft thread applies small entries and asks for free space, so it hangs when the disk does. All other checks of health
-//! run there, and would keep their last result.
+//! The Raft thread applies small entries and asks for free space, so it hangs when the disk does. All other health
+//! checks run on that thread, and would keep their last result.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,7 +44,7 @@ pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>
     loop {
         TypeConfig::sleep(STEP).await;
 
-        // Such a replica answers no probe, so only its peers need to be told.
+        // A replica whose API threads hang answers no readiness probe, so only its peers need to be informed.
         health.api_hangs.store(api.count_missed_steps() >= STEPS, Ordering::Relaxed);
 
         let missed = raft.count_missed_steps();

@@ -1,9 +1,8 @@
-//! [`Levels`]: the feature levels that the members support, the check that keeps out replicas that support too little,
-//! and the leader's step to a higher level.
+//! [`Levels`]: raises the feature level, and keeps out replicas that do not support the level in force.
 //!
-//! The step is a command that earlier releases cannot read. So it enters the log only after every member, learners
+//! A *feature level* names the commands and formats that the replicas may use; `quilt_state::feature` defines them. The
+//! command that raises it cannot be read by earlier releases. So it enters the log only after every member, learners
 //! included, has just confirmed that it supports the new level, and no member is added meanwhile.
-//! `quilt_state::feature` defines what a level changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +28,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A release that supports every level this one can raise to.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// While it is set, this replica does not raise the level.
+/// A switch that keeps this replica from raising the feature level while it is set.
 #[derive(Clone, Debug, Default)]
 pub struct LevelHold(Arc<AtomicBool>);
 
@@ -62,18 +61,19 @@ impl Levels {
     }
 
     /// Refuses a replica that answers at its address but supports less than the level in force: it could not read the
-    /// log. One that is not running yet is checked when it is promoted to voter.
+    /// log. A replica that is not running yet is checked when it is promoted to voter.
     pub(crate) async fn admit(self: &Arc<Self>, id: u64, address: &str) -> Result<(), AdminError> {
         if self.in_force() == 0 {
             return Ok(());
         }
+
         let levels = Arc::clone(self);
         let at = address.to_owned();
         let asked = self.control.spawn(async move { levels.peers.feature_level_at(id, &at).await }).await;
         self.check(id, asked.map_err(|_| AdminError::Stopped)?)
     }
 
-    /// The same check for a member, by its last report.
+    /// Like [`Self::admit`], for a member, by its last report.
     pub(crate) fn admit_member(&self, id: u64) -> Result<(), AdminError> {
         self.check(id, self.peers.report(id).map(|report| report.feature_level))
     }
@@ -98,20 +98,24 @@ impl Levels {
             if leadership.wait_for(|now| now.held().is_some()).await.is_err() {
                 return;
             }
-            if self.hold.is_set() || !self.raise(&membership, &proposer).await {
+
+            let has_raised = if self.hold.is_set() { false } else { self.raise(&membership, &proposer).await };
+            if !has_raised {
                 TypeConfig::sleep(TICK).await;
             }
         }
     }
 
-    /// Raises the level by one step if every member supports it.
+    /// Raises the level to the highest that every member supports. Returns whether it has risen.
     async fn raise(&self, membership: &Membership, proposer: &Proposer) -> bool {
         let in_force = self.in_force();
         let reported =
             |id| if id == self.id { Some(self.supported) } else { Some(self.peers.report(id)?.feature_level) };
-        if membership.members().into_iter().map(reported).min().flatten().is_none_or(|lowest| lowest <= in_force) {
+        let lowest_reported = membership.members().into_iter().map(reported).min().flatten();
+        if lowest_reported.is_none_or(|lowest| lowest <= in_force) {
             return false;
         }
+
         // A report may come from the member's previous process. Only what each member says now counts.
         let _no_member_is_added = membership.turn().await;
         let asked = membership.members().into_iter().map(|id| async move {
@@ -121,12 +125,14 @@ impl Levels {
             Some(lowest) if lowest > in_force && !self.hold.is_set() => lowest,
             _ => return false,
         };
+
         let raised = FeatureLevel { level, release: RELEASE.to_owned() };
         let Ok(done) = proposer.command(command::Kind::RaiseFeatureLevel(raised)) else { return false };
         let done = matches!(TypeConfig::timeout(COMMAND_TIMEOUT, done).await, Ok(Ok(true)));
         if done {
             tracing::info!(level, "raised the feature level: every member supports it");
         }
+
         done
     }
 }

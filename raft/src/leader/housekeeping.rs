@@ -1,5 +1,6 @@
-//! The leader's cleanup of the state: expired keys, old history, rows of deleted clusters. Each step is a bounded
-//! command in the log, proposed only when there is work.
+//! [`Housekeeping`]: the leader's cleanup of the state. It *expires* keys, *compacts* old history, *sweeps* the rows of
+//! dropped clusters, and finally *forgets* the marks that say that they were dropped. Each step is a bounded command in
+//! the log, proposed only when there is work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,9 +30,10 @@ const TICK: Duration = Duration::from_secs(1);
 const WINDOW_ON_FULL_DISK: Duration = Duration::from_secs(600);
 /// Time limit for one command to be applied; the next round retries.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// About what one command reads of objects, however large they are. The writes of all tenants wait for it.
+/// The approximate limit of the object bytes that one command reads. The writes of all tenants wait for the command.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// The mark of a dropped cluster stays for one to two such periods, in which caches can find out that it is gone.
+/// The mark of a dropped cluster stays for one to two periods of this length, in which caches can find out that it is
+/// gone.
 const FORGET_EVERY_MS: u64 = 30_000;
 
 pub(crate) struct Housekeeping {
@@ -52,17 +54,20 @@ impl Housekeeping {
     pub(crate) async fn run(mut self) {
         let mut window = Window::new(self.window, self.budget_bytes);
         let mut marks = AgingMarks::default();
-        // Measured by this process's own clock: cluster time may jump when a new leader first stamps it, which would
-        // shorten the window for a watch that lags.
+        // The window is measured by this process's own clock: cluster time may jump when a new leader first stamps it,
+        // which would shorten the window for a watch that lags.
         let began = TypeConfig::now();
         let uptime_ms = || millis(TypeConfig::now().saturating_duration_since(began));
+
         loop {
             let elected = async { self.leadership.wait_for(|now| now.held().is_some()).await.map(|now| now.held()) };
             match TypeConfig::timeout(Duration::from_millis(SAMPLE_EVERY_MS), elected).await {
                 Ok(Ok(Some(leader))) => self.lead(leader, &mut window, &mut marks, uptime_ms).await,
                 Ok(Err(_)) => return,
-                // The leader removes what falls out of the window.
-                Ok(Ok(None)) | Err(_) => drop(window.look(uptime_ms(), self.applied.mark().revision, &self.written)),
+                // A follower only takes samples. The leader removes what falls out of the window.
+                Ok(Ok(None)) | Err(_) => {
+                    drop(window.take_sample(uptime_ms(), self.applied.mark().revision, &self.written));
+                }
             }
         }
     }
@@ -76,11 +81,12 @@ impl Housekeeping {
         let mut swept = SweepCursors::default();
         while self.leads(leader) {
             let now_ms = uptime_ms();
-            let mut floors = window.look(now_ms, self.applied.mark().revision, &self.written);
+            let mut floors = window.take_sample(now_ms, self.applied.mark().revision, &self.written);
             if self.space.is_short() {
                 window.expire(now_ms, WINDOW_ON_FULL_DISK, &mut floors);
             }
             window.shorten(now_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
+
             if let Err(error) = self.round(leader, floors, &mut expired, &mut swept).await {
                 // Apply hits the same error and stops the replica; here it is only logged.
                 tracing::error!(%error, "cannot read the state for housekeeping");
@@ -90,6 +96,8 @@ impl Housekeeping {
         }
     }
 
+    /// Expires keys, compacts history up to `floors`, and sweeps dropped clusters, while this replica has the
+    /// leadership `leader`.
     pub(crate) async fn round(
         &self,
         leader: LeaderId,
@@ -103,17 +111,19 @@ impl Housekeeping {
                 return Ok(());
             }
         }
+
         if let Some(floor) = floors.all {
             while self.leads(leader)
                 && let (store, horizon) = self.applied.state()
-                && let Some(cluster) = compactable(&*store, &horizon, floor)?
+                && let Some(cluster) = find_cluster_to_compact(&*store, &horizon, floor)?
             {
                 if !self.compact(cluster, floor).await {
                     return Ok(());
                 }
             }
         }
-        for (cluster, floor) in floors.of {
+
+        for (cluster, floor) in floors.by_cluster {
             while self.leads(leader)
                 && let before = self.applied.horizon().floor(&cluster)
                 && before < floor
@@ -127,7 +137,8 @@ impl Housekeeping {
                 }
             }
         }
-        // For one tick at most, so that a large cluster does not hold up the other work.
+
+        // Sweep for one tick at most, so that a large cluster does not hold up the other work.
         let began = TypeConfig::now();
         while self.leads(leader) && began.elapsed() < TICK {
             let (store, horizon) = self.applied.state();
@@ -139,7 +150,8 @@ impl Housekeeping {
         Ok(())
     }
 
-    /// Apply leaves out the clusters that are not swept yet. They are due again in the next period.
+    /// Removes the marks of dropped clusters. Apply skips the clusters that are not swept yet, which are due again in
+    /// the next period.
     async fn forget_clusters(&self, clusters: &[String]) {
         for part in clusters.chunks(FORGET_CLUSTERS_MAX) {
             if !self.command(command::Kind::ForgetClusters(ForgetClusters { clusters: part.to_vec() })).await {
@@ -153,6 +165,7 @@ impl Housekeeping {
         self.command(command::Kind::Compact(compact)).await
     }
 
+    /// Proposes a command, and returns whether it was applied in time.
     async fn command(&self, kind: command::Kind) -> bool {
         match self.proposer.command(kind) {
             Ok(done) => matches!(TypeConfig::timeout(COMMAND_TIMEOUT, done).await, Ok(Ok(true))),
@@ -198,6 +211,7 @@ impl ExpiredKeys {
             next = row::split_expiry(key).map(|(at, _)| at);
             Step::Stop
         })?;
+
         self.none_before_ms = next.unwrap_or(now_ms).min(now_ms);
         Ok(next.is_some_and(|at| at <= now_ms))
     }
@@ -208,28 +222,33 @@ impl ExpiredKeys {
         let to = row::expiry(now_ms.saturating_add(1), &[]);
         let mut due = Vec::new();
         store.scan(Family::Expiry, &from, &to, &mut |key, _| {
-            due.extend(row::split_expiry(key).map(|(_, key)| row::newest_version(key)));
+            if let Some((_, key)) = row::split_expiry(key) {
+                due.push(row::newest_version(key));
+            }
             if due.len() < EXPIRE_KEYS_MAX as usize { Step::Next } else { Step::Stop }
         })?;
+
         let mut keys = 0;
         let mut bytes = 0;
         store.first_version(&due, &mut |_, value| {
-            (keys, bytes) = (keys + 1, bytes + value.len());
+            keys += 1;
+            bytes += value.len();
             if bytes < COMMAND_BYTES_MAX { Step::Next } else { Step::Stop }
         })?;
+
         Ok(keys.max(1))
     }
 }
 
-/// Finds a cluster with history at or below `floor` that has not been compacted yet. Skips compacted ranges, for the
-/// same reason as [`ExpiredKeys`].
-fn compactable(
+/// Finds a cluster with history at or below `floor` that has not been compacted yet. Skips compacted ranges, since an
+/// iterator would have to pass all their tombstones.
+fn find_cluster_to_compact(
     store: &(impl Store + ?Sized),
     horizon: &Horizon,
     floor: Revision,
 ) -> Result<Option<String>, StoreError> {
     let mut found = None;
-    let mut look = |from: &[u8], to: &[u8]| {
+    let mut search = |from: &[u8], to: &[u8]| {
         store.scan(Family::Changes, from, to, &mut |key, _| {
             let Some((cluster, revision)) = row::split_change(key) else { return Step::Stop };
             let Ok(cluster) = std::str::from_utf8(cluster) else { return Step::Stop };
@@ -241,22 +260,24 @@ fn compactable(
         })?;
         Ok(found.take())
     };
+
     let mut start = Vec::new();
     for (cluster, compacted) in horizon.floors.iter() {
         let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
-        // The clusters without a floor before this one, then this one after its floor.
+        // Search the clusters without a floor that sort before this cluster, then this cluster above its floor.
         let ranges = [
             (start, row::change(cluster, Revision::ZERO)),
             (row::change(cluster, Revision::new(compacted + 1)).to_vec(), prefix.end().to_vec().into()),
         ];
         for (from, to) in ranges {
-            if let Some(cluster) = look(&from, &to)? {
+            if let Some(cluster) = search(&from, &to)? {
                 return Ok(Some(cluster));
             }
         }
         start = prefix.end().to_vec();
     }
-    look(&start, &[0xff; 9])
+
+    search(&start, &[0xff; 9])
 }
 
 #[cfg(test)]
@@ -284,10 +305,12 @@ mod tests {
         let mut expired = ExpiredKeys::default();
         let keys = |times: &[u64]| times.iter().map(|at| row::expiry(*at, b"key")).collect::<Vec<_>>();
         assert!(!expired.any(&store(Family::Expiry, []), 10).expect("read"));
+
         let rows = store(Family::Expiry, keys(&[20, 30]));
         for (now_ms, any) in [(10, false), (19, false), (20, true), (20, true), (35, true)] {
             assert_eq!(expired.any(&rows, now_ms).expect("read"), any, "at {now_ms}");
         }
+
         let rows = store(Family::Expiry, keys(&[36, 50]));
         for (now_ms, any) in [(35, false), (36, true)] {
             assert_eq!(expired.any(&rows, now_ms).expect("read"), any, "at {now_ms}");
@@ -309,6 +332,7 @@ mod tests {
             }
             batch.put(Family::Meta, row::dropped("c"), Bytes::new());
             store.write(&batch).expect("memory accepts it");
+
             let limit = SweepCursors::default().next_limit(&store, &["c".to_owned()].into(), COMMAND_BYTES_MAX);
             assert_eq!(limit.expect("read"), sweep, "{objects} of {bytes} bytes");
             assert_eq!(
@@ -339,13 +363,17 @@ mod tests {
             let store = store(Family::Changes, rows);
             let mut floors: BTreeMap<String, u64> =
                 (0..4).filter_map(|at| Some((clusters[at].to_owned(), state(at).0?))).collect();
+
             let mut found = Vec::new();
             loop {
                 let horizon = Horizon { floors: Arc::new(floors.clone()), ..Horizon::default() };
-                let Some(cluster) = compactable(&store, &horizon, Revision::new(5)).expect("read") else { break };
+                let Some(cluster) = find_cluster_to_compact(&store, &horizon, Revision::new(5)).expect("read") else {
+                    break;
+                };
                 floors.insert(cluster.clone(), 5);
                 found.push(cluster);
             }
+
             let due =
                 |at: &usize| state(*at).1.is_some_and(|first| first <= 5) && state(*at).0.is_none_or(|floor| floor < 5);
             let expected: Vec<&str> = (0..4).filter(due).map(|at| clusters[at]).collect();

@@ -1,5 +1,5 @@
-//! Membership changes on the leader, one at a time: adding a learner, promoting it once it has caught up, demoting and
-//! removing voters. Refuses what would cost the quorum.
+//! [`Membership`]: changes the membership on the leader, one change at a time. It adds a learner, promotes it once it
+//! has caught up, demotes and removes voters, and transfers leadership. It refuses a change that would cost the quorum.
 //!
 //! openraft adds or removes one voter with a single entry (Raft dissertation, section 4.1). Leaders of 0.3.0 and before use
 //! joint consensus (section 4.3 of the dissertation), and may leave a change half done. This module adds the order of the
@@ -37,7 +37,8 @@ const LEFT_BEHIND: &str = "it does not keep up with the log";
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// How long a change waits for the voters that it relies on to receive what is committed. They go on with that after a refusal.
+/// How long a change waits for the voters that it relies on to receive what is committed. They keep catching up after a
+/// refusal.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
@@ -69,7 +70,7 @@ pub(crate) struct Membership {
     turn: Mutex<()>,
 }
 
-type Written =
+type WriteResult =
     Result<openraft::raft::ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 impl Membership {
@@ -104,24 +105,27 @@ impl Membership {
         let _turn = self.turn.lock().await;
         if let Some(known) = self.metrics().membership_config.get_node(&id) {
             return if known.addr == address {
-                Ok(Changed::Done(id)) // repeating it is safe
+                // Repeating the request is safe.
+                Ok(Changed::Done(id))
             } else {
                 Err(AdminError::Refused(format!("replica {id} is already a member, with address {}", known.addr)))
             };
         }
+
         self.levels.admit(id, &address).await?;
-        written(self.raft.add_learner(id, Node::new(address), false).await)?;
+        to_admin_result(self.raft.add_learner(id, Node::new(address), false).await)?;
         Ok(Changed::Done(id))
     }
 
     /// Promotes a learner to voter once it has stored everything that the leader's log held at the time of the request.
-    /// It must also answer now: a voter that is down can leave the others without a majority. And it must be
-    /// fit to vote.
+    /// It must also answer now, since a voter that is down can leave the others without a majority, and its disk and
+    /// links must be fit for a voter.
     pub(crate) async fn promote(&self, id: u64, timeout: Duration) -> Result<Changed, AdminError> {
-        self.must_know(id)?;
+        self.require_member(id)?;
         self.levels.admit_member(id)?;
+
         let asked = TypeConfig::now();
-        self.caught_up(id, timeout).await?;
+        self.wait_until_caught_up(id, timeout).await?;
 
         // The voters' reports about a learner that has just started are from the time when it was down.
         let links_due = (asked + timeout).min(TypeConfig::now() + LINKS_WITHIN);
@@ -133,7 +137,7 @@ impl Membership {
         }
 
         let _turn = self.turn.lock().await;
-        self.must_know(id)?;
+        self.require_member(id)?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), FormerVoter::Stays).await?;
         Ok(Changed::Done(id))
     }
@@ -144,8 +148,10 @@ impl Membership {
         if voters.contains(&id) {
             return Ok(());
         }
+
         let silent = || AdminError::Timeout(format!("replica {id} does not answer the leader"));
         let report = self.peers.ask_report(id).await.ok_or_else(silent)?;
+
         let slow = SLOW_SYNC.max(self.disk.sync().unwrap_or_default() * TIMES_SLOWER);
         let why = if report.room > Some(Room::Enough) {
             "its disk has less room than the reserve, so that new objects would be refused: make room on it".to_owned()
@@ -156,6 +162,7 @@ impl Membership {
         } else {
             return Ok(());
         };
+
         Err(AdminError::Refused(format!("replica {id} cannot become a voter: {why}")))
     }
 
@@ -163,11 +170,11 @@ impl Membership {
     fn describe_broken_link(&self, id: u64) -> Option<String> {
         let metrics = self.metrics();
         let voters = current_voters(&metrics);
-        let reach = Reach::of(&metrics, &self.peers);
+        let reach = Reach::new(&metrics, &self.peers);
 
         let with_voter =
             |(from, to): &(u64, u64)| *from == id && voters.contains(to) || *to == id && voters.contains(from);
-        reach.broken_links().find(with_voter).map(|link| reach.describe(link))
+        reach.broken_links().find(with_voter).map(|(from, to)| reach.describe(from, to))
     }
 
     /// Demotes a voter to learner.
@@ -178,14 +185,16 @@ impl Membership {
     /// Removes a replica permanently.
     pub(crate) async fn remove(&self, id: u64) -> Result<Changed, AdminError> {
         if self.metrics().membership_config.get_node(&id).is_none() {
-            return Ok(Changed::Done(id)); // removed already: repeating it is safe
+            // The replica is removed already. Repeating the request is safe.
+            return Ok(Changed::Done(id));
         }
         self.retire_voter(id, FormerVoter::Leaves).await
     }
 
     async fn retire_voter(&self, id: u64, then: FormerVoter) -> Result<Changed, AdminError> {
         let _turn = self.turn.lock().await;
-        self.must_know(id)?;
+        self.require_member(id)?;
+
         let metrics = self.metrics();
         let voters = current_voters(&metrics);
         if !voters.contains(&id) && metrics.membership_config.get_joint_config().len() < 2 {
@@ -208,11 +217,13 @@ impl Membership {
             self.hand_over(&metrics, None, FullDisk::Accepted).await?;
             return Ok(Changed::Moved);
         }
+
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), then).await?;
         if matches!(then, FormerVoter::Leaves) && self.metrics().membership_config.get_node(&id).is_some() {
             // An earlier change was abandoned half-way and left the replica as a learner.
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), then).await?;
         }
+
         Ok(Changed::Done(id))
     }
 
@@ -221,7 +232,7 @@ impl Membership {
     async fn find_lagging_voter(&self, voters: &[u64], needed: usize) -> Option<u64> {
         let committed = self.metrics().cluster_committed.map(|id| id.index);
         let find_lagging = |metrics: &Metrics| {
-            // A replica that no longer leads cannot tell, and cannot make the change either.
+            // A replica that no longer leads does not know the voters' logs, and cannot make the change either.
             metrics.replication.as_ref()?;
             let mut lagging = voters.iter().filter(|id| **id != self.id && matched_index(metrics, **id) < committed);
             lagging.nth(voters.len().saturating_sub(needed)).copied()
@@ -239,7 +250,7 @@ impl Membership {
     pub(crate) async fn transfer(&self, to: Option<u64>, full: FullDisk) -> Result<Changed, AdminError> {
         let _turn = self.turn.lock().await;
         if let Some(to) = to {
-            self.must_know(to)?;
+            self.require_member(to)?;
             // A replica that has just started gets time for its first answer, and an old answer of one that has just
             // stopped must not count.
             let asked = TypeConfig::now();
@@ -250,6 +261,7 @@ impl Membership {
             let waited = self.raft.wait(Some(ANSWER_WITHIN)).metrics(has_answered, "the next leader answers").await;
             waited.map_err(|_| does_not_answer(to))?;
         }
+
         let mut handed = self.hand_over(&self.metrics(), to, full).await;
         if to.is_none() && matches!(handed, Err(AdminError::FullDisk { .. })) {
             // A leader that was just elected has not received an answer from every voter yet.
@@ -262,6 +274,7 @@ impl Membership {
                 handed = self.hand_over(&self.metrics(), to, full).await;
             }
         }
+
         handed.map(Changed::Done)
     }
 
@@ -282,18 +295,11 @@ impl Membership {
             Some(to) if !alive(metrics, &self.peers, to) => return Err(does_not_answer(to)),
             Some(to) => to,
             None => {
-                let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
-                let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
-                let best = able.max_by_key(|id| {
-                    let report = self.peers.fresh_report(*id);
-                    let flaws = report.map(|report| {
-                        (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow)
-                    });
-                    (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
-                });
+                let best = self.choose_successor(metrics, &voters);
                 best.ok_or_else(|| AdminError::Refused("no other voter answers that could lead".into()))?
             }
         };
+
         if full == FullDisk::Refused && self.room(to) > self.disk.space.room() {
             let alarm = self.room(to).alarm(ReplicaId(to), true).unwrap_or_default();
             return Err(AdminError::FullDisk { alarm });
@@ -304,6 +310,20 @@ impl Membership {
 
         self.transfer_to(to).await?;
         Ok(to)
+    }
+
+    /// Chooses among the other voters that answer and keep up: the one with the most room, then with the fewest flaws,
+    /// then with the longest log.
+    fn choose_successor(&self, metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
+        let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
+        let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
+
+        able.max_by_key(|id| {
+            let report = self.peers.fresh_report(*id);
+            let flaws = report
+                .map(|report| (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow));
+            (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
+        })
     }
 
     async fn transfer_to(&self, to: u64) -> Result<(), AdminError> {
@@ -330,7 +350,7 @@ impl Membership {
         if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
             return;
         }
-        // It could not win the election, and this replica would have given up for nothing.
+        // A voter that lags could not win the election, and this replica would have given up for nothing.
         if is_left_behind(&metrics, &self.peers, to) {
             return;
         }
@@ -362,14 +382,15 @@ impl Membership {
 
     /// Waits until a learner has stored everything that the log held at the time of the request, and has answered
     /// since.
-    async fn caught_up(&self, id: u64, timeout: Duration) -> Result<(), AdminError> {
+    async fn wait_until_caught_up(&self, id: u64, timeout: Duration) -> Result<(), AdminError> {
         let target = self.metrics().last_log_index;
         let asked = TypeConfig::now();
         let reached = |metrics: &Metrics| {
-            // A replica that no longer leads cannot tell; the caller retries with the next leader.
+            // A replica that no longer leads does not know the learner's log; the caller retries with the next leader.
             metrics.replication.is_none()
                 || matched_index(metrics, id) >= target && has_answered_since(metrics, id, asked)
         };
+
         let waited = self.raft.wait(Some(timeout)).metrics(reached, "the learner has caught up").await;
         let Ok(metrics) = waited else {
             let now = self.metrics();
@@ -380,14 +401,15 @@ impl Membership {
                 format!("replica {id} does not answer the leader: is it running and reachable?")
             }));
         };
+
         if metrics.replication.is_some() { Ok(()) } else { Err(AdminError::NotLeader { leader: None }) }
     }
 
     async fn change(&self, change: ChangeMembers<u64, Node>, then: FormerVoter) -> Result<(), AdminError> {
-        written(self.raft.change_membership(change, matches!(then, FormerVoter::Stays)).await)
+        to_admin_result(self.raft.change_membership(change, matches!(then, FormerVoter::Stays)).await)
     }
 
-    fn must_know(&self, id: u64) -> Result<(), AdminError> {
+    fn require_member(&self, id: u64) -> Result<(), AdminError> {
         let metrics = self.metrics();
         let members = || metrics.membership_config.nodes().map(|(id, _)| ReplicaId(*id)).collect();
         match metrics.membership_config.get_node(&id) {
@@ -404,6 +426,7 @@ impl Membership {
                 return;
             }
             TypeConfig::sleep(ABANDONED_AFTER).await;
+
             let _turn = self.turn.lock().await;
             let metrics = self.metrics();
             let steps = metrics.membership_config.get_joint_config();
@@ -425,12 +448,12 @@ pub(crate) enum FullDisk {
 /// What happens to a replica that stops being a voter.
 #[derive(Clone, Copy)]
 enum FormerVoter {
-    /// It remains as a learner.
+    /// The replica remains as a learner.
     Stays,
     Leaves,
 }
 
-/// The current voters; during a change, those after it.
+/// The current voters; during a change, the voters after it.
 fn current_voters(metrics: &Metrics) -> BTreeSet<u64> {
     metrics.membership_config.get_joint_config().last().cloned().unwrap_or_default()
 }
@@ -481,7 +504,7 @@ fn does_not_answer(to: u64) -> AdminError {
     AdminError::Refused(format!("replica {to} does not answer the leader, so it cannot take over leadership"))
 }
 
-fn written(result: Written) -> Result<(), AdminError> {
+fn to_admin_result(result: WriteResult) -> Result<(), AdminError> {
     match result {
         Ok(_) => Ok(()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
@@ -492,7 +515,7 @@ fn written(result: Written) -> Result<(), AdminError> {
     }
 }
 
-/// Why a leader gives way.
+/// Why a leader steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error("its entries do not reach a majority; check the MTU and the bandwidth of its links")]

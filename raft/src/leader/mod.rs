@@ -1,4 +1,8 @@
-//! The layer `leader`.
+//! The duties that only the leader has.
+//!
+//! - [`membership`]: adds, promotes, demotes and removes replicas, and transfers leadership.
+//! - [`feature_level`]: raises the feature level once all members support it.
+//! - [`housekeeping`]: removes expired keys, old history and the rows of deleted clusters.
 
 pub(crate) mod feature_level;
 pub(crate) mod housekeeping;

@@ -1,11 +1,13 @@
 //! [`LogGuard`]: notices that a data directory was put back to an earlier state, as by a VM snapshot.
 //!
-//! Raft assumes that no replica forgets what it has acknowledged. A reverted replica can elect a leader that lacks committed
-//! entries. So a leader remembers what each peer has acknowledged, and tells it. A replica that has less records that on its
-//! disk, and stops; its next start is that of a damaged log ([`crate::repair::rebuild`]).
+//! Raft assumes that no replica forgets what it has acknowledged. A reverted replica can elect a leader that lacks
+//! committed entries. So a leader remembers what each peer has acknowledged, and reports it to that peer. A replica
+//! whose log is shorter records this on its disk, and stops; its next start repairs the log like a damaged one
+//! ([`crate::repair::rebuild`]).
 //!
-//! If nobody could tell it in time, the replicas that still have the lost entries find a *conflict* between them and the new
-//! leader's log. They keep their data, and take no part until an operator has chosen one of the two histories.
+//! If no report reached the reverted replica in time, the replicas that still have the lost entries find a *conflict*
+//! between these entries and the new leader's log. They keep their data, and take no part until an operator has chosen
+//! one of the two histories.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,16 +78,16 @@ impl LogGuard {
         last >= committed && !self.lease.abstains()
     }
 
-    /// Whether the entries that a peer has applied count against the log of this replica. They do not if the peer's history has
-    /// lost already, or if its membership is from before this replica has joined: a peer that was reverted so far may have been
-    /// the only voter then, and commits entries on its own.
+    /// Whether the entries that a peer has applied count against the log of this replica. They do not if the peer has a
+    /// conflict itself, or if its membership is from before this replica joined: a peer that was reverted so far may
+    /// have been the only voter then, and commits entries on its own.
     fn is_evidence(&self, report: &PeerReport) -> bool {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
         let is_from_before = report.health.excluded_at.is_some_and(|index| Some(index) < membership);
         report.health.conflict.is_none() && !is_from_before
     }
 
-    /// Lets this replica vote once the peers that run have said what it has acknowledged to them.
+    /// Lets this replica vote once the running peers have reported what it has acknowledged to them.
     pub(crate) async fn check_at_start(self: Arc<Self>) {
         let deadline = TypeConfig::now() + FIRST_REPORTS_WAIT;
         while !self.holds_nothing() && TypeConfig::now() < deadline {
@@ -125,10 +127,14 @@ impl LogGuard {
         last.map(|last| (vote.leader_id.term.max(last.leader_id.term), last.index))
     }
 
-    /// This replica lacks an entry that it has acknowledged to `peer`.
+    /// Records that this replica lacks the entry `index`, which it has acknowledged to `peer`.
     pub(crate) fn note_reverted(&self, peer: u64, index: u64) {
-        // The data of a conflict must stay.
-        if self.peers.conflict.get().is_some() || self.is_reverted.swap(true, Ordering::Relaxed) {
+        // After a conflict the data must stay as it is.
+        if self.peers.conflict.get().is_some() {
+            return;
+        }
+        let was_known = self.is_reverted.swap(true, Ordering::Relaxed);
+        if was_known {
             return;
         }
 
@@ -149,12 +155,16 @@ impl LogGuard {
             self.record_conflict(term);
         } else if term > applied_term {
             let entries = request.entries.iter().map(|entry| entry.log_id);
-            entries.chain(request.prev_log_id).chain(request.leader_commit).for_each(|id| self.check_entry(term, id));
+            for id in entries.chain(request.prev_log_id).chain(request.leader_commit) {
+                self.check_entry(term, id);
+            }
         }
+
         self.peers.conflict.get().is_none()
     }
 
-    /// A reverted replica can vote twice in a term, which then has two leaders.
+    /// Whether this replica has followed another leader in the term of `vote`. A reverted replica can vote twice in a
+    /// term, which then has two leaders.
     fn has_followed_another_leader(&self, vote: &Vote) -> bool {
         let own = self.log.vote().and_then(|bytes| codec::decode_vote(&bytes).ok());
         own.is_some_and(|own| {
@@ -176,8 +186,10 @@ impl LogGuard {
             "it has applied entry {} of term {}, which the leader of term {term} lacks",
             applied.index, applied.term
         );
+
         self.lease.abstain();
-        if self.peers.conflict.set(conflict.clone()).is_ok() {
+        let is_first = self.peers.conflict.set(conflict.clone()).is_ok();
+        if is_first {
             tracing::error!("acknowledged writes are lost, and this replica still has them: {conflict}");
             if let Err(error) = self.snapshots.save_conflict(&conflict) {
                 tracing::error!(%error, "cannot record the conflict on disk");

@@ -1,15 +1,15 @@
-//! Repairs a replica whose state and log do not match when it starts. One that has lost its state fetches a peer's. One
-//! that has lost log entries replaces them by a state that covers them. One whose state is ahead of its log covers it
-//! with a snapshot.
+//! Repairs a replica whose state and log do not match when it starts. A replica that has lost its state fetches a
+//! peer's. A replica that has lost log entries replaces them by a state that covers them. A state that is ahead of its
+//! log is covered with a snapshot.
 //!
-//! Other replicas rely on this one's vote and on the entries it has acknowledged. With both intact, it rejoins under
-//! its own id: a peer's applied state is committed, and a state ahead of the log could also result from a crash. This
-//! works without a leader: two replicas of three, one of them without a state, are a quorum again as soon as it has
-//! fetched one.
+//! Other replicas rely on this replica's vote and on the entries that it has acknowledged. With both intact, it rejoins
+//! under its own id: a peer's applied state is committed, and a state ahead of the log could also result from a crash.
+//! This works without a leader: two replicas of three, one of them without a state, are a quorum again as soon as it
+//! has fetched one.
 //!
-//! When nobody knows which entries this replica had acknowledged, a leader must first name the end of its log,
-//! confirmed by a quorum of the others. Until this replica has a state that reaches that far, it takes no part in Raft
-//! ([decision 27](../../../docs/decisions)).
+//! When it is unknown which entries this replica had acknowledged, a leader must first name the end of its log,
+//! confirmed by a quorum of the other replicas. Until this replica has a state that reaches that far, it takes no part
+//! in Raft ([decision 27](../../../docs/decisions)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,10 +44,11 @@ const WARN_EVERY: u32 = 30;
 #[serde(rename_all = "lowercase")]
 pub enum Repaired {
     State,
-    /// Entries of its log.
+    /// Entries of the log.
     Log,
 }
 
+/// Decodes the result of [`codec::encode_members`], and skips invalid lines.
 fn decode_members(text: &[u8]) -> BTreeMap<u64, String> {
     let text = String::from_utf8_lossy(text);
     let line = |line: &str| {
@@ -69,27 +70,26 @@ pub(crate) async fn repair(
 ) -> Result<Vec<Repaired>, OpenError> {
     let missing = snapshots.missing();
     let loss = log.loss();
-    let repaired = [missing.as_ref().map(|_| Repaired::State), loss.map(|_| Repaired::Log)];
-    let repaired: Vec<Repaired> = repaired.into_iter().flatten().collect();
-    let storage = |error: &dyn std::fmt::Display| OpenError::Storage(error.to_string());
+
+    let mut repaired = Vec::new();
+    if missing.is_some() {
+        repaired.push(Repaired::State);
+    }
+    if loss.is_some() {
+        repaired.push(Repaired::Log);
+    }
+
     if missing.is_none() {
-        match loss {
-            None => return Ok(repaired),
-            Some(Loss::Unknown) => {}
-            Some(Loss::Upto(index)) => {
-                let position = persisted_position(&**store).map_err(|error| storage(&error))?;
-                if let Some(position) = position.filter(|position| position.index >= index) {
-                    resume_log_at(log, position).await.map_err(|error| storage(&error))?;
-                    tracing::warn!(
-                        lost = index,
-                        index = position.index,
-                        "the state covers the lost log entries; the log resumes after it"
-                    );
-                    return Ok(repaired);
-                }
-            }
+        let needs_no_peer = match loss {
+            None => true,
+            Some(Loss::Unknown) => false,
+            Some(Loss::Upto(index)) => resume_from_own_state(index, log, store).await?,
+        };
+        if needs_no_peer {
+            return Ok(repaired);
         }
     }
+
     let reason = missing.unwrap_or_else(|| match loss {
         Some(Loss::Upto(index)) => format!("its log has lost entries up to {index}"),
         Some(Loss::Unknown) | None => "its log has lost an unknown number of entries".to_owned(),
@@ -104,6 +104,7 @@ pub(crate) async fn repair(
     if asked.is_empty() {
         return Err(OpenError::NoState { reason });
     }
+
     tracing::warn!(reason, peers = asked.len(), "fetching the state of a peer");
     let purged = log.bounds().purged.map_or(0, |purged| purged.index);
     let needed = match loss {
@@ -132,6 +133,17 @@ pub(crate) async fn repair(
     Ok(repaired)
 }
 
+/// Resumes the log after this replica's own state, if that state covers the entries up to `lost`. Returns whether it
+/// does.
+async fn resume_from_own_state(lost: u64, log: &Arc<dyn LogEngine>, store: &Arc<dyn Store>) -> Result<bool, OpenError> {
+    let position = persisted_position(&**store).map_err(|error| OpenError::Storage(error.to_string()))?;
+    let Some(position) = position.filter(|position| position.index >= lost) else { return Ok(false) };
+
+    resume_log_at(log, position).await.map_err(|error| OpenError::Storage(error.to_string()))?;
+    tracing::warn!(lost, index = position.index, "the state covers the lost log entries; the log resumes after it");
+    Ok(true)
+}
+
 /// The search for a peer's state.
 struct Search {
     /// The peers to ask, with their addresses.
@@ -141,7 +153,7 @@ struct Search {
 }
 
 impl Search {
-    /// Returns how far the state must reach. While that is unknown, the peer has to be the leader and say so.
+    /// Returns the entry that the state must reach. While that is unknown, the peer has to be the leader and name it.
     async fn find_end(&mut self, peer: &Connection, log: &Arc<dyn LogEngine>) -> Result<u64, SnapshotFailed> {
         if let Some(needed) = self.needed {
             return Ok(needed);
@@ -192,11 +204,13 @@ async fn fetch_state(
         let reason = format!("its state ends at entry {}, but must reach entry {needed}", position.index);
         return Err(SnapshotFailed(reason));
     }
+
     sink = blocking(move || {
         sink.verify()?;
         Ok(sink)
     })
     .await?;
+
     if log.loss().is_none() {
         truncate_conflict(log, position).await?;
     }
@@ -204,11 +218,12 @@ async fn fetch_state(
     if log.loss().is_some() {
         resume_log_at(log, position).await?;
     }
+
     Ok(position)
 }
 
-/// Follows the leader, as its heartbeat would make this replica do. In a reverted directory the vote is old too, and would
-/// let the replica vote twice in a term, or follow a leader that was replaced.
+/// Adopts the leader's vote, as a heartbeat would make this replica do. In a reverted directory the stored vote is old
+/// too, and would let the replica vote twice in a term, or follow a leader that was replaced.
 async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), SnapshotFailed> {
     let own = log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(failed)?;
     let is_newer = vote.committed && own.is_none_or(|own| vote > own);
@@ -219,14 +234,14 @@ async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), Snapshot
     write_durably(|done| log.save_vote(codec::encode_vote(&vote), done)).await
 }
 
-/// A durable state covers what the log has lost: the log resumes after it.
+/// Lets the log resume after `position`, where a durable state covers what the log has lost.
 async fn resume_log_at(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
     truncate_conflict(log, position).await?;
     write_durably(|done| log.resolve_loss(position, done)).await
 }
 
-/// Truncates the log where it conflicts with the state. The entry at `position` is committed, so a different one there
-/// never was, nor were the entries after it from an older leader.
+/// Truncates the log where it conflicts with the state. The entry at `position` is committed, so a different entry at
+/// that index never was committed, and neither were the entries after it from an older leader.
 async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
     let bounds = log.bounds();
     let Some(last) = bounds.last else { return Ok(()) };
@@ -235,11 +250,13 @@ async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Resu
     if checked < first || checked > last.index {
         return Ok(());
     }
+
     let records = log.read(checked..checked + 1).map_err(failed)?;
     let fits = |term| if checked == position.index { term == position.term } else { term >= position.term };
     if records.first().is_some_and(|record| fits(record.term)) {
         return Ok(());
     }
+
     tracing::warn!(index = checked, "the log ends with entries that were never committed: truncating them");
     write_durably(|done| log.truncate_after(checked.checked_sub(1), done)).await
 }
@@ -267,6 +284,7 @@ pub(crate) async fn cover(
     if covered >= needed {
         return Ok(());
     }
+
     tracing::info!(applied = applied.index, ends, covered, "the state is ahead of the log");
     let snapshots = Arc::clone(snapshots);
     blocking(move || snapshots.build().map(drop)).await
@@ -295,12 +313,15 @@ mod tests {
         let records = (1..=9).map(|index| LogRecord { index, term: 1 + index / 5, leader: 1, payload: Bytes::new() });
         log.append(records.collect(), Box::new(|_| ()));
         let at = |index, term| Position { index, term, leader: 0 };
+
         for position in [at(4, 1), at(9, 2), at(12, 3)] {
             truncate_conflict(&log, position).await.expect("fits");
             assert_eq!(log.bounds().last.expect("held").index, 9, "{position:?}");
         }
+
         truncate_conflict(&log, at(7, 3)).await.expect("truncated");
         assert_eq!(log.bounds().last.expect("held").index, 6);
+
         // Just after the purged entries: the next entry must not be from an older leader.
         log.purge(at(4, 1), Box::new(|_| ()));
         truncate_conflict(&log, at(4, 2)).await.expect("fits");

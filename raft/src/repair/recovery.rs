@@ -2,7 +2,8 @@
 //! starting a new epoch with given voters from a backup.
 //!
 //! Restoring a backup and recovering from a lost quorum are the same step: the state in a backup becomes the start of a
-//! new membership, and everything committed since is given up. The new epoch refuses replicas of an older one.
+//! new membership, and everything committed since is given up. Each such start is an *epoch*, which refuses replicas of
+//! an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use quilt_proto::{Key, ReplicaId, Revision};
 use quilt_state::{EpochOptions, EpochSummary, Input, Machine, Position, feature};
-use quilt_storage::{Home, HomeError, Identity, LogEngine, Loss, Manifest, RestoreOptions, RocksStore};
+use quilt_storage::{Home, HomeError, Identity, LogEngine, LogPosition, Loss, Manifest, RestoreOptions, RocksStore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec;
@@ -64,26 +65,26 @@ pub struct Findings {
     pub replica: u64,
     pub cluster: String,
     pub epoch: u64,
-    /// Highest term in which it has voted.
+    /// The highest term in which the replica has voted.
     pub term: u64,
-    /// Term of the last entry of its log.
+    /// The term of the last entry of the log.
     pub last_term: u64,
-    /// Index of the last entry of its log.
+    /// The index of the last entry of the log.
     pub last_index: u64,
-    /// Highest index that it knew to be committed; later entries may have been committed too.
+    /// The highest index that the replica knew to be committed; later entries may have been committed too.
     pub committed_index: u64,
-    /// Index applied to its state.
+    /// The last index applied to the state.
     pub applied_index: u64,
-    /// Revision of its state.
+    /// The revision of the state.
     pub revision: u64,
-    /// Members according to its state and log, with their peer addresses.
+    /// The members according to the state and the log, with their peer addresses.
     pub members: BTreeMap<u64, String>,
-    /// The voters among them.
+    /// The voters among the members.
     pub voters: BTreeSet<u64>,
-    /// It has lost its log, and would not vote after a start.
+    /// Whether the replica has lost its log, and would not vote after a start.
     #[serde(default)]
     pub has_lost_log: bool,
-    /// Its history contradicts that of other replicas, and it would not vote after a start.
+    /// Whether the replica's history contradicts that of other replicas, so that it would not vote after a start.
     #[serde(default)]
     pub has_conflict: bool,
 }
@@ -99,10 +100,11 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         bytes if bytes.is_empty() => Membership::default(),
         bytes => codec::decode_membership_at(bytes).map_err(damaged)?.1,
     };
-    let bounds = home.log.bounds();
+
     // A log that has lost entries is of no use here: only what was applied is certain.
-    let held = bounds.last.filter(|_| home.log.loss().is_none());
-    let last = held.map_or((position.term, position.index), |last| (last.term, last.index));
+    let held = last_of_intact_log(home);
+    let (last_term, last_index) = held.map_or((position.term, position.index), |last| (last.term, last.index));
+
     // A membership is in force as soon as it is in the log.
     for_each_entry(home, machine.position().map(|position| position.index), |entry| {
         if let EntryPayload::Membership(newer) = entry.payload {
@@ -110,16 +112,18 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         }
         Ok(())
     })?;
+
     let vote = home.log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(damaged)?;
     let committed = home.log.committed().map(|bytes| codec::decode_log_id(&bytes)).transpose().map_err(damaged)?;
     let conflict = home.snapshots.read_conflict().map_err(HomeError::from)?;
+
     Ok(Findings {
         replica: home.identity().replica,
         cluster: home.identity().cluster.clone(),
         epoch: home.epoch(),
         term: vote.map_or(0, |vote| vote.leader_id.term),
-        last_term: last.0,
-        last_index: last.1,
+        last_term,
+        last_index,
         committed_index: committed.map_or(0, |id| id.index).max(position.index),
         applied_index: position.index,
         revision: machine.horizon().revision.get(),
@@ -153,6 +157,7 @@ impl View {
 pub fn replay(home: &Home) -> Result<u64, RecoveryError> {
     let mut machine = Machine::open(Arc::new(home.state.clone())).map_err(damaged)?;
     let from = machine.position().map(|position| position.index);
+
     let mut inputs = Vec::new();
     let mut applied = 0;
     for_each_entry(home, from, |entry| {
@@ -166,6 +171,7 @@ pub fn replay(home: &Home) -> Result<u64, RecoveryError> {
     if !inputs.is_empty() {
         apply(home, &mut machine, &inputs)?;
     }
+
     home.snapshots.build().map_err(HomeError::from)?;
     Ok(applied)
 }
@@ -177,16 +183,23 @@ fn apply(home: &Home, machine: &mut Machine<RocksStore>, inputs: &[Input]) -> Re
     machine.apply(inputs).map(drop).map_err(damaged)
 }
 
+/// The last position of the log; `None` if it is empty or has lost entries.
+fn last_of_intact_log(home: &Home) -> Option<LogPosition> {
+    let last = home.log.bounds().last?;
+    home.log.loss().is_none().then_some(last)
+}
+
 /// Visits the log entries after an index, or all of them without one. Visits none if the log has lost entries.
 fn for_each_entry(
     home: &Home,
     after: Option<u64>,
     mut visit: impl FnMut(Entry) -> Result<(), RecoveryError>,
 ) -> Result<(), RecoveryError> {
-    let bounds = home.log.bounds();
-    let Some(last) = bounds.last.filter(|_| home.log.loss().is_none()) else { return Ok(()) };
+    let Some(last) = last_of_intact_log(home) else { return Ok(()) };
+
     // The first entry of a log has index 0.
-    let mut next = after.max(bounds.purged.map(|purged| purged.index)).map_or(0, |index| index + 1);
+    let purged = home.log.bounds().purged.map(|purged| purged.index);
+    let mut next = after.max(purged).map_or(0, |index| index + 1);
     while next <= last.index {
         let end = (next + BATCH_ENTRIES).min(last.index + 1);
         for record in home.log.read(next..end).map_err(damaged)? {
@@ -194,6 +207,7 @@ fn for_each_entry(
         }
         next = end;
     }
+
     Ok(())
 }
 
@@ -290,14 +304,17 @@ impl NewEpoch<'_> {
         if self.epoch.backup != fingerprint(backup) {
             return Err(RecoveryError::OtherBackup { epoch: self.epoch });
         }
+
         let epoch = self.epoch.number;
         if epoch <= backup.epoch || epoch <= backup.revision {
             return Err(RecoveryError::Clock { epoch, of_backup: backup.epoch, revision: backup.revision });
         }
+
         let replica = self.identity.replica;
         if !self.voters.contains_key(&ReplicaId(replica)) {
             return Err(RecoveryError::Members(format!("the voters do not include replica {replica} itself")));
         }
+
         Ok(quilt_storage::check_restore(dir, &self.identity, epoch)?)
     }
 }
@@ -310,11 +327,13 @@ impl NewEpoch<'_> {
 pub fn restore(backup: &Path, dir: &Path, new: &NewEpoch<'_>) -> Result<EpochSummary, RecoveryError> {
     let manifest = quilt_storage::inspect_backup(backup).map_err(HomeError::from)?;
     new.check(&manifest, dir)?;
+
     let epoch = new.epoch.number;
     let voters: BTreeSet<u64> = new.voters.keys().map(|id| id.0).collect();
     let nodes: BTreeMap<u64, Node> = new.voters.iter().map(|(id, at)| (id.0, Node::new(at.clone()))).collect();
     let membership = Membership::new(vec![voters], nodes).map_err(|error| RecoveryError::Members(error.to_string()))?;
-    // One above the old index and term, so that neither goes back.
+
+    // The new epoch starts one above the old index and term, so that neither goes back.
     let position = Position { index: manifest.index + 1, term: manifest.term + 1, leader: 0 };
     let id = log_id(position.term, position.index);
     let options = RestoreOptions {
@@ -329,5 +348,6 @@ pub fn restore(backup: &Path, dir: &Path, new: &NewEpoch<'_>) -> Result<EpochSum
         // A vote for no replica: the first election of the new epoch starts the next term.
         vote: codec::encode_vote(&Vote::new(position.term, 0)),
     };
+
     Ok(quilt_storage::restore(backup, dir, &options)?)
 }

@@ -1,17 +1,17 @@
-//! How a replica learns that it was removed: it no longer receives the log, so its peers report the removal in their
-//! ping replies.
+//! [`Removal`]: how a replica learns that it was removed from the membership. It no longer receives the log, so its
+//! peers report the removal in their ping replies.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::base::peer::PingReply;
 use crate::base::types::Metrics;
 
-/// Consecutive rounds of pings, one a second, before the replica accepts it: a new replica is reported as unknown until
-/// every peer has applied its admission.
+/// Consecutive rounds of pings, one a second, before the replica accepts its removal: a new replica is reported as
+/// unknown until every peer has applied its admission.
 const ROUNDS: u32 = 5;
 
 /// The log index of the newest committed membership, 0 for none, and whether `asker` is in it.
-pub(crate) fn known(metrics: &Metrics, applied: u64, asker: u64) -> (u64, bool) {
+pub(crate) fn find_membership(metrics: &Metrics, applied: u64, asker: u64) -> (u64, bool) {
     let membership = &metrics.membership_config;
     match membership.log_id().as_ref().map(|id| id.index).filter(|index| *index <= applied) {
         Some(index) => (index, membership.get_node(&asker).is_some()),
@@ -36,19 +36,27 @@ impl Removal {
     pub(crate) fn record_round(&self, own: u64, replies: &[PingReply]) {
         let informed = replies.iter().filter(|reply| reply.membership_index > 0 && reply.membership_index >= own);
         let members: Vec<bool> = informed.map(|reply| reply.asker_is_member).collect();
+
         if members.contains(&true) {
             self.rounds.store(0, Ordering::Relaxed);
             self.confirmed.store(false, Ordering::Relaxed);
-        } else if !members.is_empty()
-            && self.rounds.fetch_add(1, Ordering::Relaxed) + 1 >= ROUNDS
-            && !self.confirmed.swap(true, Ordering::Relaxed)
-        {
+        } else if !members.is_empty() {
+            let rounds = self.rounds.fetch_add(1, Ordering::Relaxed) + 1;
+            if rounds >= ROUNDS {
+                self.confirm();
+            }
+        }
+    }
+
+    fn confirm(&self) {
+        let was_confirmed = self.confirmed.swap(true, Ordering::Relaxed);
+        if !was_confirmed {
             tracing::error!("{ALARM}");
         }
     }
 }
 
-/// What the operator must know and do.
+/// The alarm of a removed replica.
 pub(crate) const ALARM: &str = "this replica was removed from the control plane: stop it; to use its host again, \
                                 empty the data directory and join with a new replica token";
 
@@ -79,14 +87,16 @@ mod tests {
         assert!(!after(ROUNDS, &[]));
     }
 
-    /// The replica stays removed until a peer that knows better answers.
+    /// The replica stays removed until a peer with a newer membership reports it as a member.
     #[test]
     fn silence_does_not_undo_removal() {
         let removal = Removal::default();
         (0..ROUNDS).for_each(|_| removal.record_round(7, &[reply(8, false)]));
+
         removal.record_round(7, &[]);
         removal.record_round(7, &[reply(6, true)]);
         assert!(removal.is_confirmed());
+
         removal.record_round(7, &[reply(9, true)]);
         assert!(!removal.is_confirmed());
     }

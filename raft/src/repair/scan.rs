@@ -1,5 +1,5 @@
-//! Scans the whole state and log slowly, over and over, and compares the state with the hash that apply maintains, so
-//! that damage on disk is found before the data is needed.
+//! [`Scan`]: scrubs the disk. It reads the whole state and log slowly, over and over, and compares the state with the
+//! hash that apply maintains, so that damage is found before the data is needed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,11 +37,11 @@ impl Default for ScanPace {
 /// Result of the last complete scan.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Scanned {
-    /// When it finished, in milliseconds since the Unix epoch.
+    /// When the scan finished, in milliseconds since the Unix epoch.
     pub finished_ms: u64,
-    /// How long it took.
+    /// How long the scan took.
     pub took_ms: u64,
-    /// Log index of the state when it finished.
+    /// The log index of the state when the scan finished.
     pub applied_index: u64,
     /// Number of rows that were hashed.
     pub rows: u64,
@@ -82,14 +82,16 @@ impl Scan {
         use openraft::Instant as _;
 
         let began = TypeConfig::now();
-        let log_entries = self.log().await?;
+        let log_entries = self.read_log().await?;
+
         for family in [Family::Changes, Family::Expiry, Family::Meta] {
             let mut from = Vec::new();
-            while let Some(next) = self.blocking(move |scan| scan.page(family, &from)).await? {
+            while let Some(next) = self.blocking(move |scan| scan.read_page(family, &from)).await? {
                 from = next;
                 TypeConfig::sleep(self.pace.page_pause).await;
             }
         }
+
         loop {
             let step = self.blocking(|scan| scan.audit.step(&*scan.applied.state().0, scan.pace.page_bytes)).await?;
             self.read.fetch_add(self.pace.page_bytes as u64, Ordering::Relaxed);
@@ -121,11 +123,12 @@ impl Scan {
     }
 
     /// Reads all current log entries, which verifies their checksums. Returns their number.
-    async fn log(&self) -> Result<u64, ApplyError> {
+    async fn read_log(&self) -> Result<u64, ApplyError> {
         let bounds = self.log.bounds();
         let end = bounds.last.map_or(0, |last| last.index + 1);
         let mut next = bounds.purged.map_or(0, |purged| purged.index + 1);
         let mut entries = 0;
+
         while next < end {
             let read =
                 self.blocking(move |scan| Ok(scan.log.read_limited(next..end, scan.pace.page_bytes as u64))).await?;
@@ -137,7 +140,7 @@ impl Scan {
                     next = last.index + 1;
                     entries += records.len() as u64;
                 }
-                // Purged or truncated meanwhile.
+                // Entries were purged or truncated meanwhile.
                 Err(LogError::Missing { first, .. }) if first > next => next = first,
                 Err(LogError::Missing { .. }) => break,
                 Err(error) => {
@@ -147,6 +150,7 @@ impl Scan {
             }
             TypeConfig::sleep(self.pace.page_pause).await;
         }
+
         Ok(entries)
     }
 
@@ -161,7 +165,7 @@ impl Scan {
 
     /// Reads a page of rows that the hash does not cover, which verifies their checksums. Returns the key to continue
     /// at.
-    fn page(&self, family: Family, from: &[u8]) -> Result<Option<Vec<u8>>, ApplyError> {
+    fn read_page(&self, family: Family, from: &[u8]) -> Result<Option<Vec<u8>>, ApplyError> {
         let store = self.applied.state().0;
         let mut bytes = 0;
         let mut next = None;
@@ -173,6 +177,7 @@ impl Scan {
             next = Some([key, &[0]].concat());
             Step::Stop
         })?;
+
         self.read.fetch_add(bytes as u64, Ordering::Relaxed);
         Ok(next)
     }

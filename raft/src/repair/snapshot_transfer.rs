@@ -1,5 +1,8 @@
-//! Transfers a snapshot: the sender announces it with its manifest, the receiver asks for files, receives them in
-//! chunks, and installs the snapshot at the end.
+//! Transfers a snapshot: the sender announces it with its manifest, and the receiver asks for the files that it lacks
+//! and receives them in chunks.
+//!
+//! A leader pushes a snapshot to a lagging follower with [`send`] and [`receive`]. A replica that has lost its state
+//! pulls one from a peer with [`fetch`] and [`offer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +35,7 @@ const CHUNKS_AHEAD: usize = 4;
 pub(crate) enum SendError {
     #[error("{}", .0.message())]
     Status(Box<Status>),
-    /// Reading it here failed.
+    /// Reading the snapshot on this replica failed.
     #[error(transparent)]
     Read(#[from] SnapshotFailed),
     #[error("the peer refused: {0}")]
@@ -59,11 +62,13 @@ pub(crate) async fn send(
 ) -> Result<Vote, SendError> {
     let (parts, outgoing) = mpsc::channel(CHUNKS_AHEAD);
     let header = SnapshotHeader { vote: Some(convert::vote_out(&vote)), manifest: source.manifest() };
-    // The receiving end of the channel is in this function.
+    // This cannot fail: the receiving end of the channel is in this function.
     let _ = parts.send(part(Part::Header(header))).await;
+
     let mut client = connection.snapshots();
     let mut progress = client.install(ReceiverStream::new(outgoing)).await?.into_inner();
     tracing::info!(to = connection.id, bytes = source.bytes(), "sending a snapshot");
+
     while let Some(update) = progress.message().await? {
         connection.note_received();
         match update.progress {
@@ -73,6 +78,7 @@ pub(crate) async fn send(
             None => return Err(SendError::Refused("this release does not know the answer".into())),
         }
     }
+
     Err(SendError::Refused("the transfer ended without an answer".into()))
 }
 
@@ -83,7 +89,7 @@ async fn send_files(
     wanted: SnapshotWanted,
 ) -> Result<(), SendError> {
     for SnapshotWantedFile { file, mut offset } in wanted.files {
-        // The receiver would notice damage too, but would ask for the same file again and again.
+        // Check the file first. The receiver would notice damage too, but would ask for the same file again and again.
         let checked = Arc::clone(source);
         let keeper = Arc::clone(home);
         let number = usize::try_from(file).unwrap_or(usize::MAX);
@@ -95,6 +101,7 @@ async fn send_files(
             }
         })
         .await?;
+
         loop {
             let reading = Arc::clone(source);
             let number = usize::try_from(file).unwrap_or(usize::MAX);
@@ -104,15 +111,18 @@ async fn send_files(
             if length > 0 || offset == 0 {
                 let chunk = SnapshotPiece { file, offset, data };
                 if parts.send(part(Part::Piece(chunk))).await.is_err() {
-                    return Ok(()); // the receiver has ended the call; its answer gives the reason
+                    // The receiver has ended the call; its answer gives the reason.
+                    return Ok(());
                 }
             }
+
             offset += length as u64;
             if length < CHUNK_BYTES {
                 break;
             }
         }
     }
+
     // The receiver may have ended the call here too.
     let _ = parts.send(part(Part::End(true))).await;
     Ok(())
@@ -129,12 +139,14 @@ pub(crate) async fn fetch(
 ) -> Result<Box<dyn SnapshotSink>, SnapshotFailed> {
     let failed = |error: &dyn std::fmt::Display| SnapshotFailed(error.to_string());
     let (asks, outgoing) = mpsc::channel(2);
-    // The receiving end of the channel is in this function, and has room for both messages.
+    // This cannot fail: the receiving end of the channel is in this function, and has room for both messages.
     let _ = asks.send(SnapshotAsk { ask: Some(Ask::Index(index)) }).await;
+
     let mut client = connection.snapshots();
     let called = TypeConfig::timeout(STEP_TIMEOUT, client.fetch(ReceiverStream::new(outgoing))).await;
     let called = called.map_err(|late| failed(&late))?;
     let mut parts = called.map_err(|status| failed(&status.message()))?.into_inner();
+
     let mut sink: Option<Box<dyn SnapshotSink>> = None;
     loop {
         let next = TypeConfig::timeout(STEP_TIMEOUT, parts.message()).await.map_err(|late| failed(&late))?;
@@ -179,10 +191,12 @@ pub(crate) async fn offer(
             }
         }
     });
+
     let sent = send_state(home, &mut asks, &inner).await;
     drop(inner);
-    // Finishes once all parts are sent.
+    // The task finishes once all parts are sent.
     let _ = wrapping.await;
+
     if let Err(error) = sent {
         tracing::warn!(%error, "could not send this replica's state to a peer");
         // The peer may have disconnected.
@@ -199,6 +213,7 @@ async fn send_state(
     let Some(Ask::Index(index)) = first else {
         return Err(SendError::Refused("a request for a state must start with a log index".into()));
     };
+
     let source = {
         let home = Arc::clone(&home);
         home.allow_pauses(Duration::ZERO);
@@ -210,14 +225,17 @@ async fn send_state(
             "the state here ends at log entry {covered}, but must reach entry {index}"
         )));
     }
+
     tracing::info!(
         bytes = source.bytes(),
         index = covered,
         "sending this replica's state to a peer that has lost its own"
     );
+
     let header = SnapshotHeader { vote: None, manifest: source.manifest() };
     // If the peer has disconnected, the next read shows that.
     let _ = parts.send(part(Part::Header(header))).await;
+
     match asks.next().await.transpose()?.and_then(|next| next.ask) {
         Some(Ask::Wanted(wanted)) => send_files(parts, &source, &home, wanted).await,
         _ => Err(SendError::Refused("the transfer ended before any files were requested".into())),
@@ -243,6 +261,7 @@ pub(crate) async fn receive(
             Progress::Failed(error.to_string())
         }
     };
+
     // The sender may have disconnected.
     let _ = progress.send(Ok(SnapshotProgress { progress: Some(last) })).await;
 }
@@ -258,11 +277,13 @@ async fn receive_and_install(
         return Err(SendError::Refused("a snapshot must start with its header".into()));
     };
     let vote = convert::vote_in(header.vote);
+
     let mut sink = blocking(move || home.receive(&header.manifest)).await?;
     let wanted = sink.wanted()?.into_iter().map(wanted_out).collect();
     let wanted = Progress::Wanted(SnapshotWanted { files: wanted });
     // The sender may have disconnected; the next read shows that.
     let _ = progress.send(Ok(SnapshotProgress { progress: Some(wanted) })).await;
+
     loop {
         match parts.next().await.transpose()?.and_then(|next| next.part) {
             Some(Part::Piece(piece)) => {
@@ -279,12 +300,14 @@ async fn receive_and_install(
             }
         }
     }
-    // Verified before anything relies on it, and before readers have to wait for its installation.
+
+    // Verify the snapshot before anything relies on it, and before readers have to wait for its installation.
     sink = blocking(move || {
         sink.verify()?;
         Ok(sink)
     })
     .await?;
+
     let meta = state_machine::meta(sink.position(), &sink.membership());
     let meta = meta.map_err(|error| SnapshotFailed(error.to_string()))?;
     // openraft answers once all that the snapshot covers is durable here, or else with a higher vote.

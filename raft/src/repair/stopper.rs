@@ -1,4 +1,4 @@
-//! [`Stopper`]: stops a replica, once, for a reason.
+//! [`Stopper`]: stops a replica and records the reason.
 
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ impl Stopper {
             }
             first
         });
+
         self.requests.stop();
         self.hub.stop();
         self.reads.stop();

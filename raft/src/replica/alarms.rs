@@ -1,4 +1,4 @@
-//! The alarms in a replica's status.
+//! Collects the alarms in a replica's status: one sentence for each condition that needs an operator's attention.
 
 use std::time::Duration;
 
@@ -26,22 +26,26 @@ impl Replica {
                  and the right --peer-advertise"
             )
         });
+
         let mut clocks = inner.peers.wall_clocks();
         clocks.push(WallClock { id: inner.options.id, ahead_ms: 0 });
+
         let slow = members.iter().filter(|member| member.disk_is_slow == Some(true)).map(|member| {
             let id = member.id;
             let ms = member.log_sync_us.unwrap_or(0) / 1_000;
             format!("the disk of replica {id} is slow: a sync of its log takes {ms} ms")
         });
-        let of_state = inner.alarms.lock().clone();
+
+        let state_differences = inner.alarms.lock().clone();
         let lost_logs = inner.peers.all().into_iter().filter(|peer| peer.has_lost_log());
+        let removed = if inner.removal.is_confirmed() { vec![removal::ALARM.to_owned()] } else { Vec::new() };
 
         [
             ("conflict", self.describe_conflicts()),
             ("lost_log", lost_logs.map(|peer| describe_lost_log(peer.id)).collect()),
             ("link_slow", members.iter().filter_map(|member| describe_slow_link(self.id(), member)).collect()),
-            ("state", of_state),
-            ("removed", Vec::from_iter(inner.removal.is_confirmed().then(|| removal::ALARM.to_owned()))),
+            ("state", state_differences),
+            ("removed", removed),
             ("epoch", inner.peers.other_epochs.alarms(inner.options.id.0, inner.options.epoch)),
             ("unreached", unreached.collect()),
             ("link", inner.peers.broken_links.alarms()),
@@ -54,6 +58,7 @@ impl Replica {
         ]
     }
 
+    /// Describes each replica, this one included, that has acknowledged writes which the others have lost.
     pub(super) fn describe_conflicts(&self) -> Vec<String> {
         let peers = &self.inner.peers;
         let own = peers.conflict.get().map(|conflict| (self.id().0, conflict.clone()));
@@ -70,5 +75,6 @@ fn describe_slow_link(from: ReplicaId, to: &Member) -> Option<String> {
         let bits = to.bits_per_second.filter(|bits| *bits < SLOW_BITS_PER_SECOND)?;
         format!("it carries {} kbit/s, and at least 3 Mbit/s are needed", bits / 1_000)
     };
+
     Some(format!("the link from replica {from} to replica {} is slow: {what}", to.id))
 }

@@ -37,7 +37,7 @@ use crate::state::history::Written;
 use crate::state::hub::Hub;
 use crate::transport::{self, Dialer, Peers, Tls, TransportOptions};
 
-fn storage(error: impl Display) -> OpenError {
+fn storage_error(error: impl Display) -> OpenError {
     OpenError::Storage(error.to_string())
 }
 
@@ -52,17 +52,19 @@ pub(super) async fn assemble(
     let control = threads.control();
     let config = settings::config(&options.cluster, options.timing)?;
     let (peers, listening) = connect(&options, transport, &threads)?;
-    if let Some(conflict) = snapshots.read_conflict().map_err(storage)? {
+    if let Some(conflict) = snapshots.read_conflict().map_err(storage_error)? {
         tracing::error!("{}", crate::repair::log_guard::describe_conflict(id, &conflict));
         peers.conflict.get_or_init(|| conflict);
     }
 
+    // The data is repaired before Raft opens it.
     let configured = options.peers.iter().map(|(id, address)| (id.0, address.clone())).collect();
     let repaired = rebuild::repair(id, &configured, &peers, &log, &snapshots, &store).await?;
-    let machine: Machine<dyn Store> = Machine::open(Arc::clone(&store)).map_err(storage)?;
+    let machine: Machine<dyn Store> = Machine::open(Arc::clone(&store)).map_err(storage_error)?;
     feature::check(machine.feature_level(), options.feature_level)?;
-    rebuild::cover(&machine, &*log, &snapshots).await.map_err(storage)?;
+    rebuild::cover(&machine, &*log, &snapshots).await.map_err(storage_error)?;
 
+    // The applied state, and the parts that apply notifies.
     let horizon = machine.horizon();
     let term = machine.position().unwrap_or_default().term;
     let clock = Arc::new(Clock::new(horizon.cluster_time_ms));
@@ -82,6 +84,7 @@ pub(super) async fn assemble(
     };
     let state_machine = StateMachine::new(machine, Arc::clone(&snapshots), listeners);
 
+    // openraft, on top of the network, the log and the state machine.
     let disk = Arc::new(Disk::default());
     let outgoing = Arc::new(OutgoingSnapshots::default());
     let delays = Arc::new(Delays::new(options.timing));
@@ -97,8 +100,9 @@ pub(super) async fn assemble(
         outgoing: Arc::clone(&outgoing),
     };
     let log_store = LogStore::new(Arc::clone(&log), Arc::clone(&disk));
-    let raft: Raft = Raft::new(id, Arc::new(config), network, log_store, state_machine).await.map_err(storage)?;
+    let raft: Raft = Raft::new(id, Arc::new(config), network, log_store, state_machine).await.map_err(storage_error)?;
 
+    // The parts that send to the leader, or work on it.
     let leadership = watch::Sender::new(Leadership::Follower);
     let destination = watch::Sender::new(Destination::default());
     let health = Arc::new(Health::new(if options.checks_contact { Contact::Starting } else { Contact::Held }));
@@ -125,6 +129,7 @@ pub(super) async fn assemble(
         space: disk.space.clone(),
         outgoing,
     };
+
     let pools = quilt_shares::Pools::default();
     let inner = Inner {
         queue_pools: QueuePools::open(&pools),
@@ -164,6 +169,7 @@ pub(super) async fn assemble(
         control,
         options,
     };
+
     let wiring = Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening };
     tasks::start(&inner, wiring);
     Ok(inner)
@@ -178,6 +184,7 @@ fn connect(
     let Some(TransportOptions { listener, identity }) = transport else { return Ok((Arc::default(), None)) };
     transport::make_ready(&listener).map_err(OpenError::Listen)?;
     let tls = Arc::new(Tls::new(options.id, identity)?);
+
     let apart = threads.apart();
     let (resets, reset) = mpsc::unbounded_channel();
     let dialer = Dialer {

@@ -1,4 +1,4 @@
-//! [`Decision`]: the outcome of a transaction for the layers above.
+//! [`Decision`]: the outcome of a transaction, as its proposer sees it.
 
 use bytes::Bytes;
 use quilt_proto::{Outcome, Revision, outcome};
@@ -14,7 +14,7 @@ pub enum Decision {
         first: Revision,
         /// Revision of the last operation, at which the state contains the whole transaction.
         last: Revision,
-        /// One for each delete-range, in order.
+        /// The progress of each delete-range, in order.
         ranges: Vec<DeletedRange>,
     },
     /// A compare failed, and nothing was changed.
@@ -35,12 +35,12 @@ pub struct DeletedRange {
 }
 
 impl Decision {
-    pub(super) fn of(outcome: Outcome) -> Result<Self, ProposeError> {
+    pub(super) fn from_outcome(outcome: Outcome) -> Result<Self, ProposeError> {
         match outcome.result {
             Some(outcome::Result::Applied(applied)) => Ok(Self::Applied {
                 first: Revision::new(applied.first_revision),
                 last: Revision::new(applied.last_revision),
-                ranges: applied.ranges.into_iter().map(DeletedRange::of).collect(),
+                ranges: applied.ranges.into_iter().map(DeletedRange::from_message).collect(),
             }),
             Some(outcome::Result::Rejected(rejected)) => Ok(Self::Rejected {
                 compare: usize::try_from(rejected.compare).unwrap_or(usize::MAX),
@@ -55,7 +55,7 @@ impl Decision {
 }
 
 impl DeletedRange {
-    fn of(range: quilt_proto::state::DeletedRange) -> Self {
+    fn from_message(range: quilt_proto::state::DeletedRange) -> Self {
         Self { deleted: range.deleted, next: Some(range.next).filter(|next| !next.is_empty()) }
     }
 }

@@ -1,4 +1,5 @@
-//! Typed requests to services of the leader: what [`Replica::serve`] and [`Replica::ask_leader`] do with bytes.
+//! Typed requests to services of the leader. They are encoded here, and travel as bytes through [`Replica::serve`] and
+//! [`Replica::ask_leader`].
 
 use std::future::ready;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::base::error::AskError;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Offers the service for requests of type `Q`. To be registered on every replica; only the leader's is asked.
+    /// Registers the service for requests of type `Q`. Register it on every replica; only the leader's handler gets
+    /// requests.
     pub fn serve_requests<Q, F>(&self, answer: impl Fn(Q) -> F + Send + Sync + 'static)
     where
         Q: LeaderRequest + 'static,
@@ -25,7 +27,7 @@ impl Replica {
         self.serve(Q::SERVICE, Arc::new(handler));
     }
 
-    /// Has the leader's service for requests of type `Q` answer one.
+    /// Sends a request to the leader's service for its type, and returns the reply.
     ///
     /// # Errors
     /// See [`AskError`].
@@ -34,7 +36,8 @@ impl Replica {
         request: &Q,
         deadline: Duration,
     ) -> Result<Q::Reply, AskError> {
-        // Boxed: it takes 8 KiB, and most callers, such as a request within its budget, never get here.
+        // The future is boxed because it takes 8 KiB, and most callers, such as a request within its budget, never get
+        // here.
         let reply = Box::pin(self.ask_leader(Q::SERVICE, encode(request), deadline)).await?;
         decode(&reply).map_err(|error| AskError::Failed(format!("malformed reply of service {}: {error}", Q::SERVICE)))
     }

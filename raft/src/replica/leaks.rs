@@ -1,4 +1,4 @@
-//! Shows that requests leave nothing in memory, whatever happens to their callers and to the leaders.
+//! Tests that requests leave nothing in memory, whatever happens to their callers and to the leaders.
 
 use std::net::TcpListener;
 
@@ -12,10 +12,10 @@ use crate::transport::authority::Authority;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Outcomes that the state may keep for an idle session: the last row of them.
+/// The most outcomes that the state may keep for an idle session, which has only its last row of outcomes left.
 const IDLE_OUTCOMES_MAX: usize = 128;
 
-/// Three replicas with data in memory that talk over real connections.
+/// Starts three replicas with data in memory that talk over real connections.
 pub(super) async fn trio() -> Vec<Replica> {
     let authority = Authority::new();
     let mut replicas = Vec::new();
@@ -27,6 +27,7 @@ pub(super) async fn trio() -> Vec<Replica> {
         let transport = TransportOptions { listener, identity: authority.identity(id) };
         replicas.push(Replica::open(options, Parts::memory(), Some(transport)).await.expect("opens"));
     }
+
     replicas[0].admin().initialize(members).await.expect("initialized");
     for replica in &replicas {
         replica.ready().wait_for(|ready| *ready).await.expect("becomes ready");
@@ -67,6 +68,7 @@ async fn traffic(replica: &Replica, round: &str, count: usize) {
             );
         }
     }
+
     while kept.join_next().await.is_some() {}
 }
 
@@ -86,6 +88,7 @@ fn remembered(replica: &Replica) -> BTreeMap<u64, usize> {
         }
         Step::Next
     });
+
     read.expect("readable");
     found
 }
@@ -113,6 +116,7 @@ async fn a_stopped_replica_releases_its_data() {
     let replica = Replica::open(options, parts, None).await.expect("opens");
     replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("initialized");
     replica.ready().wait_for(|ready| *ready).await.expect("becomes ready");
+
     let held = replica.clone();
     replica.serve(
         "held",
@@ -121,9 +125,12 @@ async fn a_stopped_replica_releases_its_data() {
             Box::pin(async move { held.ask_leader("none", body, DEADLINE).await.map_err(|error| error.to_string()) })
         }),
     );
+
     replica.shutdown().await;
     drop(replica);
-    assert_eq!((log.strong_count(), store.strong_count()), (0, 0), "handles of the log and of the store");
+
+    assert_eq!(log.strong_count(), 0, "handles of the log");
+    assert_eq!(store.strong_count(), 0, "handles of the store");
 }
 
 /// Thousands of writes go through every replica, most of them forwarded, half of them by callers that give up, during a
@@ -135,6 +142,7 @@ async fn forwarded_writes_leave_nothing_in_memory() {
     for replica in &replicas {
         traffic(replica, &format!("calm-{}", replica.id()), 700).await;
     }
+
     let first = leader(&replicas).await;
     let busy = replicas.clone();
     let writing = TypeConfig::spawn(async move {
@@ -143,6 +151,7 @@ async fn forwarded_writes_leave_nothing_in_memory() {
         }))
         .await
     });
+
     let to = replicas[(first + 1) % 3].id();
     // This may be refused because leadership has moved already, which is just as good.
     let _ = replicas[first].admin().transfer_leadership(Some(to)).await;
@@ -156,7 +165,10 @@ async fn forwarded_writes_leave_nothing_in_memory() {
         }))
         .await
     });
-    TypeConfig::sleep(Duration::from_millis(20)).await;
+    // The leader stops while it has writes in flight.
+    while lost.inner.proposer.known() == 0 && !writing.is_finished() {
+        TypeConfig::sleep(Duration::from_millis(1)).await;
+    }
     lost.shutdown().await;
     assert_eq!(lost.inner.requests.open(), 0, "a stopped replica has answered all requests");
     drop(lost);
@@ -171,12 +183,14 @@ async fn forwarded_writes_leave_nothing_in_memory() {
     if TypeConfig::timeout(DEADLINE, empty).await.is_err() {
         panic!("not empty: {:?}", replicas.iter().map(kept).collect::<Vec<_>>());
     }
+
     // The next write of each session acknowledges all outcomes before it.
     for round in 0..3 {
         for replica in &replicas {
             traffic(replica, &format!("after-{round}-{}", replica.id()), 1).await;
         }
     }
+
     for replica in &replicas {
         let session = replica.inner.requests.session().borrow().expect("registered");
         let remembered = remembered(replica);
@@ -184,6 +198,7 @@ async fn forwarded_writes_leave_nothing_in_memory() {
         let own = remembered[&session];
         assert!(own <= IDLE_OUTCOMES_MAX, "{own} outcomes are remembered");
     }
+
     for replica in &replicas {
         replica.shutdown().await;
     }

@@ -13,7 +13,7 @@ use crate::repair::rebuild::Repaired;
 use crate::replica::status::Status;
 
 impl Replica {
-    /// Returns the bytes in each of its caches, by the name that the metrics give it.
+    /// Returns the bytes in each of the replica's caches, by the name that the metrics give the cache.
     #[must_use]
     pub fn measure_caches(&self) -> [(&'static str, u64); 2] {
         [
@@ -22,7 +22,7 @@ impl Replica {
         ]
     }
 
-    /// Registers what its [`Status`] does not have.
+    /// Registers the metrics whose values are not in the [`Status`].
     pub fn register_metrics(&self, registry: &mut Registry) {
         let statistics = &self.inner.applied.statistics;
         for (latency, name, help) in [
@@ -32,8 +32,10 @@ impl Replica {
         ] {
             registry.register(name, help, latency.0.clone());
         }
+
         let changes = ConstCounter::new(statistics.leader_changes.load(Ordering::Relaxed));
         registry.register("quiltd_raft_leader_changes", "New leaders that this replica has seen", changes);
+
         if let Some((free, size)) = self.inner.disk.space.last_measured() {
             registry.register("quiltd_disk_free_bytes", "Free space for the data directory", ConstGauge::new(free));
             registry.register(
@@ -64,6 +66,7 @@ impl Status {
                 silence.get_or_create(&labels).set(Duration::from_millis(ms).as_secs_f64());
             }
         }
+
         registry.register("quiltd_raft_peer_lag_entries", "Log entries of this leader that a peer lacks", lag);
         registry.register("quiltd_raft_peer_last_contact_seconds", "Time since the last message of a peer", silence);
         registry.register("quiltd_raft_peer_round_trip_seconds", "Round trip to a peer; 0 if unknown", round_trip);
@@ -74,6 +77,7 @@ impl Status {
     /// Registers the values of this status. `now_ms` is wall time.
     pub fn register_metrics(&self, registry: &mut Registry, now_ms: u64) {
         self.register_peers(registry);
+
         let mut gauge = |name: &str, value: u64, help: &str| registry.register(name, help, ConstGauge::new(value));
         let leads = self.leader == Some(self.id);
         let has_leader = self.contact.has_leader();
@@ -82,6 +86,7 @@ impl Status {
         gauge("quiltd_raft_has_leader", has_leader.into(), help);
         let help = "How many more voters may fail before writes stop";
         gauge("quiltd_raft_failures_tolerated", self.failures_tolerated, help);
+
         gauge("quiltd_raft_term", self.term, "Current term");
         gauge("quiltd_raft_applied_index", self.applied_index, "Index of the last applied log entry");
         gauge("quiltd_raft_committed_index", self.committed_index, "Index of the last log entry known to be committed");
@@ -91,8 +96,10 @@ impl Status {
         gauge("quiltd_revision", self.revision, "Newest applied revision");
         let help = "Oldest revision at which every cluster can be read and watched";
         gauge("quiltd_history_floor_revision", self.history.floor, help);
+
         let is_damaged = self.error.as_ref().is_some_and(|error| error.contains("damaged"));
         gauge("quiltd_damage_found", is_damaged.into(), "Whether the replica has stopped because of corrupt data");
+
         if let Some(pass) = &self.scanned {
             let age = now_ms.saturating_sub(pass.finished_ms) / 1_000;
             gauge("quiltd_scan_last_pass_age_seconds", age, "Time since the last complete integrity scan");

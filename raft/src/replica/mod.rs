@@ -1,4 +1,12 @@
-//! [`Replica`]: the interface of this crate for the layers above.
+//! [`Replica`]: the handle through which the other crates write, read and watch the replicated state.
+//!
+//! - [`options`], [`assemble`] and [`tasks`]: open a replica, connect its parts and start its tasks.
+//! - [`decision`]: the result of a write. [`shares`]: the pools that limit each tenant's work.
+//! - [`status`], [`alarms`] and `metrics`: what a replica reports about itself.
+//! - [`admin`]: changes to the control plane itself.
+//! - [`leader_request`] and [`while_leading`]: services and work that run on the leader.
+//!
+//! The other files are tests that need the internals of a whole replica.
 
 pub(crate) mod admin;
 mod alarms;
@@ -83,13 +91,14 @@ pub use options::Options;
 const EXPIRY_MARGIN_MS: u64 = 500;
 /// Deadline of a controller's fenced write; the log still decides its outcome.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10);
-/// A leader that has sent a message within this time is at work.
+/// A leader that has sent a message within this time counts as working.
 const LED_WITHIN: Duration = Duration::from_millis(500);
 /// How long a background write may wait to be proposed.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request waits for contact that was lost. Without any wait, a loop that retries would spin.
 const CONTACT_WAIT: Duration = Duration::from_millis(100);
 
+/// The parts of a replica, shared by all clones of its handle.
 struct Inner {
     options: Options,
     raft: Raft,
@@ -108,10 +117,12 @@ struct Inner {
     membership: Arc<Membership>,
     disk: Arc<Disk>,
     lease: Arc<Lease>,
+    /// The description that peers show in their status.
     about: Arc<RwLock<Bytes>>,
     scanned: Arc<parking_lot::Mutex<Option<Scanned>>>,
     scanned_bytes: Arc<std::sync::atomic::AtomicU64>,
     repaired: Vec<Repaired>,
+    /// The alarms about state hashes that differ between replicas.
     alarms: Arc<parking_lot::Mutex<Vec<String>>>,
     removal: Arc<Removal>,
     tls: Option<Arc<Tls>>,
@@ -122,6 +133,7 @@ struct Inner {
     health: Arc<Health>,
     stopper: Stopper,
     threads: parking_lot::Mutex<Option<Threads>>,
+    /// The runtime of the Raft thread.
     control: Handle,
     pools: Pools,
     queue_pools: QueuePools,
@@ -142,8 +154,8 @@ impl std::fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// A control plane of one replica that keeps everything in memory. It runs the same code as any other, for tests of
-    /// the layers above, and is ready for reads and writes when this returns.
+    /// Starts a control plane of one replica that keeps everything in memory, for the tests of other crates. It runs
+    /// the same code as any other replica, and is ready for reads and writes when this returns.
     ///
     /// # Panics
     /// When the operating system cannot start threads.
@@ -152,6 +164,7 @@ impl Replica {
         let replica = Self::open(options, Parts::memory(), None).await.expect("memory storage opens");
         let members = BTreeMap::from([(id, String::new())]);
         replica.admin().initialize(members).await.expect("a replica without data can be initialized");
+
         let mut session = replica.inner.requests.session();
         session.wait_for(Option::is_some).await.expect("the replica was just started");
         let mut ready = replica.inner.reads.ready();
@@ -159,6 +172,7 @@ impl Replica {
         let mut applied = replica.inner.applied.watch();
         let level = |mark: &Mark| mark.feature_level == replica.inner.options.feature_level;
         applied.wait_for(level).await.expect("the replica was just started");
+
         replica
     }
 
@@ -212,6 +226,7 @@ impl Replica {
         if self.inner.leadership.borrow().held() != Some(leader) {
             return Err(ProposeError::NotLeader);
         }
+
         self.request(txn, LOCAL_DEADLINE, Some(leader)).await
     }
 
@@ -219,9 +234,9 @@ impl Replica {
     /// writes, has a rate limit, and is not retried when the leadership ends. Returns once it is applied.
     ///
     /// # Errors
-    /// See [`ProposeError`]; [`ProposeError::Exceeded`] when its tenant has too many of them.
+    /// See [`ProposeError`]; [`ProposeError::Exceeded`] when the tenant has too many background writes.
     pub async fn propose_background(&self, leader: LeaderId, mut txn: Txn) -> Result<(), ProposeError> {
-        // A write that is still queued by then has lost its use.
+        // A write that is still queued after the timeout is of no use any more.
         txn.expires_at_ms = self.inner.clock.now_ms().saturating_add(millis(BACKGROUND_TIMEOUT));
         let holder = self.find_holder_of_write(&txn);
         let admitted = self.inner.queue_pools.admit_background(&holder, txn.encoded_len(), BACKGROUND_TIMEOUT);
@@ -236,6 +251,7 @@ impl Replica {
         }
     }
 
+    /// Sends a transaction to the leader and awaits its outcome. With a `fence`, only that leadership may append it.
     async fn request(&self, txn: Txn, deadline: Duration, fence: Option<LeaderId>) -> Result<Decision, ProposeError> {
         use openraft::Instant as _;
 
@@ -267,8 +283,9 @@ impl Replica {
         let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
         let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?.await;
         self.inner.applied.statistics.commit.observe_since(began);
+
         match answer {
-            Ok(RequestResult::Outcome(outcome)) => Decision::of(outcome),
+            Ok(RequestResult::Outcome(outcome)) => Decision::from_outcome(outcome),
             Ok(RequestResult::NotApplied) => Err(ProposeError::NotApplied),
             Ok(RequestResult::NotLeader) => Err(ProposeError::NotLeader),
             Ok(RequestResult::Overloaded(limit)) => Err(ProposeError::Overloaded { limit }),
@@ -316,9 +333,9 @@ impl Replica {
                         inner.queue_pools.admit_read(&allowance::holder().unwrap_or_else(Holder::operators))?;
                     inner.reads.linearize(deadline).await?;
                 }
-                Consistency::Stale => self.caught_up_once(deadline).await?,
+                Consistency::Stale => self.wait_until_ready(deadline).await?,
                 Consistency::AtLeast(revision) => {
-                    self.caught_up_once(deadline).await?;
+                    self.wait_until_ready(deadline).await?;
                     let mut applied = inner.applied.watch();
                     let reached = async { applied.wait_for(|mark| mark.revision >= revision).await.map(drop) };
                     match TypeConfig::timeout(deadline, reached).await {
@@ -330,6 +347,7 @@ impl Replica {
             }
             Ok(View::newest(&inner.applied))
         };
+
         self.unless_stopped(reading).await.unwrap_or(Err(ReadError::Stopped))
     }
 
@@ -340,8 +358,8 @@ impl Replica {
         View::newest(&self.inner.applied)
     }
 
-    /// A restarted replica serves no reads, not even stale ones, before its first linearizable read.
-    async fn caught_up_once(&self, deadline: Duration) -> Result<(), ReadError> {
+    /// Waits for the first linearizable read, before which a restarted replica serves no reads, not even stale ones.
+    async fn wait_until_ready(&self, deadline: Duration) -> Result<(), ReadError> {
         let mut ready = self.inner.reads.ready();
         if *ready.borrow() {
             return Ok(());
@@ -349,6 +367,7 @@ impl Replica {
         if self.is_cut_off().await {
             return Err(ReadError::NoLeader);
         }
+
         let ready = async { ready.wait_for(|ready| *ready).await.map(drop) };
         match TypeConfig::timeout(deadline, ready).await {
             Ok(Ok(())) => Ok(()),
@@ -369,7 +388,7 @@ impl Replica {
         *self.inner.contact.borrow()
     }
 
-    /// False once this replica has [lost contact](Contact::Lost): what needs a leader fails at once then.
+    /// False once this replica has [lost contact](Contact::Lost). Every call that needs a leader then fails at once.
     #[must_use]
     pub fn has_contact(&self) -> bool {
         !self.contact().is_cut_off()
@@ -390,25 +409,27 @@ impl Replica {
         if self.has_contact() {
             return false;
         }
+
         let mut contact = self.inner.contact.clone();
         let returned = async move { contact.wait_for(|contact| !contact.is_cut_off()).await.map(drop) };
-        // Boxed, so that the future of every request does not have room for it.
+        // The timeout is boxed, so that the future of every request does not have room for it.
         Box::pin(TypeConfig::timeout(CONTACT_WAIT, returned)).await.is_err()
     }
 
-    /// Every change under `prefix` after revision `from`, in order, each once.
+    /// Watches every change under `prefix` after revision `from`, in order, each once.
     #[must_use]
     pub fn watch(&self, prefix: KeyPrefix, from: Revision) -> EventStream {
         self.inner.hub.watch(prefix, from)
     }
 
-    /// Every change after revision `from` to records of one resource that carry `tag` or have just lost it.
+    /// Watches every change after revision `from` to records of one resource that carry `tag` or have just lost it.
     #[must_use]
     pub fn watch_tag(&self, resource: KeyPrefix, tag: Bytes, from: Revision) -> EventStream {
         self.inner.hub.watch_tag(resource, tag, from)
     }
 
-    /// Asks the peers for current reports, and waits up to `timeout`. Otherwise those in the status are a second old.
+    /// Asks the peers for current reports, and waits up to `timeout`. Without this call, the reports in the status are
+    /// up to a second old.
     pub async fn refresh_reports(&self, timeout: Duration) {
         let peers = Arc::clone(&self.inner.peers);
         let pings = self.on_runtime(async move {
@@ -425,6 +446,7 @@ impl Replica {
         let inner = &self.inner;
         let metrics = inner.raft.metrics().borrow_watched().clone();
         let mark = inner.applied.mark();
+
         let own = || PeerReport {
             term: mark.term,
             applied_index: mark.index,
@@ -442,16 +464,21 @@ impl Replica {
         };
         let report = |id| if id == inner.options.id.0 { Some(own()) } else { inner.peers.report(id) };
         let (members, failures_tolerated) = status::members(&metrics, &inner.peers, report);
-        let feature_level = FeatureLevels::of(mark.feature_level, &members);
+        let feature_level = FeatureLevels::new(mark.feature_level, &members);
+
         let error = inner.stopper.reason();
         let removed = inner.removal.is_confirmed();
-        // Copied out here: a borrow inside the struct would last to its end, and a second one would wait behind a writer.
-        let (leadership, ready) = (*inner.leadership.borrow(), *inner.reads.ready().borrow());
+
+        // These values are copied out first: a borrow inside the struct would last to its end, and a second borrow
+        // would wait behind a writer.
+        let leadership = *inner.leadership.borrow();
+        let ready = *inner.reads.ready().borrow();
         let contact = self.contact();
-        let leader = status::leader(&metrics)
-            .filter(|_| !removed && contact.has_leader() && inner.peers.conflict.get().is_none())
-            .map(ReplicaId);
+
+        let can_reach_leader = !removed && contact.has_leader() && inner.peers.conflict.get().is_none();
+        let leader = if can_reach_leader { status::leader(&metrics).map(ReplicaId) } else { None };
         let alarms = self.alarms(&members, leadership);
+
         Status {
             id: inner.options.id,
             cluster: inner.options.cluster.clone(),
@@ -469,7 +496,7 @@ impl Replica {
             purged_index: metrics.purged.as_ref().map(|id| id.index),
             log_bytes: inner.log.bytes(),
             revision: mark.revision.get(),
-            history: History::of(&inner.applied.horizon()),
+            history: History::from_horizon(&inner.applied.horizon()),
             state_hash: format!("{:016x}{:016x}", mark.hash.0, mark.hash.1),
             cluster_time_ms: self.cluster_time_ms(),
             quorum_acknowledged_ms: status::quorum_acknowledged_ms(&metrics),
@@ -527,14 +554,14 @@ impl Replica {
         *self.inner.about.write() = about.into();
     }
 
-    /// This replica's leadership, gained and lost.
+    /// Subscribes to this replica's leadership, which changes when it is gained or lost.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// Whether a leader was at work within the last half second, as far as this replica knows. If so, a request that
-    /// needs one is worth waiting for.
+    /// Whether a leader was working within the last half second, as far as this replica knows. If so, a request that
+    /// needs a leader is worth waiting for.
     #[must_use]
     pub fn is_led(&self) -> bool {
         use openraft::async_runtime::watch::WatchReceiver as _;
@@ -542,6 +569,7 @@ impl Replica {
         if self.inner.leadership.borrow().held().is_some() {
             return true;
         }
+
         let leader = self.inner.raft.server_metrics().borrow_watched().current_leader;
         let Some(leader) = leader else { return false };
         let limit = self.inner.peers.link(leader).extend_timeout(LED_WITHIN);
@@ -560,8 +588,8 @@ impl Replica {
         self.inner.applied.wall_time.now_ms()
     }
 
-    /// Registers a service that keeps its state in the leader's memory. Register it on every replica; requests go to
-    /// the leader's.
+    /// Registers a service that keeps its state in the leader's memory. Register it on every replica; only the leader's
+    /// handler gets requests.
     pub fn serve(&self, service: &'static str, handler: Handler) {
         self.inner.services.register(service, handler);
     }
@@ -592,6 +620,7 @@ impl Replica {
         if self.is_cut_off().await {
             return Err(AskError::NoLeader);
         }
+
         let _stage = Stage::Forward.enter();
         let asking = self.inner.services.ask(service, request, deadline);
         self.unless_stopped(asking).await.unwrap_or(Err(AskError::Stopped))
@@ -608,7 +637,7 @@ impl Replica {
         }
     }
 
-    /// Changes to the control plane itself.
+    /// Returns the handle for changes to the control plane itself.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin { replica: self.clone() }
@@ -629,8 +658,10 @@ impl Replica {
         inner.stopper.stop("shut down");
         inner.services.clear();
         if ended.await.is_err() {
-            return; // the runtime has ended: another call has shut the replica down
+            // The runtime has ended: another call has shut the replica down.
+            return;
         }
+
         let store = Arc::clone(&inner.store);
         let threads = inner.threads.lock().take();
         let last = TypeConfig::spawn_blocking(move || {
@@ -669,8 +700,8 @@ impl Replica {
     /// Runs a future on the replica's own runtime; an error means that the runtime has ended.
     pub(crate) fn on_runtime<T: Send + 'static>(
         &self,
-        what: impl Future<Output = T> + Send + 'static,
+        work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        self.inner.control.spawn(what)
+        self.inner.control.spawn(work)
     }
 }

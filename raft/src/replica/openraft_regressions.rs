@@ -6,7 +6,7 @@
 //! - #1892: also by openraft's own suite, in `storage_suite`.
 //! - #1960: `tests/raft/memory.rs`.
 //! - Answers from before a follower lost its log still counted. openraft's fix needs `allow_log_reversion`, which is never
-//!   set here. Instead `transport::network` stops a peer that contradicts what it has acknowledged, before openraft learns
+//!   set here. Instead `rpc::network` stops a peer that contradicts what it has acknowledged, before openraft learns
 //!   of it: `a_replica_that_lost_its_log_does_not_count`.
 //! - A restarted replica counted as recovered too early. openraft's own wait is not used: a replica is ready once it has
 //!   served a linearizable read, `a_replica_is_not_ready_before_the_read_index_is_applied`.
@@ -66,7 +66,7 @@ impl Alone {
         Self { replica, log, snapshots }
     }
 
-    /// Restarts it with only its log, so that it is elected again.
+    /// Restarts the replica with only its log, so that it is elected again.
     async fn restarted(self) -> Self {
         self.replica.shutdown().await;
         let again = Self::open(self.replica.id().0, Parts { log: self.log, ..Parts::memory() }).await;
@@ -78,12 +78,12 @@ impl Alone {
         self.replica.raft().metrics().borrow_watched().clone()
     }
 
-    /// Index of the last entry of its log.
+    /// The index of the last entry of the replica's log.
     fn last(&self) -> u64 {
         self.metrics().last_log_index.expect("initialized")
     }
 
-    /// Writes until its log has reached an index and everything is applied.
+    /// Writes until the log has reached an index and everything is applied.
     async fn write_up_to(&self, index: u64) {
         while self.last() < index {
             let name = format!("of-{}-{}", self.replica.id(), self.last());
@@ -125,20 +125,23 @@ struct Deposed {
 }
 
 impl Deposed {
-    /// The change needs the vote of a second replica that does not run. The new leader's log ends after the change, and
-    /// its own membership, a different one, is at an earlier index than the change.
+    /// Builds the two replicas. The deposed leader's change needs the vote of a second replica that does not run. The
+    /// new leader's log ends after the change, and its own membership, a different one, is at an earlier index than the
+    /// change.
     async fn begin() -> Self {
         let deposed = Alone::start(1).await;
         let next = Alone::start(2).await;
         next.add_learner(1).await;
         deposed.write_up_to(next.last() + 5).await;
         deposed.add_learner(2).await;
+
         let raft = deposed.replica.raft().clone();
         let before = deposed.last();
         let asked = deposed.replica.on_runtime(async move {
             raft.change_membership(ChangeMembers::AddVoterIds([2].into()), true).await.is_ok()
         });
         until("the change is in the log", || deposed.last() > before).await;
+
         next.write_up_to(deposed.last() + 5).await;
         assert!(deposed.metrics().membership_config.log_id() > next.metrics().membership_config.log_id());
         Self { deposed, next, asked }
@@ -162,6 +165,7 @@ impl Deposed {
 async fn a_snapshot_that_covers_pending_requests_answers_them() {
     let scene = Deposed::begin().await;
     let (vote, covered) = scene.install().await;
+
     let next = log_id(vote.leader_id.term, covered.index + 1);
     let append = AppendEntriesRequest {
         vote,
@@ -171,6 +175,7 @@ async fn a_snapshot_that_covers_pending_requests_answers_them() {
     };
     let replica = &scene.deposed.replica;
     replica.raft().append_entries(append).await.expect("it runs").expect("appended");
+
     until("the next entry is applied", || replica.status().applied_index == next.index).await;
     assert_eq!(replica.status().error, None);
     let asked = TypeConfig::timeout(DEADLINE, scene.asked).await.expect("the wait ends");
@@ -184,13 +189,17 @@ async fn a_snapshot_that_covers_pending_requests_answers_them() {
 async fn an_installed_snapshot_sets_the_members() {
     let scene = Deposed::begin().await;
     let voters = |alone: &Alone| alone.metrics().membership_config.voter_ids().collect::<Vec<_>>();
-    assert_eq!((voters(&scene.deposed), voters(&scene.next)), (vec![1, 2], vec![2]));
+    assert_eq!(voters(&scene.deposed), [1, 2]);
+    assert_eq!(voters(&scene.next), [2]);
+
     scene.install().await;
     let members = |alone: &Alone| alone.metrics().membership_config;
     until("it has the members of the snapshot", || members(&scene.deposed) == members(&scene.next)).await;
+
     let status = scene.deposed.replica.status();
     let members: Vec<_> = status.members.iter().map(|member| (member.id.0, member.voter)).collect();
-    assert_eq!((members, status.membership_changing), (vec![(1, false), (2, true)], false));
+    assert_eq!(members, [(1, false), (2, true)]);
+    assert!(!status.membership_changing);
     assert_eq!(status.role, Role::Learner, "it was a voter only by the uncommitted change");
 }
 
@@ -207,6 +216,7 @@ async fn a_snapshot_of_another_history_is_not_installed() {
     let end = here.last().max(other.last());
     here.write_up_to(end).await;
     other.write_up_to(end).await;
+
     let before = here.replica.status();
     let snapshot = here.receive(&other);
     let ours = here.replica.applied().mark();
@@ -218,8 +228,10 @@ async fn a_snapshot_of_another_history_is_not_installed() {
     let reason = TypeConfig::timeout(DEADLINE, here.replica.stopped()).await.expect("it stops");
     assert!(installed.is_err(), "{installed:?} {reason}");
     assert!(!reason.is_empty(), "{installed:?} {reason}");
+
     let after = here.replica.status();
-    assert_eq!((after.revision, after.state_hash), (before.revision, before.state_hash));
+    assert_eq!(after.revision, before.revision);
+    assert_eq!(after.state_hash, before.state_hash);
 }
 
 /// openraft #1828: a learner is added while it cannot be reached, and the whole log is purged before it can. Although
@@ -234,6 +246,7 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
         let transport = TransportOptions { listener, identity: authority.identity(ReplicaId(id)) };
         (address, options, transport)
     };
+
     let (address, options, transport) = begin(1);
     let first = Replica::open(options, Parts::memory(), Some(transport)).await.expect("opens");
     first.admin().initialize(BTreeMap::from([(ReplicaId(1), address)])).await.expect("initialized");
@@ -243,6 +256,7 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
     // The learner does not run yet.
     let (address, options, transport) = begin(2);
     first.admin().add_learner(ReplicaId(2), address).await.expect("it need not run yet");
+
     let is_purged = || {
         let status = first.status();
         status.purged_index == Some(status.last_log_index)
@@ -262,13 +276,14 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
         learner.snapshot_index.is_some() && learner.applied_index >= first.applied_index
     };
     until("the learner has caught up by snapshot", holds_all).await;
+
     for replica in [learner, first] {
         replica.shutdown().await;
     }
 }
 
 /// openraft #1747: a leader that was asked to hand over to a replica that has just stopped confirms no more reads. Each
-/// confirmation would tell its followers that it is alive, and there would be no new leader as long as anybody reads.
+/// confirmation would show its followers that it is alive, and there would be no new leader as long as a client reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_do_not_block_a_leadership_transfer() {
     let mut replicas = trio().await;
@@ -276,6 +291,7 @@ async fn reads_do_not_block_a_leadership_transfer() {
     let term = old.status().term;
     let lost = replicas.pop().expect("two followers");
     lost.shutdown().await;
+
     // An operator's request is refused when the replica is known to be down; this one gets there before that is known.
     old.raft().trigger().transfer_leader(lost.id().0).await.expect("runs");
     let reading = {
@@ -290,12 +306,14 @@ async fn reads_do_not_block_a_leadership_transfer() {
             }
         })
     };
+
     let other = &replicas[0];
     until("there is a new leader", || [&old, other].iter().any(|it| it.status().term > term && it.is_led())).await;
     let written = other.propose(create("a"), DEADLINE).await;
     assert!(written.is_ok(), "{written:?}");
     assert!(!reading.is_finished(), "a read was confirmed");
     reading.abort();
+
     for replica in [&old, other] {
         replica.shutdown().await;
     }
@@ -397,6 +415,7 @@ async fn an_entry_on_three_of_seven_is_not_committed() {
     let config = Arc::new(settings::config("regressions", Timing::relaxed()).expect("valid"));
     let raft = Raft::new(1, config, peers.clone(), log, machine).await.expect("opens");
     raft.initialize((1..=7).map(|id| (id, Node::new(""))).collect::<BTreeMap<_, _>>()).await.expect("initialized");
+
     let leads = |now: &Metrics| {
         let stored = |matched: &Option<LogId>| matched.map(|id| id.index) == now.last_log_index;
         now.last_applied.map(|id| id.index) == now.last_log_index
@@ -408,6 +427,7 @@ async fn an_entry_on_three_of_seven_is_not_committed() {
     for stored in peers.stored.values() {
         stored.send_replace(base);
     }
+
     let mut waiting = Vec::new();
     for (write, who) in [(1, 2), (1, 3), (2, 3), (2, 4)] {
         while waiting.len() < write {
@@ -426,8 +446,10 @@ async fn an_entry_on_three_of_seven_is_not_committed() {
         };
         raft.wait(Some(DEADLINE)).metrics(stored, "the leader knows that it is stored").await.expect("stored");
     }
+
     let committed = || raft.metrics().borrow_watched().cluster_committed.map(|id| id.index);
     assert_eq!(committed(), Some(base + 1), "four have stored this, and three of them one more");
+
     peers.stored[&5].send_replace(base + 2);
     let committed = TypeConfig::timeout(DEADLINE, waiting.pop().expect("the last one")).await;
     assert!(matches!(committed, Ok(Ok(Ok(_)))), "the fourth has stored it");
@@ -478,11 +500,13 @@ async fn a_lost_answer_ends_the_wait() {
 
     let changed = TypeConfig::timeout(DEADLINE, raft.add_learner(2, Node::new(""), false)).await;
     assert!(matches!(&changed, Ok(Err(_))), "{changed:?}");
+
     let (responder, result) = ProgressResponder::complete_only();
     let entry = crate::base::codec::encode_entry(&quilt_proto::Entry::default());
     raft.write(entry).responder(responder).await.expect("accepted");
     let written = TypeConfig::timeout(DEADLINE, result).await;
     assert!(matches!(written, Ok(Err(_))), "it ends without a result");
+
     assert!(raft.metrics().borrow_watched().running_state.is_ok(), "the replica keeps running");
     raft.shutdown().await.expect("stops");
 }

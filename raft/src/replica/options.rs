@@ -1,4 +1,4 @@
-//! The options and the storage that a replica is opened with.
+//! [`Options`]: the settings that a replica is opened with.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::repair::scan::ScanPace;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its id within the control plane.
+    /// The replica's id within the control plane.
     pub id: ReplicaId,
     /// Id of the control plane; peers of another one are refused.
     pub cluster: String,
@@ -29,9 +29,11 @@ pub struct Options {
     pub history_budget_bytes: u64,
     /// Size of the log kept for peers that were away.
     pub log_keep_bytes: u64,
-    /// Disk space to keep free: below it, new objects are refused. On a small disk it is at most two thirds.
+    /// Disk space to keep free: below it, new objects are refused. On a small disk the reserve is at most two thirds of
+    /// the disk.
     pub disk_reserve_bytes: u64,
-    /// The configured peers. A replica that has lost its state asks them for theirs if it has no stored members.
+    /// The configured peers. A replica that has lost its state and has no stored members asks these peers for their
+    /// state.
     pub peers: BTreeMap<ReplicaId, String>,
     /// When no log write becomes durable for this long, the disk has stalled and the replica stops.
     pub disk_stalled: Duration,
@@ -42,6 +44,7 @@ pub struct Options {
     /// The highest feature level that the replica claims to support. Only tests set a lower one, to act as an earlier
     /// release.
     pub feature_level: u32,
+    /// While this is set, the replica does not raise the feature level.
     pub level_hold: LevelHold,
 }
 

@@ -41,7 +41,8 @@ async fn in_time<T: Send>(wanted: impl Future<Output = T> + Send) -> T {
     TypeConfig::timeout(DEADLINE, wanted).await.expect("in time")
 }
 
-/// Replica 1 of three. The other two do not run: their address belongs to the returned listener, which never accepts.
+/// Starts replica 1 of three. The other two do not run: their address belongs to the returned listener, which never
+/// accepts.
 async fn one_of_three(authority: &Authority) -> (Replica, String, Listener) {
     let listener = Listener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
@@ -49,6 +50,7 @@ async fn one_of_three(authority: &Authority) -> (Replica, String, Listener) {
     let options = Options { timing: Timing::relaxed(), epoch: 5, ..Options::new(id, "here") };
     let transport = TransportOptions { listener, identity: authority.identity(id) };
     let replica = Replica::open(options, Parts::memory(), Some(transport)).await.expect("opens");
+
     let silent = Listener::bind("127.0.0.1:0").expect("a free port");
     let nowhere = silent.local_addr().expect("bound").to_string();
     let members =
@@ -60,16 +62,17 @@ async fn one_of_three(authority: &Authority) -> (Replica, String, Listener) {
         }
     })
     .await;
+
     (replica, address, silent)
 }
 
 /// The other replicas from which the replica believes to have received a message.
 fn received_from(replica: &Replica) -> Vec<u64> {
     let members = replica.status().members;
-    members.into_iter().filter(|it| it.last_heard_ms.is_some()).map(|it| it.id.0).collect()
+    members.into_iter().filter(|member| member.last_heard_ms.is_some()).map(|member| member.id.0).collect()
 }
 
-/// Introduces itself on a control connection.
+/// Opens a control connection and sends the introduction `hello`.
 async fn connect_control(tls: &Tls, address: &str, hello: &Hello) -> io::Result<()> {
     let stream = control(tls, address, 1).await?;
     introduce(stream, hello).await.map(drop)
@@ -116,6 +119,7 @@ async fn every_connection_checks_the_introduction() {
         }
         assert_eq!(received_from(&replica), Vec::<u64>::new(), "{hello:?}");
     }
+
     in_time(connect_control(&tls, &address, &right)).await.expect("accepted");
     assert_eq!(received_from(&replica), [2]);
     for (what, result) in in_time(request_all(&data, &snapshots, &right)).await {
@@ -124,7 +128,7 @@ async fn every_connection_checks_the_introduction() {
     replica.shutdown().await;
 }
 
-/// Introduces itself on a control connection with any certificate, or none.
+/// Opens a control connection with any certificate, or none, and sends the introduction `hello`.
 async fn connect_with(
     root: CertificateDer<'static>,
     certificate: Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>,
@@ -142,6 +146,7 @@ async fn connect_with(
         None => config.with_no_client_auth(),
     };
     config.alpn_protocols = vec![tls::CONTROL.to_vec()];
+
     let mut socket = TcpStream::connect(address).await?;
     socket.write_all(&[Purpose::Control.byte()]).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(tls::server_name(1), socket).await?;
@@ -165,11 +170,13 @@ async fn a_wrong_certificate_is_refused() {
         ("of another authority", Some(other.certify(name(2)))),
         ("none", None),
     ];
+
     for (whose, certificate) in wrong {
         let result = in_time(connect_with(authority.root(), certificate, &address, &hello)).await;
         assert!(result.is_err(), "a certificate {whose}");
         assert_eq!(received_from(&replica), Vec::<u64>::new(), "a certificate {whose}");
     }
+
     let own = Some(authority.certify(name(2)));
     in_time(connect_with(authority.root(), own, &address, &hello)).await.expect("accepted");
     assert_eq!(received_from(&replica), [2]);

@@ -33,34 +33,34 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Member {
     pub id: ReplicaId,
-    /// The address at which its peers reach it.
+    /// The address at which peers reach the member.
     pub address: String,
     pub voter: bool,
-    /// The last log index it has stored; known on the leader only.
+    /// The last log index that the member has stored; known on the leader only.
     pub matched_index: Option<u64>,
-    /// How many entries it lags behind the leader's log; known on the leader only.
+    /// How many entries the member lags behind the leader's log; known on the leader only.
     pub lag_entries: Option<u64>,
-    /// Time since its last answer to the leader; known on the leader only.
+    /// The time since the member's last answer to the leader; known on the leader only.
     pub last_contact_ms: Option<u64>,
-    /// Time since its last message to this replica.
+    /// The time since the member's last message to this replica.
     pub last_heard_ms: Option<u64>,
-    /// The round trip between it and this replica.
+    /// The round trip between the member and this replica.
     pub round_trip_us: Option<u64>,
-    /// The rate at which the last large message of this replica arrived there, if there was one recently.
+    /// The rate at which the last large message of this replica arrived at the member, if there was one recently.
     pub bits_per_second: Option<u64>,
-    /// The last index it has applied, by its last report.
+    /// The last index that the member has applied, by its last report.
     pub applied_index: Option<u64>,
-    /// The term of that entry.
+    /// The term of the entry at `applied_index`.
     pub term: Option<u64>,
-    /// How long a sync of its log takes, by its last report, if there was one recently.
+    /// How long a sync of the member's log takes, by its last report, if there was one recently.
     pub log_sync_us: Option<u64>,
-    /// Whether it considers its disk slow; it should not lead then while another replica can.
+    /// Whether the member considers its disk slow; it should not lead then while another replica can.
     pub disk_is_slow: Option<bool>,
-    /// How much room its disk has, by its last report.
+    /// How much room the member's disk has, by its last report.
     pub disk_room: Option<Room>,
-    /// The highest feature level it supports, by its last report.
+    /// The highest feature level that the member supports, by its last report.
     pub feature_level: Option<u32>,
-    /// Its description by the layers above, see [`crate::Replica::describe`].
+    /// The description that the member has set with [`crate::Replica::describe`].
     pub about: Option<String>,
 }
 
@@ -135,7 +135,7 @@ pub struct Status {
     pub removed: bool,
     /// Conditions that need an operator's attention, one sentence each.
     pub alarms: Vec<String>,
-    /// Every kind of alarm, and how many of them there are.
+    /// Each kind of alarm, with the number of alarms of that kind.
     #[serde(skip)]
     pub alarm_counts: Vec<(&'static str, usize)>,
     /// Why the replica has stopped, if it has.
@@ -166,11 +166,12 @@ pub struct Floor {
 }
 
 impl History {
-    pub(crate) fn of(horizon: &Horizon) -> Self {
+    pub(crate) fn from_horizon(horizon: &Horizon) -> Self {
         let existing = horizon.floors.iter().filter(|(cluster, _)| !horizon.dropped.contains(*cluster));
         let mut all: Vec<(&str, u64)> = existing.map(|(cluster, revision)| (cluster.as_str(), *revision)).collect();
         // The sort is stable: equal floors stay in the order of the clusters' names.
         all.sort_by_key(|(_, revision)| std::cmp::Reverse(*revision));
+
         let floors = all.iter().take(FLOORS_SHOWN_MAX);
         Self {
             floor: all.first().map_or(0, |(_, revision)| *revision),
@@ -193,9 +194,10 @@ pub struct FeatureLevels {
 }
 
 impl FeatureLevels {
-    pub(crate) fn of(in_force: u32, members: &[Member]) -> Self {
+    pub(crate) fn new(in_force: u32, members: &[Member]) -> Self {
         let highest_supported =
             members.iter().filter_map(|member| member.feature_level).max().unwrap_or(0).max(in_force);
+
         let supports_it = |member: &Member| {
             let is_recent = member.last_heard_ms.is_none_or(|ms| ms <= millis(REPORTS_WITHIN));
             member.feature_level == Some(highest_supported) && is_recent
@@ -221,6 +223,7 @@ pub(crate) fn role(metrics: &Metrics) -> Role {
     if metrics.running_state.is_err() {
         return Role::Stopped;
     }
+
     match metrics.state {
         ServerState::Learner => Role::Learner,
         ServerState::Follower => Role::Follower,
@@ -231,7 +234,7 @@ pub(crate) fn role(metrics: &Metrics) -> Role {
 }
 
 /// The current leader, as far as this replica knows. openraft keeps a leader without a quorum in office until another
-/// is elected; here it does not count.
+/// is elected; here such a leader does not count.
 pub(crate) fn leader(metrics: &Metrics) -> Option<u64> {
     let alone = metrics.membership_config.voter_ids().all(|id| id == metrics.id);
     let followed = alone || quorum_acknowledged_ms(metrics).is_none_or(|ms| ms <= millis(ALIVE_WITHIN));
@@ -251,6 +254,7 @@ pub(crate) fn members(
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     let unfit = [silent_voters(metrics, peers), unready_voters(metrics, peers, &report)].concat();
     let last = metrics.last_log_index;
+
     let members: Vec<Member> = metrics
         .membership_config
         .nodes()
@@ -278,6 +282,7 @@ pub(crate) fn members(
             }
         })
         .collect();
+
     // During a joint change each configuration needs its own majority: the weaker one counts.
     let spare = metrics.membership_config.get_joint_config().iter().map(|config| {
         let quorum = config.len() / 2 + 1;
@@ -312,12 +317,16 @@ mod tests {
     /// have none.
     #[test]
     fn floors_are_shown_highest_first() {
-        assert_eq!(History::of(&Horizon::default()), History::default());
+        assert_eq!(History::from_horizon(&Horizon::default()), History::default());
+
         let floors = (1..=FLOORS_SHOWN_MAX as u64 + 3).map(|n| (format!("c{n:03}"), n)).collect();
         let dropped = BTreeSet::from(["c103".to_owned()]);
-        let history =
-            History::of(&Horizon { floors: Arc::new(floors), dropped: Arc::new(dropped), ..Horizon::default() });
-        assert_eq!((history.floor, history.floors.len(), history.floors_left_out), (102, FLOORS_SHOWN_MAX, 2));
+        let horizon = Horizon { floors: Arc::new(floors), dropped: Arc::new(dropped), ..Horizon::default() };
+        let history = History::from_horizon(&horizon);
+
+        assert_eq!(history.floor, 102);
+        assert_eq!(history.floors.len(), FLOORS_SHOWN_MAX);
+        assert_eq!(history.floors_left_out, 2);
         assert_eq!(history.floors[0], Floor { cluster: "c102".into(), revision: 102 });
         assert!(history.floors.is_sorted_by(|one, next| one.revision > next.revision));
     }
@@ -329,8 +338,10 @@ mod tests {
         metrics.state = ServerState::Leader;
         let answered = |id| (id, Some(TypeConfig::now().into()));
         metrics.heartbeat = Some([2, 3].map(answered).into());
+
         assert!([2, 3].iter().all(|id| last_contact_ms(&metrics, *id).is_some_and(|ms| ms < millis(ALIVE_WITHIN))));
         assert_eq!(members(&metrics, &Peers::default(), |_| None).1, 0);
+
         metrics.state = ServerState::Follower;
         assert_eq!(members(&metrics, &Peers::default(), |_| None).1, 0, "on a follower too");
         assert_eq!(silent_voters(&metrics, &Peers::default()), [2, 3]);
@@ -343,14 +354,18 @@ mod tests {
         let long_ago = || Some((TypeConfig::now() - (ALIVE_WITHIN + Duration::from_millis(1))).into());
         let mut metrics = metrics(&[1, 2, 3]);
         assert_eq!(leader(&metrics), None);
+
         metrics.current_leader = Some(1);
         assert_eq!(leader(&metrics), Some(1), "elected a moment ago");
         metrics.last_quorum_acked = Some(TypeConfig::now().into());
         assert_eq!(leader(&metrics), Some(1));
+
         metrics.last_quorum_acked = long_ago();
         assert_eq!(leader(&metrics), None);
+
         metrics.current_leader = Some(2);
         assert_eq!(leader(&metrics), Some(2));
+
         let mut alone = self::metrics(&[1]);
         alone.current_leader = Some(1);
         alone.last_quorum_acked = long_ago();

@@ -36,7 +36,7 @@ use crate::transport::{Listener, Tls};
 /// How often the storage is asked whether it has found damage.
 const DAMAGE_CHECK: Duration = Duration::from_millis(250);
 
-/// Connects the tasks with each other; nothing else in the replica uses it.
+/// The channels and parts that only connect the tasks with each other, and that the replica itself does not keep.
 pub(super) struct Wiring {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) destination: watch::Sender<Destination>,
@@ -48,7 +48,7 @@ pub(super) struct Wiring {
     pub(super) listening: Option<Listening>,
 }
 
-/// What it takes to serve peers.
+/// The parts that serve peers.
 pub(super) struct Listening {
     pub(super) listener: Listener,
     pub(super) tls: Arc<Tls>,
@@ -62,9 +62,11 @@ pub(super) struct Listening {
 pub(super) fn start(inner: &Inner, wiring: Wiring) {
     let Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening } = wiring;
     let Inner { options, raft, peers, applied, .. } = inner;
+
     let space = inner.disk.space.clone();
     TypeConfig::spawn(space.watch(Arc::clone(&inner.snapshots), options.disk_reserve_bytes));
     change_membership(inner, levels);
+
     let role = watch_role(raft);
     let heartbeats = Heartbeats {
         raft: raft.clone(),
@@ -75,11 +77,13 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         transferred_term: transferred_term.clone(),
     };
     TypeConfig::spawn(heartbeats.run());
+
     let lease = Arc::clone(&inner.lease);
     let disk = Arc::clone(&inner.disk);
     TypeConfig::spawn(
         Elections { raft: raft.clone(), role: role.clone(), delays, lease, disk, peers: Arc::clone(peers) }.run(),
     );
+
     let applied = Arc::clone(applied);
     let peers = Arc::clone(peers);
     let lease = options.timing.lease();
@@ -92,6 +96,7 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         transferred_term,
         leadership,
     ));
+
     let clock = Arc::clone(&inner.clock);
     let requests = Arc::clone(&inner.requests);
     TypeConfig::spawn(Arc::clone(&inner.proposer).run(raft.clone(), clock, requests));
@@ -100,9 +105,11 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     TypeConfig::spawn(inner.retention.clone().run());
     forward_requests(inner);
     track_leader(inner, role, destination);
+
     stop_on_damage(inner);
     watch_disk(inner);
     scan(inner, audit);
+
     if let Some(listening) = listening {
         serve_peers(inner, listening);
     }
@@ -146,9 +153,11 @@ fn change_membership(inner: &Inner, levels: Arc<Levels>) {
     let proposer = Arc::clone(&inner.proposer);
     let leadership = inner.leadership.clone();
     TypeConfig::spawn(async move { levels.keep_raised(membership, proposer, leadership).await });
+
     let membership = Arc::clone(&inner.membership);
     let leadership = inner.leadership.clone();
     TypeConfig::spawn(async move { membership.finish_abandoned(leadership).await });
+
     let membership = Arc::clone(&inner.membership);
     let proposer = Arc::clone(&inner.proposer);
     let handler: Handler = Arc::new(move |body| {
@@ -187,7 +196,7 @@ fn forward_requests(inner: &Inner) {
     TypeConfig::spawn(forwarder.run());
 }
 
-/// Keeps the address of the leader current, and stops the replica when openraft stops.
+/// Tracks the current leader, and stops the replica when openraft stops.
 fn track_leader(inner: &Inner, role: Role, destination: watch::Sender<Destination>) {
     let tracking = destination::track(
         inner.options.id.0,
@@ -231,7 +240,7 @@ fn stop_on_damage(inner: &Inner) {
     let snapshots = Arc::clone(&inner.snapshots);
     let log = Arc::clone(&inner.log);
     TypeConfig::spawn(async move {
-        if let Some(reason) = damage(&*snapshots, &*log, &stopper).await {
+        if let Some(reason) = wait_for_damage(&*snapshots, &*log, &stopper).await {
             stopper.stop(&reason);
             // Otherwise peers would still get answers from that state, and rely on that log.
             if let Err(error) = raft.shutdown().await {
@@ -243,7 +252,7 @@ fn stop_on_damage(inner: &Inner) {
 
 /// Waits until the storage finds damage in the state or the log, and describes it; `None` when the replica stops for
 /// another reason.
-async fn damage(snapshots: &dyn SnapshotHome, log: &dyn LogEngine, stopper: &Stopper) -> Option<String> {
+async fn wait_for_damage(snapshots: &dyn SnapshotHome, log: &dyn LogEngine, stopper: &Stopper) -> Option<String> {
     loop {
         if let Some(what) = snapshots.damage() {
             return Some(format!("the state is damaged: {what}"));
@@ -294,6 +303,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         Arc::clone(&inner.disk),
         reset,
     ));
+
     let pinger = Pinger {
         id: inner.options.id.0,
         peers: Arc::clone(&inner.peers),
@@ -306,6 +316,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         membership: Arc::clone(&inner.membership),
     };
     TypeConfig::spawn(pinger.run());
+
     let id = inner.options.id;
     let cluster = inner.options.cluster.clone();
     let epoch = inner.options.epoch;
@@ -327,6 +338,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         snapshots: Arc::clone(&inner.snapshots),
         leadership: inner.leadership.clone(),
     };
+
     TypeConfig::spawn(async move {
         if let Err(error) = rpc::listen(listener, tls, Arc::new(service), apart).await {
             tracing::error!(%error, "the peer service has stopped");

@@ -5,6 +5,7 @@ use quilt_proto::{Key, Op, RequestId, outcome};
 
 use super::*;
 use crate::disk::snapshot::{SnapshotFailed, SnapshotSink, SnapshotSource};
+use crate::disk::space::Room;
 
 /// A request that reaches the log twice takes effect once and has the same outcome both times. Once the client has
 /// acknowledged the outcome, a late copy has no effect at all.
@@ -29,8 +30,10 @@ async fn a_request_logged_twice_takes_effect_once() {
             }
         }
     };
+
     let first = log(0).await;
     assert!(matches!(first.result, Some(outcome::Result::Applied(_))));
+
     let revision = inner.applied.mark().revision;
     assert_eq!(log(0).await, first);
     assert!(matches!(log(901).await.result, Some(outcome::Result::Invalid(_))));
@@ -46,12 +49,14 @@ async fn an_expired_request_is_never_applied() {
     let revision = inner.applied.mark().revision;
     let key = Key::new("default", "", "configmaps", "default", "a").expect("valid");
     let txn = Txn::new(vec![], vec![Op::delete(&key)]);
+
     let past = inner.clock.now_ms() - 1;
     let answer = inner
         .requests
         .begin(session, AdmittedTxn { txn, ..AdmittedTxn::default() }, past, Duration::from_secs(5), None, None)
         .expect("accepted");
     let answer = answer.await.expect("answered");
+
     let proven = match &answer {
         RequestResult::Outcome(outcome) => matches!(outcome.result, Some(outcome::Result::Expired(_))),
         other => *other == RequestResult::NotApplied,
@@ -94,7 +99,7 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
     let view = replica.own_view();
     assert!(view.get_cached(&key).expect("readable").is_some());
 
-    // As the deletion of its entry in the directory does.
+    // The real deletion of a cluster also writes to the tenant range, where its entry in the directory is.
     write_into_cluster(&replica, "").await;
     for kind in [
         Kind::DropCluster(DropCluster { cluster: "gone".into() }),
@@ -103,6 +108,7 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
     ] {
         replica.inner.proposer.command(kind).expect("queued").await.expect("applied");
     }
+
     assert!(replica.inner.applied.horizon().dropped.is_empty());
     assert_eq!(view.get_cached(&key), Err(ReadError::Dropped));
 }
@@ -127,9 +133,10 @@ async fn housekeeping_gives_up_the_history_of_a_dropped_cluster() {
         written: Arc::default(),
     };
     let leader = replica.leadership().borrow().held().expect("it leads");
-    let floors = Floors { all: None, of: [("gone".into(), replica.own_view().revision())].into() };
+    let floors = Floors { all: None, by_cluster: [("gone".into(), replica.own_view().revision())].into() };
     let mut expired = ExpiredKeys::default();
     let mut swept = quilt_state::SweepCursors::default();
+
     let round = housekeeping.round(leader, floors, &mut expired, &mut swept);
     TypeConfig::timeout(Duration::from_secs(60), round).await.expect("the round ends").expect("readable");
 }
@@ -140,13 +147,13 @@ async fn housekeeping_gives_up_the_history_of_a_dropped_cluster() {
 async fn a_wrong_clock_raises_an_alarm() {
     let replica = Replica::memory(ReplicaId(4)).await;
     assert_eq!(replica.status().alarms, Vec::<String>::new());
+
     replica.inner.clock.applied(replica.wall_ms() + 64_000);
     for _ in 0..2 {
         let alarms = replica.status().alarms;
-        let found =
-            alarms.iter().any(|it| it.starts_with("the clock of replica 4 is 6") && it.contains("behind cluster time"));
-        assert!(found, "{alarms:?}");
-        assert!(alarms.len() == 1, "{alarms:?}");
+        assert_eq!(alarms.len(), 1, "{alarms:?}");
+        assert!(alarms[0].starts_with("the clock of replica 4 is 6"), "{alarms:?}");
+        assert!(alarms[0].contains("behind cluster time"), "{alarms:?}");
     }
 }
 
@@ -185,30 +192,30 @@ async fn a_full_disk_refuses_growth_only() {
     let replica = Replica::open(options, parts, None).await.expect("opens");
     replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("initialized");
     replica.ready().wait_for(|ready| *ready).await.expect("becomes ready");
+
     let deadline = Duration::from_secs(10);
     let key = |name: &str| Key::new("default", "", "configmaps", "default", name).expect("valid");
     let create = |name: &str| Txn::new(vec![quilt_proto::Compare::absent(&key(name))], vec![Op::put(&key(name), "v")]);
     let update = || Txn::new(vec![quilt_proto::Compare::exists(&key("a"))], vec![Op::put(&key("a"), "w")]);
     let delete = |name: &str| Txn::new(vec![], vec![Op::delete(&key(name))]);
-    let until = async |free: u64, alarms: usize| {
+    let until = async |free: u64, room: Room, alarms: usize| {
         disk.free.store(free, std::sync::atomic::Ordering::Relaxed);
-        while replica.status().alarms.len() != alarms {
+        while replica.inner.disk.space.room() != room || replica.status().alarms.len() != alarms {
             TypeConfig::sleep(Duration::from_millis(20)).await;
         }
-        // Low and out raise the same alarm: wait for the next check.
-        TypeConfig::sleep(Duration::from_millis(1_200)).await;
     };
     let refused = Err(ProposeError::Overloaded { limit: crate::DISK_RESERVE });
+
     for name in ["a", "b", "c"] {
         replica.propose(create(name), deadline).await.expect("there is room");
     }
 
-    until(9_000, 1).await;
+    until(9_000, Room::Low, 1).await;
     assert_eq!(replica.propose(create("d"), deadline).await, refused);
     replica.propose(update(), deadline).await.expect("updates still work");
     replica.propose(delete("b"), deadline).await.expect("deletions still work");
 
-    until(10, 1).await;
+    until(10, Room::Out, 1).await;
     assert_eq!(replica.propose(create("d"), deadline).await, refused);
     assert_eq!(replica.propose(update(), deadline).await, refused);
     replica.propose(delete("c"), deadline).await.expect("deletions still work");
@@ -216,7 +223,7 @@ async fn a_full_disk_refuses_growth_only() {
     assert!(view.get(&key("a")).expect("readable").is_some());
     assert!(view.get(&key("c")).expect("readable").is_none());
 
-    until(1 << 30, 0).await;
+    until(1 << 30, Room::Enough, 0).await;
     replica.propose(create("d"), deadline).await.expect("there is room again");
 }
 
@@ -228,6 +235,7 @@ async fn an_outgoing_snapshot_keeps_the_log_after_it() {
     let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
     replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("initialized");
     replica.ready().wait_for(|ready| *ready).await.expect("becomes ready");
+
     let retention = replica.inner.retention.clone();
     let write = async |name: &str, count: usize| {
         for _ in 0..count {
@@ -246,12 +254,14 @@ async fn an_outgoing_snapshot_keeps_the_log_after_it() {
         }
         replica.status().purged_index
     };
+
     write("before", 3).await;
     let covered = replica.status().applied_index;
     let outgoing = Arc::clone(&retention.outgoing);
     let sending = outgoing.begin(2, covered);
     write("during", 20).await;
     assert_eq!(purged().await, Some(covered), "entries after the snapshot are kept");
+
     write("far too much", 40).await;
     let beyond = purged().await;
     assert!(beyond > Some(covered + 20), "only a bounded amount is kept for it: {beyond:?}");

@@ -1,4 +1,4 @@
-//! Runs work on the leader only, and gives it a first consistent view of the state.
+//! Runs work only while this replica leads, and lets such work list records and then watch them without a gap.
 
 use std::future::Future;
 use std::time::Duration;
@@ -38,6 +38,7 @@ impl Replica {
                     TypeConfig::sleep(RESTART_AFTER).await;
                 }
             };
+
             let leading = std::pin::pin!(leading);
             let changed = std::pin::pin!(leadership.changed());
             let over = std::pin::pin!(async {
@@ -69,7 +70,7 @@ impl Replica {
         self.list_view_then_watch(self.read(consistency, deadline).await?, list, watch, each).await
     }
 
-    /// As [`Replica::list_then_watch`], from this view.
+    /// Like [`Replica::list_then_watch`], but lists from the given view.
     pub(crate) async fn list_view_then_watch(
         &self,
         view: View,
@@ -84,6 +85,7 @@ impl Replica {
                 for (key, record) in &page.records {
                     each(key, record);
                 }
+
                 after = page.records.into_iter().last().map(|(key, _)| key);
                 if !page.more || after.is_none() {
                     break;
@@ -91,6 +93,7 @@ impl Replica {
                 host::yield_now().await;
             }
         }
+
         Ok(self.watch(watch, view.revision()))
     }
 }

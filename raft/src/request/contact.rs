@@ -1,9 +1,9 @@
-//! [`Contact`]: whether this replica can serve, as far as it knows without asking anybody.
+//! [`Contact`] and [`Health`]: whether this replica can serve, kept up to date so that a request need not ask a peer.
 //!
-//! Heartbeats do not show that: a follower also gets them from a leader that has lost its majority, and over a link that
-//! works in one direction only. So once a second each replica does what a linearizable read does. If that succeeds, it
-//! has reached a leader, and the leader has reached a majority. [`crate::health::progress`] watches writes, and
-//! [`crate::health::watchdog`] the thread on which all this runs.
+//! Heartbeats do not show that: a follower also gets them from a leader that has lost its majority, and over a link
+//! that works in one direction only. So once a second each replica asks for a read index, as a linearizable read does.
+//! An answer is a *confirmation* that this replica has reached a leader, and that the leader has reached a majority.
+//! The tasks that set these values are in [`crate::health`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use std::time::Duration;
 use crate::base::host::watch;
 use crate::base::settings::LEASE_MAX;
 
-/// Contact is lost after this long without a confirmation. It is the longest lease, so an election changes nothing.
+/// Contact is lost after this long without a confirmation. This is the longest lease, so an election does not count as
+/// a loss.
 pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 
 /// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also
@@ -19,19 +20,21 @@ pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 pub(crate) const STEPS: u32 = 5;
 pub(crate) const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
 
+/// The state of a replica's contact with a leader that has a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Contact {
     /// The replica has just started, and has no confirmation yet.
     Starting,
+    /// The replica has contact, and serves.
     Held,
-    /// It has contact, but does not apply committed entries in time: reads wait.
+    /// The replica has contact, but does not apply committed entries in time: reads wait.
     Behind,
-    /// No leader with a majority answers it.
+    /// No leader with a majority answers the replica.
     Lost,
-    /// It has contact, but writes through it are not committed.
+    /// The replica has contact, but writes through it are not committed.
     Stalled,
-    /// Its Raft thread does not run, most likely because it waits for the disk.
+    /// The replica's Raft thread does not run, most likely because it waits for the disk.
     Hung,
 }
 
@@ -79,12 +82,15 @@ impl Health {
         !matches!(*self.contact.borrow(), Contact::Starting | Contact::Held) || self.api_hangs.load(Ordering::Relaxed)
     }
 
+    /// Sets the contact, and logs a change.
     pub(crate) fn publish(&self, now: Contact) {
         let before = *self.contact.borrow();
         if before == now {
             return;
         }
+
         self.contact.send_replace(now);
+
         let timeout = CONTACT_TIMEOUT;
         match (before, now) {
             (_, Contact::Lost) => {

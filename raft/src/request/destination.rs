@@ -1,4 +1,5 @@
-//! Tracks the leader for everything that sends to it, and whether openraft still runs.
+//! [`Destination`]: tracks the leader for all tasks that send to it. The same task follows changes of the membership,
+//! and notices when openraft stops.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use openraft::type_config::TypeConfigExt;
 use crate::apply::state_machine::Raft;
 use crate::base::codec::encode_members;
 use crate::base::host::watch;
-use crate::base::types::TypeConfig;
+use crate::base::types::{StoredMembership, TypeConfig};
 use crate::disk::snapshot::SnapshotHome;
 use crate::election::leadership::Leadership;
 use crate::election::role::Role;
@@ -33,6 +34,7 @@ pub(crate) async fn unless_changed<T>(
             std::future::pending::<()>().await;
         }
     };
+
     let work = std::pin::pin!(work);
     let changed = std::pin::pin!(changed);
     match select(work, changed).await {
@@ -61,20 +63,15 @@ pub(crate) async fn track(
         let seen = {
             let metrics = role.borrow_and_update();
             if members.as_ref() != Some(&metrics.membership_config) {
-                let nodes = metrics.membership_config.nodes();
-                peers.members(nodes.map(|(id, node)| (*id, node.addr.clone())));
-                let nodes = metrics.membership_config.nodes();
-                let encoded = encode_members(nodes.map(|(id, node)| (*id, node.addr.as_str())));
-                if !encoded.is_empty() {
-                    let snapshots = Arc::clone(&snapshots);
-                    // Nothing waits for this: it is read only after the state is lost.
-                    drop(TypeConfig::spawn_blocking(move || snapshots.save_members(&encoded)));
-                }
+                apply_membership(&metrics.membership_config, &peers, &snapshots);
                 members = Some(Arc::clone(&metrics.membership_config));
             }
+
+            // This replica counts as the leader only once its leadership is published.
             let leader = metrics.current_leader.filter(|leader| *leader != id || held.is_some());
             (metrics.vote.leader_id.term, leader)
         };
+
         if seen != last {
             last = seen;
             destination.send_modify(|to| {
@@ -82,6 +79,7 @@ pub(crate) async fn track(
                 to.leader = seen.1;
             });
         }
+
         let metrics = std::pin::pin!(role.changed());
         let leadership = std::pin::pin!(leadership.changed());
         match TypeConfig::select2(metrics, leadership).await {
@@ -91,5 +89,17 @@ pub(crate) async fn track(
             }
             Select2::First(Ok(())) | Select2::Second(Ok(())) => {}
         }
+    }
+}
+
+/// Connects to the members, and stores their addresses outside the state.
+fn apply_membership(membership: &StoredMembership, peers: &Peers, snapshots: &Arc<dyn SnapshotHome>) {
+    peers.members(membership.nodes().map(|(id, node)| (*id, node.addr.clone())));
+
+    let encoded = encode_members(membership.nodes().map(|(id, node)| (*id, node.addr.as_str())));
+    if !encoded.is_empty() {
+        let snapshots = Arc::clone(snapshots);
+        // Nothing waits for this write: the members are read only after the state is lost.
+        drop(TypeConfig::spawn_blocking(move || snapshots.save_members(&encoded)));
     }
 }

@@ -1,14 +1,17 @@
-//! The leader's side of a write: batches commands into raft entries and stamps their time.
+//! [`Proposer`]: the leader's side of a write. It batches commands into Raft entries and stamps them with cluster time.
 //!
 //! There is no batching delay: while proposals are in flight, the next batch fills. Each entry is bound to the
 //! leadership under which it was stamped, so cluster time never goes back in the log and a former leader appends
 //! nothing.
+//!
+//! *Background* writes, such as Kubernetes Events, have a queue of their own that yields to all other writes.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use openraft::async_runtime::Select4;
 use openraft::impls::ProgressResponder;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -49,6 +52,7 @@ const BACKGROUND_ENTRY_BYTES_MAX: usize = 64 << 10;
 /// Maximum rate of background writes.
 const BACKGROUND_BYTES_PER_SECOND: u64 = 1 << 20;
 
+/// The session and the sequence number of a request.
 type Key = (u64, u64);
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
@@ -65,7 +69,7 @@ pub(crate) enum Refused {
 pub(crate) struct Shed {
     pub(crate) sequences: Vec<u64>,
     pub(crate) limit: &'static str,
-    /// Further ones, which the meter has refused.
+    /// Further requests, which the meter has refused because their tenant is over its budget.
     pub(crate) over_budget: Vec<(u64, OverBudget)>,
 }
 
@@ -77,10 +81,11 @@ pub(crate) fn limit_named(name: &str) -> &'static str {
     [QUEUE_COMMANDS, QUEUE_BYTES, DISK_RESERVE].into_iter().find(|known| *known == name).unwrap_or("the leader's queue")
 }
 
-struct Item {
+struct QueuedCommand {
     command: Command,
     bytes: usize,
     key: Option<Key>,
+    /// The only leadership that may append the command.
     fence: Option<LeaderId>,
     done: Option<oneshot::Sender<bool>>,
     reservation: Option<Reservation>,
@@ -88,17 +93,18 @@ struct Item {
 
 #[derive(Default)]
 struct Queue {
-    items: VecDeque<Item>,
+    items: VecDeque<QueuedCommand>,
     bytes: usize,
-    /// Proposed while nothing else is queued or in flight, or after [`BACKGROUND_YIELD_MAX`].
-    background: VecDeque<(Item, Claim)>,
+    /// The background writes. They are proposed while nothing else is queued or in flight, or after
+    /// [`BACKGROUND_YIELD_MAX`].
+    background: VecDeque<(QueuedCommand, Claim)>,
     /// When the next background entry is due, within the rate limit.
     background_at: Option<Instant>,
     /// Requests queued or in flight; submitting one of them again has no effect.
     known: HashSet<Key>,
     /// Per session: up to where the client has received its outcomes, and up to where the log records that.
     acknowledged: BTreeMap<u64, (u64, u64)>,
-    /// An entry is needed just for its time stamp.
+    /// Whether an entry is needed just for its time stamp.
     advance_time: bool,
 }
 
@@ -111,12 +117,28 @@ pub(crate) struct Proposer {
     applied: Arc<Applied>,
 }
 
+/// One Raft entry, and what to release and whom to notify once it is applied.
 #[derive(Default)]
 struct Proposal {
     entry: Entry,
     keys: Vec<Key>,
     done: Vec<oneshot::Sender<bool>>,
     reservations: Vec<Reservation>,
+}
+
+impl Proposal {
+    fn add(&mut self, item: QueuedCommand) {
+        self.entry.commands.push(item.command);
+        if let Some(key) = item.key {
+            self.keys.push(key);
+        }
+        if let Some(done) = item.done {
+            self.done.push(done);
+        }
+        if let Some(reservation) = item.reservation {
+            self.reservations.push(reservation);
+        }
+    }
 }
 
 impl Proposer {
@@ -136,9 +158,11 @@ impl Proposer {
         txns: impl IntoIterator<Item = (Txn, Option<LeaderId>)>,
     ) -> Result<Option<Shed>, Refused> {
         self.leads()?;
+
         let mut queue = self.queue.lock();
         let ack = queue.acknowledged.entry(session).or_default();
         ack.0 = ack.0.max(answered_below);
+
         let mut shed: Option<Shed> = None;
         for (txn, fence) in txns {
             let bytes = txn.encoded_len() + 16;
@@ -146,14 +170,19 @@ impl Proposer {
             if key.is_some_and(|key| queue.known.contains(&key)) {
                 continue;
             }
+
             let reservation = match meter::admit(&self.applied, &txn) {
                 Ok(reservation) => reservation,
                 Err(refusal) => {
-                    shed.get_or_insert_default().over_budget.extend(key.map(|(_, sequence)| (sequence, refusal)));
+                    let shed = shed.get_or_insert_default();
+                    if let Some((_, sequence)) = key {
+                        shed.over_budget.push((sequence, refusal));
+                    }
                     continue;
                 }
             };
-            // The disk comes last, since it counts what it admits.
+
+            // The disk is checked last, since it counts what it admits.
             let limit = if queue.items.len() >= QUEUE_COMMANDS_MAX {
                 Some(QUEUE_COMMANDS)
             } else if queue.bytes + bytes > QUEUE_BYTES_MAX {
@@ -166,14 +195,20 @@ impl Proposer {
                 if shed.sequences.is_empty() {
                     shed.limit = limit;
                 }
-                shed.sequences.extend(key.map(|(_, sequence)| sequence));
+                if let Some((_, sequence)) = key {
+                    shed.sequences.push(sequence);
+                }
                 continue;
             }
-            queue.known.extend(key);
+
+            if let Some(key) = key {
+                queue.known.insert(key);
+            }
             queue.bytes += bytes;
             let command = Command { kind: Some(command::Kind::Txn(Txn { uses_reserve: false, ..txn })) };
-            queue.items.push_back(Item { command, bytes, key, fence, done: None, reservation });
+            queue.items.push_back(QueuedCommand { command, bytes, key, fence, done: None, reservation });
         }
+
         drop(queue);
         self.wake.notify_one();
         Ok(shed)
@@ -186,12 +221,13 @@ impl Proposer {
         let command = Command { kind: Some(kind) };
         let bytes = command.encoded_len() + 16;
         let (done, receiver) = oneshot::channel();
+
         let mut queue = self.queue.lock();
         if queue.items.len() >= QUEUE_COMMANDS_MAX {
             return Err(Refused::Overloaded(QUEUE_COMMANDS));
         }
         queue.bytes += bytes;
-        queue.items.push_back(Item {
+        queue.items.push_back(QueuedCommand {
             command,
             bytes,
             key: None,
@@ -199,6 +235,7 @@ impl Proposer {
             done: Some(done),
             reservation: None,
         });
+
         drop(queue);
         self.wake.notify_one();
         Ok(receiver)
@@ -215,18 +252,21 @@ impl Proposer {
         if self.leads() != Ok(leader) {
             return Err(ProposeError::NotLeader);
         }
+
         let bytes = txn.encoded_len() + 16;
         let mut queue = self.queue.lock();
         let reservation =
             meter::admit(&self.applied, &txn).map_err(|refusal| ProposeError::OverBudget(refusal.into()))?;
         self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
+
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
         if queue.background.is_empty() {
             queue.background_at = queue.background_at.max(Some(TypeConfig::now()));
         }
-        let item = Item { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
+        let item = QueuedCommand { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
         queue.background.push_back((item, claim));
+
         drop(queue);
         self.wake.notify_one();
         Ok(receiver)
@@ -240,6 +280,7 @@ impl Proposer {
         if queue.background.is_empty() || queue.background_at.is_some_and(|at| now < at + delay) {
             return None;
         }
+
         let mut proposal = Proposal::default();
         let mut bytes = 0;
         while bytes < BACKGROUND_ENTRY_BYTES_MAX
@@ -247,11 +288,10 @@ impl Proposer {
         {
             if item.fence == Some(leader) {
                 bytes += item.bytes;
-                proposal.entry.commands.push(item.command);
-                proposal.done.extend(item.done);
-                proposal.reservations.extend(item.reservation);
+                proposal.add(item);
             }
         }
+
         let pause = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_mul(1_000) / BACKGROUND_BYTES_PER_SECOND;
         queue.background_at = Some(now + Duration::from_millis(pause));
         (!proposal.entry.commands.is_empty()).then_some(proposal)
@@ -260,7 +300,7 @@ impl Proposer {
     /// When the next background entry is due.
     fn background_due(&self) -> Option<Instant> {
         let queue = self.queue.lock();
-        queue.background_at.filter(|_| !queue.background.is_empty())
+        if queue.background.is_empty() { None } else { queue.background_at }
     }
 
     /// Requests a new time stamp in the log soon.
@@ -277,24 +317,27 @@ impl Proposer {
         ids.iter().any(|id| queue.known.contains(&(id.session, id.sequence)))
     }
 
-    /// Commands waiting to be proposed.
+    /// The number of commands waiting to be proposed.
     pub(crate) fn waiting(&self) -> usize {
         self.queue.lock().items.len()
     }
 
-    /// Requests queued or in flight.
+    /// The number of requests queued or in flight.
     #[cfg(all(test, not(simulated)))]
     pub(crate) fn known(&self) -> usize {
         self.queue.lock().known.len()
     }
 
+    /// Takes the next entry from the queue: new acknowledgements of sessions first, then as many commands as fit.
     fn take(&self, leader: LeaderId, requests: &Requests) -> Option<Proposal> {
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.advance_time {
             return None;
         }
+
         queue.advance_time = false;
         let mut proposal = Proposal::default();
+
         for (session, (latest, logged)) in &mut queue.acknowledged {
             if *latest > *logged {
                 *logged = *latest;
@@ -302,28 +345,29 @@ impl Proposer {
                 proposal.entry.commands.push(Command { kind: Some(command::Kind::Acknowledge(ack)) });
             }
         }
+
         let mut bytes = 0;
         while let Some(next) = queue.items.front() {
             let full = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX || bytes + next.bytes > BATCH_BYTES_MAX;
             if full && bytes > 0 {
                 break;
             }
+
             let Some(item) = queue.items.pop_front() else { break };
             queue.bytes -= item.bytes;
             if item.fence.is_some_and(|fence| fence != leader) {
-                // Requested under a leadership that has ended, and never appended.
+                // The command was requested under a leadership that has ended, and is never appended.
                 if let Some(key) = item.key {
                     queue.known.remove(&key);
                     requests.refused(key.0, key.1);
                 }
                 continue;
             }
+
             bytes += item.bytes;
-            proposal.entry.commands.push(item.command);
-            proposal.keys.extend(item.key);
-            proposal.done.extend(item.done);
-            proposal.reservations.extend(item.reservation);
+            proposal.add(item);
         }
+
         Some(proposal)
     }
 
@@ -333,7 +377,8 @@ impl Proposer {
         // The background writes are dropped too, which notifies their waiters.
         let Queue { items, .. } = std::mem::take(&mut *queue);
         drop(queue);
-        for Item { key, fence, .. } in items {
+
+        for QueuedCommand { key, fence, .. } in items {
             if let (Some((session, sequence)), Some(_)) = (key, fence) {
                 requests.refused(session, sequence);
             }
@@ -353,13 +398,17 @@ impl Proposer {
                         let background = self.take_background(leader, in_flight.len(), TypeConfig::now());
                         let next = background.or_else(|| self.take(leader, &requests));
                         let Some(mut proposal) = next else { break };
-                        (proposal.entry.at_ms, proposal.entry.wall_ms) = clock.stamp();
+                        let (at_ms, wall_ms) = clock.stamp();
+                        proposal.entry.at_ms = at_ms;
+                        proposal.entry.wall_ms = wall_ms;
+
                         let bytes = codec::encode_entry(&proposal.entry);
                         let (responder, result) = ProgressResponder::complete_only();
                         let request = raft.write(bytes).responder(responder);
                         if request.with_leader(committed_leader(leader.term)).await.is_err() {
                             return;
                         }
+
                         let Proposal { keys, done, reservations, .. } = proposal;
                         in_flight.push(async move {
                             let applied = matches!(result.await, Ok(Ok(_)));
@@ -369,6 +418,7 @@ impl Proposer {
                     }
                 }
             }
+
             let idle = in_flight.is_empty();
             let finished = async {
                 match in_flight.next().await {
@@ -380,14 +430,15 @@ impl Proposer {
             let woken = std::pin::pin!(self.wake.notified());
             let changed = std::pin::pin!(leadership.changed());
             // While something is in flight, background writes wait for it to finish, not for their timer.
-            let background = self.background_due().filter(|_| held.is_some() && idle);
+            let background = self.background_due();
+            let background = if held.is_some() && idle { background } else { None };
             let due = std::pin::pin!(async {
                 match background {
                     Some(at) => TypeConfig::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             });
-            use openraft::async_runtime::Select4;
+
             match TypeConfig::select4(finished, changed, woken, due).await {
                 Select4::First((applied, keys, done)) => {
                     let mut queue = self.queue.lock();
@@ -395,10 +446,11 @@ impl Proposer {
                         queue.known.remove(&key);
                     }
                     drop(queue);
-                    for done in done {
-                        // The waiter may have given up. An entry that has not been applied may still be, so a failure
-                        // is not reported.
-                        if applied {
+
+                    // An entry that has not been applied may still be, so a failure is not reported.
+                    if applied {
+                        for done in done {
+                            // The waiter may have given up.
                             let _ = done.send(true);
                         }
                     }
@@ -459,20 +511,24 @@ mod tests {
         let _second = queue_events(&proposer, &pool);
         let _third = queue_events(&proposer, &pool);
         proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
+
         let now = proposer.background_due().expect("three wait");
         assert!(proposer.take_background(LEADER, 0, now).is_none(), "an ordinary write waits");
         assert_eq!(proposer.take(LEADER, &requests).map(|proposal| proposal.entry.commands.len()), Some(1));
         assert!(proposer.take_background(LEADER, 1, now).is_none(), "an ordinary write is in flight");
+
         let entry = proposer.take_background(LEADER, 0, now).expect("nothing else waits");
         assert_eq!(entry.entry.commands.len(), 2, "an entry stays small");
         assert!(proposer.take_background(LEADER, 0, now).is_none(), "the budget is spent");
         let due = proposer.background_due().expect("one waits");
         assert!(due > now + Duration::from_millis(100), "{due:?}");
         assert!(due < now + Duration::from_millis(200), "{due:?}");
+
         let later = LeaderId { term: 4, ..LEADER };
         leadership.send_replace(Leadership::Leader(later));
         assert!(proposer.take_background(later, 0, due).is_none(), "it belonged to an earlier leadership");
         assert_eq!(pool.measure().used, 0);
+
         drop(entry);
         assert!(first.await.is_err(), "its waiter is notified");
     }
@@ -489,16 +545,20 @@ mod tests {
                 (Txn { request_id, ..txn(bytes) }, None)
             })
         };
+
         let most = QUEUE_COMMANDS_MAX as u64;
         assert_eq!(proposer.submit(7, 0, numbered(1, most + 1, 1)), Ok(None));
         let again = proposer.submit(7, 0, numbered(most, most + 3, 1));
         let left = Shed { sequences: vec![most + 1, most + 2], limit: "QUEUE_COMMANDS_MAX", ..Shed::default() };
         assert_eq!(again, Ok(Some(left)));
         assert_eq!(proposer.waiting(), QUEUE_COMMANDS_MAX);
+
         while proposer.take(LEADER, &requests).is_some() {}
         assert_eq!(proposer.submit(7, 0, numbered(most + 1, most + 3, 1)), Ok(None));
+
         let large =
             proposer.submit(7, 0, numbered(most + 3, most + 9, 15 << 20)).expect("leads").expect("some are rejected");
-        assert_eq!((large.sequences.len(), large.limit), (2, "QUEUE_BYTES_MAX"));
+        assert_eq!(large.sequences.len(), 2);
+        assert_eq!(large.limit, "QUEUE_BYTES_MAX");
     }
 }

@@ -1,7 +1,8 @@
-//! Linearizable reads on every replica by batched ReadIndex.
+//! [`ReadIndex`]: linearizable reads on every replica, by Raft's ReadIndex algorithm (dissertation, section 6.4).
 //!
-//! One confirmation of leadership serves all reads that were waiting when it began; a later read waits for the next
-//! one. A follower asks the leader once per batch, over the control connection. Correctness depends on no clock.
+//! In one *round* the leader has a quorum confirm that it still leads, and returns its commit index. One round serves
+//! all reads that were waiting when it began; a later read waits for the next one. A follower asks the leader once per
+//! round, over the control connection. Correctness depends on no clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::request::destination::{Destination, unless_changed};
 use crate::state::applied::Applied;
 use crate::transport::Peers;
 
-/// Time limit of one round. Another one would end no sooner, and a lost connection or a new leader ends the wait.
+/// Time limit of one round. A retry would end no sooner, and a lost connection or a new leader ends the wait.
 pub(crate) const ROUND_TIMEOUT: Duration = LEASE_MAX.saturating_mul(2);
 /// Pause after a failed round, unless a leader is elected sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(15);
@@ -72,6 +73,7 @@ impl ReadIndex {
             Ok(result) => result?,
             Err(_) => return Err(ReadError::NoLeader),
         }
+
         self.ready.send_if_modified(|ready| !std::mem::replace(ready, true));
         Ok(())
     }
@@ -87,18 +89,21 @@ impl ReadIndex {
             if self.waiters.lock().is_empty() {
                 self.wake.notified().await;
             }
-            // Only reads that are waiting now: the confirmation must begin after them.
+
+            // Take only the reads that are waiting now: the round must begin after them.
             let mut waiting = std::mem::take(&mut *self.waiters.lock());
             waiting.retain(|waiter| !waiter.is_closed());
             if waiting.is_empty() {
                 continue;
             }
+
             let leader = destination.borrow_and_update().leader;
-            // A round would wait for a lost leader until its time limit.
+            // Without `unless_changed`, a round would wait for a lost leader until its time limit.
             let Some(round) = unless_changed(&mut destination, self.round(&raft, &peers, leader)).await else {
                 self.waiters.lock().append(&mut waiting);
                 continue;
             };
+
             match round {
                 Ok(index) => {
                     for waiter in waiting {
@@ -106,22 +111,22 @@ impl ReadIndex {
                         let _ = waiter.send(index);
                     }
                 }
-                Err(Round::Failed) => {
+                Err(RoundError::Failed) => {
                     self.waiters.lock().append(&mut waiting);
                     unless_changed(&mut destination, TypeConfig::sleep(RETRY_AFTER)).await;
                 }
-                Err(Round::Stopped) => return,
+                Err(RoundError::Stopped) => return,
             }
         }
     }
 
-    async fn round(&self, raft: &Raft, peers: &Peers, leader: Option<u64>) -> Result<u64, Round> {
+    async fn round(&self, raft: &Raft, peers: &Peers, leader: Option<u64>) -> Result<u64, RoundError> {
         match leader {
             Some(leader) if leader != self.id => {
                 let index = peers.read_index(leader, ROUND_TIMEOUT).await;
                 index.map_err(|error| {
                     tracing::debug!(%error, leader, "read index round failed");
-                    Round::Failed
+                    RoundError::Failed
                 })
             }
             _ => confirm(raft).await,
@@ -134,20 +139,20 @@ impl ReadIndex {
     }
 }
 
-pub(crate) enum Round {
+pub(crate) enum RoundError {
     Failed,
     Stopped,
 }
 
-/// The leader's part: its commit index, once a quorum has confirmed that it still leads.
-pub(crate) async fn confirm(raft: &Raft) -> Result<u64, Round> {
+/// Runs the leader's part of a round: returns its commit index once a quorum has confirmed that it still leads.
+pub(crate) async fn confirm(raft: &Raft) -> Result<u64, RoundError> {
     use openraft::errors::RaftError;
 
     let asked = TypeConfig::timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await;
     match asked {
         Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
-        Ok(Err(RaftError::Fatal(_))) => Err(Round::Stopped),
-        Ok(Err(RaftError::APIError(_))) | Err(_) => Err(Round::Failed),
+        Ok(Err(RaftError::Fatal(_))) => Err(RoundError::Stopped),
+        Ok(Err(RaftError::APIError(_))) | Err(_) => Err(RoundError::Failed),
     }
 }
 
@@ -168,10 +173,12 @@ mod tests {
         let at = |applied_index| Horizon { applied_index, ..Horizon::default() };
         let applied = Arc::new(Applied::new(store, at(3), 1, (0, 0)));
         let reads = Arc::new(ReadIndex::new(1, Arc::clone(&applied)));
+
         let first = {
             let reads = Arc::clone(&reads);
             TypeConfig::spawn(async move { reads.linearize(Duration::from_secs(30)).await })
         };
+
         let mut asked = Vec::new();
         while asked.is_empty() {
             host::yield_now().await;
@@ -180,15 +187,17 @@ mod tests {
         for waiter in asked {
             waiter.send(7).expect("it waits");
         }
+
         let ready = reads.ready();
         for index in [4, 6] {
             applied.publish(at(index), 1, (0, 0));
-            // Enough for the read to finish if it could.
+            // Yield often enough for the read to finish if it could.
             for _ in 0..100 {
                 host::yield_now().await;
             }
             assert!(!*ready.borrow(), "ready with entry {index} of 7");
         }
+
         applied.publish(at(7), 1, (0, 0));
         assert_eq!(first.await.expect("no panic"), Ok(()));
         assert!(*ready.borrow());

@@ -1,5 +1,5 @@
-//! Forwards this replica's requests to the leader, and resends them until they are answered. Also registers the
-//! session.
+//! [`RequestForwarder`]: forwards this replica's writes to the leader, and resends them until they are answered. It
+//! also registers the session in which they are numbered.
 //!
 //! A request keeps its id however often it is sent; the state machine applies each id once.
 
@@ -28,7 +28,7 @@ use crate::transport::{PeerError, Peers};
 
 /// How often open requests are checked for resends, deadlines and expiry.
 const TICK: Duration = Duration::from_millis(50);
-/// The same while no request is open.
+/// How often the task wakes while no request is open.
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// An unanswered session registration is resent after this time.
 const REGISTER_AGAIN: Duration = Duration::from_millis(200);
@@ -56,22 +56,26 @@ impl RequestForwarder {
         let mut generation = 0;
         let mut registered_at = None;
         let mut settle_at = TypeConfig::now();
+
         loop {
             let to = *self.destination.borrow_and_update();
             if to.generation != generation {
                 generation = to.generation;
-                // Their requests are due again; outcomes from the old leader may still arrive through local apply.
+                // The requests of these calls are due again. Outcomes from the old leader may still arrive through
+                // local apply.
                 under_way.clear();
                 reminder.clear();
                 self.health.forwarding_fails.store(false, Ordering::Relaxed);
                 registered_at = None;
             }
+
             let now = TypeConfig::now();
-            let mut stuck = false;
+            let mut advance_time = false;
             if now >= settle_at {
-                stuck = self.requests.settle(self.clock.now_ms());
+                advance_time = self.requests.settle(self.clock.now_ms());
                 settle_at = now + TICK;
             }
+
             let mut register = None;
             if let Some(session) = self.requests.to_register()
                 && registered_at.is_none_or(|at| TypeConfig::now() >= at + REGISTER_AGAIN)
@@ -79,9 +83,10 @@ impl RequestForwarder {
                 registered_at = Some(TypeConfig::now());
                 register = Some(session);
             }
+
             if let Some(leader) = to.leader {
-                if (register.is_some() || stuck) && reminder.is_empty() {
-                    reminder.push(self.send(leader, register, stuck, None));
+                if (register.is_some() || advance_time) && reminder.is_empty() {
+                    reminder.push(self.send(leader, register, advance_time, None));
                 }
                 while under_way.len() < FORWARDS_MAX
                     && let Some(batch) = self.requests.take_due(generation, ENTRY_COMMANDS_MAX, BATCH_BYTES_MAX)
@@ -89,6 +94,7 @@ impl RequestForwarder {
                     under_way.push(self.send(leader, None, false, Some(batch)));
                 }
             }
+
             let waiting = self.requests.any() || self.requests.to_register().is_some();
             let tick = if waiting { TICK } else { IDLE_TICK };
             let finished = async {
@@ -98,6 +104,7 @@ impl RequestForwarder {
             };
             let woken = async { self.requests.wake.notified().await };
             let changed = self.destination.changed();
+
             let finished = std::pin::pin!(finished);
             let woken = std::pin::pin!(woken);
             let changed = std::pin::pin!(changed);
@@ -121,7 +128,8 @@ impl RequestForwarder {
         let requests = Arc::clone(&self.requests);
         let proposer = Arc::clone(&self.proposer);
         let peers = Arc::clone(&self.peers);
-        let (id, held) = (self.id, self.leadership.borrow().held());
+        let id = self.id;
+        let held = self.leadership.borrow().held();
         let health = Arc::clone(&self.health);
         let ids: Vec<_> = batch.iter().flat_map(|batch| &batch.txns).filter_map(|(txn, _)| txn.request_id).collect();
 
@@ -130,10 +138,12 @@ impl RequestForwarder {
                 send_here(id, &requests, &proposer, register, advance_time, batch);
                 return requests.end_attempt(&ids);
             }
+
             let (session, request) = to_request(id, held, &requests, register, advance_time, batch);
             let sent = TypeConfig::now();
             let reply = peers.forward(leader, request).await;
             requests.end_attempt(&ids);
+
             if reply.is_err() && TypeConfig::now() >= sent + STALLED_AFTER {
                 requests.note_stalled_connection();
             }
@@ -148,8 +158,11 @@ impl RequestForwarder {
                             requests.leader_answered(session, answer.sequence, outcome);
                         }
                     }
+
                     let limit = limit_named(&reply.limit);
-                    reply.overloaded.into_iter().for_each(|sequence| requests.shed(session, sequence, limit));
+                    for sequence in reply.overloaded {
+                        requests.shed(session, sequence, limit);
+                    }
                     for BudgetRefusal { sequence, message, retry_after_secs } in reply.over_budget {
                         requests.over_budget(session, sequence, OverBudget { message, retry_after_secs });
                     }
@@ -161,6 +174,7 @@ impl RequestForwarder {
     }
 }
 
+/// Hands a batch to this replica's own proposer, because this replica leads.
 fn send_here(
     id: u64,
     requests: &Requests,
@@ -176,12 +190,15 @@ fn send_here(
     if advance_time {
         let _ = proposer.advance_time();
     }
+
     if let Some(batch) = batch {
         let txns = batch.txns.iter().map(|(txn, fence)| (Txn::clone(txn), *fence));
         if let Ok(Some(Shed { sequences, limit, over_budget })) =
             proposer.submit(batch.session, batch.answered_below, txns)
         {
-            sequences.into_iter().for_each(|sequence| requests.shed(batch.session, sequence, limit));
+            for sequence in sequences {
+                requests.shed(batch.session, sequence, limit);
+            }
             for (sequence, refusal) in over_budget {
                 requests.over_budget(batch.session, sequence, refusal);
             }
@@ -189,6 +206,7 @@ fn send_here(
     }
 }
 
+/// Builds the message for the leader. Also returns the session that it is for.
 fn to_request(
     id: u64,
     held: Option<LeaderId>,
@@ -202,18 +220,20 @@ fn to_request(
         request.session = session;
         request.register_for = id;
     }
+
     if let Some(batch) = batch {
         request.session = batch.session;
         request.answered_below = batch.answered_below;
         request.trace_ids = batch.trace_ids.into_iter().map(String::from).collect();
         for (txn, fence) in batch.txns {
             match (fence, txn.request_id) {
-                // A fenced request never leaves this replica: once leadership has ended, it fails.
+                // A fenced request is bound to this replica's leadership, so it is never sent to another leader.
                 (Some(fence), Some(id)) if held != Some(fence) => requests.refused(id.session, id.sequence),
                 (Some(_), _) => {}
                 (None, _) => request.txns.push(Txn::clone(&txn)),
             }
         }
     }
+
     (request.session, request)
 }

@@ -1,4 +1,5 @@
-//! Services with state in the leader's memory: any replica accepts requests, only the current leader answers them.
+//! [`Services`]: named request handlers that keep their state in the leader's memory. Any replica accepts a request,
+//! but only the current leader answers it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,10 +56,10 @@ impl Services {
         self.handlers.write().insert(service, handler);
     }
 
-    /// Removes all handlers: most of them hold the replica that holds them.
+    /// Removes all handlers, to break reference cycles: most handlers hold the replica.
     pub(crate) fn clear(&self) {
         let ended = std::mem::take(&mut *self.handlers.write());
-        // Dropped outside the lock: a handler may hold the last reference to much else.
+        // The handlers are dropped outside the lock, since one may hold the last reference to much else.
         drop(ended);
     }
 
@@ -68,13 +69,16 @@ impl Services {
         if held.is_none() {
             return Served::NotLeader;
         }
+
         let handler = self.handlers.read().get(service).cloned();
         let Some(handler) = handler else { return Served::Unknown };
         let result = handler(body).await;
+
         // A change to the control plane is valid even if it ended this leadership, as a leadership transfer does.
         if self.leadership.borrow().held() != held && service != ADMIN_SERVICE {
             return Served::NotLeader;
         }
+
         match result {
             Ok(body) => Served::Body(body),
             Err(text) => Served::Failed(text),
@@ -108,6 +112,7 @@ impl Services {
                 }
             }
         };
+
         TypeConfig::timeout(deadline, asking).await.unwrap_or(Err(AskError::NoLeader))
     }
 

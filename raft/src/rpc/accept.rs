@@ -47,23 +47,26 @@ pub(crate) async fn listen(
     apart: tokio::runtime::Handle,
 ) -> Result<(), String> {
     let listener = TcpListener::from_std(listener).map_err(|error| error.to_string())?;
-    let (data, logs) = mpsc::channel(ACCEPTED_MAX);
-    let (snapshots, states) = mpsc::channel(ACCEPTED_MAX);
+    let (data, data_streams) = mpsc::channel(ACCEPTED_MAX);
+    let (snapshots, snapshot_streams) = mpsc::channel(ACCEPTED_MAX);
+
     let data_server = server(DATA_PING_TIMEOUT)
         .add_service(
             DataServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
         )
-        .serve_with_incoming(ReceiverStream::new(logs));
+        .serve_with_incoming(ReceiverStream::new(data_streams));
+
     let snapshot_server = server(SNAPSHOT_PING_TIMEOUT)
         .add_service(
             SnapshotTransferServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX),
         )
-        .serve_with_incoming(ReceiverStream::new(states));
+        .serve_with_incoming(ReceiverStream::new(snapshot_streams));
     let snapshot_server = apart.spawn(snapshot_server);
+
     let accepting = accept(listener, Acceptor { tls, service, data, snapshots, apart });
     let accepting = std::pin::pin!(accepting);
     let data_server = std::pin::pin!(data_server);
@@ -107,7 +110,7 @@ async fn accept(listener: TcpListener, acceptor: Acceptor) {
         let socket = match listener.accept().await {
             Ok((socket, _)) => socket,
             Err(error) => {
-                // Most likely out of file descriptors: wait until others are closed.
+                // The process is most likely out of file descriptors: wait until some are closed.
                 tracing::warn!(%error, "cannot accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -132,13 +135,17 @@ impl Acceptor {
     /// Reads the first byte and passes the connection to the runtime that serves its purpose.
     async fn dispatch(self, mut socket: TcpStream, permit: tokio::sync::OwnedSemaphorePermit) -> io::Result<()> {
         socket.set_nodelay(true)?;
+
         let mut first = [0];
         let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, socket.read(&mut first));
-        if read.await.map_err(|_| io::Error::other("the peer sent nothing"))?? == 0 {
-            return Ok(()); // a port check
+        let read_bytes = read.await.map_err(|_| io::Error::other("the peer sent nothing"))??;
+        if read_bytes == 0 {
+            // A port check closes the connection without sending anything.
+            return Ok(());
         }
+
         let [first] = first;
-        match Purpose::of(first) {
+        match Purpose::from_byte(first) {
             Some(Purpose::Control) => {
                 let stream = handshake(self.tls.control_acceptor(), socket).await?;
                 drop(permit);
@@ -155,13 +162,13 @@ impl Acceptor {
             Some(Purpose::Snapshots) => {
                 let socket = socket.into_std()?;
                 let Self { tls, snapshots, apart, .. } = self;
-                let shaken = apart.spawn(async move {
+                let handshaking = apart.spawn(async move {
                     let stream = handshake(tls.data_acceptor(), TcpStream::from_std(socket)?).await?;
                     drop(permit);
                     let _ = snapshots.send(Ok(stream)).await;
                     Ok(())
                 });
-                shaken.await.map_err(io::Error::other)?
+                handshaking.await.map_err(io::Error::other)?
             }
             None => Err(io::Error::other(format!("unknown connection purpose {first:#04x}"))),
         }
@@ -177,11 +184,14 @@ mod tests {
     fn an_orderly_shutdown_is_not_a_failure() {
         let ours = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let threads = tokio::runtime::Runtime::new().expect("a runtime");
+
         let failing = threads.spawn(async { Err("no descriptor is left") });
         assert_eq!(outcome(ours.block_on(failing)), Err("no descriptor is left".into()));
+
         // This unwinds without the message, which would fail the test.
         let panicking = threads.spawn(async { std::panic::resume_unwind(Box::new("a bug")) as Result<(), String> });
         assert!(outcome(ours.block_on(panicking)).is_err());
+
         let serving = threads.spawn(std::future::pending::<Result<(), String>>());
         threads.shutdown_background();
         assert_eq!(outcome(ours.block_on(serving)), Ok(()));

@@ -1,5 +1,6 @@
-//! [`Admission`]: decides which peers a replica accepts. A peer names its control plane, the epoch, itself and the
-//! replica it wants to reach. All four must be right, and its certificate must name the same replica.
+//! [`Admission`]: decides which peers a replica accepts. In its introduction a peer names its control plane, the epoch,
+//! itself and the replica that it wants to reach. All four must be right, and its certificate must name the replica
+//! that it claims to be.
 
 use quilt_proto::ReplicaId;
 
@@ -26,6 +27,7 @@ impl Admission {
         if *to != self.id.0 {
             return Err(format!("this is replica {}, not {to}", self.id));
         }
+
         match proven {
             Some(peer) if peer == *from => Ok(peer),
             _ => Err(format!("the certificate does not belong to replica {from}")),
@@ -43,6 +45,7 @@ mod tests {
         let admission = Admission { id: ReplicaId(1), cluster: "here".into(), epoch: 5 };
         let right = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
         assert_eq!(admission.check(Some(2), &right), Ok(2));
+
         let wrong = [
             (Some(2), Hello { cluster: "there".into(), ..right.clone() }, "control plane here, not there"),
             (Some(2), Hello { cluster: String::new(), ..right.clone() }, "control plane here, not"),

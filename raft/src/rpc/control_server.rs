@@ -1,4 +1,5 @@
-//! The server side of a control connection: one task reads requests and writes answers as they become ready.
+//! The server side of a control connection, which answers votes, heartbeats, read index requests and pings. One task
+//! reads requests and writes answers as they become ready.
 
 use std::io;
 use std::sync::Arc;
@@ -20,18 +21,17 @@ use crate::base::duration::{micros, millis};
 use crate::base::host::wall_ms;
 use crate::base::peer::control_frame::Body;
 use crate::base::peer::{
-    AppendReply, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, VoteReply, Welcome,
-    read_index_reply, rejoin_reply,
+    AppendReply, AppendRequest, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, TransferRequest,
+    VoteReply, Welcome, read_index_reply, rejoin_reply,
 };
 use crate::base::types::TypeConfig;
 use crate::repair::removal;
-use crate::request::read::{Round, confirm};
-use crate::transport::PeerError;
-use crate::transport::SILENCE_MAX;
+use crate::request::read::{RoundError, confirm};
 use crate::transport::control::frame::{self, Reader};
 use crate::transport::convert;
 use crate::transport::reach::Reach;
 use crate::transport::wire::PeerStream;
+use crate::transport::{PeerError, SILENCE_MAX};
 
 /// Maximum number of requests of one peer answered at once; further ones wait in the socket.
 const ANSWERING_MAX: usize = 1_024;
@@ -42,16 +42,19 @@ const STORED_WITHIN: Duration = Duration::from_millis(1);
 pub(crate) async fn serve(service: Arc<Service>, stream: PeerStream) {
     let peer = stream.peer();
     service.peers.note_connected(peer);
+
     let (reading, mut writing) = tokio::io::split(stream);
     let mut reader = Reader::new(reading);
     let ended = match introduce(&service, peer, &mut reader, &mut writing).await {
         Ok(()) => answer(&service, peer, &mut reader, &mut writing).await,
         Err(error) => error,
     };
+
     service.peers.note_disconnected(peer, service.lease.shortest());
     tracing::debug!(peer, %ended, "a peer has closed its control connection");
 }
 
+/// Reads the peer's introduction, and answers whether the peer is accepted.
 async fn introduce(
     service: &Service,
     peer: u64,
@@ -62,9 +65,11 @@ async fn introduce(
     let Some(Body::Hello(hello)) = hello.body else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer did not introduce itself"));
     };
+
     let refused = service.admit(Some(peer), &hello).err();
     let welcome = Welcome { refused: refused.clone().unwrap_or_default() };
     write(writing, [ControlFrame { id: 0, body: Some(Body::Welcome(welcome)) }]).await?;
+
     match refused {
         None => Ok(()),
         Some(reason) => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
@@ -76,11 +81,14 @@ async fn write(
     frames: impl IntoIterator<Item = ControlFrame>,
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
-    frames.into_iter().for_each(|frame| frame::put(&mut buffer, &frame));
+    for frame in frames {
+        frame::put(&mut buffer, &frame);
+    }
     writing.write_all(&buffer).await?;
     writing.flush().await
 }
 
+/// Answers requests until the connection ends, and returns the reason.
 async fn answer(
     service: &Service,
     peer: u64,
@@ -102,6 +110,7 @@ async fn answer(
             Either::Left((answered, _)) => Either::Left(answered),
             Either::Right((asked, _)) => Either::Right(asked),
         };
+
         match step {
             Either::Left(answered) => {
                 if let Err(error) = write(writing, [answered]).await {
@@ -129,8 +138,6 @@ async fn reply(service: &Service, peer: u64, request: ControlFrame) -> ControlFr
 }
 
 async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String> {
-    let raft = &service.raft;
-    let text = |error: &dyn std::fmt::Display| error.to_string();
     if let Some(conflict) = service.peers.conflict.get()
         && !matches!(body, Body::Ping(_))
     {
@@ -138,68 +145,13 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
     }
 
     Ok(match body {
-        Body::Heartbeat(request) => {
-            let arrived = TypeConfig::now();
-            let cluster_time_ms = request.cluster_time_ms;
-            let request = convert::append_in(request).map_err(|error| text(&error))?;
-            if !service.guard.admits(&request) {
-                return Err(text(&PeerError::Conflict));
-            }
-
-            let vote = request.vote;
-            let result = append_heartbeat(service, request).await.map_err(|error| text(&error))?;
-            // A heartbeat names the last entry that this replica has acknowledged.
-            if let Err(AppendError::Conflict { log_id, .. }) = &result {
-                service.guard.note_reverted(peer, log_id.index);
-            }
-
-            let mut lease_ms = 0;
-            if result.is_ok() {
-                service.disk.note_followed();
-                service.clock.follow(cluster_time_ms, arrived);
-                lease_ms = millis(service.lease.renew(vote, arrived, service.peers.link(peer).round_trip()));
-            }
-            // The answer to a heartbeat does not say what is stored.
-            Body::AppendReply(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
-        }
+        Body::Heartbeat(request) => Body::AppendReply(handle_heartbeat(service, peer, request).await?),
         Body::Vote(request) | Body::PreVote(request) if request.receiver_is_known && service.guard.holds_nothing() => {
-            tracing::error!(
-                "this replica has worked in this control plane before, but its log is empty: it will not vote \
-                 until a leader has replicated the log to it; if none does, remove it and join it again with a new id"
-            );
-            let vote = Some(convert::vote_out(&raft.metrics().borrow_watched().vote));
-            Body::VoteReply(VoteReply { vote, ..VoteReply::default() })
+            Body::VoteReply(refuse_without_log(service))
         }
-        Body::Vote(request) => {
-            let is_transfer = request.leadership_transfer;
-            let request = convert::vote_request_in(request);
-            let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| text(&error))?;
-            // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
-            if !service.guard.may_elect(request.last_log_id) || !is_transfer && service.lease.holds() {
-                return Ok(Body::VoteReply(VoteReply { granted: false, ..would_vote(service, &request).await? }));
-            }
-            // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader
-            // that it follows has handed over.
-            let request = VoteRequest { leadership_transfer_from: Some(followed), ..request };
-            let reply = raft.vote(request).await.map_err(|error| text(&error))?;
-            if reply.vote_granted {
-                service.lease.postpone_election();
-            }
-            Body::VoteReply(voted(service, &reply))
-        }
+        Body::Vote(request) => Body::VoteReply(handle_vote(service, request).await?),
         Body::PreVote(request) => Body::VoteReply(would_vote(service, &convert::vote_request_in(request)).await?),
-        Body::Transfer(request) => {
-            if request.slow_disk {
-                service.disk.note_handover();
-            }
-            service.peers.open_data_connections();
-            let request = convert::transfer_in(request);
-            let from = *request.from_leader();
-            let done = raft.handle_transfer_leader(request).await.map_err(|error| text(&error))?;
-            service.lease.transferred(from);
-            let refused = done.err().map(|error| error.to_string()).unwrap_or_default();
-            Body::TransferReply(TransferReply { refused })
-        }
+        Body::Transfer(request) => Body::TransferReply(handle_transfer(service, request).await?),
         Body::ReadIndex(_) => Body::ReadIndexReply(ReadIndexReply { result: Some(read_index(service).await?) }),
         Body::Rejoin(_) => Body::RejoinReply(rejoin(service, peer).await?),
         Body::Ping(_) => Body::PingReply(build_report(service, peer)),
@@ -207,11 +159,86 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
     })
 }
 
+async fn handle_heartbeat(service: &Service, peer: u64, request: AppendRequest) -> Result<AppendReply, String> {
+    let arrived = TypeConfig::now();
+    let cluster_time_ms = request.cluster_time_ms;
+    let request = convert::append_in(request).map_err(|error| error.to_string())?;
+    if !service.guard.admits(&request) {
+        return Err(PeerError::Conflict.to_string());
+    }
+
+    let vote = request.vote;
+    let result = append_heartbeat(service, request).await.map_err(|error| error.to_string())?;
+    // A heartbeat names the last entry that this replica has acknowledged, so a conflict means that the entry is lost.
+    if let Err(AppendError::Conflict { log_id, .. }) = &result {
+        service.guard.note_reverted(peer, log_id.index);
+    }
+
+    let mut lease_ms = 0;
+    if result.is_ok() {
+        service.disk.note_followed();
+        service.clock.follow(cluster_time_ms, arrived);
+        lease_ms = millis(service.lease.renew(vote, arrived, service.peers.link(peer).round_trip()));
+    }
+
+    // The answer to a heartbeat does not say what is stored.
+    Ok(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
+}
+
+/// Refuses a vote or a pre-vote because this replica's log is empty although the candidate has applied entries.
+fn refuse_without_log(service: &Service) -> VoteReply {
+    tracing::error!(
+        "this replica has worked in this control plane before, but its log is empty: it will not vote \
+         until a leader has replicated the log to it; if none does, remove it and join it again with a new id"
+    );
+
+    let vote = Some(convert::vote_out(&service.raft.metrics().borrow_watched().vote));
+    VoteReply { vote, ..VoteReply::default() }
+}
+
+async fn handle_vote(service: &Service, request: crate::base::peer::VoteRequest) -> Result<VoteReply, String> {
+    let is_transfer = request.leadership_transfer;
+    let request = convert::vote_request_in(request);
+    let followed = service.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| error.to_string())?;
+
+    // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
+    if !service.guard.may_elect(request.last_log_id) || !is_transfer && service.lease.holds() {
+        return Ok(VoteReply { granted: false, ..would_vote(service, &request).await? });
+    }
+
+    // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader that
+    // it follows has handed over.
+    let request = VoteRequest { leadership_transfer_from: Some(followed), ..request };
+    let reply = service.raft.vote(request).await.map_err(|error| error.to_string())?;
+    if reply.vote_granted {
+        service.lease.postpone_election();
+    }
+
+    Ok(to_vote_reply(service, &reply))
+}
+
+/// Handles the leader's announcement that it transfers leadership.
+async fn handle_transfer(service: &Service, request: TransferRequest) -> Result<TransferReply, String> {
+    if request.slow_disk {
+        service.disk.note_handover();
+    }
+    service.peers.open_data_connections();
+
+    let request = convert::transfer_in(request);
+    let from = *request.from_leader();
+    let done = service.raft.handle_transfer_leader(request).await.map_err(|error| error.to_string())?;
+    service.lease.transferred(from);
+
+    let refused = done.err().map(|error| error.to_string()).unwrap_or_default();
+    Ok(TransferReply { refused })
+}
+
+/// Builds this replica's report, the answer to a ping from `peer`.
 fn build_report(service: &Service, peer: u64) -> PingReply {
     let mark = service.applied.mark();
     let (membership_index, asker_is_member) =
-        removal::known(&service.raft.metrics().borrow_watched(), mark.index, peer);
-    let reach = Reach::of(&service.raft.metrics().borrow_watched(), &service.peers);
+        removal::find_membership(&service.raft.metrics().borrow_watched(), mark.index, peer);
+    let reach = Reach::new(&service.raft.metrics().borrow_watched(), &service.peers);
     let (milestone_index, milestone_hash) = service.applied.milestones().last().copied().unwrap_or_default();
     let link = service.peers.link(peer);
     let (acknowledged_term, acknowledged_index) =
@@ -252,8 +279,9 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
     }
 }
 
-/// Adds cluster time to the reply: the candidate may have started after the last heartbeat.
-fn voted(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
+/// Converts openraft's answer and adds cluster time to it, since the candidate may have started after the last
+/// heartbeat.
+fn to_vote_reply(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
     VoteReply { cluster_time_ms: service.clock.certain_ms(), ..convert::vote_reply_out(reply) }
 }
 
@@ -261,19 +289,22 @@ fn voted(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
 async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Result<VoteReply, String> {
     let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
     let (vote, last) = known.map_err(|error| error.to_string())?;
+
     let goes_first =
         request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
     let is_free = !service.lease.holds() && service.guard.may_elect(request.last_log_id) && !service.disk.is_voting();
     let granted = is_free && !goes_first && request.last_log_id >= last && request.vote >= vote;
-    Ok(voted(service, &VoteResponse::new(vote, last, granted)))
+
+    Ok(to_vote_reply(service, &VoteResponse::new(vote, last, granted)))
 }
 
 /// Passes a heartbeat to openraft, but does not keep its sender waiting for the disk.
 ///
-/// openraft answers when the log is durable up to the entry that the heartbeat names. On a busy or stalled disk that is long after the
-/// leader has stopped waiting, and a leader without a quorum of answers falls silent, which causes a needless election.
-/// A heartbeat asks for less: whether this replica still follows is known as soon as openraft has processed it, and a
-/// crash cannot change that once the leader's vote is durable. Only the answers to appends say what is stored.
+/// openraft answers when the log is durable up to the entry that the heartbeat names. On a busy or stalled disk that is
+/// long after the leader has stopped waiting, and a leader without a quorum of answers falls silent, which causes a
+/// needless election. A heartbeat asks for less: whether this replica still follows is known as soon as openraft has
+/// processed it, and a crash cannot change that once the leader's vote is durable. Only the answers to appends say what
+/// is stored.
 async fn append_heartbeat(
     service: &Service,
     request: AppendEntriesRequest<TypeConfig>,
@@ -287,6 +318,7 @@ async fn append_heartbeat(
         let known = raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
         matches!(known, Ok(true)) && service.disk.holds_vote(&vote)
     });
+
     match TypeConfig::select2(answered.as_mut(), follows).await {
         Select2::First(answer) => answer,
         Select2::Second(true) => Ok(Ok(None)),
@@ -326,7 +358,7 @@ async fn read_index(service: &Service) -> Result<read_index_reply::Result, Strin
 
     match confirm(&service.raft).await {
         Ok(index) => Ok(read_index_reply::Result::ReadIndex(index)),
-        Err(Round::Failed) => Err("no quorum confirmed the leadership in time".into()),
-        Err(Round::Stopped) => Err("the replica has stopped".into()),
+        Err(RoundError::Failed) => Err("no quorum confirmed the leadership in time".into()),
+        Err(RoundError::Stopped) => Err("the replica has stopped".into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Matches a peer's answers to the appends that they answer.
+//! [`Credit`]: makes sure that openraft credits a peer's answer to the append that it answers.
 //!
 //! For reads and for its lease, openraft derives from the answers when a leader was last followed. A request without
 //! entries, which only carries a new commit index, ends where the previous one ended. If a late answer to the previous
@@ -31,7 +31,7 @@ struct CreditState {
     sent: VecDeque<Option<LogId>>,
     /// A request is being taken from openraft, possibly on another thread.
     taking: bool,
-    /// An answer was passed on, and openraft has not asked for the next one yet.
+    /// An answer was passed on, and openraft has not asked for the next answer yet.
     given: bool,
     /// The task that waits to take a request.
     taker: Option<Waker>,
@@ -39,6 +39,7 @@ struct CreditState {
     giver: Option<Waker>,
 }
 
+/// The id of the last entry of a request, or of the entry before it if it has none.
 fn end(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
@@ -54,6 +55,7 @@ impl Credit {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin,
     {
         self.state.lock().sent.push_back(end(&first));
+
         let credit = Arc::clone(self);
         let rest = poll_fn(move |cx| {
             {
@@ -64,6 +66,7 @@ impl Credit {
                 }
                 state.taking = true;
             }
+
             let next = input.poll_next_unpin(cx);
             let giver = {
                 let mut state = credit.state.lock();
@@ -76,6 +79,7 @@ impl Credit {
             if let Some(giver) = giver {
                 giver.wake();
             }
+
             next
         });
         futures::stream::once(std::future::ready(first)).chain(rest)
@@ -101,6 +105,7 @@ impl Credit {
             if let Some(taker) = taker {
                 taker.wake();
             }
+
             loop {
                 let answer = match held.take() {
                     Some(answer) => answer,
@@ -109,12 +114,14 @@ impl Credit {
                         other => return other,
                     },
                 };
+
                 let mut state = credit.state.lock();
                 if state.taking {
                     state.giver = Some(cx.waker().clone());
                     held = Some(answer);
                     return Poll::Pending;
                 }
+
                 state.sent.pop_front();
                 let next = state.sent.front();
                 if let Ok(Ok(matching)) = &answer
@@ -122,6 +129,7 @@ impl Credit {
                 {
                     continue;
                 }
+
                 state.given = true;
                 return Poll::Ready(Some(answer));
             }
@@ -163,6 +171,7 @@ mod tests {
         assert!(requests.next().await.is_some());
         answer.send(Ok(Ok(Some(log_id(1, 3))))).expect("received");
         assert!(answers.next().now_or_never().is_none(), "the later request would be credited");
+
         let higher = AppendError::HigherVote(Vote::new_committed(2, 2));
         answer.send(Ok(Err(higher.clone()))).expect("received");
         assert_eq!(answers.next().await, Some(Ok(Err(higher))));
@@ -171,6 +180,7 @@ mod tests {
         assert!(requests.next().now_or_never().is_none(), "the answer is not processed yet");
         assert!(answers.next().now_or_never().is_none());
         assert!(requests.next().await.is_some());
+
         ask.send(request(4, 6)).expect("accepted");
         assert!(requests.next().await.is_some());
         answer.send(Ok(Ok(Some(log_id(1, 4))))).expect("received");

@@ -1,5 +1,5 @@
-//! openraft's network on top of the connections to peers: votes and heartbeats on the control connection, the log on
-//! the data connection, and snapshots on their own.
+//! [`Network`]: openraft's network on top of the connections to peers. Votes and heartbeats go on the control
+//! connection, the log on the data connection, and snapshots on a connection of their own.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(crate) struct Network {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum ClientRole {
     Log,
     Heartbeat,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Client {
     id: u64,
     target: u64,
     address: String,
-    role: Role,
+    role: ClientRole,
     peers: Arc<Peers>,
     applied: Arc<Applied>,
     clock: Arc<Clock>,
@@ -70,7 +70,7 @@ pub(crate) struct Client {
 }
 
 impl Network {
-    fn client(&self, target: u64, node: &Node, role: Role) -> Client {
+    fn client(&self, target: u64, node: &Node, role: ClientRole) -> Client {
         let peers = Arc::clone(&self.peers);
         let applied = Arc::clone(&self.applied);
         let disk = Arc::clone(&self.disk);
@@ -87,11 +87,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &Node) -> Client {
-        self.client(target, node, Role::Log)
+        self.client(target, node, ClientRole::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Client {
-        self.client(target, node, Role::Heartbeat)
+        self.client(target, node, ClientRole::Heartbeat)
     }
 }
 
@@ -111,12 +111,12 @@ impl Client {
     }
 
     fn vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> crate::base::peer::VoteRequest {
-        // A session of the target would show the same, but only once it has one; entries that it acknowledged earlier
-        // count too.
+        // The target counts as known once this replica has applied any entry. A session of the target would show the
+        // same, but entries that the target acknowledged before it had a session count too.
         convert::vote_request_out(rpc, self.applied.mark().index > 0)
     }
 
-    fn voted(&self, asked: &VoteRequest<TypeConfig>, reply: VoteReply) -> VoteResponse<TypeConfig> {
+    fn read_vote_reply(&self, asked: &VoteRequest<TypeConfig>, reply: VoteReply) -> VoteResponse<TypeConfig> {
         self.clock.learn(reply.cluster_time_ms);
         let reply = convert::vote_reply_in(reply);
         if reply.last_log_id > asked.last_log_id {
@@ -156,6 +156,7 @@ fn unexpected() -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
+    /// Sends a heartbeat. Entries go through [`Self::stream_append`].
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -164,9 +165,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let connection = self.connection()?;
         let term = rpc.vote.leader_id.term;
         let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+
         if self.lease.is_silent() {
             return Err(Unreachable::from_string("no quorum follows this leader, so it sends no heartbeats").into());
         }
+
         let cluster_time_ms = self.clock.lead();
         let sent = TypeConfig::now();
         let request = Body::Heartbeat(AppendRequest { cluster_time_ms, ..convert::append_out(&rpc) });
@@ -175,6 +178,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Body::AppendReply(reply) => (reply.lease_ms, convert::append_reply_in(reply)),
             _ => (0, None),
         };
+
         match reply {
             Some(Ok(_)) => {
                 if lease_ms > 0 {
@@ -201,16 +205,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.role == Role::Heartbeat {
+        if self.role == ClientRole::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
+
         Box::pin(async move {
             let mut input = input;
             // After failures openraft pauses before it yields a request, and only there: opening the stream first would
             // retry a dead peer without pause.
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+
             let connection = self.connection()?;
             let mut client = connection.data();
+
             // openraft reads the log before it checks whether it still leads. By then a new leader may have truncated
             // the log or replaced it with a snapshot.
             let vote = first.vote;
@@ -221,6 +228,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 }
                 input.poll_next_unpin(cx)
             });
+
             let term = Arc::new(AtomicU64::new(0));
             let leads = Arc::clone(&term);
             let credit = Arc::new(Credit::default());
@@ -235,9 +243,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     convert::append_out(&request)
                 }
             });
+
             // The stream has no deadline: it fails with its connection when nothing moves there.
             let replies = client.append(requests).await.map_err(|status| self.status(&status))?.into_inner();
             let this = &*self;
+
             let results = replies.map(move |reply: Result<AppendReply, tonic::Status>| {
                 let reply = reply.map_err(|status| this.status(&status))?;
                 connection.note_received();
@@ -253,6 +263,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 }
                 Ok(result)
             });
+
             Ok(credit.answers(results).boxed())
         })
     }
@@ -261,7 +272,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let question = Body::Vote(self.vote_request(&rpc));
         // The voter has to sync first. Waiting for it does not delay the next election.
         match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
-            Body::VoteReply(reply) => Ok(self.voted(&rpc, reply)),
+            Body::VoteReply(reply) => Ok(self.read_vote_reply(&rpc, reply)),
             _ => Err(unexpected()),
         }
     }
@@ -270,7 +281,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let question = Body::PreVote(self.vote_request(&rpc));
         // A late answer also counts for the next attempt.
         match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
-            Body::VoteReply(reply) => Ok(self.voted(&rpc, reply)),
+            Body::VoteReply(reply) => Ok(self.read_vote_reply(&rpc, reply)),
             _ => Err(unexpected()),
         }
     }
@@ -285,10 +296,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let SnapshotData::Own(source) = snapshot.snapshot else {
             return Err(NetworkError::from_string("a snapshot that is being received cannot be sent").into());
         };
+
         let connection = self.connection()?;
         let timeout = option.hard_ttl();
         let covered = snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index);
         let _sending = self.outgoing.begin(self.target, covered);
+
         let sending = TypeConfig::timeout(timeout, snapshot_transfer::send(&connection, vote, source, &self.snapshots));
         let cancel = std::pin::pin!(cancel);
         let sending = std::pin::pin!(sending);
@@ -319,9 +332,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         else {
             return Err(unexpected());
         };
+
         if reply.refused.is_empty() {
             return Ok(Ok(()));
         }
+
         tracing::info!(target = self.target, reason = reply.refused, "leadership transfer refused");
         Ok(Err(TransferLeaderError::LogNotFlushed { expected: request.last_log_id().copied(), actual: None }))
     }
@@ -354,11 +369,14 @@ mod tests {
             snapshots,
             outgoing: Arc::default(),
         };
+
         let mut client = network.new_client(2, &Node::new("")).await;
         let option = || RPCOption::new(Duration::from_secs(1));
+
         let paused = futures::stream::pending::<AppendEntriesRequest<TypeConfig>>();
         let waiting = TypeConfig::timeout(Duration::from_millis(20), client.stream_append(paused, option()));
         assert!(waiting.await.is_err(), "it must wait for the first request");
+
         let request = AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
@@ -367,6 +385,7 @@ mod tests {
         };
         let one = futures::stream::iter([request]);
         assert!(matches!(client.stream_append(one, option()).await, Err(RPCError::Unreachable(_))));
+
         let nothing = futures::stream::iter(Vec::new());
         let mut answers = client.stream_append(nothing, option()).await.expect("having nothing to send is no failure");
         assert!(answers.next().await.is_none());

@@ -1,5 +1,6 @@
-//! [`Pinger`]: tells idle peers that this replica is alive, collects their reports, compares state hashes with
-//! them, and gives up a leadership that they cannot use.
+//! [`Pinger`]: pings all peers once a second. That shows idle peers that this replica is alive, and collects their
+//! reports. With the reports it compares state hashes, and gives up a leadership if the other voters cannot connect to
+//! this replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,8 +50,10 @@ impl Pinger {
         let mut rounds_behind = 0;
         loop {
             let peers = self.peers.all();
-            // Only another attempt shows that a failure is over.
-            peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
+            // Only another attempt shows that the data connection can be opened again.
+            for peer in peers.iter().filter(|peer| peer.lacks_data_connection()) {
+                peer.open_data();
+            }
 
             let voters = self.raft.metrics().borrow_watched().membership_config.voter_ids().count();
             self.applied.wall_time.note_members(voters, |id| peers.iter().any(|peer| peer.id == id));
@@ -59,34 +62,39 @@ impl Pinger {
             self.guard.check_reports().await;
             for (peer, reply) in peers.iter().zip(&replies) {
                 match reply {
-                    Some(reply) => self.record(&hashes, peer.id, reply),
-                    // It may come back with another state.
+                    Some(reply) => self.record_hashes(&hashes, peer.id, reply),
+                    // The peer may come back with another state.
                     None => hashes.forget(peer.id),
                 }
             }
+
             let own = self.raft.metrics().borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index);
             self.removal.record_round(own, &replies.into_iter().flatten().collect::<Vec<_>>());
-            self.compare(&hashes, peers.len() + 1, &mut known);
+            self.compare_hashes(&hashes, peers.len() + 1, &mut known);
             self.check_reach(&mut rounds_behind).await;
+
             TypeConfig::sleep(INTERVAL).await;
         }
     }
 }
 
-/// Asks a peer for a current report. One that comes too late for this round is still recorded.
+/// Asks a peer for a current report. A report that comes too late for this round is still recorded.
 async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
     let pinging = TypeConfig::spawn(async move { connection.ping(SILENCE_MAX).await });
     TypeConfig::timeout(ROUND_WAIT, pinging).await.ok()?.ok()?
 }
 
 impl Pinger {
-    /// `rounds_behind` counts the rounds in a row in which another voter has reached more.
+    /// Hands leadership to a voter that reaches more of the others. `rounds_behind` counts the rounds in a row in which
+    /// there was such a voter.
     async fn check_reach(&self, rounds_behind: &mut u32) {
-        let reach = Reach::of(&self.raft.metrics().borrow_watched(), &self.peers);
+        let reach = Reach::new(&self.raft.metrics().borrow_watched(), &self.peers);
         self.peers.broken_links.record_round(&reach);
+
         let better = reach.better_leader();
         *rounds_behind = if better.is_some() { ROUNDS_BROKEN.min(*rounds_behind + 1) } else { 0 };
-        if let Some(to) = reach.successor().or_else(|| better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
+        let lastingly_better = if *rounds_behind == ROUNDS_BROKEN { better } else { None };
+        if let Some(to) = reach.successor().or(lastingly_better) {
             self.membership.give_way(to).await;
         }
     }
@@ -98,7 +106,7 @@ impl Pinger {
         Some(reply)
     }
 
-    fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
+    fn record_hashes(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
         let own = self.applied.mark();
         // Only entries of one leader prove that both have applied the same log. Otherwise a difference is no damage.
         if reply.term != own.term || reply.conflict.is_some() || self.peers.conflict.get().is_some() {
@@ -114,12 +122,15 @@ impl Pinger {
         }
     }
 
-    fn compare(&self, hashes: &HashConsensus, members: usize, known: &mut BTreeSet<String>) {
+    /// Raises an alarm if the hashes of replicas differ, and marks the own state as damaged if a majority has another.
+    /// `known` has the alarms that are logged already.
+    fn compare_hashes(&self, hashes: &HashConsensus, members: usize, known: &mut BTreeSet<String>) {
         for (index, hash) in self.applied.milestones() {
             if hashes.has_reports_at(index) {
                 hashes.report(self.id, index, hash);
             }
         }
+
         let (diverged, split) = hashes.compare(members);
         let mut alarms = BTreeSet::new();
         for Diverged { replica, index } in diverged {
@@ -139,6 +150,7 @@ impl Pinger {
                     .to_owned(),
             );
         }
+
         for alarm in alarms.difference(known) {
             tracing::error!(alarm, "the states of replicas differ at the same log entry");
         }

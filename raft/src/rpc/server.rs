@@ -1,4 +1,5 @@
-//! The peer service: identifies the peer and passes its requests to the parts that answer them.
+//! [`Service`]: answers the gRPC calls of peers: appends, forwarded writes, requests to the leader's services, and
+//! snapshots. It identifies the peer and passes each request to the part that answers it.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -84,6 +85,7 @@ impl Service {
             Ok(peer) => self.peers.note_received(*peer),
             Err(reason) => tracing::warn!(peer = proven, reason, "a peer was refused"),
         }
+
         if let Some(peer) = proven
             && hello.cluster == self.admission.cluster
             && hello.epoch != self.admission.epoch
@@ -113,15 +115,18 @@ impl Service {
         if self.raft.metrics().borrow_watched().current_leader != Some(self.id()) {
             return false;
         }
+
         let elected = async { leadership.wait_for(|now| now.held().is_some()).await.is_ok() };
         TypeConfig::timeout(GAIN_WAIT, elected).await.unwrap_or(false)
     }
 
-    async fn outcomes(&self, request: ForwardRequest) -> ForwardReply {
+    /// Proposes a forwarded batch, and waits for the outcomes as long as they can still come.
+    async fn propose_forwarded(&self, request: ForwardRequest) -> ForwardReply {
         let mut reply = ForwardReply { accepted: true, ..ForwardReply::default() };
         if request.txns.is_empty() {
             return reply;
         }
+
         let mut expected = request.txns.len();
         let ids: Vec<_> = request.txns.iter().filter_map(|txn| txn.request_id).collect();
         let mut waiting = self.waiters.expect(ids.iter().copied());
@@ -142,6 +147,7 @@ impl Service {
                 return reply;
             }
         }
+
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
         {
@@ -161,6 +167,7 @@ impl Service {
             // The sender resends whatever has no outcome in the reply.
             TypeConfig::select3(pin!(collect), pin!(leadership.changed()), pin!(dropped)).await;
         }
+
         reply
     }
 }
@@ -179,6 +186,7 @@ impl Data for Service {
         let lease = Arc::clone(&self.lease);
         let link = peers.link(from);
         let guard = Arc::clone(&self.guard);
+
         // A broken stream or an invalid message ends the requests; the leader opens a new stream.
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |message| {
             peers.note_received(from);
@@ -191,6 +199,7 @@ impl Data for Service {
             let request = request.inspect_err(|error| tracing::error!(%error, from, "invalid append request")).ok()?;
             guard.admits(&request).then_some(request)
         });
+
         let replies = self.raft.stream_append(requests).map(|result| match result {
             Ok(result) => Ok(convert::append_reply_out(&result)),
             Err(error) => Err(stopped(error)),
@@ -207,6 +216,7 @@ impl Data for Service {
             let leader = self.raft.metrics().borrow_watched().current_leader;
             return Ok(Response::new(ForwardReply { leader: leader.unwrap_or(0), ..ForwardReply::default() }));
         }
+
         if request.register_for != 0 {
             if request.register_for != from {
                 return Err(Status::permission_denied("a replica registers only its own sessions"));
@@ -216,11 +226,12 @@ impl Data for Service {
             let _ = self.proposer.command(command::Kind::RegisterSession(open));
         }
         if request.advance_time {
-            // Repeated too if it fails.
+            // The sender repeats this too if it fails.
             let _ = self.proposer.advance_time();
         }
+
         log_forwarded_writes(&request.trace_ids, from);
-        let answers = self.outcomes(request).await;
+        let answers = self.propose_forwarded(request).await;
         Ok(Response::new(answers))
     }
 
@@ -256,10 +267,10 @@ impl SnapshotTransfer for Service {
 
     async fn install(&self, request: Request<Streaming<SnapshotPart>>) -> Reply<Self::InstallStream> {
         self.admit_request(&request)?;
-        let (said, progress) = mpsc::channel(4);
+        let (progress_sender, progress) = mpsc::channel(4);
         let raft = self.raft.clone();
         let snapshots = Arc::clone(&self.snapshots);
-        TypeConfig::spawn(snapshot_transfer::receive(raft, snapshots, request.into_inner(), said));
+        TypeConfig::spawn(snapshot_transfer::receive(raft, snapshots, request.into_inner(), progress_sender));
         Ok(Response::new(ReceiverStream::new(progress)))
     }
 }

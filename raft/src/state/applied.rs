@@ -1,4 +1,7 @@
 //! [`Applied`]: how far the state has been applied, shared between apply (the only writer) and all readers.
+//!
+//! The *horizon* says what can be read: the newest revision, each cluster's oldest readable revision (its *floor*), and
+//! the deleted clusters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,17 +13,16 @@ use quilt_proto::{Entry, Revision};
 use quilt_state::{Horizon, Store};
 
 use crate::base::host::watch;
-
 use crate::base::latency::Latency;
 use crate::base::wall::WallTime;
 use crate::state::hash_consensus::{Hash, MILESTONE};
 use crate::state::meter::Metering;
 use crate::state::recent::Recent;
 
-/// Milestones kept; on a busy control plane they cover the last seconds.
+/// The number of milestones kept; on a busy control plane they cover the last seconds.
 const MILESTONES_KEPT: usize = 16;
 
-/// How far apply has come. Published after the rows are written.
+/// The position of the last applied entry, and the state's figures there. Published after the rows are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) index: u64,
@@ -45,22 +47,22 @@ pub(crate) struct Applied {
     mark: watch::Sender<Mark>,
     /// Log index and hash at the last milestones; see [`MILESTONE`].
     milestones: Mutex<VecDeque<(u64, Hash)>>,
-    /// Readers hold it shared; installing a snapshot holds it exclusively. Rows of one state must not be judged by the
-    /// horizon of the other.
+    /// Readers hold this lock shared; installing a snapshot holds it exclusively. The rows of the old state must not be
+    /// judged by the horizon of the new one, or the reverse.
     gate: RwLock<()>,
     recent: Recent,
     metering: Metering,
-    /// Readers of the state compare it with the expiries that they find there.
+    /// The wall time with which readers of the state compare the expiries that they find there.
     pub(crate) wall_time: WallTime,
     pub(crate) statistics: Statistics,
 }
 
-/// For metrics, since the replica was opened.
+/// Measurements for the metrics, since the replica was opened.
 #[derive(Default)]
 pub(crate) struct Statistics {
-    /// Of a transaction, from its proposal here to its outcome.
+    /// The time of a transaction from its proposal on this replica to its outcome.
     pub(crate) commit: Latency,
-    /// Of a batch of entries.
+    /// The time to apply a batch of entries.
     pub(crate) apply: Latency,
     pub(crate) leader_changes: AtomicU64,
     pub(crate) head_cache_bytes: AtomicU64,
@@ -113,7 +115,7 @@ impl Applied {
         self.current.read().horizon.dropped.contains(cluster)
     }
 
-    /// What was written recently, and what most requests read.
+    /// The index of recent writes and the cache of small records.
     pub(crate) const fn recent(&self) -> &Recent {
         &self.recent
     }
@@ -151,6 +153,7 @@ impl Applied {
         if raised.is_empty() && deleted.is_empty() {
             return;
         }
+
         let mut current = self.current.write();
         let newest = current.horizon.revision.get();
         let floors = Arc::make_mut(&mut current.horizon.floors);
@@ -158,6 +161,7 @@ impl Applied {
             let held = floors.entry(cluster.to_owned()).or_default();
             *held = (*held).max(floor.min(newest));
         }
+
         let dropped = Arc::make_mut(&mut current.horizon.dropped);
         dropped.extend(deleted.into_iter().map(str::to_owned));
     }
@@ -177,6 +181,7 @@ impl Applied {
                 milestones.pop_front();
             }
         }
+
         self.current.write().horizon = horizon;
         self.mark.send_replace(mark);
     }
@@ -184,6 +189,7 @@ impl Applied {
     /// Publishes that a snapshot has replaced the whole state.
     pub(crate) fn replace(&self, store: Arc<dyn Store>, horizon: Horizon, term: u64, hash: (u64, u64)) {
         let mark = mark(&horizon, term, hash);
+
         self.milestones.lock().clear();
         self.recent.reset(horizon.revision);
         *self.current.write() = Current { store, horizon };

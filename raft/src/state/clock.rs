@@ -1,8 +1,8 @@
 //! Cluster time: the monotonic clock that every expiry counts by.
 //!
-//! The leader's monotonic clock drives it, so a jump of a wall clock never expires anything. The leader's wall clock
-//! may pull it forward, but only slowly. Every heartbeat carries it, so that the next leader continues from there. The
-//! last log entry alone would not do: it may be hours old.
+//! The leader's monotonic clock drives cluster time, so a jump of a wall clock never expires anything. The leader's
+//! wall clock may pull it forward, but only slowly. The leader *stamps* each log entry with it. Every heartbeat carries
+//! it too, so that the next leader continues from there: the last log entry may be hours old.
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ const SLEW_OVER_MAX: Duration = Duration::from_secs(1);
 /// The leader's time is already old on arrival, by the network delay. A follower that is ahead by no more than this
 /// slows down only slightly, so that the fastest of the recent messages counts.
 const NETWORK_DELAY: Duration = Duration::from_millis(50);
-/// It falls back by one part in this many of the time since the last heartbeat.
+/// Such a follower falls back by the time since the last heartbeat divided by this number.
 const SMALL_CORRECTION: u32 = 100;
-/// A follower that is further ahead falls back by one part in this many: its clock may run fast.
+/// The divisor for a follower that is ahead by more than [`NETWORK_DELAY`], since its clock may run fast.
 const LARGE_CORRECTION: u32 = 4;
 
 struct ClockState {
@@ -55,14 +55,16 @@ impl ClockState {
         }
     }
 
-    /// The leader's time was `leader` when it sent the message that arrived at `at`.
+    /// Moves towards `leader`, the leader's time when it sent the message that arrived at `at`.
     fn follow(&mut self, leader: Duration, at: Instant) {
         // Messages may be processed in another order than they arrived.
         let now = self.at.max(at);
         let leader = leader.saturating_add(now.saturating_duration_since(at));
+
         let passed = now.saturating_duration_since(self.at).min(SLEW_OVER_MAX);
         let estimate = self.estimate(now);
         let share = if estimate <= leader + NETWORK_DELAY { SMALL_CORRECTION } else { LARGE_CORRECTION };
+
         self.time = leader.max(estimate.saturating_sub(passed / share));
         self.at = now;
         self.is_certain = true;
@@ -73,6 +75,7 @@ impl ClockState {
         let passed = now.saturating_duration_since(self.at).min(SLEW_OVER_MAX);
         let estimate = self.estimate(now);
         let lag = Duration::from_millis(wall_ms).saturating_sub(estimate);
+
         self.time = estimate + lag.min(passed / SLEW_SHARE);
         self.at = self.at.max(now);
         self.is_certain = true;
@@ -92,15 +95,15 @@ impl Clock {
         Self { state: Mutex::new(ClockState { time, at: TypeConfig::now(), latest_ms: applied_ms, is_certain: false }) }
     }
 
-    /// Entries have been applied here, the last stamp being `applied_ms`. It may be old: an entry without a stamp, such
-    /// as a new leader's first one, leaves the previous stamp in place.
+    /// Moves the clock forward to `applied_ms`, the last stamp applied here. That stamp may be old: an entry without a
+    /// stamp, such as a new leader's first one, leaves the previous stamp in place.
     pub(crate) fn applied(&self, applied_ms: u64) {
         let mut state = self.state.lock();
         state.raise(Duration::from_millis(applied_ms), TypeConfig::now());
         state.latest_ms = state.latest_ms.max(applied_ms);
     }
 
-    /// The leader's time was `leader_ms` when it sent the heartbeat that arrived at `at`. It is 0 from a leader of an
+    /// Follows `leader_ms`, the leader's time in the heartbeat that arrived at `at`. The time is 0 from a leader of an
     /// earlier release, and before the first stamp.
     pub(crate) fn follow(&self, leader_ms: u64, at: Instant) {
         if leader_ms > 0 {
@@ -120,8 +123,8 @@ impl Clock {
         if state.is_certain { millis(state.estimate(TypeConfig::now())) } else { 0 }
     }
 
-    /// A voter's time is `voter_ms`, 0 when it does not know. It counts only when this replica does not know the time
-    /// itself: otherwise the faster clock would win every election.
+    /// Learns the time from a voter, which sends 0 if it does not know the time. A voter counts only when this replica
+    /// does not know the time itself: otherwise the fastest clock would prevail at every election.
     pub(crate) fn learn(&self, voter_ms: u64) {
         let mut state = self.state.lock();
         if !state.is_certain {
@@ -139,31 +142,35 @@ impl Clock {
         if state.time.is_zero() {
             return state.latest_ms.max(wall_ms());
         }
+
         let estimate = state.estimate(TypeConfig::now());
         state.latest_ms = state.latest_ms.max(millis(estimate));
         state.latest_ms
     }
 
-    /// By how much this host's wall clock is behind cluster time.
+    /// How far this host's wall clock is behind cluster time.
     pub(crate) fn wall_is_behind(&self) -> Duration {
         let state = self.state.lock();
         // Before the first stamp there is no cluster time to compare with.
         if state.time.is_zero() {
             return Duration::ZERO;
         }
+
         state.estimate(TypeConfig::now()).saturating_sub(Duration::from_millis(wall_ms()))
     }
 
-    /// The leader's stamp for a new entry: cluster time and wall time.
+    /// Returns the leader's stamp for a new entry: cluster time and wall time.
     pub(crate) fn stamp(&self) -> (u64, u64) {
         let wall = wall_ms();
         let mut state = self.state.lock();
         let now = TypeConfig::now();
+
         if state.time.is_zero() {
             // The first stamp of a new control plane starts at wall time, so that the two read alike.
             state.time = Duration::from_millis(wall.max(1));
             state.at = now;
         }
+
         let time = state.lead(now, wall);
         state.latest_ms = state.latest_ms.max(millis(time));
         (state.latest_ms, wall)
@@ -185,7 +192,9 @@ mod tests {
     #[test]
     fn the_first_stamp_does_not_jump() {
         let clock = Clock::new(0);
-        assert_eq!((clock.lead(), clock.certain_ms()), (0, 0), "nothing is known before it");
+        assert_eq!(clock.lead(), 0, "nothing is known before it");
+        assert_eq!(clock.certain_ms(), 0, "nothing is known before it");
+
         let before = clock.now_ms();
         let (first, _) = clock.stamp();
         assert!(first.saturating_sub(before) < 60_000, "{before} and then {first}");
@@ -206,6 +215,7 @@ mod tests {
         let stamped = Duration::from_secs(1_000);
         let mut replicas = [state(stamped, began), state(stamped, began), state(stamped, began)];
         let mut now = began;
+
         for election in 0..100 {
             let leader = election % 3;
             replicas[leader].raise(stamped, now);
@@ -218,6 +228,7 @@ mod tests {
             }
             now += Duration::from_millis(264);
         }
+
         let truly = now - began;
         let passed = replicas[0].estimate(now) - stamped;
         assert!(passed <= truly, "{passed:?} of {truly:?}: more than 5 ms an election");
@@ -232,10 +243,13 @@ mod tests {
         lived.follow(600_000, TypeConfig::now());
         let started = Clock::new(1_000);
         assert_eq!(started.certain_ms(), 0, "it has no time to send to a candidate");
+
         started.learn(0);
         assert!(started.now_ms() < 60_000);
+
         started.learn(lived.certain_ms());
         assert!(started.stamp().0 >= 600_000);
+
         lived.learn(900_000);
         assert!(lived.now_ms() < 700_000);
     }
@@ -247,8 +261,10 @@ mod tests {
         let began = TypeConfig::now();
         let mut follower = state(Duration::from_secs(10), began);
         follower.follow(Duration::from_secs(10), began);
+
         follower.follow(Duration::from_secs(10), began + MS * 600);
         assert!(follower.estimate(began + MS * 600) >= Duration::from_secs(10) + MS * 450);
+
         follower.follow(Duration::from_secs(10) + MS * 650, began + MS * 650);
         assert_eq!(follower.estimate(began + MS * 650), Duration::from_secs(10) + MS * 650);
 
@@ -268,11 +284,13 @@ mod tests {
         let hour = Duration::from_secs(3_600);
         let mut clock = state(hour, began);
         assert_eq!(clock.lead(began + hour, u64::MAX), hour * 2 + MS * 50);
+
         let before = clock.estimate(began + hour);
         for round in 1..=100 {
             clock.lead(began + hour + HEARTBEAT * round, u64::MAX);
         }
         assert_eq!(clock.estimate(began + hour + HEARTBEAT * 100) - before, MS * 6_300);
+
         let before = clock.estimate(began + hour * 2);
         assert_eq!(clock.lead(began + hour * 2, 0), before);
     }
@@ -283,8 +301,10 @@ mod tests {
         let clock = Clock::new(1_000);
         let (first, _) = clock.stamp();
         assert!((1_000..60_000).contains(&first), "a wall clock far ahead must not move it at once: {first}");
+
         clock.applied(5_000_000_000_000);
         assert!(clock.now_ms() >= 5_000_000_000_000);
+
         clock.applied(7);
         assert!(clock.stamp().0 >= 5_000_000_000_000);
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Every replica records its hash at each multiple of this log index, so that busy replicas have entries in common to
-/// compare.
+/// Every replica records its hash at each multiple of this log index, a *milestone*, so that busy replicas have entries
+/// in common to compare.
 pub(crate) const MILESTONE: u64 = 1_024;
 
 /// Number of log entries whose hashes are kept for comparison.
@@ -18,6 +18,7 @@ pub(crate) type Hash = (u64, u64);
 /// The hashes that replicas have reported, by log index.
 #[derive(Debug, Default)]
 pub(crate) struct HashConsensus {
+    /// The hash of each replica, by log index and replica id.
     reported: Mutex<BTreeMap<u64, BTreeMap<u64, Hash>>>,
 }
 
@@ -34,6 +35,7 @@ impl HashConsensus {
         if index == 0 {
             return;
         }
+
         let mut reported = self.reported.lock();
         reported.entry(index).or_default().insert(replica, hash);
         while reported.len() > ENTRIES_KEPT {
@@ -58,6 +60,7 @@ impl HashConsensus {
     pub(crate) fn compare(&self, members: usize) -> (Vec<Diverged>, Vec<u64>) {
         let mut diverged = Vec::new();
         let mut split = Vec::new();
+
         for (index, reported) in self.reported.lock().iter() {
             let mut counts: BTreeMap<Hash, usize> = BTreeMap::new();
             for hash in reported.values() {
@@ -66,6 +69,7 @@ impl HashConsensus {
             if counts.len() < 2 {
                 continue;
             }
+
             match counts.iter().find(|(_, count)| **count > members / 2) {
                 Some((majority, _)) => {
                     let differing = reported.iter().filter(|(_, hash)| *hash != majority);
@@ -74,6 +78,7 @@ impl HashConsensus {
                 None => split.push(*index),
             }
         }
+
         (diverged, split)
     }
 }
@@ -93,8 +98,10 @@ mod tests {
             hashes.report(replica, index, (0, hash));
         }
         assert_eq!(hashes.compare(3), (vec![Diverged { replica: 3, index: 20 }], vec![30]));
+
         hashes.forget(3);
         assert_eq!(hashes.compare(3), (vec![], vec![]));
+
         for index in 100..200 {
             hashes.report(1, index, (0, 0));
         }

@@ -1,5 +1,6 @@
-//! Decides which history to remove: what is older than the window, and, when all history together exceeds the budget,
-//! the oldest part of clusters that hold more than their share. [`crate::leader::housekeeping`] removes it.
+//! Decides which history (the old versions of records) to remove: what is older than the configured window, and, when
+//! all history together exceeds the budget, the oldest part of clusters that hold more than their share. The result is
+//! a *floor* for each cluster, its oldest readable revision. [`crate::leader::housekeeping`] removes what is below it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,12 +19,12 @@ pub const WINDOW_MIN: Duration = Duration::from_secs(75);
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// Bytes of history by cluster.
-pub(crate) type Bytes = BTreeMap<String, u64>;
+pub(crate) type BytesByCluster = BTreeMap<String, u64>;
 
 /// Counts the bytes written into history, on every replica.
 #[derive(Default)]
 pub(crate) struct Written {
-    since_last: Mutex<Bytes>,
+    since_last: Mutex<BytesByCluster>,
 }
 
 impl Written {
@@ -33,14 +34,17 @@ impl Written {
             let record = event.record.as_ref().map_or(0, |record| record.value.len() + record.sealed.len());
             let bytes = ROW_OVERHEAD_BYTES + (event.key.bytes().len() + record) as u64;
             let cluster = event.key.cluster();
+
             match since_last.get_mut(cluster) {
                 Some(sum) => *sum += bytes,
-                None => drop(since_last.insert(cluster.to_owned(), bytes)),
+                None => {
+                    since_last.insert(cluster.to_owned(), bytes);
+                }
             }
         }
     }
 
-    fn take(&self) -> Bytes {
+    fn take(&self) -> BytesByCluster {
         std::mem::take(&mut *self.since_last.lock())
     }
 }
@@ -49,7 +53,7 @@ impl Written {
 struct Sample {
     at_ms: u64,
     revision: Revision,
-    written: Bytes,
+    written: BytesByCluster,
 }
 
 /// The history window as one replica sees it. Followers take samples too, so that a new leader knows how old and how
@@ -63,10 +67,10 @@ pub(crate) struct Window {
 /// The revisions up to which history may be removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Floors {
-    /// For every cluster, by age.
+    /// The floor of every cluster, which follows from the age of the history.
     pub(crate) all: Option<Revision>,
-    /// For single clusters that hold more than their share.
-    pub(crate) of: BTreeMap<String, Revision>,
+    /// The floors of single clusters that hold more than their share.
+    pub(crate) by_cluster: BTreeMap<String, Revision>,
 }
 
 impl Window {
@@ -75,14 +79,15 @@ impl Window {
     }
 
     /// Takes a sample and returns what may be removed.
-    pub(crate) fn look(&mut self, now_ms: u64, newest: Revision, written: &Written) -> Floors {
+    pub(crate) fn take_sample(&mut self, now_ms: u64, newest: Revision, written: &Written) -> Floors {
         let mut floors = Floors::default();
         if self.samples.back().is_some_and(|last| now_ms < last.at_ms + SAMPLE_EVERY_MS) {
             return floors;
         }
+
         self.samples.push_back(Sample { at_ms: now_ms, revision: newest, written: written.take() });
         self.expire(now_ms, self.length, &mut floors);
-        floors.of = self.over_budget(now_ms);
+        floors.by_cluster = self.trim_to_budget(now_ms);
         floors
     }
 
@@ -93,15 +98,16 @@ impl Window {
         }
     }
 
-    /// Raises the floors of `clusters` past the older half of their history outside the shortest window. The rest goes
-    /// in later calls, unless that has made enough room.
+    /// Raises the floors of `clusters` past the older half of their history outside the shortest window. Later calls
+    /// remove the rest, unless the first half has made enough room.
     pub(crate) fn shorten(&mut self, now_ms: u64, clusters: Vec<String>, floors: &mut Floors) {
         let old = self.samples.partition_point(|sample| now_ms >= sample.at_ms + millis(WINDOW_MIN));
         for cluster in clusters {
             let first = self.samples.range(..old).position(|sample| sample.written.contains_key(&cluster));
-            for sample in self.samples.range_mut(..first.map_or(old, |first| (first + old).div_ceil(2))) {
+            let removed = first.map_or(old, |first| (first + old).div_ceil(2));
+            for sample in self.samples.range_mut(..removed) {
                 sample.written.remove(&cluster);
-                let floor = floors.of.entry(cluster.clone()).or_insert(sample.revision);
+                let floor = floors.by_cluster.entry(cluster.clone()).or_insert(sample.revision);
                 *floor = sample.revision.max(*floor);
             }
         }
@@ -109,16 +115,19 @@ impl Window {
 
     /// Removes the oldest history of clusters that hold more than their share, until they are down to it or the rest is
     /// too young.
-    fn over_budget(&mut self, now_ms: u64) -> BTreeMap<String, Revision> {
+    fn trim_to_budget(&mut self, now_ms: u64) -> BTreeMap<String, Revision> {
         let mut floors = BTreeMap::new();
-        if self.samples.iter().flat_map(|sample| sample.written.values()).sum::<u64>() <= self.budget_bytes {
+        let total_bytes: u64 = self.samples.iter().flat_map(|sample| sample.written.values()).sum();
+        if total_bytes <= self.budget_bytes {
             return floors;
         }
+
         let mut held = BTreeMap::<&str, u64>::new();
         for (cluster, bytes) in self.samples.iter().flat_map(|sample| &sample.written) {
             *held.entry(cluster).or_default() += bytes;
         }
-        let held: Bytes = held.into_iter().map(|(cluster, bytes)| (cluster.to_owned(), bytes)).collect();
+        let held: BytesByCluster = held.into_iter().map(|(cluster, bytes)| (cluster.to_owned(), bytes)).collect();
+
         let share = self.budget_bytes / (held.len() as u64).max(1);
         for (cluster, mut bytes) in held {
             for sample in &mut self.samples {
@@ -131,6 +140,7 @@ impl Window {
                 }
             }
         }
+
         floors
     }
 }
@@ -142,26 +152,27 @@ mod tests {
     const STEP: u64 = SAMPLE_EVERY_MS;
 
     fn wrote(cluster: &str, bytes: u64) -> Written {
-        Written { since_last: Mutex::new(Bytes::from([(cluster.to_owned(), bytes)])) }
+        Written { since_last: Mutex::new(BytesByCluster::from([(cluster.to_owned(), bytes)])) }
     }
 
     fn window(length_secs: u64, budget_bytes: u64) -> Window {
         Window::new(Duration::from_secs(length_secs), budget_bytes)
     }
 
-    /// By age alone: nothing is removed before the window has passed, then one sample after the other. A window below
-    /// the minimum is raised to it.
+    /// Without a budget, nothing is removed before the window has passed, then one sample after the other. A window
+    /// below the minimum is raised to the minimum.
     #[test]
     fn old_history_is_removed() {
         let mut window = window(10, u64::MAX);
         let mut first = None;
         for n in 0..20 {
-            let floors = window.look(n * STEP, Revision::new(n), &Written::default());
-            assert_eq!(floors.of, BTreeMap::new());
+            let floors = window.take_sample(n * STEP, Revision::new(n), &Written::default());
+            assert_eq!(floors.by_cluster, BTreeMap::new());
             if first.is_none() && floors.all.is_some() {
                 first = Some((n * STEP, floors.all));
             }
         }
+
         assert_eq!(first, Some((75_000, Some(Revision::new(0)))));
     }
 
@@ -169,10 +180,10 @@ mod tests {
     fn a_cluster_that_is_short_of_room_keeps_the_shortest_window() {
         let mut window = window(600, u64::MAX);
         for n in 0..20 {
-            let mut floors = window.look(n * STEP, Revision::new(n), &wrote("full", 1));
+            let mut floors = window.take_sample(n * STEP, Revision::new(n), &wrote("full", 1));
             window.shorten(n * STEP, vec!["full".to_owned()], &mut floors);
             let floor = n.checked_sub(15).map(|floor| ("full".to_owned(), Revision::new(floor)));
-            assert_eq!(floors, Floors { all: None, of: floor.into_iter().collect() }, "at {n}");
+            assert_eq!(floors, Floors { all: None, by_cluster: floor.into_iter().collect() }, "at {n}");
         }
     }
 
@@ -180,12 +191,13 @@ mod tests {
     fn a_cluster_that_becomes_short_of_room_loses_its_history_by_halves() {
         let mut window = window(3_600, u64::MAX);
         for n in 0..31 {
-            window.look(n * STEP, Revision::new(n), &wrote("full", 1));
+            window.take_sample(n * STEP, Revision::new(n), &wrote("full", 1));
         }
+
         let floors = [(); 6].map(|()| {
             let mut floors = Floors::default();
             window.shorten(30 * STEP, vec!["full".to_owned()], &mut floors);
-            floors.of["full"].get()
+            floors.by_cluster["full"].get()
         });
         assert_eq!(floors, [7, 11, 13, 14, 15, 15]);
     }
@@ -197,17 +209,20 @@ mod tests {
         let mut window = window(600, 1_000);
         for n in 0..15 {
             let written = if n == 3 { wrote("small", 400) } else { wrote("large", 100) };
-            let floors = window.look(n * STEP, Revision::new(n), &written);
+            let floors = window.take_sample(n * STEP, Revision::new(n), &written);
             assert_eq!(floors, Floors::default(), "too young at {n}");
         }
+
         // 1,400 bytes of the large cluster and 400 of the small one; a share is 500. Only the first sample is old
         // enough.
-        let floors = window.look(15 * STEP, Revision::new(15), &Written::default());
-        assert_eq!(floors.of, BTreeMap::from([("large".to_owned(), Revision::new(0))]));
-        let again = window.look(15 * STEP + 1, Revision::new(15), &Written::default());
+        let floors = window.take_sample(15 * STEP, Revision::new(15), &Written::default());
+        assert_eq!(floors.by_cluster, BTreeMap::from([("large".to_owned(), Revision::new(0))]));
+
+        let again = window.take_sample(15 * STEP + 1, Revision::new(15), &Written::default());
         assert_eq!(again, Floors::default(), "nothing is removed twice");
-        let floors = window.look(40 * STEP, Revision::new(40), &Written::default());
-        assert_eq!(floors.of.get("large"), Some(&Revision::new(9)), "down to its share");
-        assert!(!floors.of.contains_key("small"));
+
+        let floors = window.take_sample(40 * STEP, Revision::new(40), &Written::default());
+        assert_eq!(floors.by_cluster.get("large"), Some(&Revision::new(9)), "down to its share");
+        assert!(!floors.by_cluster.contains_key("small"));
     }
 }

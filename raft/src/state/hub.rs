@@ -1,6 +1,7 @@
 //! The watch hub: every event of this replica, in order, shared by all watchers.
 //!
-//! One ring holds the newest transactions, bounded by bytes. A watcher is a cursor into the ring, not a queue, so a
+//! One ring buffer holds the newest transactions, bounded by bytes. A watcher is a cursor into the ring, not a queue,
+//! so a
 //! slow watcher costs nothing; one that the ring has overtaken reads history from the state until it has caught up.
 //! Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a tag on the records of a resource.
 //! The hub knows keys, revisions and opaque tags, but no kinds.
@@ -52,7 +53,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// Its key in the table of slots. A prefix ends in 0x00, so no tag's key equals a prefix.
+    /// The filter's key in the table of slots. A prefix ends in 0x00 and a tag's key in 0x01, so the two never collide.
     fn slot_key(&self) -> Bytes {
         let Some(tag) = &self.tag else { return self.prefix.bytes().clone() };
         tag_slot_key(self.prefix.bytes(), tag)
@@ -73,17 +74,17 @@ fn tags(event: &Event) -> impl Iterator<Item = &Bytes> {
     [&event.record, &event.previous].into_iter().flatten().flat_map(|record| &record.tags)
 }
 
-/// All watchers with the same filter.
+/// The state that all watchers with the same filter share.
 struct Slot {
     /// Last revision of the last matching transaction, or an upper bound of it.
     last_match: AtomicU64,
     /// The last range without a match. Waiting watchers skip it, however much others have written meanwhile.
     latest: QuietRange,
-    /// The oldest such range that reaches into the ring. Every match after its end is still in the ring.
+    /// The oldest range without a match that reaches into the ring. Every match after its end is still in the ring.
     oldest: QuietRange,
     dropped: AtomicBool,
     wake: Notify,
-    /// Changes only while the ring is locked.
+    /// The number of watchers. Changes only while the ring is locked.
     watchers: AtomicUsize,
 }
 
@@ -125,7 +126,7 @@ impl Slot {
 
     /// Records a matching transaction that ends at `end`. `floor` and `head` are the bounds of the ring before this
     /// transaction, and others of the same apply, were added. Returns whether watchers have to be woken.
-    fn touch(&self, end: Revision, head: Revision, floor: Revision) -> bool {
+    fn note_match(&self, end: Revision, head: Revision, floor: Revision) -> bool {
         let last = self.last_match.swap(end.get(), Ordering::Relaxed);
         if last <= head.get() {
             self.latest.set(last, head.get());
@@ -133,6 +134,7 @@ impl Slot {
                 self.oldest.set(last, head.get());
             }
         }
+
         last < end.get()
     }
 
@@ -154,10 +156,78 @@ struct Ring {
 
 impl Ring {
     /// All slots, sorted by key: wake-ups must happen in the same order in every run of a simulation.
-    fn in_order(&self) -> Vec<(Bytes, Arc<Slot>)> {
+    fn sorted_slots(&self) -> Vec<(Bytes, Arc<Slot>)> {
         let mut slots: Vec<_> = self.slots.iter().map(|(prefix, slot)| (prefix.clone(), Arc::clone(slot))).collect();
         slots.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         slots
+    }
+
+    /// Adds the events of one apply, and evicts the oldest transactions beyond `bytes_max`. Returns the slots to wake.
+    fn publish(
+        &mut self,
+        events: Vec<Arc<Event>>,
+        dropped: &[String],
+        head: Revision,
+        bytes_max: usize,
+    ) -> Vec<Arc<Slot>> {
+        let mut woken = self.append(events);
+        self.head = self.head.max(head);
+
+        while self.bytes > bytes_max
+            && let Some(oldest) = self.txns.pop_front()
+        {
+            self.bytes -= oldest.bytes;
+            self.floor = oldest.end;
+        }
+
+        for cluster in dropped {
+            let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
+            for (watched, slot) in self.sorted_slots() {
+                if watched.starts_with(prefix.bytes()) {
+                    slot.dropped.store(true, Ordering::Relaxed);
+                    woken.push(slot);
+                }
+            }
+        }
+
+        woken
+    }
+
+    /// Appends events, grouped by transaction, without moving `head` or `floor`. Returns the slots that they match.
+    fn append(&mut self, events: Vec<Arc<Event>>) -> Vec<Arc<Slot>> {
+        let mut matched = Vec::new();
+        let mut txn: Option<Txn> = None;
+        for event in events {
+            let end = event.txn_end;
+            if !self.slots.is_empty() {
+                for key in slot_keys(&event) {
+                    let Some(slot) = self.slots.get(&key) else { continue };
+                    let must_wake = slot.note_match(end, self.head, self.floor);
+                    if must_wake {
+                        matched.push(Arc::clone(slot));
+                    }
+                }
+            }
+
+            let bytes = estimate_bytes(&event);
+            self.bytes += bytes;
+            match &mut txn {
+                Some(open) if open.end == end => {
+                    open.events.push(event);
+                    open.bytes += bytes;
+                }
+                _ => {
+                    if let Some(complete) = txn.replace(Txn { end, events: vec![event], bytes }) {
+                        self.txns.push_back(complete);
+                    }
+                }
+            }
+        }
+
+        if let Some(last) = txn {
+            self.txns.push_back(last);
+        }
+        matched
     }
 }
 
@@ -167,7 +237,8 @@ pub(crate) struct Hub {
     applied: Arc<Applied>,
 }
 
-fn cost(event: &Event) -> usize {
+/// Estimates the memory that an event takes in the ring.
+fn estimate_bytes(event: &Event) -> usize {
     let value = |record: &Option<Arc<quilt_proto::Record>>| {
         record.as_ref().map_or(0, |record| record.value.len() + record.sealed.len())
     };
@@ -193,7 +264,8 @@ fn slot_keys(event: &Event) -> impl Iterator<Item = Bytes> + '_ {
 }
 
 impl Hub {
-    /// A hub that starts at the applied state: entries replayed after a restart are either before that or arrive again.
+    /// Creates a hub that starts at the applied state. An entry that is replayed after a restart is either before that
+    /// state or is published again.
     pub(crate) fn new(applied: Arc<Applied>, bytes_max: usize) -> Self {
         let head = applied.horizon().revision;
         let ring = Ring { txns: VecDeque::new(), bytes: 0, floor: head, head, slots: HashMap::new(), stopped: false };
@@ -202,61 +274,14 @@ impl Hub {
 
     /// Adds the events of one apply, whose rows are already readable.
     pub(crate) fn publish(&self, events: Vec<Arc<Event>>, dropped: &[String], head: Revision) {
-        let mut woken: Vec<Arc<Slot>> = Vec::new();
-        {
-            let mut ring = self.ring.lock();
-            let before = ring.head;
-            let floor = ring.floor;
-            let mut txn: Option<Txn> = None;
-            for event in events {
-                let end = event.txn_end;
-                if !ring.slots.is_empty() {
-                    for key in slot_keys(&event) {
-                        if let Some(slot) = ring.slots.get(&key)
-                            && slot.touch(end, before, floor)
-                        {
-                            woken.push(Arc::clone(slot));
-                        }
-                    }
-                }
-                let bytes = cost(&event);
-                ring.bytes += bytes;
-                match &mut txn {
-                    Some(open) if open.end == end => {
-                        open.events.push(event);
-                        open.bytes += bytes;
-                    }
-                    _ => {
-                        let next = Txn { end, events: vec![event], bytes };
-                        ring.txns.extend(txn.replace(next));
-                    }
-                }
-            }
-            ring.txns.extend(txn);
-            ring.head = ring.head.max(head);
-            while ring.bytes > self.bytes_max
-                && let Some(oldest) = ring.txns.pop_front()
-            {
-                ring.bytes -= oldest.bytes;
-                ring.floor = oldest.end;
-            }
-            for cluster in dropped {
-                let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
-                for (watched, slot) in ring.in_order() {
-                    if watched.starts_with(prefix.bytes()) {
-                        slot.dropped.store(true, Ordering::Relaxed);
-                        woken.push(slot);
-                    }
-                }
-            }
-        }
+        let woken = self.ring.lock().publish(events, dropped, head, self.bytes_max);
         for slot in woken {
             slot.wake.notify_waiters();
         }
     }
 
-    /// A snapshot has replaced the state. The events in between never arrived here, so every cursor has to read
-    /// history.
+    /// Empties the ring after a snapshot has replaced the state. The events in between never arrived here, so every
+    /// watcher has to read history.
     pub(crate) fn reset(&self, head: Revision) {
         let slots = {
             let mut ring = self.ring.lock();
@@ -267,8 +292,9 @@ impl Hub {
             for slot in ring.slots.values() {
                 slot.last_match.store(ring.head.get(), Ordering::Relaxed);
             }
-            ring.in_order()
+            ring.sorted_slots()
         };
+
         for (_, slot) in slots {
             slot.wake.notify_waiters();
         }
@@ -278,8 +304,9 @@ impl Hub {
         let slots = {
             let mut ring = self.ring.lock();
             ring.stopped = true;
-            ring.in_order()
+            ring.sorted_slots()
         };
+
         for (_, slot) in slots {
             slot.wake.notify_waiters();
         }
@@ -313,6 +340,7 @@ impl Hub {
             slot.watchers.fetch_add(1, Ordering::Relaxed);
             Arc::clone(slot)
         };
+
         EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false }
     }
 }
@@ -333,8 +361,8 @@ impl std::fmt::Debug for EventStream {
     }
 }
 
-/// Result of a look at the ring.
-enum Look {
+/// What a watcher finds in the ring.
+enum RingRead {
     Found(Batch),
     Idle,
     /// The watcher lags: the ring starts after its position.
@@ -349,13 +377,15 @@ impl EventStream {
     pub async fn next(&mut self) -> Result<Batch, WatchError> {
         let slot = Arc::clone(&self.slot);
         loop {
+            // Register for the wake-up before reading, so that a change in between is not missed.
             let mut woken = std::pin::pin!(slot.wake.notified());
             woken.as_mut().enable();
+
             self.check_start()?;
-            match self.look()? {
-                Look::Found(batch) => return Ok(batch),
-                Look::Idle => woken.await,
-                Look::Behind => {
+            match self.read_ring()? {
+                RingRead::Found(batch) => return Ok(batch),
+                RingRead::Idle => woken.await,
+                RingRead::Behind => {
                     if let Some(batch) = self.read_history()? {
                         return Ok(batch);
                     }
@@ -384,20 +414,23 @@ impl EventStream {
         if self.start_checked {
             return Ok(());
         }
+
         let horizon = self.hub.applied.horizon();
         let cluster = self.filter.prefix.cluster_part();
         if horizon.dropped.contains(cluster) {
             return Err(WatchError::Dropped);
         }
+
         let floor = horizon.floor(cluster);
         if self.position < floor {
             return Err(WatchError::Compacted { floor });
         }
+
         self.start_checked = true;
         Ok(())
     }
 
-    fn look(&mut self) -> Result<Look, WatchError> {
+    fn read_ring(&mut self) -> Result<RingRead, WatchError> {
         let ring = self.hub.ring.lock();
         if ring.stopped {
             return Err(WatchError::Stopped);
@@ -405,17 +438,20 @@ impl EventStream {
         if self.slot.dropped.load(Ordering::Relaxed) {
             return Err(WatchError::Dropped);
         }
+
         if ring.head <= self.position {
-            return Ok(Look::Idle);
+            return Ok(RingRead::Idle);
         }
         if self.slot.last_match.load(Ordering::Relaxed) <= self.position.get() {
             self.position = ring.head;
-            return Ok(Look::Idle);
+            return Ok(RingRead::Idle);
         }
+
         self.position = self.slot.skip_quiet(self.position);
         if self.position < ring.floor {
-            return Ok(Look::Behind);
+            return Ok(RingRead::Behind);
         }
+
         let from = self.position;
         let start = ring.txns.partition_point(|txn| txn.end <= from);
         let mut events = Vec::new();
@@ -431,12 +467,14 @@ impl EventStream {
                 upto = txn.end;
             }
         }
+
         if events.is_empty() {
             self.position = ring.head;
-            return Ok(Look::Idle);
+            return Ok(RingRead::Idle);
         }
+
         self.position = upto;
-        Ok(Look::Found(Batch { events, upto }))
+        Ok(RingRead::Found(Batch { events, upto }))
     }
 
     /// Reads one page of history; `None` when it holds no matching change.
@@ -444,6 +482,7 @@ impl EventStream {
         let view = View::newest(&self.hub.applied);
         let (events, upto) = view.changes(self.filter.prefix.cluster_part(), self.position, HISTORY_EVENTS)?;
         self.position = self.position.max(upto);
+
         let events: Vec<_> = events.into_iter().filter(|event| self.filter.matches(event)).map(Arc::new).collect();
         Ok((!events.is_empty()).then_some(Batch { events, upto }))
     }
@@ -497,8 +536,10 @@ mod tests {
         fn change_tagged(&mut self, resource: &str, tags: [&[&'static str]; 2]) -> u64 {
             self.at += 1;
             let revision = Revision::new(self.at);
+
             let floors = Arc::new(BTreeMap::from([("default".to_owned(), self.at)]));
             self.applied.publish(Horizon { revision, floors, ..Horizon::default() }, 0, (0, 0));
+
             let key = Key::new("default", "", resource, "default", "a").expect("valid");
             let [previous, record] = tags.map(|tags| {
                 let tags = tags.iter().map(|tag| Bytes::from_static(tag.as_bytes())).collect();
@@ -534,12 +575,14 @@ mod tests {
     async fn a_quiet_watch_does_not_lag() {
         let mut busy = TestHub::new();
         let mut watch = busy.watch().await;
+
         for _ in 0..4 {
             busy.overflow();
             let first = busy.change("secrets");
             assert_eq!(revisions(&watch.next().await.expect("not lagging")), [first]);
         }
-        // It can read later: the matches since then are in the ring.
+
+        // The watcher may also read late: the matches since then are still in the ring.
         busy.overflow();
         let first = busy.change("secrets");
         busy.change("configmaps");
@@ -553,10 +596,12 @@ mod tests {
     async fn a_missed_change_is_an_error() {
         let mut busy = TestHub::new();
         let mut watch = busy.watch().await;
+
         busy.overflow();
         busy.change("secrets");
         busy.overflow();
         busy.change("secrets");
+
         let floor = Revision::new(busy.at);
         assert_eq!(watch.next().await.err(), Some(WatchError::Compacted { floor }));
     }
@@ -572,9 +617,11 @@ mod tests {
         let mut next = Box::pin(watch.next());
         assert!(futures::poll!(&mut next).is_pending());
         assert!(futures::poll!(std::pin::pin!(other.next())).is_pending());
+
         busy.change_tagged("pods", [&[], &["n=b"]]);
         busy.change_tagged("services", [&[], &["n=a"]]);
         assert!(futures::poll!(&mut next).is_pending());
+
         busy.change_tagged("pods", [&["n=b"], &["n=b"]]);
         busy.change("pods");
         busy.overflow();
@@ -583,9 +630,11 @@ mod tests {
         assert_eq!(revisions(&next.await.expect("not lagging")), [gained, lost]);
         assert_eq!(revisions(&other.next().await.expect("not lagging")), [lost]);
         assert_eq!(busy.hub.filters(), 2);
+
         // A reference held in order to wake watchers does not keep the slot.
         let _waking = Arc::clone(&watch.slot);
-        drop((watch, other));
+        drop(watch);
+        drop(other);
         assert_eq!(busy.hub.filters(), 0);
     }
 }

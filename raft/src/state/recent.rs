@@ -1,5 +1,5 @@
-//! [`Recent`]: when each resource was written, and small records that most requests read. With both, a reader often
-//! knows without the store that nothing has changed.
+//! [`Recent`]: an index of when each resource was written, and a cache of small records that most requests read. With
+//! both, a reader can often prove without the store that nothing has changed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use quilt_proto::{Event, Key, Record, Revision};
 
-/// Resources whose last write is known. If there are more, all are forgotten.
+/// The most resources whose writes are tracked. If there are more, all are forgotten.
 const RESOURCES_MAX: usize = 16_384;
-/// Records that are kept. If there are more, all are forgotten.
+/// The most records in the cache. If there are more, all are forgotten.
 const RECORDS_MAX: usize = 2_048;
 const RECORD_BYTES_MAX: usize = 4 << 10;
 /// Parts of a key that name its resource: cluster, group and resource.
 const RESOURCE_PARTS: usize = 3;
-/// Spans that are kept for a resource. If there are more, the oldest two become one.
+/// The most spans of one resource. If there are more, the oldest two are merged.
 pub(crate) const SPANS_MAX: usize = 16;
 /// A write that follows the last one of its resource by at most this many revisions extends its span.
 const SPAN_GAP_MAX: u64 = 32;
 
 pub(crate) struct Recent {
     writes: RwLock<Writes>,
-    records: RwLock<HashMap<Key, Kept>>,
+    records: RwLock<HashMap<Key, CachedRecord>>,
 }
 
 struct Writes {
@@ -44,6 +44,7 @@ fn add_write(spans: &mut Vec<Span>, revision: Revision) {
         last.upto = revision;
         return;
     }
+
     if spans.len() >= SPANS_MAX {
         let oldest = spans.remove(0);
         spans[0].after = oldest.after;
@@ -51,7 +52,7 @@ fn add_write(spans: &mut Vec<Span>, revision: Revision) {
     spans.push(Span { after: Revision::new(revision.get().saturating_sub(1)), upto: revision });
 }
 
-struct Kept {
+struct CachedRecord {
     record: Record,
     read_at: Revision,
 }
@@ -67,11 +68,12 @@ impl Recent {
         Self { writes: RwLock::new(Writes { since: revision, spans: BTreeMap::new() }), records: RwLock::default() }
     }
 
-    /// Notes the writes of one apply. Has to be called before a view can show them.
+    /// Records the writes of one apply. Has to be called before a view can show them.
     pub(crate) fn note(&self, events: &[Arc<Event>]) {
         if events.is_empty() {
             return;
         }
+
         let mut writes = self.writes.write();
         for event in events {
             let resource = resource(event.key.bytes());
@@ -79,6 +81,7 @@ impl Recent {
                 add_write(spans, event.revision);
                 continue;
             }
+
             if writes.spans.len() >= RESOURCES_MAX {
                 *writes = Writes { since: event.revision, spans: BTreeMap::new() };
             }
@@ -86,19 +89,19 @@ impl Recent {
         }
     }
 
-    /// The state was replaced by one at `revision`, and the writes in between are unknown.
+    /// Forgets everything, because the state was replaced by one at `revision` and the writes in between are unknown.
     pub(crate) fn reset(&self, revision: Revision) {
         *self.writes.write() = Writes { since: revision, spans: BTreeMap::new() };
         self.records.write().clear();
     }
 
-    /// Forgets the records of swept clusters. A sweep has no events, so they would still count as unchanged.
+    /// Forgets the records of clusters whose rows have been swept away. A sweep has no events, so the records would
+    /// still count as unchanged.
     pub(crate) fn forget_records(&self, clusters: &[String]) {
         self.records.write().retain(|key, _| clusters.iter().all(|cluster| cluster != key.cluster()));
     }
 
-    /// Whether no resource under `prefix`, or none that it is in, was written after revision `at`. False if that is not
-    /// known.
+    /// Whether every resource that overlaps `prefix` is unwritten after revision `at`. False if that is not known.
     pub(crate) fn is_unchanged(&self, prefix: &[u8], at: Revision) -> bool {
         let prefix = resource(prefix);
         let writes = self.writes.read();
@@ -116,21 +119,22 @@ impl Recent {
         std::iter::once(unknown).chain(known).map(clip).filter(|span| span.after < span.upto).collect()
     }
 
-    /// The record of `key` at revision `at`, if it is kept and known to be the same there.
+    /// The record of `key` at revision `at`, if it is cached and known to be the same at that revision.
     pub(crate) fn get(&self, key: &Key, at: Revision) -> Option<Record> {
-        let (record, read_at) = self.records.read().get(key).map(|kept| (kept.record.clone(), kept.read_at))?;
+        let (record, read_at) = self.records.read().get(key).map(|cached| (cached.record.clone(), cached.read_at))?;
         self.is_unchanged(key.bytes(), read_at.min(at)).then_some(record)
     }
 
-    /// Keeps a record that was read at revision `at`, if it is small.
+    /// Caches a record that was read at revision `at`, if it is small.
     pub(crate) fn keep(&self, key: &Key, record: &Record, at: Revision) {
         if record.value.len() + record.sealed.len() > RECORD_BYTES_MAX {
             return;
         }
+
         let mut records = self.records.write();
         if records.len() >= RECORDS_MAX && !records.contains_key(key) {
             records.clear();
         }
-        records.insert(key.clone(), Kept { record: record.clone(), read_at: at });
+        records.insert(key.clone(), CachedRecord { record: record.clone(), read_at: at });
     }
 }

@@ -1,4 +1,5 @@
-//! The three connections to a peer, for control, data and snapshots. Each stays open and is reopened when lost.
+//! [`Connection`]: the three connections to one peer, for control, data and snapshots, and what the peer has reported
+//! and acknowledged on them. Each connection stays open and is reopened when lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +37,7 @@ const EPOCH: &str = "quilt-epoch";
 const FROM: &str = "quilt-from";
 const TO: &str = "quilt-to";
 
-/// Adds to every request who sends it, to whom, and in which control plane.
+/// Adds the *introduction* to every gRPC request: the sender, the receiver, the control plane and its epoch.
 #[derive(Clone)]
 pub(crate) struct Introduce {
     cluster: MetadataValue<Ascii>,
@@ -64,8 +65,8 @@ impl Interceptor for Introduce {
     }
 }
 
-/// The introduction in a request. Missing fields get values that match no replica: no id is 0, and no epoch is the
-/// largest number.
+/// Reads the introduction of a request. Missing fields get values that match no replica: 0 for an id, and the largest
+/// number for the epoch.
 pub(crate) fn introduction(metadata: &MetadataMap) -> Hello {
     let text = |key: &str| metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let number = |key: &str, none: u64| text(key).parse().unwrap_or(none);
@@ -90,49 +91,51 @@ pub(crate) struct Connection {
     snapshots: Channel,
     control_dials: Dials,
     data_dials: Dials,
-    /// When its last message arrived, on a connection of either side.
+    /// When the peer's last message arrived, on a connection of either side.
     last_received: Mutex<Option<Instant>>,
-    /// Its last report.
+    /// The peer's last report.
     report: Mutex<Option<PeerReport>>,
-    /// Its promise to this replica as leader.
+    /// The peer's promise to this replica as leader.
     promise: Mutex<Option<Promise>>,
-    /// The term and last index that it has acknowledged to this replica as leader.
+    /// The term and last index that the peer has acknowledged to this replica as leader.
     acknowledged: Mutex<(u64, u64)>,
-    /// Whether it has lost acknowledged entries, and is not repaired yet.
+    /// Whether the peer has lost acknowledged entries, and is not repaired yet.
     has_lost_log: AtomicBool,
 }
 
-/// A peer's report about itself.
+/// A peer's report about itself, from its answer to a ping.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerReport {
-    /// Term of the last entry it has applied.
+    /// The term of the last entry that the peer has applied.
     pub(crate) term: u64,
-    /// The last index it has applied.
+    /// The last index that the peer has applied.
     pub(crate) applied_index: u64,
-    /// Its description by the layers above.
+    /// The description that the server on the peer has set, opaque to this crate.
     pub(crate) about: Bytes,
-    /// Duration of a typical recent sync of its log, if there was one.
+    /// The duration of a typical recent sync of the peer's log, if there was one.
     pub(crate) sync: Option<Duration>,
-    /// Whether it considers its disk slow.
+    /// Whether the peer considers its disk slow.
     pub(crate) disk_is_slow: bool,
-    /// By how many milliseconds its wall clock is ahead of this host's; `None` from an earlier release.
+    /// The milliseconds by which the peer's wall clock is ahead of this host's; `None` from an earlier release.
     pub(crate) wall_ahead_ms: Option<i64>,
-    /// How much room its disk has; `None` from an earlier release.
+    /// How much room the peer's disk has; `None` from an earlier release.
     pub(crate) room: Option<Room>,
-    /// What may still be written to its disk; `None` from an earlier release.
+    /// The bytes that may still be written to the peer's disk; `None` from an earlier release.
     pub(crate) spare_bytes: Option<u64>,
-    /// The highest feature level it supports.
+    /// The highest feature level that the peer supports.
     pub(crate) feature_level: u32,
-    /// The members to which it cannot open a connection.
+    /// The members to which the peer cannot open a connection.
     pub(crate) undialable: Vec<u64>,
-    /// See [`crate::transport::reach::Reach::linked_voters`]; `None` from an earlier release.
+    /// The number of voters with which the peer has connections in both directions, or 0 if they are no majority;
+    /// `None` from an earlier release.
     pub(crate) linked_voters: Option<u32>,
     pub(crate) health: PeerHealth,
     /// When the report arrived.
     pub(crate) at: Instant,
 }
 
-/// The part of a report that `peer.proto` describes in detail. Release 0.4.0 leaves most of it empty.
+/// The part of a report about the peer's health. `peer.proto` describes the fields in detail. Release 0.4.0 leaves most
+/// of them empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerHealth {
     pub(crate) is_out_of_service: bool,
@@ -161,17 +164,16 @@ impl Connection {
     ) -> Result<Self, String> {
         let id = hello.to;
         let introduce = Introduce::new(&hello)?;
+
         let control_dials = Dials::default();
         let data_dials = Dials::default();
         let data = wire::data(id, &address, Arc::clone(tls), data_dials.clone(), Arc::clone(&link))?;
         let snapshots = wire::snapshots(id, &address, Arc::clone(tls), apart)?;
+
         let tls = Arc::clone(tls);
         let dials = control_dials.clone();
         let dial = Dial { address: address.clone(), hello, tls, dials, resets: resets.clone() };
-        let last_received = Mutex::default();
-        let report = Mutex::default();
-        let acknowledged = Mutex::default();
-        let promise = Mutex::default();
+
         Ok(Self {
             id,
             introduce,
@@ -180,10 +182,10 @@ impl Connection {
             snapshots,
             control_dials,
             data_dials,
-            last_received,
-            report,
-            promise,
-            acknowledged,
+            last_received: Mutex::default(),
+            report: Mutex::default(),
+            promise: Mutex::default(),
+            acknowledged: Mutex::default(),
             has_lost_log: AtomicBool::new(false),
             link,
             address,
@@ -262,6 +264,7 @@ impl Connection {
             conflict: reply.conflict.clone(),
             excluded_at: (!reply.asker_is_member && has_membership).then_some(reply.membership_index),
         };
+
         *self.report.lock() = Some(PeerReport {
             term: reply.term,
             applied_index: reply.applied_index,
@@ -288,7 +291,7 @@ impl Connection {
         }
     }
 
-    /// The peer has promised not to vote for anybody else for a while.
+    /// Records the peer's promise not to vote for another replica for a while.
     pub(crate) fn note_promise(&self, next: Promise) {
         let mut promise = self.promise.lock();
         *promise = Some(promise.map_or(next, |known| known.and(next)));
@@ -304,12 +307,13 @@ impl Connection {
         *self.promise.lock()
     }
 
-    /// The peer has acknowledged the log up to `index` to the leader of `term`.
+    /// Records that the peer has acknowledged the log up to `index` to the leader of `term`.
     pub(crate) fn note_acknowledged(&self, term: u64, index: u64) {
         let mut known = self.acknowledged.lock();
         if (term, index) > *known {
             *known = (term, index);
-            // Under steady writes its reports never show this, because it applies an entry after it has acknowledged the next.
+            // Under steady writes the peer's reports never show the repair, because it applies an entry only after it
+            // has acknowledged the next.
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
     }
@@ -320,7 +324,8 @@ impl Connection {
     }
 
     pub(crate) fn note_lost_log(&self) {
-        if !self.has_lost_log.swap(true, Ordering::Relaxed) {
+        let was_known = self.has_lost_log.swap(true, Ordering::Relaxed);
+        if !was_known {
             tracing::error!("{}", describe_lost_log(self.id));
         }
     }
@@ -358,14 +363,14 @@ impl Connection {
         self.data_dials.is_pending()
     }
 
-    /// Opens the data connection in the background, with a batch that is empty, if the peer runs.
+    /// Opens the data connection in the background by forwarding an empty batch, if the peer runs.
     pub(crate) fn open_data(&self) {
         if self.is_connected() {
             let id = self.id;
             let mut client = self.data();
             TypeConfig::spawn(async move {
                 // If this fails, the first use opens the connection.
-                let _ = super::answer(id, SILENCE_MAX, client.forward(ForwardRequest::default())).await;
+                let _ = super::peers::await_answer(id, SILENCE_MAX, client.forward(ForwardRequest::default())).await;
             });
         }
     }
@@ -397,7 +402,8 @@ mod tests {
         let mut introduce = Introduce::new(&hello).expect("plain ASCII");
         let request = introduce.call(Request::new(())).expect("introduced");
         assert_eq!(introduction(request.metadata()), hello);
-        let nobody = Hello { cluster: String::new(), epoch: u64::MAX, from: 0, to: 0 };
-        assert_eq!(introduction(&MetadataMap::new()), nobody);
+
+        let no_replica = Hello { cluster: String::new(), epoch: u64::MAX, from: 0, to: 0 };
+        assert_eq!(introduction(&MetadataMap::new()), no_replica);
     }
 }

@@ -1,4 +1,5 @@
-//! Conversions between openraft's messages and the protobuf ones.
+//! Converts between openraft's messages and the protobuf ones. A function that ends in `_out` makes the message to
+//! send, and one that ends in `_in` reads a received message.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,

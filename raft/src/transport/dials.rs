@@ -1,4 +1,5 @@
-//! [`Dials`]: whether a connection to a peer can be opened. One that is slow or busy is no failure here.
+//! [`Dials`]: tracks whether a connection to a peer can be opened. An open connection that is slow or busy is no
+//! failure here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,8 +28,12 @@ impl Dials {
     pub(crate) async fn attempt<T, E>(&self, dial: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         self.since.lock().get_or_insert_with(TypeConfig::now);
         let result = dial.await;
+
         self.was_rejected.store(result.is_err(), Ordering::Relaxed);
-        result.inspect(|_| *self.since.lock() = None)
+        if result.is_ok() {
+            *self.since.lock() = None;
+        }
+        result
     }
 
     /// Whether the last attempt that got any answer ended with an error.

@@ -1,4 +1,5 @@
-//! [`OtherEpochs`]: the peers that were refused because only one side was restored from a backup.
+//! [`OtherEpochs`]: the peers that were refused because they are in another epoch. Each restore from a backup begins a
+//! new epoch, so only one side was restored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// A refused peer that runs connects again within a second.
+/// How long a refusal is remembered. A refused peer that still runs connects again within a second.
 const REMEMBERED: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -25,7 +26,7 @@ impl OtherEpochs {
         self.refused.lock().insert(peer, (epoch, TypeConfig::now()));
     }
 
-    /// An alarm for each peer that still tries to connect to replica `id`, which is in epoch `own`.
+    /// Returns an alarm for each peer that still tries to connect to replica `id`, which is in epoch `own`.
     pub(crate) fn alarms(&self, id: u64, own: u64) -> Vec<String> {
         let refused = self.refused.lock();
         let recent = refused.iter().filter(|(_, (_, at))| at.elapsed() < REMEMBERED);

@@ -1,7 +1,7 @@
 //! [`Link`]: the measured round trip and bandwidth between this replica and a peer, and whether data is moving to it.
 //!
-//! Only the receiver of a large message can tell a slow link from a dead one. So it counts what arrives, and reports
-//! that in its answers to pings.
+//! Only the receiver of a large message can distinguish a slow link from a dead one. So the receiver counts the bytes
+//! that arrive, and reports the count in its answers to pings.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 /// Data is moving if this much arrives between two pings. Keep-alives and handshakes are less.
 const MOVING_BYTES: u64 = 4 << 10;
 
-/// The time of arrival is noted after each step, for the last 256 KiB.
+/// The time of arrival is recorded after each step of this many bytes, for the last 256 KiB.
 const STEP_BYTES: u64 = 16 << 10;
 const STEPS_KEPT: usize = 16;
 /// The end of a message of this size arrives as fast as the link allows: TCP's slow start is over by then.
@@ -118,7 +118,7 @@ impl Link {
         (now < measured_at + BANDWIDTH_KEPT).then_some(bits_per_second)
     }
 
-    /// Takes the peer's count of all bytes that it has received from this replica.
+    /// Records the peer's count of all bytes that it has received from this replica.
     pub(crate) fn note_delivered(&self, bytes: u64) {
         let mut outbound = self.outbound.lock();
         if bytes.saturating_sub(outbound.bytes) >= MOVING_BYTES {
@@ -127,7 +127,7 @@ impl Link {
         outbound.bytes = bytes;
     }
 
-    /// The time at which the data connection counts as silent, as far as the peer's reports go.
+    /// The time from which the data connection counts as silent, unless the peer reports further progress.
     pub(crate) fn moving_until(&self) -> Option<Instant> {
         Some(self.outbound.lock().moved_at? + SILENCE_MAX)
     }
@@ -174,6 +174,7 @@ mod tests {
         let link = Link::default();
         (1..1_000).for_each(|ping| link.note_delivered(ping * 17));
         assert!(!link.is_moving());
+
         link.note_delivered(100_000);
         assert!(link.is_moving());
     }

@@ -50,8 +50,9 @@ pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
 /// The voters that answer, but could not take over: they do not serve their own clients.
 pub(crate) fn unready_voters(metrics: &Metrics, peers: &Peers, report: impl Fn(u64) -> Option<PeerReport>) -> Vec<u64> {
     let silent = silent_voters(metrics, peers);
-    let is_unready =
-        |id: &u64| report(*id).is_some_and(|it| it.health.is_out_of_service || it.health.conflict.is_some());
+    let is_unready = |id: &u64| {
+        report(*id).is_some_and(|report| report.health.is_out_of_service || report.health.conflict.is_some())
+    };
     metrics.membership_config.voter_ids().filter(|id| !silent.contains(id)).filter(is_unready).collect()
 }
 

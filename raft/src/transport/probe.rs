@@ -1,4 +1,4 @@
-//! Finds out which replicas answer, without running one.
+//! Finds out which replicas answer a ping, for a process that runs no replica itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub struct Probe<'a> {
     pub id: ReplicaId,
     pub cluster: &'a str,
     pub epoch: u64,
-    /// Its keys and certificates.
+    /// The keys and certificates of the replica `id`.
     pub identity: PeerIdentity,
 }
 
@@ -33,6 +33,7 @@ pub struct Probe<'a> {
 pub async fn reachable(probe: Probe<'_>, members: &BTreeMap<u64, String>) -> Result<BTreeSet<u64>, OpenError> {
     let tls = Arc::new(Tls::new(probe.id, probe.identity)?);
     let (resets, _unused) = mpsc::unbounded_channel();
+
     let asked = members.iter().filter(|(id, _)| **id != probe.id.0).map(|(id, address)| {
         let hello = Hello { cluster: probe.cluster.to_owned(), epoch: probe.epoch, from: probe.id.0, to: *id };
         let connection =
@@ -42,5 +43,6 @@ pub async fn reachable(probe: Probe<'_>, members: &BTreeMap<u64, String>) -> Res
             answered.is_ok().then_some(*id)
         }
     });
+
     Ok(join_all(asked).await.into_iter().flatten().collect())
 }

@@ -6,7 +6,7 @@ use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// A follower's promise to the leader of a term not to vote for anybody else.
+/// A follower's promise to the leader of a term not to vote for another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Promise {
     pub(crate) term: u64,

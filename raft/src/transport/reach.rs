@@ -1,9 +1,10 @@
 //! [`Reach`]: which replicas can open connections to each other.
 //!
-//! Raft needs only the leader's connections, but a follower serves its clients over its own. So a replica that has a new
-//! address, or a firewall, can be elected and keep the others loyal while they serve nothing. Such a leader gives way to
-//! a voter that reaches a majority in both directions, and starts elections last. If there is no such voter, it goes on.
-//! A leader that has a majority gives way later, and only if more voters would serve then.
+//! Raft needs only the connections that the leader opens, but a follower serves its clients over connections that it
+//! opens itself. So a replica behind a firewall or with a new address can be elected and stay leader while its
+//! followers serve nothing. Such a leader hands over to a voter that reaches a majority in both directions, and starts
+//! elections last. If there is no such voter, it stays. A leader that does reach a majority hands over later, and only
+//! if more voters would serve then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,7 @@ struct Candidate {
 pub(crate) struct Reach {
     id: u64,
     membership: Arc<StoredMembershipOf<TypeConfig>>,
-    /// The first cannot open a connection to the second.
+    /// The pairs of members of which the first cannot open a connection to the second.
     undialable: BTreeSet<(u64, u64)>,
     /// This replica, and the peers that have reported recently.
     reporting: BTreeSet<u64>,
@@ -42,18 +43,23 @@ pub(crate) struct Reach {
 }
 
 impl Reach {
-    pub(crate) fn of(metrics: &Metrics, peers: &Peers) -> Self {
+    pub(crate) fn new(metrics: &Metrics, peers: &Peers) -> Self {
         let id = metrics.id;
         let membership = Arc::clone(&metrics.membership_config);
         let mut undialable: BTreeSet<_> = peers.undialable().into_iter().map(|to| (id, to)).collect();
         let mut reporting = BTreeSet::from([id]);
         let mut running = BTreeSet::from([id]);
         let mut best = None;
+
         for (peer, _) in membership.nodes() {
-            running.extend(peers.is_running(*peer).then_some(peer));
+            if peers.is_running(*peer) {
+                running.insert(*peer);
+            }
+
             let Some(report) = peers.fresh_report(*peer) else { continue };
             reporting.insert(*peer);
             undialable.extend(report.undialable.iter().map(|to| (*peer, *to)));
+
             if let Some(linked_voters @ 1..) = report.linked_voters
                 && membership.voter_ids().any(|voter| voter == *peer)
             {
@@ -62,6 +68,7 @@ impl Reach {
                 best = best.max(Some(Candidate { has_good_disk, linked_voters, matched_index, id: *peer }));
             }
         }
+
         Self { id, membership, undialable, reporting, running, best }
     }
 
@@ -69,7 +76,8 @@ impl Reach {
         !self.undialable.contains(&(self.id, peer)) && !self.undialable.contains(&(peer, self.id))
     }
 
-    /// The number of these voters; 0 if they are no majority. During a joint change each configuration needs its own.
+    /// The number of voters for which `counts` holds; 0 if they are no majority. During a joint change each
+    /// configuration needs its own majority.
     fn count_majority(&self, counts: impl Fn(&u64) -> bool) -> u32 {
         let is_majority =
             |voters: &BTreeSet<u64>| voters.iter().filter(|voter| counts(voter)).count() > voters.len() / 2;
@@ -77,14 +85,17 @@ impl Reach {
         if self.membership.get_joint_config().iter().all(is_majority) { count } else { 0 }
     }
 
-    /// The voters that this replica is known to dial and be dialled by, with itself; 0 if they are no majority.
+    /// The number of voters that this replica is known to dial and be dialled by, itself included; 0 if they are no
+    /// majority.
     pub(crate) fn linked_voters(&self) -> u32 {
         self.count_majority(|voter| self.reporting.contains(voter) && self.is_linked(*voter))
     }
 
     /// The voter that should lead instead of this replica, if this one is known to lack a majority.
     pub(crate) fn successor(&self) -> Option<u64> {
-        self.best.map(|best| best.id).filter(|_| self.count_majority(|voter| self.is_linked(*voter)) == 0)
+        let best = self.best?;
+        let lacks_majority = self.count_majority(|voter| self.is_linked(*voter)) == 0;
+        lacks_majority.then_some(best.id)
     }
 
     /// A voter under which more voters would serve than under this replica.
@@ -98,8 +109,8 @@ impl Reach {
         self.undialable.iter().copied().filter(|(from, to)| self.running.contains(from) && self.running.contains(to))
     }
 
-    /// Names a broken link and its cure.
-    pub(crate) fn describe(&self, (from, to): (u64, u64)) -> String {
+    /// Returns the alarm about a broken link, with advice on how to repair it.
+    pub(crate) fn describe(&self, from: u64, to: u64) -> String {
         let address = self.membership.get_node(&to).map_or("its address", |node| &node.addr);
         format!(
             "replica {from} cannot connect to replica {to} at {address}, although both run: let that port through the \
@@ -116,14 +127,17 @@ pub(crate) struct BrokenLinks(Mutex<BTreeMap<(u64, u64), (u32, String)>>);
 impl BrokenLinks {
     pub(crate) fn record_round(&self, reach: &Reach) {
         let mut known = self.0.lock();
-        let count = |link| {
-            let (rounds, alarm) = known.get(&link).cloned().unwrap_or_else(|| (0, reach.describe(link)));
+
+        let mut broken = BTreeMap::new();
+        for (from, to) in reach.broken_links() {
+            let (rounds, alarm) = known.get(&(from, to)).cloned().unwrap_or_else(|| (0, reach.describe(from, to)));
             if rounds + 1 == ROUNDS_BROKEN {
                 tracing::warn!("{alarm}");
             }
-            (link, (ROUNDS_BROKEN.min(rounds + 1), alarm))
-        };
-        *known = reach.broken_links().map(count).collect();
+            broken.insert((from, to), (ROUNDS_BROKEN.min(rounds + 1), alarm));
+        }
+
+        *known = broken;
     }
 
     pub(crate) fn alarms(&self) -> Vec<String> {
@@ -176,8 +190,10 @@ mod tests {
     fn a_silent_voter_does_not_count_for_a_majority() {
         let mut reach = reach(&[(2, 1)], Some((2, 2)));
         assert_eq!(reach.linked_voters(), 2);
+
         reach.reporting.remove(&3);
-        assert_eq!((reach.linked_voters(), reach.successor()), (0, None));
+        assert_eq!(reach.linked_voters(), 0);
+        assert_eq!(reach.successor(), None);
     }
 
     #[test]
@@ -185,6 +201,7 @@ mod tests {
         let links = BrokenLinks::default();
         let mut reach = reach(&[(2, 1), (1, 3)], None);
         reach.running.remove(&3);
+
         let mut rounds = (0..=ROUNDS_BROKEN).map(|_| {
             links.record_round(&reach);
             links.alarms()

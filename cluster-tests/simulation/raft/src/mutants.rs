@@ -6,7 +6,7 @@
 pub struct Mutant {
     pub name: &'static str,
     pub file: &'static str,
-    /// Occurs exactly once in the file.
+    /// The expression to replace, which must occur exactly once in the file.
     pub original: &'static str,
     pub mutated: &'static str,
 }
@@ -55,7 +55,7 @@ pub const MUTANTS: &[Mutant] = &[
              None => self.request(txn, deadline, None).await,
          }",
     ),
-    // The answer to an earlier append is taken for that to a heartbeat whose own answer is late.
+    // The answer to an earlier append is taken for the answer to a heartbeat whose own answer is late.
     mutant(
         "late answer credited to a later append",
         "rpc/network.rs",
@@ -93,7 +93,7 @@ pub const MUTANTS: &[Mutant] = &[
         "self.data_dials.has_failed(&self.link)",
         "false",
     ),
-    // Such a leader would also give way, a few seconds later, because its followers make no progress.
+    // With the two bugs above, the leader would still step down, a few seconds later, because its followers make no progress.
     mutant("leader that nobody can dial stays", "health/progress.rs", STEP_DOWN, "false"),
     mutant("failed dial of the data connection ignored", "health/progress.rs", STEP_DOWN, "false"),
     mutant("joiner with a full disk promoted", "leader/membership.rs", "report.room > Some(Room::Enough)", "false"),
@@ -185,10 +185,10 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "one transaction split in two deliveries",
         "state/hub.rs",
-        "Ok(Look::Found(Batch { events, upto }))",
+        "Ok(RingRead::Found(Batch { events, upto }))",
         "events.truncate(1);
          self.position = events[0].revision;
-         Ok(Look::Found(Batch { events, upto: self.position }))",
+         Ok(RingRead::Found(Batch { events, upto: self.position }))",
     ),
     // Watches are not moved past the revisions that a snapshot skips.
     mutant(

@@ -1,4 +1,4 @@
-//! The switch of the planted bugs, and the code of those that take more than an expression.
+//! The switch that turns one planted bug on, and the code of the bugs that take more than an expression.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -21,8 +21,8 @@ pub(crate) fn random_u64() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
 }
 
-/// Runs work that takes long on another thread, which is kept for the next such work. `TypeConfig::spawn_blocking` starts
-/// a thread each time, whose allocator has no cache yet.
+/// Runs long work on a thread of tokio's blocking pool. `TypeConfig::spawn_blocking` would start a new thread each
+/// time, whose allocator has no cache yet.
 ///
 /// # Errors
 /// The replica is stopping.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Time limit for the threads to end.
-const END: Duration = Duration::from_secs(5);
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The threads, which end with the replica.
 pub(crate) struct Threads {
@@ -38,6 +38,7 @@ impl Threads {
         self.control.as_ref().expect("taken only at the end").handle().clone()
     }
 
+    /// The runtime of the thread that transfers snapshots.
     pub(crate) fn apart(&self) -> Handle {
         self.apart.as_ref().expect("taken only at the end").handle().clone()
     }
@@ -55,7 +56,7 @@ impl Threads {
     pub(crate) fn end(mut self) {
         // Snapshots first: no new one starts while Raft shuts down.
         for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
-            runtime.shutdown_timeout(END);
+            runtime.shutdown_timeout(END_TIMEOUT);
         }
     }
 }

@@ -48,11 +48,12 @@ impl Admin {
     /// voters: a replica that another one has already initialized keeps that state.
     ///
     /// # Errors
-    /// This replica is not among the members, or it belongs to a control plane with different ones.
+    /// This replica is not among the members, or it belongs to a control plane with different members.
     pub async fn initialize(&self, members: BTreeMap<ReplicaId, String>) -> Result<(), AdminError> {
         let raft = self.replica.raft().clone();
         let nodes: BTreeMap<u64, Node> = members.into_iter().map(|(id, address)| (id.0, Node::new(address))).collect();
         let wanted = nodes.clone();
+
         match self.run(async move { raft.initialize(nodes).await }).await? {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => self.verify_members(wanted).await,
@@ -73,11 +74,13 @@ impl Admin {
             .await?
             .map_err(|_| AdminError::Timeout("no log entry arrived from the replica that this one voted for".into()))?
             .membership_config;
+
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let same = voters.iter().eq(wanted.keys()) && membership.nodes().eq(&wanted);
-        if same {
+        let is_same = voters.iter().eq(wanted.keys()) && membership.nodes().eq(&wanted);
+        if is_same {
             return Ok(());
         }
+
         let listed = |(id, node): (&u64, &Node)| format!("{id} at {}", node.addr);
         let held: Vec<String> = membership.nodes().map(listed).collect();
         let asked: Vec<String> = wanted.iter().map(listed).collect();
@@ -166,6 +169,7 @@ impl Admin {
         let mut to = to.map_or(0, |to| to.0);
         loop {
             to = self.ask_about(Change::TransferTo(to), full, TIMEOUT).await?;
+
             let mut destination = self.replica.destination();
             let moved = async { destination.wait_for(|now| now.leader == Some(to)).await.map(drop) };
             match TypeConfig::timeout(TRANSFER_ATTEMPT, moved).await {
@@ -194,6 +198,7 @@ impl Admin {
                 "nothing has been applied here yet, so there is no state to snapshot".into(),
             ));
         }
+
         self.replica.retention().snapshots.allow_pauses(Duration::ZERO);
         self.run(async move { take_snapshot(&raft, index, TIMEOUT).await }).await?
     }
@@ -226,6 +231,7 @@ impl Admin {
         let proposer = Arc::clone(self.replica.proposer());
         let leader = self.replica.status().leader;
         let cluster = cluster.0.clone();
+
         let compacted = self.run(async move {
             while applied.horizon().floor(&cluster) < floor {
                 let compact = Compact { cluster: cluster.clone(), floor: floor.get(), limit: COMPACT_ROWS_MAX };
@@ -243,8 +249,8 @@ impl Admin {
     }
 
     /// Runs a future on the replica's own runtime.
-    async fn run<T: Send + 'static>(&self, what: impl Future<Output = T> + Send + 'static) -> Result<T, AdminError> {
-        self.replica.on_runtime(what).await.map_err(|_| AdminError::Stopped)
+    async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Result<T, AdminError> {
+        self.replica.on_runtime(work).await.map_err(|_| AdminError::Stopped)
     }
 
     async fn ask(&self, change: Change, timeout: Duration) -> Result<u64, AdminError> {
@@ -264,6 +270,7 @@ impl Admin {
                 patience_ms: millis(left),
             };
             let body = request.encode_to_vec().into();
+
             let asked = self.replica.ask_leader(ADMIN_SERVICE, body, left + ANSWER_MARGIN).await;
             let reply = match asked {
                 Ok(reply) => reply,
@@ -271,8 +278,9 @@ impl Admin {
                 Err(AskError::Stopped) => return Err(AdminError::Stopped),
                 Err(error) => return Err(AdminError::Refused(error.to_string())),
             };
+
             let reply = AdminReply::decode(reply).map_err(|error| AdminError::Refused(error.to_string()))?;
-            match reply::read(reply) {
+            match reply::decode(reply) {
                 Ok(Changed::Done(id)) => return Ok(id),
                 Ok(Changed::Moved) | Err(AdminError::NotLeader { .. }) if !left.is_zero() => {
                     TypeConfig::sleep(RETRY_AFTER).await;
@@ -289,6 +297,7 @@ pub(crate) async fn serve(membership: &Membership, proposer: &Proposer, body: By
     let request = AdminRequest::decode(body).map_err(|error| error.to_string())?;
     let timeout = Duration::from_millis(request.patience_ms);
     let full = if request.accept_full_disk { FullDisk::Accepted } else { FullDisk::Refused };
+
     let done = match request.change.ok_or("this release does not know the requested change")? {
         Change::AddLearner(member) => membership.add_learner(member).await,
         Change::Promote(id) => membership.promote(id, timeout).await,
@@ -297,13 +306,15 @@ pub(crate) async fn serve(membership: &Membership, proposer: &Proposer, body: By
         Change::TransferTo(id) => membership.transfer(Some(id).filter(|id| *id != 0), full).await,
         Change::DropCluster(cluster) => drop_cluster(proposer, cluster).await,
     };
-    Ok(reply::written(done).encode_to_vec().into())
+
+    Ok(reply::encode(done).encode_to_vec().into())
 }
 
 async fn drop_cluster(proposer: &Proposer, cluster: String) -> Result<Changed, AdminError> {
     if cluster.is_empty() {
         return Err(AdminError::Refused("the tenant range cannot be dropped".into()));
     }
+
     match proposer.command(command::Kind::DropCluster(DropCluster { cluster })) {
         Ok(done) => done.await.map(|_| Changed::Done(0)).map_err(|_| AdminError::NotLeader { leader: None }),
         Err(Refused::NotLeader) => Err(AdminError::NotLeader { leader: None }),

@@ -1,4 +1,5 @@
-//! The leader's reply to a change, as a message. A refusal keeps its fields, so that the caller can explain it.
+//! Converts the result of a change to the control plane to the leader's reply message, and back. A refusal keeps its
+//! fields, so that the caller can explain it.
 
 use quilt_proto::ReplicaId;
 
@@ -7,7 +8,7 @@ use crate::base::peer::admin_reply::Outcome;
 use crate::base::peer::{self, AdminReply};
 use crate::leader::membership::Changed;
 
-pub(super) fn written(changed: Result<Changed, AdminError>) -> AdminReply {
+pub(super) fn encode(changed: Result<Changed, AdminError>) -> AdminReply {
     let full_disk = matches!(changed, Err(AdminError::FullDisk { .. }));
     let outcome = match changed {
         Ok(Changed::Done(id)) => Outcome::Done(id),
@@ -31,10 +32,11 @@ pub(super) fn written(changed: Result<Changed, AdminError>) -> AdminReply {
         Err(AdminError::Refused(text) | AdminError::FullDisk { alarm: text }) => Outcome::Refused(text),
         Err(error @ (AdminError::Propose(_) | AdminError::Stopped)) => Outcome::Refused(error.to_string()),
     };
+
     AdminReply { outcome: Some(outcome), full_disk }
 }
 
-pub(super) fn read(reply: AdminReply) -> Result<Changed, AdminError> {
+pub(super) fn decode(reply: AdminReply) -> Result<Changed, AdminError> {
     match reply.outcome {
         Some(Outcome::Done(id)) => Ok(Changed::Done(id)),
         Some(Outcome::Moved(_)) => Ok(Changed::Moved),
@@ -76,8 +78,8 @@ mod tests {
             AdminError::Refused("no".into()),
             AdminError::FullDisk { alarm: "the disk of replica 2 is full".into() },
         ] {
-            assert_eq!(read(written(Err(error.clone()))), Err(error));
+            assert_eq!(decode(encode(Err(error.clone()))), Err(error));
         }
-        assert_eq!(read(written(Err(AdminError::NotLeader { leader: None }))), Ok(Changed::Moved));
+        assert_eq!(decode(encode(Err(AdminError::NotLeader { leader: None }))), Ok(Changed::Moved));
     }
 }

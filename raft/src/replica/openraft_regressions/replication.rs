@@ -1,4 +1,4 @@
-//! Bugs of replication that openraft fixed in 0.10.2.
+//! Tests for bugs of replication that openraft fixed in 0.10.2, and that must stay fixed.
 
 #[expect(dead_code, reason = "the integration tests use the rest")]
 #[path = "../../../tests/raft/throttled_log.rs"]
@@ -20,11 +20,13 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
     let leader = Alone::start(2).await;
     leader.add_learner(1).await;
     leader.write_up_to(leader.last() + 2).await;
+
     let throttle = Arc::<Throttle>::default();
     let parts = Parts::memory();
     let log = Arc::new(ThrottledLog::new(parts.log, Arc::clone(&throttle)));
     let follower = Alone::open(1, Parts { log, ..parts }).await;
     let raft = follower.replica.raft();
+
     let vote = leader.metrics().vote;
     let snapshot = follower.receive(&leader);
     let covered = snapshot.meta.last_log_id.expect("something");
@@ -39,6 +41,7 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
     assert!(appending.as_mut().now_or_never().is_none());
     until("they are applied", || follower.replica.status().applied_index == covered.index).await;
     assert!(appending.now_or_never().is_none(), "the entries are not durable");
+
     let mut installing = std::pin::pin!(raft.install_full_snapshot(vote, snapshot));
     assert!(installing.as_mut().now_or_never().is_none());
     // openraft takes snapshots from a channel of their own, one in each round of its loop.
@@ -60,7 +63,7 @@ type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 type AppendStream =
     (BoxStream<'static, AppendEntriesRequest<TypeConfig>>, mpsc::UnboundedSender<Rpc<AppendResult<TypeConfig>>>);
 
-/// A learner whose append streams go to the test. As with HTTP/2, another task than openraft's takes the requests.
+/// A learner whose append streams go to the test. As with HTTP/2, a task other than openraft's takes the requests.
 #[derive(Clone)]
 struct Detached(mpsc::UnboundedSender<AppendStream>);
 
@@ -124,8 +127,9 @@ async fn catch_up(streams: &mut mpsc::UnboundedReceiver<AppendStream>) -> Append
     }
 }
 
-/// A purge waits for a stream that has not sent the entries yet, but only until that stream fails. Its requests may still
-/// be taken after that. It must not read the purged entries: that would count as a failed disk, which stops the leader.
+/// A purge waits for a stream that has not sent the entries yet, but only until that stream fails. The stream's
+/// requests may still be taken after that. It must not read the purged entries: that would count as a failed disk,
+/// which stops the leader.
 #[tokio::test]
 async fn a_failed_stream_reads_no_purged_entries() {
     let (machine, log, _) = machine();
@@ -134,6 +138,7 @@ async fn a_failed_stream_reads_no_purged_entries() {
     let raft = Raft::new(1, config, Detached(network), log, machine).await.expect("opens");
     let wait = raft.wait(Some(DEADLINE));
     let write = || raft.client_write(crate::base::codec::encode_entry(&quilt_proto::Entry::default()));
+
     raft.initialize(BTreeMap::from([(1, Node::new(""))])).await.expect("initialized");
     wait.metrics(|now| now.last_applied >= Some(log_id(1, 1)), "it leads").await.expect("the only voter leads");
     raft.add_learner(2, Node::new(""), false).await.expect("added");
@@ -145,6 +150,7 @@ async fn a_failed_stream_reads_no_purged_entries() {
     raft.trigger().purge_log(unsent.index).await.expect("runs");
     write().await.expect("applied");
     assert_eq!(raft.metrics().borrow_watched().purged, None, "the stream holds the purge back");
+
     answers.send(Err(Unreachable::from_string("the connection was reset").into())).expect("openraft waits for it");
     wait.metrics(|now| now.purged == Some(unsent), "the purge").await.expect("the failed stream holds nothing back");
 

@@ -1,4 +1,5 @@
-//! The pools of a replica, and whom work counts against in them.
+//! The pools that limit each tenant's share of a replica, and the *holder*, a tenant or the operators, that a piece of
+//! work counts against.
 
 #[cfg(not(simulated))]
 pub(crate) mod runner_pools;
@@ -9,21 +10,21 @@ use quilt_shares::{Holder, Pools, allowance};
 use super::Replica;
 
 impl Replica {
-    /// All that tenants share on this replica. The layers above open their pools here too.
+    /// The pools that tenants share on this replica. Other crates open their pools here too.
     #[must_use]
     pub fn pools(&self) -> &Pools {
         &self.inner.pools
     }
 
-    /// Returns whom work in `cluster` counts against: the sender of the current request, or else the cluster's tenant, or
-    /// else the operators.
+    /// Returns the holder that work in `cluster` counts against: the sender of the current request, or else the
+    /// cluster's tenant, or else the operators.
     #[must_use]
     pub fn find_holder(&self, cluster: &str) -> Holder {
         let find_tenant = || self.inner.applied.metering().find_tenant(cluster).map(Holder::tenant);
         allowance::holder().or_else(find_tenant).unwrap_or_else(Holder::operators)
     }
 
-    /// A transaction writes in one cluster, so its first key names that.
+    /// Returns the holder of a transaction. A transaction writes in one cluster, so its first key names the cluster.
     pub(super) fn find_holder_of_write(&self, txn: &Txn) -> Holder {
         let key = txn.ops.first().map(|first| match &first.kind {
             Some(op::Kind::DeleteRange(range)) => &range.from[..],

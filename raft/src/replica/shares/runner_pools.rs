@@ -19,7 +19,8 @@ pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
     beyond: "the tenant's clusters take turns",
 };
 
-/// It has no shares, because more checks at once would fill the CPUs after an election. A claim lasts for milliseconds.
+/// This pool has no share for each tenant, because more checks at once would fill the CPUs after an election. A claim
+/// lasts for milliseconds.
 pub(crate) const CLUSTER_CHECKS: PoolSpec = PoolSpec {
     name: "cluster_checks",
     holds: "idle clusters that are being loaded after a start or an election",
@@ -59,7 +60,7 @@ impl RunnerPools {
         }
     }
 
-    /// Runs `work`, with a claim for each poll. It holds no claim while it waits for anything else.
+    /// Runs `work`, with a claim on a thread for each poll. No claim is held while `work` waits for anything else.
     pub(crate) async fn share_threads<F: Future>(&self, holder: &Holder, mut work: Pin<Box<F>>) -> F::Output {
         if holder.is_tenant() && self.first_tenant.get_or_init(|| holder.clone()) != holder {
             self.has_several_tenants.store(true, Ordering::Relaxed);
@@ -81,9 +82,11 @@ impl RunnerPools {
         }
     }
 
-    /// A tenant can make one reconcile take minutes. So the tasks of other tenants go to another thread meanwhile.
+    /// Runs one poll. A tenant can make one reconcile take minutes, so the tasks of other tenants go to another thread
+    /// meanwhile.
     ///
-    /// The only tenant is spared that cost. The runtime must have one thread more than a tenant can use, for the next tenant.
+    /// While there is only one tenant, that cost is saved. The runtime must therefore have one thread more than a
+    /// tenant can use, for the next tenant.
     fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
         let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
         if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
@@ -106,7 +109,7 @@ mod tests {
             Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
         };
 
-        // The first of them begins as the only tenant. Together they would occupy all threads.
+        // The first tenant begins as the only one. Together the three would occupy all threads.
         let mut releases = Vec::new();
         let mut rude = Vec::new();
         for tenant in ["first", "second", "third"] {

@@ -1,4 +1,5 @@
-//! Four tenants take all that they can get of the way to the leader.
+//! Tests that four greedy tenants, which take all that they can get of the pools for reads and writes, leave room for
+//! the others.
 
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -20,7 +21,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const GREEDY: [&str; 4] = ["a", "b", "c", "d"];
 static VALUE: [u8; 1 << 20] = [0; 1 << 20];
 
-/// The cluster `a-1` belongs to the tenant `a`.
+/// A meter that finds a cluster's tenant by its name: the cluster `a-1` belongs to the tenant `a`.
 #[derive(Default)]
 struct TenantsByName;
 
@@ -93,6 +94,7 @@ fn measure(replica: &Replica, spec: &PoolSpec) -> PoolUsage {
 async fn large_writes_in_many_clusters_leave_room_for_others() {
     let (replica, stall) = start_stalled().await;
     let write = |cluster: &str, bytes| begin(replica.propose(make_txn(cluster, bytes), DEADLINE));
+
     let mut greedy = Vec::new();
     for tenant in GREEDY {
         greedy.extend((0..70).map(|number| write(&format!("{tenant}-{number}"), VALUE.len())));

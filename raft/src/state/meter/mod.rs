@@ -1,7 +1,8 @@
-//! [`Meter`]: lets a layer above count what the state holds, and refuse writes on the leader.
+//! [`Meter`]: lets the API count what each tenant stores, and refuse writes on the leader.
 //!
-//! A meter learns of every version that is stored: of new ones from apply, and of those that exist at a start or come
-//! with a snapshot from a scan. The scan takes turns with apply, a page at a time, so nothing waits for its end.
+//! A meter learns of every stored version of a record. Apply reports the new versions. A scan reports the versions that
+//! exist at a start or come with a snapshot. The scan takes turns with apply, a page at a time, so nothing waits for
+//! its end.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -24,21 +25,22 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Stands for a transaction that was admitted. It is dropped once the transaction is applied, or its leadership has ended.
 pub type Reservation = Box<dyn Send>;
 
-/// Its methods are called by apply and by the proposer, so they must not wait.
+/// Counts the stored versions and admits writes. Apply and the proposer call its methods, so they must not block.
 pub trait Meter: Any + Send + Sync {
-    /// A snapshot has replaced the state: everything is counted again.
+    /// Forgets all counts, because a snapshot has replaced the state.
     fn reset(&self);
 
-    /// The scan has found a version. Unless it is the latest one, it is history since the revision `replaced_at`.
+    /// Counts a version that the scan has found. Unless it is the latest one, it is history since the revision
+    /// `replaced_at`.
     fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>);
 
-    /// The scan has ended.
+    /// Reports that the scan has ended.
     fn finish_count(&self);
 
-    /// A key has changed, and its previous version is history now.
+    /// Counts the change of a key, whose previous version is history now.
     fn apply(&self, event: &Event);
 
-    /// The versions in `cluster` that were replaced at `floor` or before are removed.
+    /// Subtracts the versions in `cluster` that were replaced at `floor` or before.
     fn compact(&self, cluster: &str, floor: Revision);
 
     fn drop_cluster(&self, cluster: &str);
@@ -46,7 +48,7 @@ pub trait Meter: Any + Send + Sync {
     /// Decides on the leader whether a transaction may be proposed. `latest` reads the applied record of a key.
     ///
     /// # Errors
-    /// It may not.
+    /// The tenant's budget has no room for the transaction.
     fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget>;
 
     /// The clusters whose history should be removed as early as watches allow.
@@ -60,13 +62,13 @@ pub trait Meter: Any + Send + Sync {
 
 /// How far the scan has come.
 pub(crate) enum Progress {
-    /// The last row of `Versions` that it has counted; empty before the first.
+    /// The key of the last row of `Versions` that the scan has counted; empty before the first row.
     After(Vec<u8>),
     Done,
 }
 
 impl Progress {
-    /// Whether the scan has counted the latest version of `key`. If not, it will find every change of it.
+    /// Whether the scan has counted the latest version of `key`. If not, the scan will find every change of the key.
     fn covers(&self, key: &Key) -> bool {
         match self {
             Self::After(last) => row::split_version(last).is_some_and(|(last, _)| &**key.bytes() <= last),
@@ -82,7 +84,7 @@ pub(crate) struct Metering {
     restart: Notify,
 }
 
-/// Keeps the scan away while the state changes.
+/// A guard that blocks the scan while the state changes.
 pub(crate) struct Changing<'a> {
     metering: &'a Metering,
     progress: MutexGuard<'a, Progress>,
@@ -112,7 +114,7 @@ impl Metering {
 }
 
 impl Changing<'_> {
-    /// `entries` were applied, and have led to `events` and `horizon`.
+    /// Reports to the meter that `entries` were applied, and have led to `events` and `horizon`.
     pub(crate) fn applied<'a>(
         self,
         entries: impl Iterator<Item = &'a Entry>,
@@ -120,11 +122,13 @@ impl Changing<'_> {
         horizon: &Horizon,
     ) {
         let Some(meter) = self.metering.meter.get() else { return };
+
         for event in events {
             if self.progress.covers(&event.key) && !horizon.dropped.contains(event.key.cluster()) {
                 meter.apply(event);
             }
         }
+
         for command in entries.flat_map(|entry| &entry.commands) {
             match &command.kind {
                 Some(command::Kind::Compact(compact)) => {
@@ -142,7 +146,7 @@ impl Changing<'_> {
         }
     }
 
-    /// A snapshot has replaced the state.
+    /// Resets the meter and restarts the scan, because a snapshot has replaced the state.
     pub(crate) fn replaced(mut self) {
         *self.progress = Progress::After(Vec::new());
         if let Some(meter) = self.metering.meter.get() {
@@ -154,8 +158,11 @@ impl Changing<'_> {
 
 /// Asks the meter whether a transaction may be proposed.
 pub(crate) fn admit(applied: &Arc<Applied>, txn: &Txn) -> Result<Option<Reservation>, OverBudget> {
-    let is_active = || Feature::TenantBudgets.is_active_at(applied.mark().feature_level);
-    let Some(meter) = applied.metering().meter.get().filter(|_| is_active()) else { return Ok(None) };
+    let Some(meter) = applied.metering().meter.get() else { return Ok(None) };
+    if !Feature::TenantBudgets.is_active_at(applied.mark().feature_level) {
+        return Ok(None);
+    }
+
     meter.admit(txn, &|key| View::newest(applied).get(key).ok().flatten())
 }
 
@@ -170,6 +177,7 @@ pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
             count_page(&*store, &horizon, &*own_meter, &mut progress, PAGE_BYTES)?;
             Ok::<_, StoreError>(matches!(*progress, Progress::Done))
         });
+
         match step.await {
             Ok(Ok(false)) => continue,
             Ok(Ok(true)) => {}
@@ -177,10 +185,12 @@ pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
             Ok(Err(error)) => tracing::error!(%error, "cannot count what the tenants use"),
             Err(_) => return,
         }
+
         applied.metering().restart.notified().await;
     }
 }
 
+/// Counts the versions after `progress`, about `page_bytes` of them, and advances `progress`.
 fn count_page(
     store: &dyn Store,
     horizon: &Horizon,
@@ -189,11 +199,13 @@ fn count_page(
     page_bytes: usize,
 ) -> Result<(), StoreError> {
     let Progress::After(last) = progress else { return Ok(()) };
+
     let from = [last.as_slice(), &[0]].concat();
     let mut bytes = 0;
     store.scan_uncached(Family::Versions, &from, &[0xff; 64], &mut |row_key, value| {
         // A tombstone is empty.
-        if let Some((key, _)) = row::split_version(row_key).filter(|_| !value.is_empty())
+        if let Some((key, _)) = row::split_version(row_key)
+            && !value.is_empty()
             && let (Ok(key), Ok(record)) = (Key::from_bytes(Bytes::copy_from_slice(key)), Record::decode(value))
             && !horizon.dropped.contains(key.cluster())
         {
@@ -201,10 +213,12 @@ fn count_page(
             let newer = row::split_version(last).filter(|(of, _)| *of == &**key.bytes());
             meter.count(&key, &record, newer.map(|(_, revision)| revision));
         }
+
         row_key.clone_into(last);
         bytes += row_key.len() + value.len();
         if bytes < page_bytes { Step::Next } else { Step::Stop }
     })?;
+
     if bytes < page_bytes {
         *progress = Progress::Done;
         meter.finish_count();

@@ -9,7 +9,7 @@ use quilt_test_support::Rng;
 
 use super::*;
 
-/// By key and revision: when the version was replaced.
+/// The revision at which each version was replaced, keyed by the version's key and revision.
 type Versions = BTreeMap<(Key, u64), Option<Revision>>;
 
 #[derive(Default)]
@@ -83,6 +83,7 @@ fn what_a_meter_keeps_equals_a_recount() {
         let metering = Metering::new();
         let kept = Arc::new(Recorder::default());
         metering.get_or_create(|| Arc::<Recorder>::clone(&kept));
+
         let mut compared = 0;
         for index in 1..300 {
             let newest = machine.horizon().revision;
@@ -91,13 +92,16 @@ fn what_a_meter_keeps_equals_a_recount() {
             let entry = Entry { at_ms: index, wall_ms: 0, commands: commands.collect() };
             let input =
                 Input { position: Position { index, term: 1, leader: 1 }, payload: Payload::Entry(entry.clone()) };
+
             let events = machine.apply(&[input]).expect("applies").events;
             let horizon = machine.horizon();
             metering.changing().applied([&entry].into_iter(), &events, &horizon);
-            // A snapshot, or a restart: both begin with a state of which nothing is counted.
+
+            // After a snapshot or a restart, nothing of the state is counted.
             if rng.percent(3) {
                 metering.changing().replaced();
             }
+
             let mut progress = metering.progress.lock();
             count_page(&*store, &horizon, &*kept, &mut progress, 1 + rng.index(200)).expect("reads");
             if matches!(*progress, Progress::Done) {
@@ -107,6 +111,7 @@ fn what_a_meter_keeps_equals_a_recount() {
                 compared += 1;
             }
         }
+
         assert!(compared > 0, "seed {seed}: the scan never ended");
     }
 }

@@ -1,5 +1,7 @@
-//! [`View`]: the applied state at one revision, for the layers above. Every call is synchronous and bounded, and leaves
-//! no iterator open in the database.
+//! [`View`]: reads the applied state at one revision. Every call is synchronous and bounded, and leaves no iterator
+//! open in the database.
+//!
+//! A cluster's *floor* is its oldest revision that compaction has left readable.
 
 mod pending;
 
@@ -19,10 +21,11 @@ use crate::state::applied::Applied;
 use crate::state::recent::Span;
 use pending::Pending;
 
-/// Changes that [`View::written_keys`] reads at a time.
+/// The number of changes that [`View::written_keys`] reads at a time.
 const CHANGES_PER_READ: usize = 256;
-/// [`View::changes`] reads so many changes with their records at a time, until the records have so many bytes.
+/// The number of changes, with their records, that [`View::changes`] reads at a time.
 const EVENTS_PER_READ: usize = 8;
+/// [`View::changes`] stops once its records have this many bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// How fresh a read must be.
@@ -43,7 +46,7 @@ pub struct View {
     applied: Arc<Applied>,
     revision: Revision,
     expired_keys: ExpiredKeys,
-    /// See [`View::add`].
+    /// The uncommitted operations that the view shows; see [`View::add`].
     pending: Option<Arc<Pending>>,
 }
 
@@ -62,8 +65,8 @@ fn translate(error: ViewError) -> ReadError {
     }
 }
 
-/// A page of the committed records and the pending ones.
-fn merged(
+/// Returns a page of the committed records with the pending writes laid over them.
+fn scan_with_pending(
     pending: &Pending,
     prefix: &KeyPrefix,
     after: Option<&Key>,
@@ -76,7 +79,8 @@ fn merged(
     loop {
         let page = committed(after.as_ref())?;
         // Pending records after the last committed one belong to the next page, unless there is none.
-        let last = page.records.last().map(|(key, _)| key.clone()).filter(|_| page.more);
+        let last = if page.more { page.records.last().map(|(key, _)| key.clone()) } else { None };
+
         let mut records: BTreeMap<Key, Record> = page.records.into_iter().collect();
         for (key, record) in pending.between(prefix, after.as_ref(), last.as_ref()) {
             match record {
@@ -84,6 +88,7 @@ fn merged(
                 None => records.remove(key),
             };
         }
+
         for (key, record) in records {
             bytes += record.value.len();
             merged.records.push((key, record));
@@ -92,6 +97,7 @@ fn merged(
                 return Ok(merged);
             }
         }
+
         if last.is_none() {
             return Ok(merged);
         }
@@ -113,7 +119,7 @@ impl View {
         self.revision
     }
 
-    /// The same as [`crate::Replica::wall_ms`]: the time now, whatever the revision of this view is.
+    /// The current wall time, as [`crate::Replica::wall_ms`] returns it, whatever the revision of this view is.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.applied.wall_time.now_ms()
@@ -145,12 +151,14 @@ impl View {
             ExpiredKeys::HiddenAt(now_ms) => now_ms,
             ExpiredKeys::Visible => 0,
         };
+
         for op in ops {
             let key = Key::from_bytes(Bytes::copy_from_slice(op.key())).map_err(|_| pending::unsupported())?;
             let before = self.get(&key)?;
             let pending = Arc::make_mut(self.pending.get_or_insert_default());
             pending.add(op, key, before.as_ref(), self.revision, now_ms)?;
         }
+
         Ok(())
     }
 
@@ -168,11 +176,12 @@ impl View {
         if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
             return Ok(written.cloned());
         }
+
         self.read(key.cluster(), self.revision, |view| view.get(key))
     }
 
-    /// As [`View::get`], for small records that most requests read, such as credentials. They stay in memory until
-    /// something of their resource is written.
+    /// Like [`View::get`], for small records that most requests read, such as credentials. They stay in memory until
+    /// any record of their resource is written.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -180,16 +189,19 @@ impl View {
         if self.pending.is_some() {
             return self.get(key);
         }
+
         if let Some(record) = self.applied.recent().get(key, self.revision) {
             if self.applied.is_dropped(key.cluster()) {
                 return Err(ReadError::Dropped);
             }
+
             let is_hidden = match self.expired_keys {
                 ExpiredKeys::HiddenAt(now_ms) => record.expires_at_ms != 0 && record.expires_at_ms <= now_ms,
                 ExpiredKeys::Visible => false,
             };
             return Ok((!is_hidden).then_some(record));
         }
+
         let found = self.get(key)?;
         if let Some(record) = &found {
             self.applied.recent().keep(key, record, self.revision);
@@ -197,8 +209,8 @@ impl View {
         Ok(found)
     }
 
-    /// Whether nothing under `prefix` was written after revision `since` up to this view. That needs no access to the
-    /// store. It can be false without a reason, for example after a restart.
+    /// Whether nothing under `prefix` was written after revision `since` up to this view. Does not access the store, so
+    /// it may return false although nothing was written, for example after a restart.
     #[must_use]
     pub fn is_unchanged(&self, prefix: &KeyPrefix, since: Revision) -> bool {
         let is_unchanged = since >= self.revision || self.applied.recent().is_unchanged(prefix.bytes(), since);
@@ -213,6 +225,7 @@ impl View {
         if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
             return Ok(written.map(|record| Revision::new(record.mod_revision)));
         }
+
         self.read(key.cluster(), self.revision, |view| view.revision_of(key))
     }
 
@@ -223,6 +236,7 @@ impl View {
     pub fn revisions(&self, prefix: &KeyPrefix) -> Result<Vec<(Key, Revision)>, ReadError> {
         let found = self.read(prefix.cluster_part(), self.revision, |view| view.revisions(prefix))?;
         let Some(pending) = &self.pending else { return Ok(found) };
+
         let mut found: BTreeMap<Key, Revision> = found.into_iter().collect();
         for (key, record) in pending.between(prefix, None, None) {
             match record {
@@ -230,6 +244,7 @@ impl View {
                 None => found.remove(key),
             };
         }
+
         Ok(found.into_iter().collect())
     }
 
@@ -243,7 +258,7 @@ impl View {
         };
         match &self.pending {
             None => committed(after),
-            Some(pending) => merged(pending, prefix, after, limit, committed),
+            Some(pending) => scan_with_pending(pending, prefix, after, limit, committed),
         }
     }
 
@@ -270,7 +285,7 @@ impl View {
         }
     }
 
-    /// As [`View::changes`], but with user and time instead of the records.
+    /// Like [`View::changes`], but returns the user and the time of each change instead of its records.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -301,8 +316,8 @@ impl View {
     }
 
     /// All keys under `prefix`, a resource or a part of one, that changed after revision `after` up to this view.
-    /// Only the parts of the history in which the resource was written are read. `None` if those have more than about
-    /// `limit` changes of the cluster.
+    /// Only the parts of the history in which the resource was written are read. `None` if these parts have more than
+    /// about `limit` changes of the cluster.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -323,12 +338,15 @@ impl View {
                 if upto >= span.upto {
                     break;
                 }
-                (reached, changes) = (upto, changes + CHANGES_PER_READ);
+
+                reached = upto;
+                changes += CHANGES_PER_READ;
                 if changes >= limit {
                     return Ok(None);
                 }
             }
         }
+
         Ok(Some(written))
     }
 
@@ -346,7 +364,7 @@ impl View {
         self.applied.horizon().floor(cluster)
     }
 
-    /// The wall time since which `cluster` was as it is at its floor, if that is known.
+    /// The wall time from which `cluster` had the state that it has at its floor, if that is known.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -366,21 +384,25 @@ impl View {
         let _reading = self.applied.reading();
         let (store, horizon) = self.applied.state();
         let result = read(&quilt_state::View::new(&*store, &horizon, self.revision, self.expired_keys));
+
         let now = self.applied.horizon();
         if now.dropped.contains(cluster) {
             return Err(ReadError::Dropped);
         }
-        // A forgotten cluster has no floor. It must not seem empty at a revision at which it had objects.
+        // A cluster whose rows are all swept away has no floor. It must not seem empty at a revision at which it had
+        // objects.
         if oldest < now.forgotten_upto && !now.floors.contains_key(cluster) {
             let swept = store.get(Family::Meta, &row::swept(cluster)).map_err(|error| translate(error.into()))?;
             if swept.is_some() {
                 return Err(ReadError::Dropped);
             }
         }
+
         let floor = now.floor(cluster);
         if oldest < floor {
             return Err(ReadError::Compacted { floor });
         }
+
         result.map_err(translate)
     }
 }

@@ -12,14 +12,14 @@ use crate::base::error::ReadError;
 /// The keys that the operations write.
 #[derive(Clone, Default)]
 pub(super) struct Pending {
-    /// By encoded key. `None` for a deleted key.
+    /// The new record of each key, by the encoded key. `None` for a deleted key.
     written: BTreeMap<Bytes, (Key, Option<Record>)>,
     /// The number of revisions that the operations take.
     revisions: u64,
 }
 
 impl Pending {
-    /// The record of a key that is written, or `None` if no operation writes it.
+    /// Returns `None` if no operation writes the key, and `Some(None)` if one deletes it.
     pub(super) fn get(&self, key: &Key) -> Option<Option<&Record>> {
         self.written.get(key.bytes()).map(|(_, record)| record.as_ref())
     }
@@ -41,6 +41,7 @@ impl Pending {
             Some(op::Kind::Delete(_)) => None,
             Some(op::Kind::DeleteRange(_)) | None => return Err(unsupported()),
         };
+
         self.written.insert(key.bytes().clone(), (key, record));
         Ok(())
     }
@@ -57,6 +58,7 @@ impl Pending {
             None => Bound::Included(prefix.bytes()),
         };
         let to: Bound<&[u8]> = Bound::Unbounded;
+
         self.written
             .range::<[u8], _>((from, to))
             .map(|(_, (key, record))| (key, record.as_ref()))
@@ -64,7 +66,7 @@ impl Pending {
     }
 }
 
-/// Which keys a range deletes is known only when the transaction is applied.
+/// The error for a deletion of a range, whose keys are known only when the transaction is applied.
 pub(super) fn unsupported() -> ReadError {
     ReadError::Storage("a view cannot show an operation without a key".into())
 }

@@ -24,7 +24,8 @@ use crate::transport::SILENCE_MAX;
 use crate::transport::dials::Dials;
 use crate::transport::wire::{self, PeerStream, Tls};
 
-/// Pauses between attempts: short at first, since a peer that restarts is back within a second.
+/// The bounds of the exponential backoff between attempts: short at first, since a peer that restarts is back within a
+/// second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// The first pause while it is not known whether the peer's process has ended. Its listener may close a moment after
@@ -59,6 +60,7 @@ pub(crate) struct Dial {
     pub(crate) resets: mpsc::UnboundedSender<u64>,
 }
 
+/// The callers that wait for an answer, by the id of their request.
 type Pending = Arc<Mutex<HashMap<u64, oneshot::Sender<Body>>>>;
 
 /// An open connection.
@@ -73,16 +75,17 @@ pub(crate) struct Client {
     session: watch::Receiver<Option<Session>>,
     next: AtomicU64,
     is_refused: Arc<AtomicBool>,
-    keeping: AbortHandle,
+    /// Aborts the task that keeps the connection open.
+    connection_task: AbortHandle,
 }
 
 /// Removes a pending request when its caller stops waiting.
-struct Asked<'a> {
+struct PendingGuard<'a> {
     pending: &'a Pending,
     id: u64,
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.pending.lock().remove(&self.id);
     }
@@ -93,9 +96,9 @@ impl Client {
     pub(crate) fn new(dial: Dial) -> Self {
         let (sender, session) = watch::channel(None);
         let is_refused = Arc::new(AtomicBool::new(false));
-        let (dialled, keeping) = abortable(keep_connected(dial, sender, Arc::clone(&is_refused)));
+        let (dialled, connection_task) = abortable(keep_connected(dial, sender, Arc::clone(&is_refused)));
         TypeConfig::spawn(dialled);
-        Self { session, next: AtomicU64::new(1), is_refused, keeping }
+        Self { session, next: AtomicU64::new(1), is_refused, connection_task }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -118,6 +121,7 @@ impl Client {
         let mut sessions = self.session.clone();
         let session = sessions.wait_for(Option::is_some).await.map_err(|_| CallError::NotConnected)?.clone();
         let session = session.ok_or(CallError::NotConnected)?;
+
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         {
@@ -127,11 +131,13 @@ impl Client {
             }
             pending.insert(id, answer);
         }
-        let _asked = Asked { pending: &session.pending, id };
+        let _pending = PendingGuard { pending: &session.pending, id };
+
         session.outgoing.try_send(ControlFrame { id, body: Some(body) }).map_err(|refused| match refused {
             mpsc::error::TrySendError::Full(_) => CallError::Overloaded("OUTGOING_MAX"),
             mpsc::error::TrySendError::Closed(_) => CallError::NotConnected,
         })?;
+
         match answered.await {
             Ok(Body::Failed(text)) => Err(CallError::Failed(text)),
             Ok(body) => Ok(body),
@@ -142,7 +148,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.keeping.abort();
+        self.connection_task.abort();
     }
 }
 
@@ -155,6 +161,7 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
         if refused {
             pause = pause.max(RETRY_MIN);
         }
+
         match attempt {
             Ok(Ok(stream)) => {
                 let opened = TypeConfig::now();
@@ -162,13 +169,15 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 let why = run_session(stream, &session).await;
                 session.send_replace(None);
                 tracing::info!(peer = dial.hello.to, %why, "control connection closed");
+
                 // A read or a write may be the first to find the end. Silence says nothing about the peer's process.
                 if why.kind() != io::ErrorKind::TimedOut {
                     // The receiver is dropped when this replica stops.
                     let _ = dial.resets.send(dial.hello.to);
                 }
+
                 if opened.elapsed() >= RETRY_MIN {
-                    // The next attempt tells whether the peer's process has ended, and an election may wait for that.
+                    // The next attempt shows whether the peer's process has ended, and an election may wait for that.
                     pause = RETRY_UNDECIDED;
                     continue;
                 }
@@ -180,6 +189,7 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 continue;
             }
         }
+
         TypeConfig::sleep(pause).await;
         pause = (pause * 2).min(RETRY_MAX);
     }
@@ -196,6 +206,7 @@ pub(crate) async fn introduce(mut stream: PeerStream, hello: &Hello) -> io::Resu
     frame::put(&mut hello_frame, &ControlFrame { id: 0, body: Some(Body::Hello(hello.clone())) });
     stream.write_all(&hello_frame).await?;
     stream.flush().await?;
+
     // No request is sent before the welcome, so no other frame can follow it that this reader would swallow.
     match Reader::new(&mut stream).next().await?.body {
         Some(Body::Welcome(welcome)) if welcome.refused.is_empty() => Ok(stream),
@@ -210,6 +221,7 @@ async fn run_session(stream: PeerStream, session: &watch::Sender<Option<Session>
     let (outgoing, requests) = mpsc::channel(OUTGOING_MAX);
     let pending = Pending::default();
     session.send_replace(Some(Session { outgoing, pending: Arc::clone(&pending) }));
+
     let reading = async {
         let mut reader = Reader::new(reading);
         loop {
@@ -226,11 +238,13 @@ async fn run_session(stream: PeerStream, session: &watch::Sender<Option<Session>
             }
         }
     };
+
     let reading = std::pin::pin!(reading);
     let writing = std::pin::pin!(write(writing, requests));
     let why = match select(reading, writing).await {
         Either::Left((why, _)) | Either::Right((why, _)) => why,
     };
+
     // Dropping the senders notifies the callers.
     pending.lock().clear();
     why
@@ -243,6 +257,7 @@ async fn write(mut stream: impl AsyncWrite + Unpin, mut requests: mpsc::Receiver
         while let Ok(request) = requests.try_recv() {
             frame::put(&mut buffer, &request);
         }
+
         let written = async {
             stream.write_all(&buffer).await?;
             stream.flush().await

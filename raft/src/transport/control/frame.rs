@@ -37,6 +37,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(frame) = self.buffered()? {
                 return Ok(frame);
             }
+
             self.buffer.reserve(READ_BYTES);
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -55,6 +56,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if self.buffer.len() < LENGTH_BYTES + length {
             return Ok(None);
         }
+
         self.buffer.advance(LENGTH_BYTES);
         let frame = ControlFrame::decode(self.buffer.split_to(length).freeze());
         frame.map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -76,6 +78,7 @@ mod tests {
         let frames: Vec<_> = (1..4).map(|id| ControlFrame { id, body: Some(Body::Ping(PingRequest {})) }).collect();
         let mut bytes = BytesMut::new();
         frames.iter().for_each(|frame| put(&mut bytes, frame));
+
         let (mut there, here) = tokio::io::duplex(3);
         let mut reader = Reader::new(here);
         let writing = async { there.write_all(&bytes).await.expect("read in time") };
@@ -85,6 +88,7 @@ mod tests {
             }
         };
         futures::future::join(writing, reading).await;
+
         let large = TypeConfig::spawn(async move { there.write_all(&[0x7f, 0, 0, 0]).await });
         assert_eq!(reader.next().await.expect_err("too large").kind(), io::ErrorKind::InvalidData);
         large.await.expect("no panic").expect("written");

@@ -60,6 +60,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
             let connected = TypeConfig::timeout(SILENCE_MAX, dials.attempt(tls.net.reach(&tls.host, &address))).await;
             let there = connected.map_err(|_| Status::unavailable("connecting timed out"))?;
             let there = there.map_err(|error| Status::unavailable(error.to_string()))?;
+
             let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);
             let (parts, body) = request.into_parts();
             let End { reader: mut replies, writer } = ours;
@@ -67,10 +68,12 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
 
             let (sending, stop_sending) = abortable(transfer(body, writer));
             drop(tls.host.spawn(sending));
+
             let incoming =
                 tonic::body::Body::new(Incoming { reader: Some(incoming), _transfers: Transfers::default() });
             let mut remote = http::Request::from_parts(parts, incoming);
             remote.extensions_mut().insert(PeerId(tls.host.id()));
+
             let delay = tls.net.next_delivery().0 + tls.net.limits(tls.host.id(), there.host.id()).delay;
             let accepts = Arc::clone(&there.accepts);
             let (serving, stop_serving) = abortable(async move {
@@ -81,6 +84,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
                 }
             });
             drop(there.host.spawn(serving));
+
             let transfers = Transfers(vec![stop_sending, stop_serving]);
             let head = poll_fn(|cx| replies.poll_next(cx)).await;
             match head {
@@ -101,6 +105,7 @@ async fn transfer(mut body: tonic::body::Body, writer: Writer) {
             Either::Left((next, _)) => next,
             Either::Right(((), _)) => return,
         };
+
         let item = match next {
             Some(Ok(frame)) => match frame.into_data() {
                 Ok(data) => Item::Data(data),

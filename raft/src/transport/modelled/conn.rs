@@ -1,5 +1,5 @@
-//! A connection with two lanes, on which items arrive in order, late, or not at all. As with TCP, no item is lost while
-//! the connection is open; if nothing gets through for long, the connection ends.
+//! A simulated connection. It has one *lane* for each direction, on which items arrive in order, late, or not at all.
+//! As with TCP, no item is lost while the connection is open; if nothing gets through for long, the connection ends.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -35,6 +35,7 @@ pub(crate) struct Broken;
 
 #[derive(Default)]
 struct Lane {
+    /// The items under way, each with its time of arrival in virtual nanoseconds.
     items: VecDeque<(u64, Item)>,
     last_due: u64,
     /// After a network cut nothing arrives before the sender's next attempt.
@@ -81,14 +82,14 @@ impl Conn {
         if lane == 0 { (first, second) } else { (second, first) }
     }
 
-    /// Resets the connection at a time if one of its ends matches.
+    /// Resets the connection at the time `at` if one of its ends matches.
     pub(crate) fn reset_if(&self, at: u64, matches: impl Fn(&Host) -> bool) {
         if self.ends.iter().any(matches) {
             self.state.lock().reset_at.get_or_insert(at);
         }
     }
 
-    /// A network cut is over: senders retry at the given time.
+    /// Ends a network cut: the senders retry at the time `at`.
     pub(crate) fn resume(&self, at: u64) {
         for lane in &mut self.state.lock().lanes {
             if lane.silent_since.is_some() {
@@ -124,6 +125,7 @@ impl Reader {
         let (from, to) = conn.direction(self.lane);
         let blocked = conn.net.is_cut(from.id(), to.id());
         let silent = blocked || conn.net.is_cut(to.id(), from.id()) || from.is_dead() || from.is_paused();
+
         let mut state = conn.state.lock();
         let state = &mut *state;
         let lane = &mut state.lanes[self.lane];
@@ -132,15 +134,18 @@ impl Reader {
         } else {
             lane.silent_since = None;
         }
+
         let given_up = lane.silent_since.map(|since| since + SILENCE_MAX_NS);
         if let Some(at) = given_up.filter(|at| *at <= now) {
-            // Also when a reset is under way: it would arrive too late.
+            // This also overrides a reset that is under way, which would arrive too late.
             state.reset_at = Some(state.reset_at.map_or(at, |reset| reset.min(at)));
         }
         if state.reset_at.is_some_and(|at| at <= now) {
             return Poll::Ready(Err(Broken));
         }
-        let arrives = lane.items.front().filter(|_| !blocked).map(|(due, _)| (*due).max(lane.resume_at));
+
+        let next = if blocked { None } else { lane.items.front() };
+        let arrives = next.map(|(due, _)| (*due).max(lane.resume_at));
         if arrives.is_some_and(|at| at <= now) {
             if let Some((_, Item::End)) = lane.items.front() {
                 return Poll::Ready(Ok(Item::End));
@@ -149,6 +154,7 @@ impl Reader {
                 return Poll::Ready(Ok(item));
             }
         }
+
         lane.reader = Some(cx.waker().clone());
         let poll_again = [arrives, given_up, state.reset_at].into_iter().flatten().min();
         if self.timer.as_ref().map(|(at, _)| *at) != poll_again {
@@ -159,6 +165,7 @@ impl Reader {
         {
             cx.waker().wake_by_ref();
         }
+
         Poll::Pending
     }
 }
@@ -213,6 +220,7 @@ impl Writer {
             if state.reset_at.is_some_and(|at| at <= now) {
                 return Err(Broken);
             }
+
             let lane = &mut state.lanes[self.lane];
             if lane.reader_dropped {
                 return Err(Broken);
@@ -222,6 +230,7 @@ impl Writer {
             lane.items.push_back((due, item));
             if resets { None } else { lane.reader.take() }
         };
+
         if resets {
             self.conn.wake();
         }

@@ -34,12 +34,13 @@ pub struct Listener {
     pub address: String,
 }
 
-/// The identity of a replica, which here the network knows.
+/// The identity of a replica. It needs no certificate, because the modelled network knows every host.
 #[derive(Clone, Debug)]
 pub struct PeerIdentity {
     pub net: Arc<Net>,
 }
 
+/// Stands in for the TLS configuration: the host that dials, and its network.
 pub(crate) struct Tls {
     net: Arc<Net>,
     pub(crate) host: Host,
@@ -72,6 +73,7 @@ pub(crate) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<Pee
     if there.host.id() != id {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another replica answers at this address"));
     }
+
     let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);
     let peer = tls.host.id();
     drop(there.host.spawn(there.accepts.control(PeerStream::new(theirs, peer))));

@@ -1,5 +1,5 @@
-//! [`Net`]: knows the listening addresses, the broken links and the delays. It transfers bytes without knowing their
-//! meaning.
+//! [`Net`]: the simulation's network, with its listening addresses, broken links and delays. It transfers bytes without
+//! knowing their meaning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -81,8 +81,9 @@ enum Address {
 struct NetState {
     rng: Rng,
     weather: Weather,
+    /// The directions, as pairs of sender and receiver, in which nothing arrives.
     cuts: BTreeSet<(u64, u64)>,
-    /// The first host cannot open a connection to the second.
+    /// The pairs of hosts of which the first cannot open a connection to the second.
     blocks: BTreeSet<(u64, u64)>,
     addresses: BTreeMap<String, Address>,
     conns: Vec<Weak<Conn>>,
@@ -106,9 +107,16 @@ impl Net {
     /// A network on which every host can reach every other.
     #[must_use]
     pub fn new(rng: Rng, weather: Weather) -> Arc<Self> {
-        let (cuts, blocks, limits, busy_until) = Default::default();
-        let state =
-            NetState { rng, weather, cuts, blocks, limits, busy_until, addresses: BTreeMap::new(), conns: Vec::new() };
+        let state = NetState {
+            rng,
+            weather,
+            cuts: BTreeSet::new(),
+            blocks: BTreeSet::new(),
+            limits: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            conns: Vec::new(),
+        };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
@@ -148,6 +156,7 @@ impl Net {
         Some(limits.delay + Duration::from_nanos(if bytes <= SMALL_BYTES { queued.min(QUEUE_MAX_NS) } else { queued }))
     }
 
+    /// Cuts one direction of a link.
     pub fn cut(&self, from: u64, to: u64) {
         self.state.lock().cuts.insert((from, to));
         self.update(|_, _| {});
@@ -155,12 +164,13 @@ impl Net {
 
     /// Repairs one direction of a link.
     pub fn heal(&self, from: u64, to: u64) {
-        if self.state.lock().cuts.remove(&(from, to)) {
+        let was_cut = self.state.lock().cuts.remove(&(from, to));
+        if was_cut {
             self.update(Conn::resume);
         }
     }
 
-    /// Lets no connection be opened from one host to another, as a firewall does. Open ones go on.
+    /// Prevents new connections from one host to another, as a firewall does. Open connections keep working.
     pub fn block(&self, from: u64, to: u64) {
         self.state.lock().blocks.insert((from, to));
     }
@@ -190,7 +200,7 @@ impl Net {
         self.state.lock().cuts.len()
     }
 
-    /// The process on a host has ended; the machine resets its connections.
+    /// Models the end of the process on a host: the machine resets its connections and refuses new ones.
     pub fn process_ended(&self, host: &Host) {
         self.leave(host, || Address::Refusing);
         self.reset(host);
@@ -201,13 +211,13 @@ impl Net {
         self.update(|conn, delay| conn.reset_if(delay, |end| end == host));
     }
 
-    /// The machine has stopped without closing its connections.
+    /// Models a machine that has stopped without closing its connections.
     pub fn machine_gone(&self, host: &Host) {
         self.leave(host, || Address::Silent);
         self.update(|_, _| {});
     }
 
-    /// A host was paused or resumed.
+    /// Wakes all connections, so that they notice that a host was paused or resumed.
     pub fn looked_at(&self) {
         self.update(|_, _| {});
     }
@@ -237,6 +247,7 @@ impl Net {
         let mut state = self.state.lock();
         let Weather { delay_us, spikes_ppm, spike_us, losses_ppm, resets_ppm } = state.weather;
         let rng = &mut state.rng;
+
         let mut us = rng.between(delay_us.0, delay_us.1);
         if rng.below(1_000_000) < spikes_ppm {
             us += rng.between(spike_us.0, spike_us.1);
@@ -244,6 +255,7 @@ impl Net {
         if rng.below(1_000_000) < losses_ppm {
             us += rng.between(RETRANSMIT_US.0, RETRANSMIT_US.1);
         }
+
         (Duration::from_micros(us), rng.below(1_000_000) < resets_ppm)
     }
 
@@ -268,6 +280,7 @@ impl Net {
         loop {
             let round = self.next_delivery().0 + self.next_delivery().0;
             sleep(round).await;
+
             let found = match self.state.lock().addresses.get(address) {
                 Some(Address::Open(listening)) => Some(listening.clone()),
                 Some(Address::Silent) => None,
@@ -279,6 +292,7 @@ impl Net {
             {
                 return Ok(listening);
             }
+
             sleep(CONNECT_RETRY).await;
         }
     }

@@ -40,6 +40,7 @@ impl AsyncRead for PeerStream {
                 }
             }
         }
+
         let taken = this.held.len().min(buf.remaining());
         buf.put_slice(&this.held[..taken]);
         this.held.advance(taken);

@@ -1,4 +1,4 @@
-//! Opens connections to peers.
+//! Opens the control, data and snapshot connections to peers, over TCP and TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -25,9 +25,11 @@ pub(crate) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> R
 
 /// HTTP/2 sends a ping on a connection on which nothing has arrived for this long.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// How long that ping may wait behind data. The dialling side of a data connection notices silence much sooner.
+/// How long the keep-alive ping of a data connection may wait behind data. The dialling side notices silence much
+/// sooner.
 pub(crate) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
-/// A full window passes in this time at the supported bandwidth, and an interrupted snapshot continues where it stopped.
+/// How long the keep-alive ping of a snapshot connection may wait. A full window passes in this time at the supported
+/// bandwidth, and an interrupted snapshot continues where it stopped.
 pub(crate) const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// HTTP/2 windows that are large enough for one big entry without window updates.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -58,16 +60,16 @@ async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-/// Only a data connection has a `link`.
+/// Prepares a gRPC connection: for data if `link` is given, otherwise for snapshots.
 fn channel(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Option<Arc<Link>>) -> Result<Channel, String> {
     let (purpose, ping_timeout) = match link {
         Some(_) => (Purpose::Data, DATA_PING_TIMEOUT),
         None => (Purpose::Snapshots, SNAPSHOT_PING_TIMEOUT),
     };
 
-    let bad = |error: &dyn std::fmt::Display| format!("address {address:?} of replica {id}: {error}");
     // The scheme only keeps tonic from adding its own TLS: the connector below adds ours.
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| bad(&error))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| format!("address {address:?} of replica {id}: {error}"))?;
     let endpoint = endpoint
         .connect_timeout(SILENCE_MAX)
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -75,6 +77,7 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Option<Arc
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
     let address = address.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
         let address = address.clone();
@@ -92,5 +95,6 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, dials: Dials, link: Option<Arc
         };
         async move { dials.attempt(dial).await }
     });
+
     Ok(Channel::new(endpoint.connect_with_connector_lazy(connector), end_forward_early))
 }

@@ -1,4 +1,4 @@
-//! Ends a forwarded batch in the frame that carries it.
+//! Ends the gRPC request for a batch of forwarded writes in the same HTTP/2 frame that carries the batch.
 //!
 //! tonic ends every request with an empty frame of its own. After a message of 256 bytes or more, that frame takes
 //! another write to the socket, and the leader does not begin before it has read it.
@@ -14,7 +14,7 @@ use tonic::body::Body;
 
 const FORWARD: &str = "/quilt.peer.v1.Data/Forward";
 
-/// Leaves all other requests as they are.
+/// Makes a `Forward` request end with its first frame. Leaves all other requests as they are.
 pub(crate) fn end_forward_early(request: Request<Body>) -> Request<Body> {
     if request.uri().path() == FORWARD { request.map(|body| Body::new(OneFrame(Some(body)))) } else { request }
 }
@@ -61,6 +61,7 @@ mod tests {
                 let seen = format!("{} {}", frame.into_data().expect("data").len(), body.is_end_stream());
                 Ok::<_, Status>(Status::aborted(seen).into_http::<Body>())
             });
+
             // gRPC puts five bytes before a message.
             let whole = format!("{} true", batch.encoded_len() + 5);
             assert_eq!(DataClient::new(leader).forward(batch).await.expect_err("aborted").message(), whole);

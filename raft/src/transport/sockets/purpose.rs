@@ -21,7 +21,7 @@ impl Purpose {
         }
     }
 
-    pub(crate) fn of(byte: u8) -> Option<Self> {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Control, Self::Data, Self::Snapshots].into_iter().find(|purpose| purpose.byte() == byte)
     }
 }

@@ -24,14 +24,14 @@ pub(crate) struct PeerId(pub(crate) u64);
 pub(crate) struct PeerStream {
     stream: TlsStream<TcpStream>,
     peer: PeerId,
-    /// On the accepting side of a data connection: where the bytes that arrive are counted.
+    /// The link on which arriving bytes are counted. Set only on the accepting side of a data connection.
     counted_on: Option<Arc<Link>>,
-    /// On its dialling side.
+    /// The timer that ends a silent connection. Set only on the dialling side of a data connection.
     silence: Option<SilenceTimer>,
 }
 
-/// Expires when nothing arrives at either end of a connection. The timeout of HTTP/2's keep-alive cannot tell that: its
-/// ping waits behind a large message.
+/// Expires when nothing arrives at either end of a connection. The timeout of HTTP/2's keep-alive cannot detect that,
+/// because its ping waits behind a large message.
 struct SilenceTimer {
     link: Arc<Link>,
     read_at: Instant,

@@ -57,18 +57,20 @@ fn refused(error: impl std::fmt::Display) -> OpenError {
     OpenError::Tls(error.to_string())
 }
 
-fn configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenError> {
+fn build_configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenError> {
     let PeerIdentity { certificates, key, roots } = identity;
     let leaf = certificates.first().ok_or_else(|| refused("no certificate given"))?;
     if replica_of(leaf) != Some(id.0) {
         return Err(refused(format!("the certificate does not carry the name {}", peer_name(id))));
     }
+
     let provider = Arc::new(crypto_provider());
     let mut store = RootCertStore::empty();
     for root in roots {
         store.add(root).map_err(refused)?;
     }
     let store = Arc::new(store);
+
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&store), Arc::clone(&provider));
     let verifier = verifier.build().map_err(refused)?;
     let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -77,14 +79,17 @@ fn configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenError> 
         .with_client_cert_verifier(verifier)
         .with_single_cert(certificates.clone(), key.clone_key())
         .map_err(refused)?;
+
     let client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(refused)?
         .with_root_certificates(store)
         .with_client_auth_cert(certificates, key)
         .map_err(refused)?;
+
     // Session tickets would cost a write after every handshake; connections are few and long-lived.
     server.send_tls13_tickets = 0;
+
     let with_protocol = |protocol: &[u8]| {
         let mut server = server.clone();
         let mut client = client.clone();
@@ -97,12 +102,12 @@ fn configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenError> 
 
 impl Tls {
     pub(crate) fn new(id: ReplicaId, identity: PeerIdentity) -> Result<Self, OpenError> {
-        Ok(Self { current: RwLock::new(configs(id, identity)?) })
+        Ok(Self { current: RwLock::new(build_configs(id, identity)?) })
     }
 
     /// Uses a renewed certificate, or a changed set of authorities, for all new connections.
     pub(crate) fn renew(&self, id: ReplicaId, identity: PeerIdentity) -> Result<(), OpenError> {
-        let renewed = configs(id, identity)?;
+        let renewed = build_configs(id, identity)?;
         *self.current.write() = renewed;
         Ok(())
     }

@@ -19,12 +19,13 @@ pub(super) type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 thread_local! {
     static NOW_NS: Cell<u64> = const { Cell::new(0) };
-    /// Numbers tasks and timers. It is never reset, so that leftovers of an earlier simulation match nothing.
+    /// The counter that numbers tasks and timers. It is never reset, so that a waker or timer of an earlier simulation
+    /// matches nothing.
     static LAST_NUMBER: Cell<u64> = const { Cell::new(0) };
     static RUNNABLE: RefCell<VecDeque<Arc<Task>>> = const { RefCell::new(VecDeque::new()) };
     /// The work of each task. It is `None` while the task is polled.
     static WORK: RefCell<BTreeMap<u64, Option<Work>>> = const { RefCell::new(BTreeMap::new()) };
-    /// By deadline and number.
+    /// The waker of each timer, keyed by the timer's deadline and number.
     static TIMERS: RefCell<BTreeMap<(u64, u64), Waker>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -73,14 +74,17 @@ impl Executor {
         let mut main = pin!(main);
         let main_number = Task::start().number;
         let mut polls = 0;
+
         loop {
             let Some(task) = RUNNABLE.with_borrow_mut(VecDeque::pop_front) else {
                 fire_next_timers();
                 polls = 0;
                 continue;
             };
+
             polls += 1;
             assert!(polls <= POLLS_PER_INSTANT_MAX, "a task is in a busy loop at {} ns", now_ns());
+
             task.is_runnable.store(false, Ordering::Relaxed);
             let number = task.number;
             let waker = Waker::from(task);
@@ -100,7 +104,9 @@ impl Drop for Executor {
         while let Some(work) = WORK.with_borrow_mut(BTreeMap::pop_first) {
             drop(work);
         }
-        drop((TIMERS.take(), RUNNABLE.take()));
+
+        drop(TIMERS.take());
+        drop(RUNNABLE.take());
     }
 }
 
@@ -115,9 +121,12 @@ fn poll_task(number: u64, context: &mut Context<'_>) {
 
 fn fire_next_timers() {
     TIMERS.with_borrow_mut(|timers| {
-        let next = timers.keys().next().map(|(deadline, _)| *deadline);
-        NOW_NS.set(next.unwrap_or_else(|| panic!("deadlock at {} ns: no task can run, and no timer is set", now_ns())));
-        while let Some(timer) = timers.first_entry().filter(|timer| Some(timer.key().0) == next) {
+        let Some(&(deadline, _)) = timers.keys().next() else {
+            panic!("deadlock at {} ns: no task can run, and no timer is set", now_ns());
+        };
+        NOW_NS.set(deadline);
+
+        while let Some(timer) = timers.first_entry().filter(|timer| timer.key().0 == deadline) {
             timer.remove().wake();
         }
     });
@@ -127,13 +136,13 @@ pub(super) fn spawn(work: Work) {
     WORK.with_borrow_mut(|all| all.insert(Task::start().number, Some(work)));
 }
 
-/// Virtual nanoseconds since the world began, in true time.
+/// Virtual nanoseconds since the simulation began, without the drift of any host's clock.
 #[must_use]
 pub fn now_ns() -> u64 {
     NOW_NS.get()
 }
 
-/// Sleeps in true time, counted from this call.
+/// Sleeps for `span` of virtual time, counted from this call and without the drift of any host's clock.
 pub fn sleep(span: Duration) -> Sleep {
     let deadline = now_ns().saturating_add(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX));
     Sleep { key: (deadline, take_number()), waker: None }
@@ -143,8 +152,9 @@ pub fn sleep(span: Duration) -> Sleep {
 #[derive(Debug)]
 #[must_use]
 pub struct Sleep {
+    /// The deadline and the number of the timer.
     key: (u64, u64),
-    /// What the timer wakes, if it is set.
+    /// The waker that is registered with the timer, if the timer is set.
     waker: Option<Waker>,
 }
 
@@ -156,10 +166,12 @@ impl Future for Sleep {
             self.waker = None;
             return Poll::Ready(());
         }
+
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             self.waker = Some(context.waker().clone());
             TIMERS.with_borrow_mut(|timers| timers.insert(self.key, context.waker().clone()));
         }
+
         Poll::Pending
     }
 }

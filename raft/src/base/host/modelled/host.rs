@@ -37,16 +37,17 @@ struct HostState {
     hangs: AtomicBool,
     /// A large write to the state never ends.
     stalls: AtomicBool,
-    /// How many parts in a million its monotonic clock is fast.
+    /// How fast the host's monotonic clock runs, in parts per million above true time.
     drift_ppm: AtomicI64,
-    /// How far its wall clock is ahead.
+    /// How far the host's wall clock is ahead.
     wall_offset_ms: AtomicI64,
     /// The longest that a task waits for a CPU, in microseconds; 0 on a host with idle CPUs.
     starved_us: AtomicU64,
-    turn: Mutex<Turn>,
+    time_slice: Mutex<TimeSlice>,
     tasks: Mutex<Tasks>,
 }
 
+/// The thread that a task would run on. Only the watchdog's thread keeps running while the disk hangs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Thread {
     Any,
@@ -55,7 +56,7 @@ enum Thread {
 
 /// The next time slice of the replica's thread, in virtual nanoseconds.
 #[derive(Clone, Copy, Default)]
-struct Turn {
+struct TimeSlice {
     from: u64,
     to: u64,
 }
@@ -113,7 +114,7 @@ impl Host {
             drift_ppm: AtomicI64::new(0),
             wall_offset_ms: AtomicI64::new(0),
             starved_us: AtomicU64::new(0),
-            turn: Mutex::default(),
+            time_slice: Mutex::default(),
             tasks: Mutex::default(),
         };
         Self { state: Arc::new(state) }
@@ -145,12 +146,13 @@ impl Host {
         self.state.paused.load(Ordering::Relaxed) || thread == Thread::Any && self.state.hangs.load(Ordering::Relaxed)
     }
 
-    /// Stops all tasks for good, except the watchdog, as a disk does whose reads hang.
+    /// Stops all tasks except the watchdog permanently, as a disk does whose reads hang.
     pub fn hang(&self) {
         self.state.hangs.store(true, Ordering::Relaxed);
     }
 
-    /// Lets no apply on a blocking thread end any more, as in a write stall of RocksDB. The Raft thread goes on.
+    /// Makes every apply on a blocking thread wait for ever, as in a write stall of RocksDB. The Raft thread keeps
+    /// running.
     pub fn stall(&self) {
         self.state.stalls.store(true, Ordering::Relaxed);
     }
@@ -160,13 +162,13 @@ impl Host {
         self.state.stalls.load(Ordering::Relaxed)
     }
 
-    /// Sets the error of its monotonic clock. Must be called before anything runs on the host: a monotonic clock never
-    /// jumps.
+    /// Sets the drift of the host's monotonic clock. Must be called before anything runs on the host, because a
+    /// monotonic clock never jumps.
     pub fn set_drift_ppm(&self, ppm: i64) {
         self.state.drift_ppm.store(ppm, Ordering::Relaxed);
     }
 
-    /// Sets how far its wall clock is ahead; on a running host the clock jumps.
+    /// Sets how far the host's wall clock is ahead. On a running host the clock jumps.
     pub fn set_wall_offset_ms(&self, ms: i64) {
         self.state.wall_offset_ms.store(ms, Ordering::Relaxed);
     }
@@ -179,12 +181,12 @@ impl Host {
         1_000_000 + i128::from(self.state.drift_ppm.load(Ordering::Relaxed))
     }
 
-    /// What its monotonic clock shows.
+    /// Converts true time to the reading of the host's monotonic clock.
     pub(super) fn local_ns(&self, true_ns: u64) -> u64 {
         u64::try_from(i128::from(true_ns) * self.rate() / 1_000_000).unwrap_or(u64::MAX)
     }
 
-    /// How long a duration by this host's clock really takes, rounded up.
+    /// Converts a duration by the host's clock to true time, rounded up.
     pub(super) fn true_span_ns(&self, local_ns: u64) -> u64 {
         let rate = self.rate();
         u64::try_from((i128::from(local_ns) * 1_000_000 + rate - 1) / rate).unwrap_or(u64::MAX)
@@ -218,6 +220,7 @@ impl Host {
         if self.is_dead() {
             return JoinHandle { output };
         }
+
         let slot = Arc::new(Slot::default());
         let number = {
             let mut tasks = self.state.tasks.lock();
@@ -226,18 +229,21 @@ impl Host {
             tasks.slots.insert(number, Arc::clone(&slot));
             number
         };
+
         *slot.work.lock() = Some(Box::pin(async move {
             // The result may not be awaited.
             let _ = done.send(work.await);
         }));
-        executor::spawn(Box::pin(Hosted { host: self.clone(), thread, number, slot, waiting: None }));
+        executor::spawn(Box::pin(HostedTask { host: self.clone(), thread, number, slot, waiting: None }));
+
         JoinHandle { output }
     }
 
-    /// Ends all tasks where they are. Nothing of them runs any more, except their `Drop`.
+    /// Ends all tasks at their current await points. Only their destructors still run.
     pub fn kill(&self) {
         self.state.dead.store(true, Ordering::Relaxed);
         let slots = std::mem::take(&mut self.state.tasks.lock().slots);
+
         let _entered = enter(self);
         for slot in slots.into_values() {
             let work = slot.work.lock().take();
@@ -256,6 +262,7 @@ impl Host {
     /// Resumes all tasks.
     pub fn resume(&self) {
         self.state.paused.store(false, Ordering::Relaxed);
+
         let slots: Vec<_> = self.state.tasks.lock().slots.values().cloned().collect();
         for slot in slots {
             let waker = slot.waker.lock().clone();
@@ -265,8 +272,8 @@ impl Host {
         }
     }
 
-    /// Makes tasks wait for a CPU: up to `most` each time, mostly up to a tenth of that, and not at all when it
-    /// is zero.
+    /// Makes tasks wait for a CPU before each time slice: usually up to a tenth of `most`, and one time in ten up to
+    /// `most`. Zero ends the starvation.
     pub fn starve(&self, most: Duration) {
         self.state.starved_us.store(u64::try_from(most.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -276,20 +283,22 @@ impl Host {
         self.state.starved_us.load(Ordering::Relaxed) > 0
     }
 
-    /// How long a runnable task waits for a CPU.
-    fn waits(&self) -> Duration {
+    /// Returns how long a runnable task still waits for a CPU. Draws the next time slice if the last one is over.
+    fn cpu_wait(&self) -> Duration {
         let most_us = self.state.starved_us.load(Ordering::Relaxed);
         if most_us == 0 {
             return Duration::ZERO;
         }
+
         let now = now_ns();
-        let mut turn = self.state.turn.lock();
-        if now >= turn.to {
+        let mut slice = self.state.time_slice.lock();
+        if now >= slice.to {
             let most_us = if draw(|rng| rng.below(10)) == 0 { most_us } else { most_us / 10 };
             let from = now + draw(|rng| rng.between(0, most_us)) * 1_000;
-            *turn = Turn { from, to: from + SLICE_NS };
+            *slice = TimeSlice { from, to: from + SLICE_NS };
         }
-        Duration::from_nanos(turn.from.saturating_sub(now))
+
+        Duration::from_nanos(slice.from.saturating_sub(now))
     }
 
     fn forget(&self, number: u64) {
@@ -320,25 +329,29 @@ impl Handle {
 }
 
 /// A task on a host, as the executor sees it.
-struct Hosted {
+struct HostedTask {
     host: Host,
     thread: Thread,
     number: u64,
     slot: Arc<Slot>,
+    /// The timer that runs while the task waits for a CPU.
     waiting: Option<Sleep>,
 }
 
-impl Future for Hosted {
+impl Future for HostedTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         if self.host.is_dead() {
             return Poll::Ready(());
         }
+
         self.slot.waker.lock().get_or_insert_with(|| cx.waker().clone());
         if self.host.is_blocked(self.thread) {
             return Poll::Pending;
         }
+
+        // On a starved host, wait for the next time slice.
         loop {
             if let Some(waiting) = &mut self.waiting {
                 if Pin::new(waiting).poll(cx).is_pending() {
@@ -346,12 +359,13 @@ impl Future for Hosted {
                 }
                 self.waiting = None;
             }
-            let waits = self.host.waits();
-            if waits.is_zero() {
+            let cpu_wait = self.host.cpu_wait();
+            if cpu_wait.is_zero() {
                 break;
             }
-            self.waiting = Some(sleep(waits));
+            self.waiting = Some(sleep(cpu_wait));
         }
+
         let Some(mut work) = self.slot.work.lock().take() else { return Poll::Ready(()) };
         let _entered = enter(&self.host);
         match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx))) {
@@ -367,14 +381,14 @@ impl Future for Hosted {
             }
             Err(panic) => {
                 self.host.forget(self.number);
-                super::panicked(self.host.id(), &message(&*panic));
+                super::panicked(self.host.id(), &panic_message(&*panic));
                 Poll::Ready(())
             }
         }
     }
 }
 
-fn message(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without a message".to_owned())
 }

@@ -24,7 +24,7 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// Uses the host that this is called on.
+    /// Uses the host of the calling task.
     pub(crate) fn start() -> std::io::Result<Self> {
         Host::current()
             .map(|host| Self { host })

@@ -1,4 +1,5 @@
-//! [`Runtime`]: the executor as openraft sees it: tasks belong to a host, and time is what its clock shows.
+//! [`Runtime`]: openraft's async runtime in the simulation. A task belongs to the simulated host that spawned it, and
+//! reads that host's clock.
 
 use std::future::Future;
 use std::io;
@@ -34,6 +35,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     if Host::current().is_some_and(|host| host.is_stalled()) {
         std::future::pending::<()>().await;
     }
+
     Runtime::spawn_blocking(work).await
 }
 
@@ -107,7 +109,8 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(_: &Ended) -> bool {
-        false // a panic is a violation, which the world has already recorded
+        // The world has already recorded any panic as a violation.
+        false
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
@@ -130,7 +133,7 @@ impl AsyncRuntime for Runtime {
         self.world.run(future)
     }
 
-    /// Other threads take time: the work runs after a random delay, all at once.
+    /// Models a blocking thread: the work runs all at once, after a random delay.
     fn spawn_blocking<F, T>(work: F) -> impl Future<Output = Result<T, io::Error>> + Send
     where
         F: FnOnce() -> T + Send + 'static,

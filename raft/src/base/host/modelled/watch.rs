@@ -16,12 +16,14 @@ pub struct RecvError(());
 
 #[derive(Debug)]
 struct Shared<T> {
+    /// The value and its version, which counts the changes.
     value: RwLock<(T, u64)>,
     waiters: Mutex<Waiters>,
 }
 
 #[derive(Debug, Default)]
 struct Waiters {
+    /// The number of the newest waiter.
     next: u64,
     queue: VecDeque<(u64, Waker)>,
     senders: usize,
@@ -45,6 +47,7 @@ pub struct Sender<T> {
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
+    /// The version of the value that this receiver saw last.
     seen: u64,
 }
 
@@ -91,6 +94,7 @@ impl<T> Sender<T> {
             value.1 += u64::from(changed);
             changed
         };
+
         if changed {
             self.shared.wake_all();
         }
@@ -187,16 +191,19 @@ impl<T> Receiver<T> {
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         let shared = Arc::clone(&self.shared);
         let mut waiting = Waiting { shared: &shared, number: None };
+
         std::future::poll_fn(|cx| {
             let version = shared.value.read().1;
             if version != self.seen {
                 self.seen = version;
                 return Poll::Ready(Ok(()));
             }
+
             let mut waiters = shared.waiters.lock();
             if waiters.senders == 0 {
                 return Poll::Ready(Err(RecvError(())));
             }
+
             let number = match waiting.number {
                 Some(number) => number,
                 None => {
@@ -205,6 +212,7 @@ impl<T> Receiver<T> {
                 }
             };
             waiting.number = Some(number);
+
             match waiters.queue.iter_mut().find(|(waiting, _)| *waiting == number) {
                 Some((_, waker)) => waker.clone_from(cx.waker()),
                 None => waiters.queue.push_back((number, cx.waker().clone())),
@@ -225,6 +233,7 @@ impl<T> Receiver<T> {
                 self.seen = value.1;
                 wanted(&value.0)
             };
+
             if found {
                 return Ok(Ref(self.shared.value.read()));
             }
@@ -233,7 +242,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// This channel for openraft.
+/// Offers this channel to openraft as its watch channel.
 pub(crate) struct Watch;
 
 impl rt::Watch for Watch {
@@ -251,6 +260,7 @@ impl<T: Send + Sync> rt::WatchSender<Watch, T> for Sender<T> {
         if self.shared.waiters.lock().receivers == 0 {
             return Err(rt::SendError(value));
         }
+
         self.send_replace(value);
         Ok(())
     }

@@ -12,14 +12,16 @@ use super::host::Host;
 /// Wall-clock time at the start of a simulation: a day in 2025.
 const WALL_MS: u64 = 1_750_000_000_000;
 
-struct Present {
+/// The state of the simulation that runs on this thread.
+struct WorldState {
     rng: Rng,
+    /// The host of the simulation's own tasks.
     ground: Host,
     panics: Vec<String>,
 }
 
 thread_local! {
-    static PRESENT: RefCell<Option<Present>> = const { RefCell::new(None) };
+    static WORLD: RefCell<Option<WorldState>> = const { RefCell::new(None) };
 }
 
 /// A simulated world: everything in it follows from its seed.
@@ -33,52 +35,52 @@ impl World {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let rng = Rng::new(seed).child(1);
-        let present = Present { rng, ground: Host::new(0), panics: Vec::new() };
-        PRESENT.with(|here| *here.borrow_mut() = Some(present));
+        let state = WorldState { rng, ground: Host::new(0), panics: Vec::new() };
+        WORLD.with(|here| *here.borrow_mut() = Some(state));
         Self { executor: Executor::new() }
     }
 
-    /// Runs `what` to completion.
-    pub fn run<T>(&mut self, what: impl Future<Output = T>) -> T {
-        self.executor.block_on(what)
+    /// Runs `work` to completion.
+    pub fn run<T>(&mut self, work: impl Future<Output = T>) -> T {
+        self.executor.block_on(work)
     }
 }
 
 impl Drop for World {
     fn drop(&mut self) {
         // The executor drops the tasks after this; they draw no more random numbers.
-        PRESENT.with(|here| {
-            if let Some(present) = here.borrow().as_ref() {
-                present.ground.kill();
+        WORLD.with(|here| {
+            if let Some(state) = here.borrow().as_ref() {
+                state.ground.kill();
             }
         });
     }
 }
 
-fn with<T>(look: impl FnOnce(&mut Present) -> T) -> Option<T> {
-    PRESENT.with(|here| here.borrow_mut().as_mut().map(look))
+fn with<T>(look: impl FnOnce(&mut WorldState) -> T) -> Option<T> {
+    WORLD.with(|here| here.borrow_mut().as_mut().map(look))
 }
 
-/// Draws from the world's own stream.
+/// Draws a number from the world's seeded generator.
 pub(super) fn draw(draw: impl FnOnce(&mut Rng) -> u64) -> u64 {
-    with(|present| draw(&mut present.rng)).unwrap_or_default()
+    with(|state| draw(&mut state.rng)).unwrap_or_default()
 }
 
 /// The host of the simulation's own tasks.
 pub(super) fn ground() -> Host {
-    with(|present| present.ground.clone()).expect("a world is made before anything runs in it")
+    with(|state| state.ground.clone()).expect("a world is made before anything runs in it")
 }
 
 /// Records a panic in a task of a host.
 pub(crate) fn panicked(host: u64, message: &str) {
-    with(|present| present.panics.push(format!("host {host}: {message}")));
+    with(|state| state.panics.push(format!("host {host}: {message}")));
 }
 
 impl World {
     /// Returns the panics since the last call.
     #[must_use]
     pub fn panics() -> Vec<String> {
-        with(|present| std::mem::take(&mut present.panics)).unwrap_or_default()
+        with(|state| std::mem::take(&mut state.panics)).unwrap_or_default()
     }
 }
 
@@ -89,12 +91,12 @@ pub(crate) fn wall_ms() -> u64 {
     true_ms.saturating_add_signed(offset)
 }
 
-/// A modelled log writer has a CPU of its own.
+/// Always zero, because a modelled log writer has a CPU of its own.
 pub(crate) const fn waited_for_cpu() -> Duration {
     Duration::ZERO
 }
 
-/// 64 random bits from the world's stream.
+/// Returns 64 bits from the world's seeded generator.
 pub(crate) fn random_u64() -> u64 {
     draw(Rng::draw)
 }
@@ -103,9 +105,11 @@ pub(crate) fn random_u64() -> u64 {
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
+        if yielded {
             return std::task::Poll::Ready(());
         }
+
+        yielded = true;
         cx.waker().wake_by_ref();
         std::task::Poll::Pending
     })
