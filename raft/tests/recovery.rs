@@ -1,5 +1,5 @@
-//! Epochs: every restore starts a new one, and all replicas of one restore share it. A restore that would assign a
-//! revision twice, or give the replicas different states, is refused.
+//! Tests of restoring a backup. Every restore starts a new *epoch*, which all replicas of that restore share. A restore
+//! that would assign a revision twice, or give the replicas different states, is refused.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -97,12 +97,15 @@ fn two_restores_of_one_backup_reuse_no_revision() {
     let earlier = EpochName::of(NOW, manifest);
     let later = EpochName::of(NOW + 1_000, manifest);
     assert_ne!(earlier, EpochName::of(NOW + 1, manifest));
+
     let first = backups.restore(file, "a", 1, earlier).expect("restores");
     assert!(first.revision > Revision::new(manifest.revision), "above the revisions in the backup");
+
     let home = backups.home("a", 1);
     write(&home, 20);
     let assigned = machine(&home).horizon().revision;
     assert_eq!(assigned.get(), first.revision.get() + 20);
+
     let second = backups.restore(file, "b", 1, later).expect("restores");
     assert!(second.revision > assigned, "{} was assigned before", second.revision);
     assert!(later.number < 1 << 53, "an exact JSON number");
@@ -115,13 +118,17 @@ fn an_epoch_belongs_to_one_backup() {
     let backups = Backups::new();
     let epoch = EpochName::of(NOW, &backups.first.1);
     backups.restore(&backups.first.0, "a", 1, epoch).expect("restores");
+
     let parsed: EpochName = epoch.to_string().parse().expect("as it was printed");
     assert_eq!(parsed, epoch);
     backups.restore(&backups.first.0, "b", 2, parsed).expect("restores");
+
     let a = backups.home("a", 1);
     let b = backups.home("b", 2);
-    assert_eq!((a.epoch(), machine(&a).hash()), (NOW, machine(&b).hash()));
+    assert_eq!(a.epoch(), NOW);
+    assert_eq!(machine(&a).hash(), machine(&b).hash());
     assert_eq!(machine(&a).horizon(), machine(&b).horizon());
+
     let horizon = machine(&b).horizon();
     let state = b.state;
     let view = View::newest(&state, &horizon);

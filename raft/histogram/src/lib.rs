@@ -1,8 +1,8 @@
 //! The histograms in which openraft counts batch sizes, at two kilobytes each.
 //!
-//! openraft depends on a crate of this name. The one on crates.io allocates 28 MiB of tables with the first histogram,
-//! for sixteen precisions of which one is used: half the memory of an idle replica. This one computes the bucket of
-//! each value. It provides only what openraft calls.
+//! openraft depends on a crate of this name, which this one replaces. The crate on crates.io allocates 28 MiB of tables
+//! with the first histogram, for sixteen precisions of which one is used: half the memory of an idle replica. This
+//! crate computes the bucket of each value instead. It provides only what openraft calls.
 #![forbid(unsafe_code)]
 
 mod chart;
@@ -51,10 +51,13 @@ impl fmt::Display for PercentileStats {
     }
 }
 
+/// The index of the bucket that counts `value`.
 fn bucket(value: u64) -> usize {
     let Some(power) = value.checked_ilog2().map(|power| power as usize).filter(|power| *power >= STEP_BITS) else {
-        return usize::try_from(value).unwrap_or(0); // the value is below STEPS
+        // The value is below `STEPS`.
+        return usize::try_from(value).unwrap_or(0);
     };
+
     // The bits after the highest one select the bucket within the power of two.
     let step = usize::try_from(value >> (power - STEP_BITS)).unwrap_or(0) % STEPS;
     STEPS + (power - STEP_BITS) * STEPS + step
@@ -113,12 +116,16 @@ impl<T> Histogram<T> {
     /// The lowest value of the bucket that contains the given permille of all values; 0 for an empty histogram.
     fn permille(&self, samples: u64, permille: u64) -> u64 {
         let wanted = samples.saturating_mul(permille).div_ceil(1_000).max(1);
+
         let mut sum = 0_u64;
-        let reached = self.counts.iter().position(|count| {
+        for (bucket, count) in self.counts.iter().enumerate() {
             sum = sum.saturating_add(*count);
-            sum >= wanted
-        });
-        reached.map_or(0, lowest)
+            if sum >= wanted {
+                return lowest(bucket);
+            }
+        }
+
+        0
     }
 }
 
@@ -141,8 +148,10 @@ mod tests {
             assert!(begins <= value, "{value} is in the bucket from {begins}");
             assert!(value - begins <= value / 4, "{value} is in the bucket from {begins}");
         }
+
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
-        assert!((1..BUCKETS).all(|n| lowest(n - 1) < lowest(n) && bucket(lowest(n)) == n));
+        assert!((1..BUCKETS).all(|n| lowest(n - 1) < lowest(n)));
+        assert!((1..BUCKETS).all(|n| bucket(lowest(n)) == n));
     }
 
     /// Percentiles match the counted values; those of an empty histogram are zero.
@@ -150,11 +159,14 @@ mod tests {
     fn percentiles_match_the_counts() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
+
         histogram.record_n(1, 989);
         histogram.record_n(64, 10);
         histogram.record(1_024);
+
         let stats = histogram.percentile_stats();
-        assert_eq!((stats.samples, stats.p50, stats.p99, stats.p99_9), (1_000, 1, 64, 64));
+        assert_eq!(stats.samples, 1_000);
+        assert_eq!([stats.p50, stats.p99, stats.p99_9], [1, 64, 64]);
         assert_eq!(histogram.permille(1_000, 1_000), 1_024);
     }
 }

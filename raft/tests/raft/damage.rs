@@ -1,5 +1,5 @@
-//! Replicas whose data is damaged on disk, while they are down and while they run. Damaged data is never served, the
-//! other replicas continue, and the replica returns under its own id with a peer's state.
+//! Tests of replicas whose data is damaged on disk, while they are down and while they run. Damaged data is never
+//! served, the other replicas continue, and the replica returns under its own id with a peer's state.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use quilt_raft::{Consistency, OpenError, Repaired};
 use quilt_state::{Batch, Family, Store};
 use quilt_storage::Home;
 
-use crate::harness::{Cluster, DEADLINE, create, key, last, noise};
+use crate::harness::{Cluster, DEADLINE, create, key, last_revision, noise};
 
 /// The tables in a replica's state, the largest first.
 fn tables(data: &Path) -> Vec<PathBuf> {
@@ -21,6 +21,7 @@ fn tables(data: &Path) -> Vec<PathBuf> {
             }
         }
     }
+
     found.sort();
     found.into_iter().rev().map(|(_, path)| path).collect()
 }
@@ -35,7 +36,7 @@ fn flipped(path: &Path) -> Vec<u8> {
 
 fn flip_in_the_middle(path: &Path) {
     let content = flipped(path);
-    // Written in place, because an open table keeps using the same file.
+    // The file is written in place, because an open table keeps using the same file.
     let file = std::fs::OpenOptions::new().write(true).open(path).expect("writable");
     std::os::unix::fs::FileExt::write_all_at(&file, &content, 0).expect("written");
 }
@@ -44,11 +45,12 @@ fn flip_in_the_middle(path: &Path) {
 async fn fill(cluster: &Cluster, through: u64, names: std::ops::Range<u32>) {
     for n in names {
         let txn = Txn::new(vec![], vec![Op::put(&key(&format!("f{n}")), noise(n, 2_000))]);
-        last(cluster.get(through).propose(txn, DEADLINE).await.expect("applied"));
+        last_revision(cluster.get(through).propose(txn, DEADLINE).await.expect("applied"));
     }
 }
 
-/// Three replicas with the given number of values in their state, the leader's id, and the followers' ids.
+/// Starts three replicas with the given number of values in their state. Also returns the leader's id and the
+/// followers' ids.
 async fn filled(values: u32) -> (Cluster, u64, Vec<u64>) {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -64,17 +66,21 @@ async fn filled(values: u32) -> (Cluster, u64, Vec<u64>) {
 async fn damage_while_a_replica_was_down_is_repaired() {
     let (mut cluster, leader, followers) = filled(150).await;
     let hit = followers[0];
+
     cluster.shut_down(hit).await;
     flip_in_the_middle(&tables(&cluster.data(hit))[0]);
     fill(&cluster, leader, 150..180).await;
     cluster.restart(hit).await;
+
     let why = cluster.stopped(hit).await;
     assert!(why.contains("damaged"), "{why}");
     assert!(why.contains("checksum"), "{why}");
     assert!(why.contains(".sst"), "{why}");
     assert!(Home::is_marked_damaged(&cluster.data(hit)));
+
     // The other replicas are not affected.
     fill(&cluster, leader, 180..190).await;
+
     cluster.restart(hit).await;
     assert!(!Home::is_marked_damaged(&cluster.data(hit)));
     assert!(cluster.data(hit).join("damaged").is_dir(), "the damaged state is kept for inspection");
@@ -84,11 +90,12 @@ async fn damage_while_a_replica_was_down_is_repaired() {
     for n in 0..190 {
         assert!(view.get(&key(&format!("f{n}"))).expect("readable").is_some());
     }
-    // It counts: without another replica there is still a quorum.
+
+    // The repaired replica counts: without another replica there is still a quorum.
     cluster.shut_down(followers[1]).await;
     let member = cluster.get(hit).status().members.into_iter().find(|member| member.id.0 == hit).expect("a member");
     assert!(member.voter);
-    last(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
+    last_revision(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
     cluster.stop().await;
 }
 
@@ -97,31 +104,37 @@ async fn damage_while_a_replica_was_down_is_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_under_the_leader_is_repaired() {
     let (mut cluster, leader, _) = filled(150).await;
+
     cluster.home(leader).state.flush().expect("flushed");
     flip_in_the_middle(&tables(&cluster.data(leader))[0]);
     let why = cluster.stopped(leader).await;
     assert!(why.contains("family versions"), "{why}");
+
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     fill(&cluster, next, 150..160).await;
+
     cluster.restart(leader).await;
     cluster.until(leader, |status| status.ready).await;
     cluster.same_state().await;
     cluster.stop().await;
 }
 
-/// A row that was never written, in an intact table: checksums cannot find it, but the hash does.
+/// A row that the state machine never wrote, in an intact table: checksums cannot find it, but the hash does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_that_was_never_written_is_found_by_the_hash() {
     let (mut cluster, _, followers) = filled(20).await;
     let hit = followers[0];
+
     let mut batch = Batch::default();
     let row = quilt_state::row::version(key("rogue").bytes(), quilt_proto::Revision::new(7));
     let record = quilt_proto::Record { create_revision: 7, mod_revision: 7, value: "{}".into(), ..Default::default() };
     batch.put(Family::Versions, row, prost::Message::encode_to_vec(&record));
     cluster.home(hit).state.write(&batch).expect("written");
+
     let why = cluster.stopped(hit).await;
     assert!(why.contains("hash"), "{why}");
+
     cluster.restart(hit).await;
     cluster.until(hit, |status| status.ready).await;
     cluster.same_state().await;
@@ -135,15 +148,21 @@ async fn a_row_that_was_never_written_is_found_by_the_hash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_state_is_fetched_from_a_peer_without_a_leader() {
     let (mut cluster, leader, followers) = filled(30).await;
+
     cluster.shut_down(leader).await;
     cluster.shut_down(followers[0]).await;
     std::fs::remove_dir_all(cluster.data(followers[0]).join("state")).expect("removed");
+
     cluster.restart(followers[0]).await;
     for id in &followers {
         cluster.until(*id, |status| status.ready).await;
     }
-    last(cluster.get(followers[1]).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
+
+    last_revision(
+        cluster.get(followers[1]).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"),
+    );
     assert_eq!(cluster.same_state().await, 31);
+
     cluster.restart(leader).await;
     cluster.wait_for_revision(31).await;
     cluster.same_state().await;
@@ -157,10 +176,12 @@ async fn a_lost_state_is_replaced_after_the_log_was_purged() {
     let hit = followers[0];
     cluster.get(hit).admin().purge_log(0).await.expect("purged");
     cluster.until(hit, |status| status.purged_index.is_some_and(|index| index >= 50)).await;
+
     cluster.shut_down(hit).await;
-    // Its own snapshot would cover as much; without it a peer is needed.
+    // The replica's own snapshot would cover as much; without it a peer is needed.
     std::fs::remove_dir_all(cluster.data(hit).join("snapshots")).expect("removed");
     std::fs::remove_file(cluster.data(hit).join("state/CURRENT")).expect("removed");
+
     cluster.restart(hit).await;
     cluster.until(hit, |status| status.ready).await;
     cluster.same_state().await;
@@ -172,9 +193,12 @@ async fn a_lost_state_is_replaced_after_the_log_was_purged() {
 async fn a_single_replica_without_state_does_not_start() {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster, 1, 0..5).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    // The members are stored in the background. They name no peer that could be asked.
+    cluster.until(1, |_| cluster.home(1).snapshots.members().is_ok_and(|members| members.is_some())).await;
+
     cluster.shut_down(1).await;
     std::fs::remove_file(cluster.data(1).join("state/CURRENT")).expect("removed");
+
     match cluster.try_restart(1).await {
         Err(error @ OpenError::NoState { .. }) => {
             assert!(error.to_string().contains("CURRENT"), "{error}");
@@ -203,7 +227,7 @@ async fn reopen(cluster: &mut Cluster, id: u64) {
     cluster.until(id, |status| status.ready).await;
 }
 
-async fn all_there(cluster: &Cluster, id: u64, names: u32) {
+async fn assert_all_values(cluster: &Cluster, id: u64, names: u32) {
     let view = cluster.get(id).read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     for n in 0..names {
         assert!(view.get(&key(&format!("f{n}"))).expect("readable").is_some(), "f{n}");
@@ -221,15 +245,18 @@ async fn a_damaged_table_of_the_log_is_replaced_by_the_replicas_own_state() {
     }
     let leader = cluster.leader().await;
     fill(&cluster, leader, 80..90).await;
+
     for id in &followers {
         flip_in_the_middle(&log_files(&cluster.data(*id), "sst")[0]);
     }
+
     for id in &followers {
         let why = cluster.stopped(*id).await;
         assert!(why.contains("the log is damaged"), "{why}");
         assert!(why.contains(".sst"), "{why}");
         assert!(Home::is_marked_damaged(&cluster.data(*id)));
     }
+
     for id in &followers {
         cluster.restart(*id).await;
         assert!(!Home::is_marked_damaged(&cluster.data(*id)));
@@ -239,11 +266,12 @@ async fn a_damaged_table_of_the_log_is_replaced_by_the_replicas_own_state() {
     for id in &followers {
         cluster.until(*id, |status| status.ready).await;
     }
+
     let leader = cluster.leader().await;
     fill(&cluster, leader, 90..95).await;
     cluster.wait_for_revision(95).await;
     cluster.same_state().await;
-    all_there(&cluster, followers[0], 95).await;
+    assert_all_values(&cluster, followers[0], 95).await;
     cluster.stop().await;
 }
 
@@ -257,20 +285,23 @@ async fn lost_log_entries_are_replaced_by_a_peers_state_without_a_leader() {
     let leader = cluster.leader().await;
     fill(&cluster, leader, 60..64).await;
     cluster.wait_for_revision(64).await;
+
     let other = cluster.ids().into_iter().find(|id| *id != hit && *id != leader).expect("the third");
     cluster.shut_down(leader).await;
     cluster.shut_down(hit).await;
     flip_in_the_middle(&log_files(&cluster.data(hit), "sst")[0]);
     std::fs::remove_dir_all(cluster.data(hit).join("state")).expect("removed");
     std::fs::remove_dir_all(cluster.data(hit).join("snapshots")).expect("removed");
-    // What a scan would have recorded.
+    // A scan would have left this marker.
     std::fs::write(cluster.data(hit).join("log/DAMAGED"), "a table").expect("written");
+
     cluster.restart(hit).await;
     assert_eq!(cluster.get(hit).status().repaired, [Repaired::State, Repaired::Log]);
     for id in [hit, other] {
         cluster.until(id, |status| status.ready).await;
     }
-    last(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
+
+    last_revision(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
     cluster.restart(leader).await;
     cluster.wait_for_revision(65).await;
     cluster.same_state().await;
@@ -285,28 +316,32 @@ async fn a_log_whose_end_is_lost_waits_for_a_leader() {
     let (mut cluster, leader, followers) = filled(20).await;
     let [lagging, hit] = followers[..] else { unreachable!("three replicas") };
     cluster.shut_down(lagging).await;
-    // Acknowledged by the leader and the replica that will lose its log; the third has none of them.
+
+    // These writes are acknowledged by the leader and the replica that will lose its log; the third has none of them.
     fill(&cluster, leader, 20..40).await;
     cluster.shut_down(hit).await;
     cluster.shut_down(leader).await;
     flip_in_the_middle(&log_files(&cluster.data(hit), "log")[0]);
+
     cluster.restart(lagging).await;
     let starting = cluster.begin_restart(hit);
     let elected = tokio::time::timeout(Duration::from_secs(4), cluster.leader()).await;
     assert_eq!(elected.ok(), None, "elected without an acknowledged entry");
     assert!(!starting.is_finished(), "it returned although it is unknown what it had acknowledged");
+
     // With the complete replica there is a quorum without the one that lost its log.
     cluster.restart(leader).await;
     cluster.finish_restart(hit, starting).await;
     assert_eq!(cluster.get(hit).status().repaired, [Repaired::Log]);
     cluster.until(hit, |status| status.ready).await;
     cluster.same_state().await;
-    all_there(&cluster, hit, 40).await;
-    // It counts: together with the replica that lagged it is a quorum.
+    assert_all_values(&cluster, hit, 40).await;
+
+    // The repaired replica counts: together with the replica that lagged it is a quorum.
     cluster.shut_down(leader).await;
     cluster.leader().await;
-    last(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
-    all_there(&cluster, lagging, 40).await;
+    last_revision(cluster.get(hit).propose(create("after"), DEADLINE).await.expect("two of three are a quorum"));
+    assert_all_values(&cluster, lagging, 40).await;
     cluster.restart(leader).await;
     cluster.same_state().await;
     cluster.stop().await;
@@ -324,6 +359,7 @@ async fn damage_in_a_different_place_on_each_replica_is_repaired() {
     let leader = cluster.leader().await;
     fill(&cluster, leader, 80..90).await;
     cluster.wait_for_revision(90).await;
+
     let ids = cluster.ids();
     for id in &ids {
         cluster.shut_down(*id).await;
@@ -331,6 +367,7 @@ async fn damage_in_a_different_place_on_each_replica_is_repaired() {
     flip_in_the_middle(&tables(&cluster.data(ids[0]))[0]);
     flip_in_the_middle(&log_files(&cluster.data(ids[1]), "sst")[0]);
     flip_in_the_middle(&log_files(&cluster.data(ids[2]), "log")[0]);
+
     cluster.restart(ids[0]).await;
     cluster.restart(ids[1]).await;
     // Both find the damage when they read it, and return.
@@ -338,16 +375,18 @@ async fn damage_in_a_different_place_on_each_replica_is_repaired() {
         let why = cluster.stopped(*id).await;
         assert!(why.contains("damaged"), "{why}");
     }
+
     cluster.restart(ids[1]).await;
     cluster.restart(ids[0]).await;
     for id in &ids[..2] {
         cluster.until(*id, |status| status.ready).await;
     }
+
     cluster.restart(ids[2]).await;
     cluster.until(ids[2], |status| status.ready).await;
     cluster.same_state().await;
     for id in ids {
-        all_there(&cluster, id, 90).await;
+        assert_all_values(&cluster, id, 90).await;
     }
     cluster.stop().await;
 }
@@ -362,20 +401,23 @@ async fn a_damaged_snapshot_is_not_sent() {
     fill(&cluster, leader, 10..60).await;
     cluster.get(leader).admin().purge_log(0).await.expect("purged");
     cluster.until(leader, |status| status.purged_index.is_some_and(|index| index >= 40)).await;
+
     let kept =
         std::fs::read_dir(cluster.data(leader).join("snapshots")).expect("readable").flatten().next().expect("one");
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(kept.path().join("data")).expect("readable").flatten().map(|file| file.path()).collect();
     files.sort_by_key(|file| std::fs::metadata(file).expect("there").len());
     let file = files.pop().expect("it has files");
+
     // The state may share the file by a hard link: replace it, so that only the snapshot is damaged.
     let content = flipped(&file);
     std::fs::remove_file(&file).expect("removed");
     std::fs::write(&file, content).expect("written");
+
     cluster.restart(away).await;
     cluster.until(away, |status| status.ready).await;
     cluster.same_state().await;
-    all_there(&cluster, away, 60).await;
+    assert_all_values(&cluster, away, 60).await;
     assert!(cluster.get(leader).status().error.is_none());
     cluster.stop().await;
 }

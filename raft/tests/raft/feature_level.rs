@@ -1,14 +1,14 @@
-//! The feature level: it is raised only after the last replica of an older release is gone, and releases that do not
-//! support it are kept out.
+//! Tests that the feature level, which says what commands the replicas may use, is raised only after the last replica
+//! of an older release is gone, and that releases that do not support it are kept out.
 
 use quilt_proto::ReplicaId;
 use quilt_raft::{AdminError, FEATURE_LEVEL_SUPPORTED, Feature, OpenError};
 
-use crate::harness::{Cluster, DEADLINE, create, last, silent_address};
+use crate::harness::{Cluster, DEADLINE, create, last_revision, silent_address};
 
 /// The level that the first release supports.
 const FIRST: u32 = 0;
-/// Several rounds of a leader that checks whether it can raise the level.
+/// The duration of several rounds in which a leader checks whether it can raise the level.
 const SEVERAL_CHECKS_MS: u64 = 2_500;
 
 /// The identity file in a data directory.
@@ -36,21 +36,23 @@ async fn the_level_is_raised_with_the_last_upgrade() {
             cluster.shut_down(id).await;
             cluster.install(id, *release);
             cluster.restart(id).await;
-            last(cluster.get(id).propose(create(&format!("{id}-{step}")), DEADLINE).await.expect("applied"));
+            last_revision(cluster.get(id).propose(create(&format!("{id}-{step}")), DEADLINE).await.expect("applied"));
         }
+
         upgraded.push(id);
         let older: Vec<ReplicaId> =
             cluster.ids().into_iter().filter(|id| !upgraded.contains(id)).map(ReplicaId).collect();
         if older.is_empty() {
             break;
         }
+
         for leader in [ReplicaId(id), older[0]] {
             cluster.get(id).admin().transfer_leadership(Some(leader)).await.expect("transferred");
             let leader = leader.0;
             cluster.until(leader, |status| status.feature_level.held_back_by == older).await;
             let seen_at = cluster.get(leader).cluster_time_ms();
             cluster.until(leader, |status| status.cluster_time_ms > seen_at + SEVERAL_CHECKS_MS).await;
-            last(
+            last_revision(
                 cluster
                     .get(leader)
                     .propose(create(&format!("led-by-{leader}-of-{id}")), DEADLINE)
@@ -58,6 +60,7 @@ async fn the_level_is_raised_with_the_last_upgrade() {
                     .expect("applied"),
             );
         }
+
         cluster.same_state().await;
         for id in cluster.ids() {
             assert_eq!(
@@ -69,6 +72,7 @@ async fn the_level_is_raised_with_the_last_upgrade() {
             assert!(identity(&cluster, id).starts_with("format = 3\n"), "{}", identity(&cluster, id));
         }
     }
+
     for id in cluster.ids() {
         until_raised(&cluster, id).await;
         assert!(cluster.get(id).is_active(Feature::LevelInData));
@@ -89,13 +93,16 @@ async fn a_learner_holds_the_level_back_too() {
     let mut cluster = Cluster::start_supporting(1, FIRST).await;
     let (_silent, address) = silent_address();
     cluster.get(1).admin().add_learner(ReplicaId(9), address).await.expect("it need not be running yet");
+
     cluster.shut_down(1).await;
     cluster.install(1, FEATURE_LEVEL_SUPPORTED);
     cluster.restart(1).await;
+
     cluster.until(1, |status| status.feature_level.held_back_by == [ReplicaId(9)]).await;
     let seen_at = cluster.get(1).cluster_time_ms();
     cluster.until(1, |status| status.cluster_time_ms > seen_at + SEVERAL_CHECKS_MS).await;
     assert_eq!(cluster.get(1).status().feature_level.in_force, FIRST);
+
     cluster.get(1).admin().remove(ReplicaId(9)).await.expect("removed");
     until_raised(&cluster, 1).await;
     cluster.stop().await;
@@ -109,7 +116,7 @@ async fn a_replica_that_supports_less_is_kept_out() {
     let mut cluster = Cluster::start(1).await;
     until_raised(&cluster, 1).await;
     let admin = cluster.get(1).admin();
-    last(cluster.get(1).propose(create("a"), DEADLINE).await.expect("applied"));
+    last_revision(cluster.get(1).propose(create("a"), DEADLINE).await.expect("applied"));
     // A replica that joins later receives a snapshot.
     admin.snapshot().await.expect("taken");
     admin.purge_log(0).await.expect("purged");

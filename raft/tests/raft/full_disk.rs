@@ -1,4 +1,4 @@
-//! A replica whose disk is nearly full, among others with room: the alarms, and who leads then.
+//! Tests of a replica whose disk is nearly full, among others with room: the alarms, and which replica leads then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,18 +13,18 @@ use quilt_state::Position;
 use crate::harness::{Cluster, DEADLINE, create, key};
 
 /// The storage of a replica, with a disk that the test can fill.
-pub(crate) struct Disk {
+pub(crate) struct FillableDisk {
     inner: Arc<dyn SnapshotHome>,
     full: Arc<AtomicBool>,
 }
 
-impl Disk {
+impl FillableDisk {
     pub(crate) fn new(inner: Arc<dyn SnapshotHome>, full: Arc<AtomicBool>) -> Self {
         Self { inner, full }
     }
 }
 
-impl SnapshotHome for Disk {
+impl SnapshotHome for FillableDisk {
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed> {
         self.inner.build()
     }
@@ -83,12 +83,14 @@ impl SnapshotHome for Disk {
     }
 }
 
-/// Creates objects until they are refused for lack of room, or no longer.
+/// Creates objects until one is refused for lack of room or, if `are_refused` is false, until one is accepted.
 async fn wait_for_refusals(replica: &Replica, are_refused: bool) {
     let begun = std::time::Instant::now();
     for number in 0.. {
         let result = replica.propose(create(&format!("after-{are_refused}-{number}")), DEADLINE).await;
-        if if are_refused { result == Err(ProposeError::Overloaded { limit: DISK_RESERVE }) } else { result.is_ok() } {
+        let is_as_wanted =
+            if are_refused { result == Err(ProposeError::Overloaded { limit: DISK_RESERVE }) } else { result.is_ok() };
+        if is_as_wanted {
             return;
         }
         assert!(begun.elapsed() < DEADLINE, "{result:?}");
@@ -102,10 +104,12 @@ async fn a_replica_with_a_full_disk_gets_no_vote() {
     let leader = cluster.leader().await;
     let full = cluster.ids().into_iter().find(|id| *id != leader).expect("a follower");
     let admin = cluster.get(leader).admin();
+
     cluster.fill_disk(full, true);
     cluster.until(leader, |status| status.refuses_writes).await;
     let urgent = Txn { uses_reserve: true, ..create("roster") };
     cluster.get(full).propose(urgent, DEADLINE).await.expect("changes of the members use the reserve");
+
     admin.demote(ReplicaId(full)).await.expect("demoted");
     let refused = admin.promote(ReplicaId(full), DEADLINE).await;
     assert!(
@@ -131,6 +135,7 @@ async fn a_replica_with_a_full_disk_does_not_lead() {
         panic!("two followers")
     };
     cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
+
     cluster.fill_disk(full, true);
     let alarm = format!("the disk of replica {full} is full");
     for id in [leader, other] {

@@ -1,4 +1,5 @@
-//! A control plane of several replicas in one process, each with its own directory, port and certificate.
+//! [`Cluster`]: a control plane of several replicas in one test process, each with its own directory, port and
+//! certificate.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -16,7 +17,7 @@ use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
 use crate::authority::Authority;
-use crate::full_disk::Disk;
+use crate::full_disk::FillableDisk;
 use crate::throttled_log::{Throttle, ThrottledLog};
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
@@ -39,8 +40,9 @@ pub(crate) fn noise(seed: u32, bytes: usize) -> Vec<u8> {
     quilt_test_support::Rng::new(seed.into()).bytes(bytes)
 }
 
+/// The last revision of a transaction. Panics if it was rejected.
 #[allow(clippy::needless_pass_by_value, reason = "it takes the result of a proposal")]
-pub(crate) fn last(decision: Decision) -> Revision {
+pub(crate) fn last_revision(decision: Decision) -> Revision {
     match decision {
         Decision::Applied { last, .. } => last,
         Decision::Rejected { .. } => panic!("{decision:?}"),
@@ -98,12 +100,12 @@ impl Cluster {
         Self::start_with(size, Timing::relaxed()).await
     }
 
-    /// The same with another timing of heartbeats and elections.
+    /// Like [`Self::start`], with another timing of heartbeats and elections.
     pub(crate) async fn start_with(size: u64, timing: Timing) -> Self {
         Self::uninitialized(size, timing).await.initialized().await
     }
 
-    /// The same with a limit after which a disk counts as stalled.
+    /// Like [`Self::start_with`], with a limit after which a disk counts as stalled.
     pub(crate) async fn start_with_stalls(size: u64, timing: Timing, stalled: Duration) -> Self {
         Self::with(size, timing, stalled).await.initialized().await
     }
@@ -149,7 +151,7 @@ impl Cluster {
         self.add_supporting(FEATURE_LEVEL_SUPPORTED).await
     }
 
-    /// The same for a release that supports no higher feature level.
+    /// Like [`Self::add`], for a release that supports no higher feature level.
     pub(crate) async fn add_supporting(&mut self, feature_level: u32) -> (u64, String) {
         let id = self.nodes.len() as u64 + 1;
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -157,6 +159,7 @@ impl Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let throttle = Arc::default();
         let disk_is_full = Arc::default();
+
         self.nodes.insert(id, Node { dir, throttle, disk_is_full, address, feature_level, running: None });
         self.open(id, listener).await;
         (id, address.to_string())
@@ -184,18 +187,20 @@ impl Cluster {
         let data = self.data(id);
         let throttle = Arc::clone(&self.nodes[&id].throttle);
         let disk_is_full = Arc::clone(&self.nodes[&id].disk_is_full);
+
         async move {
             let home = open_home(&data, id).await;
-            // Scans all the time, so that everything applied is compared with its hash.
+            // The replica scans all the time, so that everything applied is compared with its hash.
             let scan = ScanPace {
                 page_bytes: 64 << 10,
                 page_pause: Duration::from_millis(2),
                 pause: Duration::from_millis(200),
             };
             let options = Options { timing, scan, disk_stalled, feature_level, ..Options::new(ReplicaId(id), "test") };
+
             let transport = TransportOptions { listener, identity };
             let log = Arc::new(ThrottledLog::new(home.log.clone(), throttle));
-            let snapshots = Arc::new(Disk::new(Arc::new(home.snapshots.clone()), disk_is_full));
+            let snapshots = Arc::new(FillableDisk::new(Arc::new(home.snapshots.clone()), disk_is_full));
             let parts = Parts { log, snapshots, ..Parts::of(&home) };
             let replica = Replica::open(options, parts, Some(transport)).await?;
             Ok((replica, home))
@@ -295,7 +300,7 @@ impl Cluster {
         self.nodes[&id].address
     }
 
-    /// Starts a stopped replica with another listener than the one at its address.
+    /// Starts a stopped replica with a listener other than the one at its address.
     pub(crate) async fn restart_at(&mut self, id: u64, listener: TcpListener) {
         self.open(id, listener).await;
     }

@@ -1,4 +1,4 @@
-//! Sending a snapshot over connections that break again and again.
+//! Tests that a snapshot arrives over connections that break again and again.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -10,7 +10,7 @@ use quilt_proto::{Op, Txn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::harness::{Cluster, DEADLINE, key, last, noise};
+use crate::harness::{Cluster, DEADLINE, key, last_revision, noise};
 
 /// Each connection breaks after carrying this many bytes in one direction.
 const BREAKS_AFTER: u64 = 2 << 20;
@@ -58,8 +58,10 @@ impl Proxy {
                 forwarded += count as u64;
                 self.bytes.fetch_add(count as u64, Ordering::Relaxed);
             }
+
             self.broken.fetch_add(1, Ordering::Relaxed);
-            // A reset would also drop what a slow receiver has not read yet. It ends the connection once it has.
+            // A reset would also drop what a slow receiver has not read yet. After a shutdown, the receiver ends the
+            // connection once it has read all.
             if to_write.shutdown().await.is_ok() {
                 std::future::pending::<()>().await;
             }
@@ -78,10 +80,11 @@ async fn an_interrupted_snapshot_is_resumed() {
     let leader = cluster.leader().await;
     let away = cluster.ids().into_iter().find(|id| *id != leader).expect("a follower");
     let entrance = cluster.address(away);
+
     cluster.shut_down(away).await;
     for number in 0..VALUES {
         let txn = Txn::new(vec![], vec![Op::put(&key(&format!("large-{number}")), noise(number, VALUE))]);
-        last(cluster.get(leader).propose(txn, DEADLINE).await.expect("applied"));
+        last_revision(cluster.get(leader).propose(txn, DEADLINE).await.expect("applied"));
     }
     cluster.get(leader).admin().purge_log(0).await.expect("purged").expect("the log was not empty");
 

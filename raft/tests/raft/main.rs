@@ -1,5 +1,5 @@
-//! Tests of a replica as the layers above use it: alone in memory, and as a whole control plane on disk, over real
-//! loopback connections with TLS. They are one binary, because each binary links RocksDB and openraft again.
+//! Tests of a replica as other crates use it: alone in memory, and as a whole control plane on disk, over real loopback
+//! connections with TLS. They are one binary, because each binary links RocksDB and openraft again.
 #![allow(clippy::disallowed_methods)]
 
 #[path = "../../src/transport/authority.rs"]
@@ -20,5 +20,5 @@ mod throttled_log;
 mod traffic;
 mod watches;
 
-// Used by `authority`, which expects them in the crate's root.
+// The module `authority` expects these in its parent module.
 use quilt_raft::{PeerIdentity, peer_name};

@@ -1,15 +1,15 @@
-//! Only a replica that answers the leader and has a complete log becomes a voter or the leader.
+//! Tests that only a replica that answers the leader and has a complete log becomes a voter or the leader.
 
 use std::time::Duration;
 
 use quilt_proto::ReplicaId;
 use quilt_raft::{AdminError, Role};
 
-use crate::harness::{Cluster, DEADLINE, create, last, silent_address};
+use crate::harness::{Cluster, DEADLINE, create, last_revision, silent_address};
 
 /// Time limit of a promotion that must fail.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Longer than any test: no sync finishes.
+/// A delay that is longer than any test, so that no sync finishes.
 const FOR_EVER: Duration = Duration::from_secs(3_600);
 
 /// The voters, as the leader sees them.
@@ -27,7 +27,7 @@ async fn only_an_answering_learner_with_a_complete_log_is_promoted() {
     let leader = cluster.leader().await;
     let admin = cluster.get(leader).admin();
     let write = async |cluster: &Cluster, name: &str| {
-        last(cluster.get(leader).propose(create(name), DEADLINE).await.expect("applied"))
+        last_revision(cluster.get(leader).propose(create(name), DEADLINE).await.expect("applied"))
     };
 
     let (_silent, nowhere) = silent_address();
@@ -50,7 +50,7 @@ async fn only_an_answering_learner_with_a_complete_log_is_promoted() {
     assert_eq!(voters(&cluster).await, [1, 2, 3]);
     cluster.throttle(learner).release();
 
-    // Its last answer, a moment ago, was that its log is complete.
+    // The learner's last answer, a moment before it stops, says that its log is complete.
     cluster.same_state().await;
     cluster.kill(learner);
     let stopped = admin.promote(ReplicaId(learner), TIMEOUT).await;
@@ -74,19 +74,22 @@ async fn leadership_is_transferred_only_to_a_voter_that_answers() {
     let [stopped, other] = cluster.ids().into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("two followers")
     };
-    last(cluster.get(leader).propose(create("a"), DEADLINE).await.expect("applied"));
+    last_revision(cluster.get(leader).propose(create("a"), DEADLINE).await.expect("applied"));
     cluster.same_state().await;
     let term = cluster.get(leader).status().term;
     let admin = cluster.get(leader).admin();
+
     cluster.kill(stopped);
     for when in ["at once", "later"] {
         let refused = admin.transfer_leadership(Some(ReplicaId(stopped))).await;
         let Err(AdminError::Refused(why)) = &refused else { panic!("{when}: {refused:?}") };
         assert!(why.contains("does not answer the leader"), "{when}: {why}");
         let status = cluster.get(leader).status();
-        assert_eq!((status.role, status.term), (Role::Leader, term), "{when}");
+        assert_eq!(status.role, Role::Leader, "{when}");
+        assert_eq!(status.term, term, "{when}");
         assert!(cluster.get(leader).leadership().borrow().held().is_some(), "{when}");
     }
+
     let next = admin.transfer_leadership(None).await.expect("one answers");
     assert_eq!(next, ReplicaId(other));
     drop(admin);

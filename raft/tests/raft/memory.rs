@@ -1,4 +1,4 @@
-//! A single replica in memory: the same code as a whole control plane, without peers.
+//! Tests of a single replica in memory, which runs the same code as a whole control plane, without peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quilt_raft::{
 };
 use quilt_storage::MemoryLog;
 
-use crate::harness::{DEADLINE, key, last};
+use crate::harness::{DEADLINE, key, last_revision};
 use crate::throttled_log::{Throttle, ThrottledLog};
 
 fn put(name: &str, value: &str) -> Op {
@@ -26,20 +26,22 @@ async fn writes_reads_and_watches() {
     let mut watch = replica.watch(prefix.clone(), Revision::ZERO);
 
     let create = Txn::new(vec![Compare::absent(&key("a"))], vec![put("a", "1")]);
-    let first = last(replica.propose(create.clone(), DEADLINE).await.expect("applied"));
+    let first = last_revision(replica.propose(create.clone(), DEADLINE).await.expect("applied"));
     let again = replica.propose(create, DEADLINE).await.expect("decided");
     assert_eq!(again, Decision::Rejected { compare: 0, mod_revision: first });
 
     for consistency in [Consistency::Linearizable, Consistency::Stale, Consistency::AtLeast(first)] {
         let view = replica.read(consistency, DEADLINE).await.expect("readable");
         let record = view.get(&key("a")).expect("readable").expect("present");
-        assert_eq!((&record.value[..], record.mod_revision), (&b"1"[..], first.get()));
+        assert_eq!(&record.value[..], b"1");
+        assert_eq!(record.mod_revision, first.get());
     }
+
     let two = Txn::new(vec![], vec![put("b", "1"), put("c", "1")]);
-    let second = last(replica.propose(two, DEADLINE).await.expect("applied"));
+    let second = last_revision(replica.propose(two, DEADLINE).await.expect("applied"));
     let other = Key::new("default", "", "secrets", "default", "x").expect("valid");
     let unrelated = Txn::new(vec![], vec![Op::put(&other, "")]);
-    let third = last(replica.propose(unrelated, DEADLINE).await.expect("applied"));
+    let third = last_revision(replica.propose(unrelated, DEADLINE).await.expect("applied"));
 
     let mut names = Vec::new();
     while names.len() < 3 {
@@ -52,9 +54,11 @@ async fn writes_reads_and_watches() {
 
     let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     let page = view.scan(&prefix, None, Limit { records: 10, bytes: 1 << 20 }).expect("readable");
-    assert_eq!((page.records.len(), page.more), (3, false));
+    assert_eq!(page.records.len(), 3);
+    assert!(!page.more);
     let before = view.at(first).expect("kept").scan(&prefix, None, Limit { records: 10, bytes: 1 << 20 });
     assert_eq!(before.expect("readable").records.len(), 1);
+
     assert_eq!(view.at(Revision::new(1_000)).err(), Some(ReadError::Ahead { current: third }));
     let ahead = replica.read(Consistency::AtLeast(Revision::new(1_000)), Duration::from_millis(20)).await;
     assert_eq!(ahead.err(), Some(ReadError::Ahead { current: third }));
@@ -64,6 +68,7 @@ async fn writes_reads_and_watches() {
     let rest = middle.next().await.expect("open");
     assert_eq!(rest.events.len(), 1);
     assert_eq!(rest.events[0].revision, second);
+
     replica.shutdown().await;
     assert_eq!(middle.next().await.err(), Some(WatchError::Stopped));
 }
@@ -92,6 +97,7 @@ async fn concurrent_writers_have_one_winner_each() {
             replica.propose(txn, DEADLINE).await.expect("decided")
         });
     }
+
     let mut revisions = std::collections::BTreeSet::new();
     while let Some(decision) = tasks.join_next().await {
         if let Decision::Applied { last, .. } = decision.expect("no panic") {
@@ -108,6 +114,7 @@ async fn local_proposals_are_fenced() {
     let leader = replica.leadership().borrow().held().expect("the only replica leads");
     let txn = Txn::new(vec![], vec![put("a", "1")]);
     replica.propose_local(leader, txn.clone()).await.expect("applied");
+
     let stale = quilt_raft::LeaderId { term: leader.term + 1, ..leader };
     assert_eq!(replica.propose_local(stale, txn).await.err(), Some(ProposeError::NotLeader));
 }
@@ -119,12 +126,16 @@ async fn services_and_status() {
     let replica = Replica::memory(ReplicaId(7)).await;
     replica.serve("echo", Arc::new(|body| Box::pin(async move { Ok(body) })));
     replica.serve("broken", Arc::new(|_| Box::pin(async { Err("no".to_owned()) })));
+
     let body = Bytes::from_static(b"hello");
     assert_eq!(replica.ask_leader("echo", body.clone(), DEADLINE).await, Ok(body.clone()));
     assert_eq!(replica.ask_leader("broken", body.clone(), DEADLINE).await, Err(AskError::Failed("no".into())));
     assert_eq!(replica.ask_leader("none", body, DEADLINE).await, Err(AskError::Unknown("none".into())));
+
     let status = replica.status();
-    assert_eq!((status.id, status.leader, status.ready), (ReplicaId(7), Some(ReplicaId(7)), true));
+    assert_eq!(status.id, ReplicaId(7));
+    assert_eq!(status.leader, Some(ReplicaId(7)));
+    assert!(status.ready);
     assert!(matches!(status.leadership, Leadership::Leader(_)));
     assert_eq!(status.failures_tolerated, 0);
 }
@@ -135,13 +146,15 @@ async fn dropping_a_cluster_takes_effect_at_once() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let doomed = Key::new("doomed", "", "pods", "a", "b").expect("valid");
     let txn = Txn::new(vec![], vec![Op::put(&doomed, "")]);
-    let at = last(replica.propose(txn, DEADLINE).await.expect("applied"));
+    let at = last_revision(replica.propose(txn, DEADLINE).await.expect("applied"));
     let mut dropped = replica.watch(KeyPrefix::cluster("doomed").expect("valid"), at);
     let mut kept = replica.watch(KeyPrefix::cluster("default").expect("valid"), at);
+
     replica.admin().drop_cluster(ClusterId("doomed".into())).await.expect("dropped");
     assert_eq!(dropped.next().await.err(), Some(WatchError::Dropped));
     let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     assert_eq!(view.get(&doomed).err(), Some(ReadError::Dropped));
+
     replica.propose(Txn::new(vec![], vec![put("a", "1")]), DEADLINE).await.expect("applied");
     assert_eq!(kept.next().await.expect("open").events.len(), 1);
 }
@@ -152,17 +165,22 @@ async fn dropping_a_cluster_takes_effect_at_once() {
 async fn the_compaction_floor_is_reported() {
     let replica = Replica::memory(ReplicaId(1)).await;
     assert_eq!(replica.status().history, quilt_raft::History::default());
+
     let mut revisions = Vec::new();
     for value in ["1", "2", "3"] {
         let txn = Txn::new(vec![], vec![put("a", value)]);
-        revisions.push(last(replica.propose(txn, DEADLINE).await.expect("applied")));
+        revisions.push(last_revision(replica.propose(txn, DEADLINE).await.expect("applied")));
     }
+
     replica.admin().compact(&ClusterId("default".into()), revisions[1]).await.expect("compacted");
     let history = replica.status().history;
     let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
-    assert_eq!((history.floor, view.floor("default")), (revisions[1].get(), revisions[1]));
+    assert_eq!(history.floor, revisions[1].get());
+    assert_eq!(view.floor("default"), revisions[1]);
     let floors: Vec<_> = history.floors.iter().map(|floor| (floor.cluster.as_str(), floor.revision)).collect();
-    assert_eq!((floors, history.floors_left_out), (vec![("default", revisions[1].get())], 0));
+    assert_eq!(floors, [("default", revisions[1].get())]);
+    assert_eq!(history.floors_left_out, 0);
+
     let at = |revision| view.at(revision).expect("reached").get(&key("a"));
     assert_eq!(&at(Revision::new(history.floor)).expect("kept").expect("present").value[..], b"2");
     assert_eq!(at(revisions[0]).err(), Some(ReadError::Compacted { floor: revisions[1] }));
@@ -177,9 +195,12 @@ async fn a_restart_replays_the_log() {
     let replica = Replica::open(Options::new(ReplicaId(1), "test"), parts(), None).await.expect("opens");
     let members = std::collections::BTreeMap::from([(ReplicaId(1), String::new())]);
     replica.admin().initialize(members).await.expect("initialized");
+
     let mut revisions = Vec::new();
     for name in ["a", "b", "c"] {
-        revisions.push(last(replica.propose(Txn::new(vec![], vec![put(name, "1")]), DEADLINE).await.expect("applied")));
+        revisions.push(last_revision(
+            replica.propose(Txn::new(vec![], vec![put(name, "1")]), DEADLINE).await.expect("applied"),
+        ));
     }
     let hash = replica.read(Consistency::Linearizable, DEADLINE).await.map(|_| replica.status().state_hash);
     replica.shutdown().await;
@@ -189,7 +210,8 @@ async fn a_restart_replays_the_log() {
     let mut watch = replica.watch(prefix, revisions[1]);
     let batch = watch.next().await.expect("open");
     assert_eq!(batch.events.iter().map(|event| event.revision).collect::<Vec<_>>(), [revisions[2]]);
-    let next = last(replica.propose(Txn::new(vec![], vec![put("d", "1")]), DEADLINE).await.expect("applied"));
+
+    let next = last_revision(replica.propose(Txn::new(vec![], vec![put("d", "1")]), DEADLINE).await.expect("applied"));
     assert!(next > revisions[2]);
     let batch = watch.next().await.expect("open");
     assert_eq!(batch.events.iter().map(|event| event.revision).collect::<Vec<_>>(), [next]);
@@ -206,15 +228,17 @@ async fn an_initial_entry_reported_late_is_committed() {
     let log = Arc::new(ThrottledLog::new(Arc::new(MemoryLog::new()), Arc::clone(&throttle)));
     let parts = Parts { log, ..Parts::memory() };
     let replica = Replica::open(Options::new(ReplicaId(1), "test"), parts, None).await.expect("opens");
+
     throttle.swap_next_two();
     let members = std::collections::BTreeMap::from([(ReplicaId(1), String::new())]);
     replica.admin().initialize(members).await.expect("initialized");
+
     let mut ready = replica.ready();
     let ready = tokio::time::timeout(DEADLINE, ready.wait_for(|ready| *ready)).await;
     assert!(matches!(ready, Ok(Ok(_))), "it becomes ready in time: {:#?}", replica.status());
     drop(ready);
     assert!(throttle.has_swapped(), "two appends were reported in reverse order");
-    last(replica.propose(Txn::new(vec![], vec![put("a", "1")]), DEADLINE).await.expect("applied"));
+    last_revision(replica.propose(Txn::new(vec![], vec![put("a", "1")]), DEADLINE).await.expect("applied"));
     replica.shutdown().await;
 }
 
@@ -223,7 +247,8 @@ async fn an_initial_entry_reported_late_is_committed() {
 async fn an_expired_key_is_deleted() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let op = Op::from(Put { key: key("short").bytes().clone(), ttl_ms: 50, ..Put::default() });
-    let created = last(replica.propose(Txn::new(vec![], vec![op]), DEADLINE).await.expect("applied"));
+    let created = last_revision(replica.propose(Txn::new(vec![], vec![op]), DEADLINE).await.expect("applied"));
+
     let mut watch = replica.watch(KeyPrefix::exact(&key("short")), created);
     let batch = watch.next().await.expect("open");
     assert_eq!(batch.events[0].kind, quilt_proto::EventKind::Delete);

@@ -1,4 +1,5 @@
-//! A view with pending operations shows the state that their transaction leaves.
+//! Tests that a view with pending (uncommitted) operations shows the state that their transaction leaves once it is
+//! committed.
 
 use bytes::Bytes;
 use quilt_proto::{Key, KeyPrefix, Op, Put, Record, ReplicaId, Txn};
@@ -18,6 +19,7 @@ fn random_op(rng: &mut Rng) -> Op {
     if rng.below(3) == 0 {
         return Op::delete(&key);
     }
+
     let value: Bytes = format!("{{\"resourceVersion\":\"\",\"x\":{}}}", rng.below(1_000_000)).into();
     let splice_at = if rng.percent(20) { 0 } else { 20 };
     Put { key: key.bytes().clone(), value, splice_at, sealed: "s".into(), ..Put::default() }.into()
@@ -51,23 +53,28 @@ async fn pending_operations_read_like_committed_ones() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let mut rng = Rng::new(7);
     let mut base = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
+
     for round in 0..150 {
         let ops: Vec<Op> = (0..=rng.below(25)).map(|_| random_op(&mut rng)).collect();
-        // In steps, as the parts of a transaction are planned.
+        // Add the operations in steps, as the parts of a transaction are planned.
         let (first, rest) = ops.split_at(ops.len() / 2);
         let before = base.clone();
         let mut planned = base;
         planned.add(first).expect("readable");
         planned.add(rest).expect("readable");
+
         replica.propose(Txn::new(vec![], ops.clone()), DEADLINE).await.expect("applied");
         let committed = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
+
         for _ in 0..30 {
             let key = random_key(&mut rng);
             assert_eq!(planned.get(&key), committed.get(&key), "round {round}: {key:?}");
             assert_eq!(planned.revision_of(&key), committed.revision_of(&key), "round {round}: {key:?}");
             let is_written = ops.iter().any(|op| op.key() == key.bytes());
-            assert_eq!((planned.is_pending(&key), before.is_pending(&key)), (is_written, false));
+            assert_eq!(planned.is_pending(&key), is_written);
+            assert!(!before.is_pending(&key));
         }
+
         for prefix in prefixes() {
             assert_eq!(planned.revisions(&prefix), committed.revisions(&prefix), "round {round}: {prefix:?}");
             for limit in [(1, 1 << 20), (3, 1 << 20), (1_000, 90), (1_000, 1 << 20)] {
@@ -77,8 +84,10 @@ async fn pending_operations_read_like_committed_ones() {
                 assert_eq!(shown, expected, "round {round}: {prefix:?} {limit:?}");
             }
         }
+
         base = committed;
     }
+
     let all = KeyPrefix::cluster("default").expect("valid");
     assert!(base.add(&[Op::delete_range(all.bytes().clone(), all.end(), 5)]).is_err(), "ranges are not supported");
 }

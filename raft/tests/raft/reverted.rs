@@ -1,4 +1,4 @@
-//! A replica starts from an older copy of its data directory, as after a VM snapshot.
+//! Tests of a replica that starts from an older copy of its data directory, as after the restore of a VM snapshot.
 
 use std::process::Command;
 
@@ -6,9 +6,10 @@ use quilt_proto::ReplicaId;
 use quilt_raft::{Consistency, OpenError, Repaired, Status};
 use quilt_storage::Remedy;
 
-use crate::harness::{Cluster, DEADLINE, create, key, last};
+use crate::harness::{Cluster, DEADLINE, create, key, last_revision};
 
-/// Only `leader` runs, and only it has the key `acknowledged`.
+/// Three replicas of which only `leader` runs, and only it has the key `acknowledged`: `absent` was down during that
+/// write, and the data of `victim` was reverted after it.
 struct Reverted {
     cluster: Cluster,
     leader: u64,
@@ -51,7 +52,7 @@ async fn revert_a_follower() -> Reverted {
     copy_data(&mut cluster, victim).await;
 
     cluster.shut_down(absent).await;
-    last(cluster.get(leader).propose(create("acknowledged"), DEADLINE).await.expect("applied"));
+    last_revision(cluster.get(leader).propose(create("acknowledged"), DEADLINE).await.expect("applied"));
     revert_data(&mut cluster, victim).await;
 
     Reverted { cluster, leader, absent, victim }
@@ -110,7 +111,7 @@ async fn lost_writes_are_a_lasting_alarm_and_are_kept() {
         cluster.restart(absent).await;
         cluster.leader().await;
         for n in 0..later_writes {
-            last(cluster.get(absent).propose(create(&format!("later-{n}")), DEADLINE).await.expect("applied"));
+            last_revision(cluster.get(absent).propose(create(&format!("later-{n}")), DEADLINE).await.expect("applied"));
         }
 
         cluster.restart(leader).await;
@@ -143,14 +144,14 @@ async fn a_replica_that_is_alone_again_does_not_stop_the_others() {
     copy_data(&mut cluster, 1).await;
     let others = [add_voter(&mut cluster).await, add_voter(&mut cluster).await];
     for n in 0..30 {
-        last(cluster.get(1).propose(create(&format!("kept-{n}")), DEADLINE).await.expect("applied"));
+        last_revision(cluster.get(1).propose(create(&format!("kept-{n}")), DEADLINE).await.expect("applied"));
     }
     cluster.same_state().await;
     for id in others {
         cluster.shut_down(id).await;
     }
 
-    // Each start takes it to a later term, and so beyond that of the others.
+    // Each start takes replica 1 to a later term, and so beyond the term of the others.
     revert_data(&mut cluster, 1).await;
     for _ in 0..2 {
         cluster.restart(1).await;

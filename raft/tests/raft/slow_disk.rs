@@ -1,4 +1,4 @@
-//! A replica whose disk is slow or stalled: who leads then, and how often that changes.
+//! Tests of a replica whose disk is slow or stalled: which replica leads then, and how often that changes.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::harness::{Cluster, DEADLINE, create};
 
-/// Slow with any timing used here, but far below an election timeout.
+/// The duration of a sync that is slow with any timing used here, but far below an election timeout.
 const SLOW: Duration = Duration::from_millis(400);
 
-/// Writes through all replicas but one, one write after the other, for a given time or until another replica leads.
+/// Writes through all replicas but `avoid`, one write after the other, for a given time or until another replica leads.
 /// Returns the longest duration of a write.
 async fn write_beside(cluster: &Cluster, avoid: u64, lasts: Duration, until_led_by_another: bool) -> Duration {
     let begun = Instant::now();
@@ -56,7 +56,8 @@ async fn a_leader_with_a_slow_disk_hands_over() {
     let longest = write_beside(&cluster, slow, Duration::from_secs(5), false).await;
     assert!(longest < Duration::from_secs(1), "{longest:?}");
     let status = cluster.get(next).status();
-    assert_eq!((status.term, status.leader), (term + 1, Some(ReplicaId(next))), "{status:#?}");
+    assert_eq!(status.term, term + 1, "{status:#?}");
+    assert_eq!(status.leader, Some(ReplicaId(next)), "{status:#?}");
     let member = status.members.iter().find(|member| member.id.0 == slow).expect("a member");
     assert_eq!(member.disk_is_slow, Some(true), "{member:?}");
     assert!(member.log_sync_us.is_some_and(|us| us >= 300_000), "{member:?}");
@@ -65,7 +66,8 @@ async fn a_leader_with_a_slow_disk_hands_over() {
     cluster.throttle(slow).release();
     write_beside(&cluster, slow, Duration::from_secs(6), false).await;
     let status = cluster.get(next).status();
-    assert_eq!((status.term, status.leader), (term + 1, Some(ReplicaId(next))), "{status:#?}");
+    assert_eq!(status.term, term + 1, "{status:#?}");
+    assert_eq!(status.leader, Some(ReplicaId(next)), "{status:#?}");
     assert_eq!(status.alarms, Vec::<String>::new());
     cluster.same_state().await;
     cluster.stop().await;
@@ -77,10 +79,14 @@ async fn leadership_stays_when_all_disks_are_slow() {
     let mut cluster = Cluster::start_with(3, Timing::relaxed()).await;
     let leader = cluster.leader().await;
     let term = cluster.get(leader).status().term;
-    cluster.ids().into_iter().for_each(|id| cluster.throttle(id).set(SLOW));
+
+    for id in cluster.ids() {
+        cluster.throttle(id).set(SLOW);
+    }
     write_beside(&cluster, 0, Duration::from_secs(6), false).await;
     let status = cluster.get(leader).status();
-    assert_eq!((status.term, status.leader), (term, Some(ReplicaId(leader))));
+    assert_eq!(status.term, term);
+    assert_eq!(status.leader, Some(ReplicaId(leader)));
     assert_eq!(status.alarms, Vec::<String>::new());
 
     // One follower stays slow: it must not replace the leader that is killed.
@@ -91,6 +97,7 @@ async fn leadership_stays_when_all_disks_are_slow() {
         write_beside(&cluster, slow, Duration::from_millis(200), false).await;
         assert!(begun.elapsed() < DEADLINE, "{:?}", cluster.get(slow).status());
     }
+
     cluster.kill(leader);
     let next = cluster.leader().await;
     assert!(next != slow, "{next}");
@@ -104,12 +111,15 @@ async fn replace_leader_beside_slow_disks(slow: usize) {
     let leader = cluster.leader().await;
     cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
     cluster.same_state().await;
+
     // The lower id stands first, so with one slow disk a fast candidate needs a slow voter.
     let others: Vec<u64> = cluster.ids().into_iter().rev().filter(|id| *id != leader).collect();
     others[..slow].iter().for_each(|id| cluster.throttle(*id).set(Duration::from_millis(1_100)));
+
     cluster.kill(leader);
     let next = cluster.leader().await;
     cluster.get(next).propose(create("after"), DEADLINE).await.expect("written");
+
     others.iter().for_each(|id| cluster.throttle(*id).release());
     cluster.stop().await;
 }
@@ -131,10 +141,12 @@ async fn followers_with_stalled_disks_still_follow() {
     let cluster = Cluster::start_with(3, Timing::relaxed()).await;
     let leader = cluster.leader().await;
     let term = cluster.get(leader).status().term;
+
     let others = || cluster.ids().into_iter().filter(|id| *id != leader);
     others().for_each(|id| cluster.throttle(id).set(Duration::from_secs(3_600)));
     let writer = cluster.get(leader).clone();
     let writing = tokio::spawn(async move { writer.propose(create("late"), DEADLINE).await });
+
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(4) {
         for id in cluster.ids() {
@@ -144,6 +156,7 @@ async fn followers_with_stalled_disks_still_follow() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(!writing.is_finished(), "no follower has stored it");
+
     others().for_each(|id| cluster.throttle(id).release());
     writing.await.expect("no panic").expect("written");
     assert_eq!(cluster.get(leader).status().term, term);
@@ -155,13 +168,16 @@ async fn followers_with_stalled_disks_still_follow() {
 async fn a_stalled_disk_stops_its_replica() {
     let mut cluster = Cluster::start_with_stalls(3, Timing::relaxed(), Duration::from_secs(4)).await;
     let stalled = cluster.leader().await;
+
     cluster.throttle(stalled).set(Duration::from_secs(3_600));
     let longest = write_beside(&cluster, stalled, Duration::from_secs(4), false).await;
     assert!(longest < Duration::from_secs(3), "{longest:?}");
+
     let next = cluster.leader().await;
     assert_ne!(next, stalled);
     let why = tokio::time::timeout(DEADLINE, cluster.get(stalled).stopped()).await.expect("stops in time");
     assert!(why.contains("has stalled"), "{why}");
+
     cluster.throttle(stalled).release();
     cluster.shut_down(stalled).await;
     write_beside(&cluster, stalled, Duration::from_millis(500), false).await;

@@ -1,4 +1,5 @@
-//! A log that can be throttled while it is in use, or that reports two appends in reverse order.
+//! [`ThrottledLog`]: a log for tests whose syncs can be slowed down while it is in use, and that can report two appends
+//! in reverse order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ impl Throttle {
                 *throttle.late.lock() = Some(Box::new(move || done(result)));
                 return;
             }
+
             done(result);
             let late = throttle.late.lock().take();
             if let Some(late) = late {
@@ -90,7 +92,8 @@ impl ThrottledLog {
         let delayed = Arc::clone(&self.delayed);
         Box::new(move |result| {
             let sync = shared.lock().as_ref().map_or(0, |log| log.syncs());
-            if delayed.swap(sync, Ordering::Relaxed) != sync {
+            let last_delayed = delayed.swap(sync, Ordering::Relaxed);
+            if last_delayed != sync {
                 throttle.wait();
             }
             done(result);

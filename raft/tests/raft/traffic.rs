@@ -1,4 +1,5 @@
-//! Concurrent writers on several replicas, and watches that must deliver exactly what was written.
+//! [`Traffic`]: concurrent writers on several replicas of a test, and watches that must deliver exactly what was
+//! written.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use quilt_raft::EventStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, DEADLINE, create, last};
+use crate::harness::{Cluster, DEADLINE, create, last_revision};
 
 pub(crate) struct Traffic {
     stop: watch::Sender<bool>,
@@ -21,6 +22,7 @@ impl Traffic {
         let prefix = KeyPrefix::resource("default", "", "configmaps").expect("valid");
         let (stop, stopped) = watch::channel(false);
         let mut traffic = Self { stop, writers: JoinSet::new(), watches: Vec::new() };
+
         for id in cluster.ids().into_iter().filter(|id| *id != spared) {
             let replica = cluster.get(id).clone();
             let stopped = stopped.clone();
@@ -30,7 +32,7 @@ impl Traffic {
                 while !*stopped.borrow() {
                     let name = format!("w{id}-{}", written.len());
                     // A rejection would mean that the same request took effect twice.
-                    written.push(last(replica.propose(create(&name), DEADLINE).await.expect("decided")));
+                    written.push(last_revision(replica.propose(create(&name), DEADLINE).await.expect("decided")));
                 }
                 written
             });
@@ -49,6 +51,7 @@ impl Traffic {
             }
         }
         assert_eq!(cluster.same_state().await, written.last().expect("many").get());
+
         for watch in &mut self.watches {
             let mut seen = Vec::new();
             while seen.len() < written.len() {

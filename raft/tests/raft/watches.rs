@@ -1,4 +1,4 @@
-//! The guarantees of every watch, checked against what the writers know they wrote: Ordered, Unique, Atomic, Reliable,
+//! Tests the guarantees of every watch against what the writers know they wrote: Ordered, Unique, Atomic, Reliable,
 //! Resumable, Bookmarkable, Filter, PrevKV, IsCreate, ListThenWatch and SameEverywhere, named as in the watch
 //! validators of Jepsen and etcd. Three replicas run; leadership moves and one replica restarts meanwhile.
 
@@ -26,6 +26,7 @@ struct Write {
     now: Option<Bytes>,
 }
 
+/// Every write, by its revision.
 type Truth = BTreeMap<Revision, Write>;
 
 fn own_key(writer: u64, namespace: u64, n: u64) -> Key {
@@ -43,18 +44,21 @@ async fn write(replica: Replica, writer: u64, stop: watch::Receiver<bool>) -> Tr
         let second = own_key(writer, (round + 1) % 2, round % 3);
         let value = Bytes::from(format!("{{\"writer\":{writer},\"round\":{round}}}"));
         let put = |key: &Key| (key.clone(), Some(value.clone()));
+
         // Delete only existing keys: deleting any other gives no event.
         let wanted: Vec<(Key, Option<Bytes>)> = match round % 4 {
             0 if held.contains_key(&first) => vec![(first.clone(), None), put(&second)],
             1 => vec![put(&first)],
             _ => vec![put(&first), put(&second), put(&own_key(writer, 0, 7))],
         };
+
         let ops = wanted.iter().map(|(key, value)| match value {
             Some(value) => Op::put(key, value.clone()),
             None => Op::delete(key),
         });
         let decision = replica.propose(Txn::new(vec![], ops.collect()), DEADLINE).await.expect("decided");
         let Decision::Applied { first, last, .. } = decision else { panic!("nothing was compared: {decision:?}") };
+
         for (revision, (key, now)) in (first.get()..).map(Revision::new).zip(wanted) {
             let before = match &now {
                 Some(value) => held.insert(key.clone(), (revision, value.clone())),
@@ -85,6 +89,7 @@ async fn follow(
     let mut received = Received { prefix: prefix.clone(), from, batches: Vec::new() };
     let mut at = 0;
     let mut stream = replicas[at].watch(prefix.clone(), from);
+
     loop {
         let last = *end.borrow_and_update();
         if let Some(last) = last
@@ -94,6 +99,7 @@ async fn follow(
             received.batches.push((stream.position(), Vec::new()));
             return received;
         }
+
         // When no further events match, only the position shows progress.
         let check_again =
             async { if last.is_some() { tokio::time::sleep(CHECK).await } else { std::future::pending().await } };
@@ -103,6 +109,7 @@ async fn follow(
             Either::Left((batch, _)) => Some(batch.expect("the history window covers the test")),
             Either::Right(_) => None,
         };
+
         let Some(batch) = next else { continue };
         received.batches.push((batch.upto, batch.events));
         if replicas.len() > 1 && received.batches.len().is_multiple_of(5) {
@@ -119,6 +126,7 @@ fn check(received: &Received, truth: &Truth, name: &str) {
         .iter()
         .filter(|(revision, known)| **revision > received.from && received.prefix.contains(&known.key))
         .collect();
+
     let mut next = 0;
     let mut bookmark = received.from;
     for (upto, events) in &received.batches {
@@ -130,6 +138,7 @@ fn check(received: &Received, truth: &Truth, name: &str) {
             assert_eq!(event.txn_end, known.txn_end, "{name}: Atomic");
             assert!(event.txn_end <= *upto, "{name}: Atomic: a transaction is delivered in parts");
             assert_eq!(event.record.as_ref().map(|record| &record.value), known.now.as_ref(), "{name}: SameEverywhere");
+
             let previous = event.previous.as_ref();
             let previous = previous.map(|record| (Revision::new(record.mod_revision), record.value.clone()));
             assert_eq!(previous, known.before, "{name}: PrevKV at {revision}");
@@ -141,6 +150,7 @@ fn check(received: &Received, truth: &Truth, name: &str) {
             assert_eq!(event.kind, kind, "{name}: IsCreate at {revision}");
             next += 1;
         }
+
         let complete = expected.iter().take_while(|(revision, _)| *revision <= upto).count();
         assert_eq!(next, complete, "{name}: Bookmarkable: not all up to {upto} was delivered");
         assert!(
@@ -162,11 +172,13 @@ async fn watches_deliver_exactly_what_was_written() {
     let (end, ended) = watch::channel(None);
     let mut writers = tokio::task::JoinSet::new();
     let steady: Vec<Replica> = ids[..2].iter().map(|id| cluster.get(*id).clone()).collect();
+
     let prefixes = [
         ("cluster", KeyPrefix::cluster("default").expect("valid")),
         ("namespace", KeyPrefix::namespace("default", "", "configmaps", "ns-0").expect("valid")),
         ("key", KeyPrefix::exact(&own_key(ids[0], 0, 7))),
     ];
+
     // The last replica restarts, which would end its watches. So writers and watchers use it only afterwards.
     let restarted = ids[2];
     let mut watchers = Vec::new();
@@ -178,6 +190,7 @@ async fn watches_deliver_exactly_what_was_written() {
         let following = follow(steady.clone(), prefix.clone(), Revision::ZERO, ended.clone());
         watchers.push((format!("{name} moving between replicas"), tokio::spawn(following)));
     }
+
     for (id, replica) in ids.iter().zip(&steady) {
         writers.spawn(write(replica.clone(), *id, stopped.clone()));
     }
@@ -209,7 +222,8 @@ async fn watches_deliver_exactly_what_was_written() {
     let following = follow(vec![back.clone()], whole, listed_at, ended.clone());
     watchers.push(("after a list".into(), tokio::spawn(following)));
     for (name, prefix) in &prefixes {
-        // Its ring starts with the restart: everything earlier is read from history.
+        // The restarted replica's ring of recent events starts with the restart, so everything earlier is read from
+        // history.
         let following = follow(vec![back.clone()], prefix.clone(), Revision::ZERO, ended.clone());
         watchers.push((format!("{name} on the restarted replica"), tokio::spawn(following)));
     }
@@ -221,6 +235,7 @@ async fn watches_deliver_exactly_what_was_written() {
         let reached = cluster.get(ids[0]).status().revision;
         cluster.wait_for_revision(reached + 60).await;
     }
+
     stop.send(true).expect("the writers are running");
     let mut truth = Truth::new();
     while let Some(written) = writers.join_next().await {
@@ -230,6 +245,7 @@ async fn watches_deliver_exactly_what_was_written() {
     }
     let newest = *truth.keys().next_back().expect("much was written");
     assert_eq!(truth.keys().next_back().copied(), truth.values().map(|known| known.txn_end).max());
+
     end.send(Some(newest)).expect("the watchers are running");
     for (name, watcher) in watchers {
         let received = tokio::time::timeout(DEADLINE, watcher).await;
@@ -237,14 +253,16 @@ async fn watches_deliver_exactly_what_was_written() {
             received.unwrap_or_else(|_| panic!("{name}: never reached revision {newest}")).expect("no panic");
         check(&received, &truth, &name);
     }
+
     let mut state: BTreeMap<Key, Bytes> = BTreeMap::new();
     for known in truth.range(..=listed_at).map(|(_, known)| known) {
         match &known.now {
-            Some(value) => drop(state.insert(known.key.clone(), value.clone())),
-            None => drop(state.remove(&known.key)),
-        }
+            Some(value) => state.insert(known.key.clone(), value.clone()),
+            None => state.remove(&known.key),
+        };
     }
     assert_eq!(listed, state, "ListThenWatch: the list is the state at its revision");
+
     drop((steady, back, end, ended));
     cluster.stop().await;
 }
