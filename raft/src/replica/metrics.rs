@@ -97,8 +97,8 @@ impl Status {
         let help = "Oldest revision at which every cluster can be read and watched";
         gauge("quiltd_history_floor_revision", self.history.floor, help);
 
-        let is_damaged = self.error.as_ref().is_some_and(|error| error.contains("damaged"));
-        gauge("quiltd_damage_found", is_damaged.into(), "Whether the replica has stopped because of corrupt data");
+        let help = "Whether the replica has stopped because of corrupt data";
+        gauge("quiltd_damage_found", self.has_stopped_damaged.into(), help);
 
         if let Some(pass) = &self.scanned {
             let age = now_ms.saturating_sub(pass.finished_ms) / 1_000;

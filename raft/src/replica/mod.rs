@@ -467,6 +467,8 @@ impl Replica {
         let feature_level = FeatureLevels::new(mark.feature_level, &members);
 
         let error = inner.stopper.reason();
+        let has_stopped_damaged =
+            error.is_some() && (inner.snapshots.damage().is_some() || inner.log.damage().is_some());
         let removed = inner.removal.is_confirmed();
 
         // These values are copied out first: a borrow inside the struct would last to its end, and a second borrow
@@ -525,6 +527,7 @@ impl Replica {
             scanned_bytes: inner.scanned_bytes.load(std::sync::atomic::Ordering::Relaxed),
             repaired: inner.repaired.clone(),
             error,
+            has_stopped_damaged,
         }
     }
 

@@ -140,6 +140,9 @@ pub struct Status {
     pub alarm_counts: Vec<(&'static str, usize)>,
     /// Why the replica has stopped, if it has.
     pub error: Option<String>,
+    /// Whether the replica has stopped, and the storage has found damage in its state or its log.
+    #[serde(skip)]
+    pub has_stopped_damaged: bool,
 }
 
 /// Maximum number of clusters whose floor a status lists.

@@ -107,6 +107,7 @@ async fn damage_under_the_leader_is_repaired() {
 
     cluster.home(leader).state.flush().expect("flushed");
     flip_in_the_middle(&tables(&cluster.data(leader))[0]);
+    cluster.until(leader, |status| status.has_stopped_damaged).await;
     let why = cluster.stopped(leader).await;
     assert!(why.contains("family versions"), "{why}");
 
