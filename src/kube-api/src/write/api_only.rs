@@ -1,4 +1,5 @@
-//! The first objects and the admission of a control plane that is [only an API](ApiOnly).
+//! Makes a control plane that is [only an API](ApiOnly) behave like a plain kube-apiserver: it starts with the same
+//! objects, and admission follows kube-apiserver's flags and its list of enabled plugins.
 
 use std::time::Duration;
 
@@ -22,10 +23,10 @@ use crate::store::{CONFIG_MAPS, SERVICE_ACCOUNTS, directory};
 use crate::write::bootstrap::{self, BootstrapError, ControlPlane, NAMESPACE_NAMES};
 use crate::write::{ObjectWrite, kubeadm};
 
-/// For how long Pods tolerate an unavailable node in Kubernetes.
+/// How long Pods tolerate an unavailable node by default in Kubernetes.
 const TOLERATION_SECS: u64 = 300;
 const ACCOUNT_FIELDS: [[&str; 2]; 2] = [["spec", "serviceAccountName"], ["spec", "serviceAccount"]];
-/// Where built-in kinds have the spec of a Pod.
+/// The paths at which built-in kinds have the spec of a Pod.
 const POD_SPECS: [&[&str]; 4] = [
     &["spec"],
     &["template", "spec"],
@@ -33,7 +34,8 @@ const POD_SPECS: [&[&str]; 4] = [
     &["spec", "jobTemplate", "spec", "template", "spec"],
 ];
 
-/// Creates the built-in cluster with the objects that kube-apiserver creates. No key opens it, and no request is limited.
+/// Creates the built-in cluster with only the objects that kube-apiserver creates. Its admin key is random and
+/// discarded, and no request limits apply.
 ///
 /// # Errors
 /// See [`BootstrapError`].
@@ -47,30 +49,35 @@ pub async fn bootstrap(replica: &Replica, service_cidr: &str, deadline: Duration
         limits: limits::Settings::default(),
     };
     bootstrap::control_plane(replica, &first, deadline).await?;
+
     let until = Instant::now() + deadline;
     plan_and_commit(replica, until, DryRun::Off, plan_removal, || BootstrapError::Deadline).await.map(drop)
 }
 
-/// Removes the first objects that controllers, kubeadm and provisioners create in Kubernetes.
+/// Plans the removal of those initial objects that, in Kubernetes, come from controllers, kubeadm or provisioners.
 fn plan_removal(view: &View) -> Result<WritePlan<()>, BootstrapError> {
     let id = ClusterId::built_in().0;
     let Some(entry) = directory::find(view, &id)? else { return Ok(WritePlan::Unchanged(())) };
+
     let accounts = NAMESPACE_NAMES.map(|namespace| SERVICE_ACCOUNTS.key(&id, namespace, SERVICE_ACCOUNT));
     let maps = kubeadm::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
-    let classes = cluster_objects().iter().filter(|own| own.resource == "storageclasses");
-    let classes = classes.map(|own| Key::new(&id, own.group, own.resource, "", own.name).ok());
+    let classes = cluster_objects().iter().filter(|object| object.resource == "storageclasses");
+    let classes = classes.map(|class| {
+        Key::new(&id, class.group, class.resource, "", class.name).ok()
+    });
+
     let ops = accounts.into_iter().chain(maps).chain(classes).flatten().map(|key| Op::delete(&key)).collect();
     Ok(WritePlan::commit(Vec::new(), ops, ()))
 }
 
-/// Takes the steps of disabled plugins out of `settings`.
+/// Turns off the steps of admission in `settings` whose plugins are disabled.
 pub(super) fn adjust(write: &ObjectWrite<'_>, settings: Settings) -> Settings {
-    let Some(own) = &write.store().api_only else { return settings };
+    let Some(flags) = &write.store().api_only else { return settings };
     Settings {
-        pod_checks: own.runs("Priority"),
-        service_account_tokens: own.runs("ServiceAccount"),
-        toleration_secs: own.runs("DefaultTolerationSeconds").then_some(TOLERATION_SECS),
-        pod_security_floor: settings.pod_security_floor.filter(|_| own.runs("PodSecurity")),
+        pod_checks: flags.runs("Priority"),
+        service_account_tokens: flags.runs("ServiceAccount"),
+        toleration_secs: flags.runs("DefaultTolerationSeconds").then_some(TOLERATION_SECS),
+        pod_security_floor: if flags.runs("PodSecurity") { settings.pod_security_floor } else { None },
         ..settings
     }
 }
@@ -79,9 +86,10 @@ fn is_pod(write: &ObjectWrite<'_>) -> bool {
     write.kind.group.is_empty() && write.kind.plural == "pods"
 }
 
-/// Whether this is a Pod that names no service account and is to get none. In Kubernetes a plugin sets the default one.
+/// Whether the object is a Pod that names no service account and must not get one. In Kubernetes, only the plugin
+/// `ServiceAccount` sets the default account.
 pub(super) fn stays_without_account(write: &ObjectWrite<'_>, object: &Value) -> bool {
-    write.store().api_only.as_ref().is_some_and(|own| !own.runs("ServiceAccount"))
+    write.store().api_only.as_ref().is_some_and(|flags| !flags.runs("ServiceAccount"))
         && is_pod(write)
         && ACCOUNT_FIELDS.iter().all(|field| field::text_or_empty(object, field).is_empty())
 }
@@ -97,20 +105,25 @@ pub(super) fn remove_default_account(pod: &mut Value) {
 /// Refuses what only kube-apiserver refuses: a new Pod whose account is missing even if it is the default one, and
 /// privileged containers without `--allow-privileged`.
 pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: &Value) -> Result<(), Problem> {
-    let Some(own) = write.store().api_only.as_ref().filter(|_| write.kind.custom.is_none()) else { return Ok(()) };
+    let Some(flags) = &write.store().api_only else { return Ok(()) };
+    if write.kind.custom.is_some() {
+        return Ok(());
+    }
+
     let namespace = write.namespace;
     let name = field::text_or_empty(object, &["metadata", "name"]);
     let account = field::text_or_empty(object, &["spec", "serviceAccountName"]);
     if is_new
         && is_pod(write)
-        && own.runs("ServiceAccount")
+        && flags.runs("ServiceAccount")
         && SERVICE_ACCOUNTS.get(view, &write.cluster.id, namespace, account)?.is_none()
     {
         let why =
             format!("error looking up service account {namespace}/{account}: serviceaccount \"{account}\" not found");
         return Err(Problem::forbidden(write.kind, name, &why));
     }
-    let errors = if own.allow_privileged { Vec::new() } else { privileged_containers(object) };
+
+    let errors = if flags.allow_privileged { Vec::new() } else { privileged_containers(object) };
     if errors.is_empty() { Ok(()) } else { Err(Problem::invalid(write.kind, name, &errors)) }
 }
 

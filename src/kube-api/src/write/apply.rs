@@ -16,14 +16,15 @@ use crate::write::admission::{Part, reviews};
 use crate::write::field_manager;
 use crate::write::{create, update};
 
-/// Objects whose last apply is remembered.
+/// The most objects whose last apply is remembered.
 const UNCHANGED_MAX: usize = 20_000;
 
-/// Recognises an apply that has changed nothing before, as tools send them every few minutes. It is not merged again, but
-/// passes admission like any other.
+/// Recognises a repeated apply that changed nothing the last time. Tools send such applies every few minutes. The merge
+/// is skipped, but the object passes admission like any other.
 pub(crate) struct UnchangedApplies {
+    /// For each object, the hash of the last apply that left it unchanged.
     last: Cache<Key, u64>,
-    /// Its seed is secret, so that nobody can choose requests with the same hash.
+    /// Its seed is secret, so that a client cannot choose two requests with the same hash.
     hasher: RandomState,
 }
 
@@ -34,17 +35,20 @@ impl Default for UnchangedApplies {
 }
 
 impl UnchangedApplies {
-    /// A hash of all that the result depends on. `None` if that includes a definition, webhooks or policies.
-    fn identify(
+    /// Hashes everything that the result of the apply depends on. Returns `None` if the result also depends on a
+    /// CustomResourceDefinition, webhooks or policies.
+    fn hash_inputs(
         &self,
         write: &ObjectWrite<'_>,
         view: &View,
         record: &Record,
-        (wanted, force): (&Value, Force),
+        wanted: &Value,
+        force: Force,
     ) -> Result<Option<u64>, Problem> {
         if write.kind.custom.is_some() || reviews::is_reviewed(write, view)? {
             return Ok(None);
         }
+
         let Identity { user, groups, .. } = write.identity;
         let level = write.store().replica.feature_level();
         let manager = write.field_manager.map(|manager| (manager.name, manager.subresource));
@@ -64,24 +68,34 @@ pub fn plan(
     let key = write.key(write.name)?;
     let record = view.get(&key)?;
     let exists = record.is_some();
+
     // The apply has already recorded the owners of the fields.
     let tracked = ObjectWrite { field_manager: None, ..*write };
-    if exists || part != Part::Main {
-        let unchanged = &write.writer.unchanged_applies;
-        let main = record.as_ref().filter(|_| part == Part::Main);
-        let id = main.map(|record| unchanged.identify(write, view, record, (wanted, force))).transpose()?.flatten();
-        let is_known = id.is_some_and(|id| unchanged.last.get(&key) == Some(id));
-        let make = |old: &Value| if is_known { Ok(old.clone()) } else { applied(write, Some(old), wanted, force) };
-        let plan = update::plan_stored(&tracked, view, part, &key, record, &make)?;
-        if let (Some(id), WritePlan::Unchanged(_), false) = (id, &plan, is_known) {
-            unchanged.last.insert(key, id);
-        }
-        return Ok((plan, exists));
+    if !exists && part == Part::Main {
+        let object = applied(write, None, wanted, force)?;
+        return Ok((create::plan_in_place(&tracked, view, object)?, exists));
     }
-    Ok((create::plan_in_place(&tracked, view, applied(write, None, wanted, force)?)?, exists))
+
+    let unchanged = &write.writer.unchanged_applies;
+    let hash = match &record {
+        Some(record) if part == Part::Main => unchanged.hash_inputs(write, view, record, wanted, force)?,
+        _ => None,
+    };
+    let is_repeated = hash.is_some_and(|hash| unchanged.last.get(&key) == Some(hash));
+
+    let make = |old: &Value| if is_repeated { Ok(old.clone()) } else { applied(write, Some(old), wanted, force) };
+    let plan = update::plan_stored(&tracked, view, part, &key, record, &make)?;
+
+    if let Some(hash) = hash
+        && !is_repeated
+        && matches!(plan, WritePlan::Unchanged(_))
+    {
+        unchanged.last.insert(key, hash);
+    }
+    Ok((plan, exists))
 }
 
-/// `current` after its writer applied `wanted`.
+/// Returns the object that results when the field manager of `write` applies `wanted` to `current`.
 pub(crate) fn applied(
     write: &ObjectWrite<'_>,
     current: Option<&Value>,
@@ -90,5 +104,6 @@ pub(crate) fn applied(
 ) -> Result<Value, Problem> {
     let now = write.attempts.now().rfc3339();
     let writer = write.field_manager.unwrap_or(field_manager::QUILT).writer(&now);
+
     apply::apply(write.kind, current, wanted, writer, force).map_err(|error| error.status().into())
 }

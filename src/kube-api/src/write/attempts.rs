@@ -1,7 +1,8 @@
-//! [`Attempts`]: what stays the same while one request is planned again and again.
+//! [`Attempts`]: the state that one request keeps while its write is planned several times.
 //!
-//! A plan cannot wait. If it lacks an answer from outside, a conversion or a review, it notes that and fails.
-//! [`Attempts::run`] then fetches what is missing and plans again, with the same time, names and uids.
+//! Planning is synchronous, so a plan cannot wait for a webhook. If it lacks the answer of a conversion webhook or of
+//! an admission review, it notes the question and fails. [`Attempts::run`] then fetches the answer and plans again,
+//! with the same time, generated names and uids.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,26 +23,26 @@ use uuid::{Builder, Uuid};
 use super::Writer;
 use super::admission::configured;
 use super::admission::reviews::{RequestReviews, Sent};
-use super::conversion::{Hook, Planning};
+use super::conversion::{Hook, WriteConversions};
 use crate::access::audit::PendingEvent;
 use crate::access::limits::Working;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
 use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit_with};
 
-/// Costs nothing until a plan uses it.
+/// The state that all plans of one request share. Its parts are created on first use.
 pub struct Attempts {
     writer: Arc<Writer>,
     now: OnceLock<Timestamp>,
-    /// From which names and uids are derived.
+    /// The random seed from which generated names and uids are derived.
     seed: OnceLock<Uuid>,
     reviews: RequestReviews,
-    conversions: OnceLock<Arc<Planning>>,
-    /// How long the answers have taken.
+    conversions: OnceLock<Arc<WriteConversions>>,
+    /// The time spent so far on fetching answers.
     waited: Mutex<Duration>,
     audit_event: PendingEvent,
     author: OnceLock<String>,
-    /// What admission has said about the object that was planned last.
+    /// The warnings of admission about the object that was planned last.
     warnings: Mutex<Vec<Warning>>,
 }
 
@@ -61,18 +62,20 @@ impl Attempts {
         }
     }
 
-    /// The attempts of a client's request, whose audit event is `audit_event`. Only these pass webhooks and policies.
+    /// Creates the attempts of a client's request. Only writes with such attempts are submitted to admission webhooks
+    /// and policies.
     #[must_use]
     pub fn of_request(writer: &Arc<Writer>, audit_event: PendingEvent, sent: Sent) -> Self {
         Self { audit_event, reviews: RequestReviews::new(sent), ..Self::new(writer) }
     }
 
-    /// Names the user for the history, unless that is done already.
+    /// Sets the author that the history records for the write, unless one is set already.
     pub fn set_author(&self, author: impl FnOnce() -> String) {
         self.author.get_or_init(author);
     }
 
-    /// Keeps the seat of a request until it is answered or waits for a webhook.
+    /// Keeps the request's seat, its place among those that the replica works on at once, until the request is answered
+    /// or waits for a webhook.
     pub fn hold_seat(&self, seat: Option<Working>) {
         if let Some(request) = self.reviews.in_progress() {
             *request.seat.lock() = seat;
@@ -85,7 +88,7 @@ impl Attempts {
         matches!(configured::in_force(&self.writer, cluster), Ok(Some(_)))
     }
 
-    /// Takes the annotations of admission. Empty for writes of the control plane itself.
+    /// The audit event that receives the annotations of admission. It is empty for writes of the control plane itself.
     pub const fn audit_event(&self) -> &PendingEvent {
         &self.audit_event
     }
@@ -94,7 +97,7 @@ impl Attempts {
         self.warnings.lock().push(Warning { topic, text });
     }
 
-    /// The warnings of admission about the object that was planned last.
+    /// Removes and returns the warnings of admission about the object that was planned last.
     pub fn take_warnings_with_topics(&self) -> Vec<Warning> {
         std::mem::take(&mut self.warnings.lock())
     }
@@ -111,7 +114,7 @@ impl Attempts {
         &self.writer.store.replica
     }
 
-    /// The wall time of the write.
+    /// The wall-clock time of the write, which is the same for all attempts.
     pub fn now(&self) -> Timestamp {
         *self.now.get_or_init(|| Timestamp(self.replica().wall_ms()))
     }
@@ -120,47 +123,51 @@ impl Attempts {
         &self.reviews
     }
 
-    /// The uid of a new object.
+    /// Returns the uid for a new object at `key`, which is the same for all attempts.
     pub(crate) fn uid(&self, key: &Key) -> String {
         Builder::from_random_bytes(self.derive(key.bytes())).into_uuid().to_string()
     }
 
-    /// The name for a `generateName`, if `taken` others exist already.
+    /// Returns a name for a `generateName` prefix. `taken` is the number of earlier candidates that were already in
+    /// use.
     pub(super) fn generate_name(&self, prefix: &str, taken: u8) -> String {
         names::generate(prefix, self.derive(&[taken]))
     }
 
-    /// Random bytes that are the same for the same `purpose`.
+    /// Derives pseudo-random bytes from the seed. The same `purpose` gives the same bytes.
     fn derive<const N: usize>(&self, purpose: &[u8]) -> [u8; N] {
         let mut digest = Context::new(&SHA256);
         digest.update(self.seed.get_or_init(Uuid::new_v4).as_bytes());
         digest.update(purpose);
+
         let digest = digest.finish();
         std::array::from_fn(|at| digest.as_ref()[at])
     }
 
-    /// The kind to plan with, if a webhook converts its objects. If `needs_ownership`, the write fails unless it is known who
-    /// owns which field.
+    /// Returns the kind to plan with when `hook` converts its objects. If `needs_ownership`, the write also fails when
+    /// the conversions that only serve to update `managedFields` fail.
     pub fn converted_kind(&self, hook: Hook, needs_ownership: bool) -> Arc<Kind> {
-        self.conversions.get_or_init(|| Planning::new(hook.timeout(), needs_ownership)).kind(hook)
+        self.conversions.get_or_init(|| WriteConversions::new(hook.timeout(), needs_ownership)).kind(hook)
     }
 
-    fn missing_conversions(&self) -> Option<&Arc<Planning>> {
+    fn missing_conversions(&self) -> Option<&Arc<WriteConversions>> {
         self.conversions.get().filter(|conversions| conversions.is_incomplete())
     }
 
-    /// To be called after a plan that may have continued without an answer.
+    /// Checks that the last plan had every conversion and review that it needed.
     ///
     /// # Errors
-    /// It has, so that it must not be used.
+    /// The plan lacked an answer, so its result must not be used.
     pub fn require_complete(&self) -> Result<(), Problem> {
         if self.missing_conversions().is_some() {
             return Err(Unconverted.into());
         }
+
         if self.reviews.are_incomplete() { Err(Unanswered.into()) } else { Ok(()) }
     }
 
-    /// A deadline is for the replicas only: whoever is asked has a timeout of their own.
+    /// Postpones a deadline by the time spent on webhooks. A request's deadline limits only the work of the replicas,
+    /// since webhooks have their own timeouts.
     pub fn extend(&self, deadline: Instant) -> Instant {
         deadline + *self.waited.lock()
     }
@@ -168,7 +175,7 @@ impl Attempts {
     /// Repeats `attempt` until it lacks no answer.
     ///
     /// # Errors
-    /// That of the last attempt, or an answer could not be fetched.
+    /// The error of the last attempt, or the reason why an answer could not be fetched.
     pub async fn run<T, E, F>(&self, attempt: impl Fn() -> F) -> Result<T, E>
     where
         E: From<Problem>,
@@ -194,10 +201,10 @@ impl Attempts {
         Ok(())
     }
 
-    /// As [`crate::store::commit::plan_and_commit`], for plans that may need answers.
+    /// Plans and commits like [`crate::store::commit::plan_and_commit`], and fetches the answers that the plan needs.
     ///
     /// # Errors
-    /// See there and [`Self::run`].
+    /// The errors of that function and of [`Self::run`].
     pub async fn commit<T, E: Refusal + From<Problem>>(
         &self,
         until: Instant,
@@ -207,13 +214,14 @@ impl Attempts {
     ) -> Result<WriteOutcome<T>, E> {
         let plan = Mutex::new(plan);
         let plan = |view: &View| plan.lock()(view);
-        // The plan may set the author.
+        // The author is read for each transaction, because the plan may set it.
         let by_author = |txn: Txn| txn.by(self.author.get().cloned().unwrap_or_default());
+
         self.run(|| plan_and_commit_with(by_author, self.replica(), self.extend(until), dry_run, plan, &contended))
             .await
     }
 
-    /// Commits a plan of the control plane itself. `None` if its object or cluster was deleted meanwhile.
+    /// Commits a plan of the control plane itself. Returns `None` if its object or cluster was deleted meanwhile.
     pub(crate) async fn commit_own<T>(
         &self,
         timeout: Duration,

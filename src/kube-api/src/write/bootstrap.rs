@@ -1,6 +1,7 @@
 //! Creates the first records of a new control plane, and the objects that every new cluster has.
 //!
-//! It can run again at any time and on any replica: what exists already is left as it is.
+//! Each function here is idempotent, and can run again at any time and on any replica: existing objects are left as
+//! they are.
 
 use std::time::Duration;
 
@@ -68,18 +69,19 @@ impl From<BootstrapError> for crate::http::problem::Problem {
     }
 }
 
-/// What a new control plane starts with. It has only the digests of the keys: the plain text stays with their creator.
+/// The settings with which a new control plane starts. Keys are given as digests, so their plain text stays with their
+/// creator.
 #[derive(Clone, Debug)]
 pub struct ControlPlane {
     pub admin_key: Digest,
     /// An API key for tenant `default`.
     pub tenant_key: Option<Digest>,
-    /// The ranges of the built-in cluster, unless that exists.
+    /// The address ranges of the built-in cluster. They are ignored if that cluster exists already.
     pub pod_cidr: String,
     pub service_cidr: String,
-    /// Signs the serving certificates.
+    /// The CA that signs the serving certificates.
     pub serving_ca_pem: String,
-    /// What users may ask of it.
+    /// The limits on users' requests.
     pub limits: Settings,
 }
 
@@ -93,6 +95,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     if !fits {
         return Err(BootstrapError::PodCidr(first.pod_cidr.clone()));
     }
+
     let created_at = replica.wall_ms() / 1000;
     let id = ClusterId::built_in().0;
     let cluster = Cluster {
@@ -110,21 +113,28 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         expiry: None,
         created_at,
     };
+
     let until = Instant::now() + deadline;
-    // A replica that has joined or was restored does not know the ranges of the first start.
-    let stored = directory::find(&replica.read(Consistency::Linearizable, deadline).await?, &id)?;
+    // A replica that has joined or was restored does not know the ranges of the first start, so a stored cluster wins.
+    let view = replica.read(Consistency::Linearizable, deadline).await?;
+    let stored = directory::find(&view, &id)?;
+    drop(view);
     let cluster = stored.map_or(cluster, |entry| entry.cluster);
     cluster_objects(replica, &cluster, &first.serving_ca_pem, deadline).await?;
+
     let tenant = json!(TenantRecord {
         id: BUILT_IN_TENANT.into(),
         name: BUILT_IN_TENANT.into(),
         created_at,
         ..TenantRecord::default()
     });
-    // Only with the first tenant: a control plane that is older than these settings keeps working without them.
+
+    // These settings are created only together with the first tenant, so a control plane that predates them keeps
+    // working without them.
     let limits = Settings::key().map(|key| (key, json!(first.limits)));
     let switches = [restriction_key(), enforcement_key()].into_iter().flatten();
     let settings = limits.into_iter().chain(switches.map(|key| (key, json!({})))).collect();
+
     let tenant_key = first.tenant_key.as_ref().map(|digest| {
         (tenant_range("credentials", "", digest.as_str()), api_key_record(BUILT_IN_TENANT, &fresh_id(), created_at))
     });
@@ -135,14 +145,18 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         (tenant_range("clusternames", BUILT_IN_TENANT, &id), json!({"cluster_id": id})),
         (tenant_range("credentials", "", first.admin_key.as_str()), admin_key_record(&fresh_id(), created_at)),
     ];
-    let mut wanted: Vec<Wanted> = records
+
+    let mut wanted: Vec<WantedObject> = records
         .into_iter()
         .chain(tenant_key)
-        .filter_map(|(key, record)| key.map(|key| Wanted { op: put_record(&key, &record), key, records: Vec::new() }))
+        .filter_map(|(key, record)| {
+            key.map(|key| WantedObject { op: put_record(&key, &record), key, records: Vec::new() })
+        })
         .collect();
     if let Some(tenant) = wanted.first_mut() {
         tenant.records = settings;
     }
+
     create_missing(replica, &wanted, until).await
 }
 
@@ -161,7 +175,7 @@ pub async fn cluster_objects(
     let mut want = |key: Option<Key>, value: &Value, records: Vec<(Key, Value)>| {
         if let Some(key) = key {
             let op = put(&key, value);
-            wanted.push(Wanted { key, op, records });
+            wanted.push(WantedObject { key, op, records });
         }
     };
     let metadata = |name: &str, namespace: Option<&str>| {
@@ -171,13 +185,17 @@ pub async fn cluster_objects(
         }
         metadata
     };
+
     for namespace in NAMESPACE_NAMES {
-        let mut own = metadata(namespace, None);
-        own["labels"] = json!({"kubernetes.io/metadata.name": namespace});
-        let object = json!({"metadata": own, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
+        let mut labelled = metadata(namespace, None);
+        labelled["labels"] = json!({"kubernetes.io/metadata.name": namespace});
+        let object =
+            json!({"metadata": labelled, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         want(NAMESPACES.key(&cluster.id, "", namespace), &object, Vec::new());
+
         let account = system_objects::service_account(&metadata(system_objects::SERVICE_ACCOUNT, Some(namespace)));
         want(SERVICE_ACCOUNTS.key(&cluster.id, namespace, system_objects::SERVICE_ACCOUNT), &account, Vec::new());
+
         if !serving_ca_pem.is_empty() {
             let map = system_objects::root_ca(
                 &metadata(system_objects::ROOT_CA, Some(namespace)),
@@ -186,10 +204,13 @@ pub async fn cluster_objects(
             want(CONFIG_MAPS.key(&cluster.id, namespace, system_objects::ROOT_CA), &map, Vec::new());
         }
     }
+
     for ((namespace, name), data) in kubeadm::initial(cluster, serving_ca_pem) {
         let map = json!({"metadata": metadata(name, Some(namespace)), "data": data});
         want(CONFIG_MAPS.key(&cluster.id, namespace, name), &map, Vec::new());
     }
+
+    // The Service `kubernetes`, and the records that reserve its address.
     let has_feature = replica.is_active(Feature::UpstreamObjects);
     if let Some(address) = system_objects::api_address(&cluster.service_cidr) {
         let (namespace, name) = well_known::API_SERVICE;
@@ -202,15 +223,19 @@ pub async fn cluster_objects(
             let held = addresses::ip_address(&metadata(&ip, None), &metadata(name, Some(namespace)));
             want(key(addresses::IP_ADDRESSES, &ip), &held, Vec::new());
         }
+
         let service = system_objects::api_service(metadata(name, Some(namespace)), address);
         let taken = internal(&cluster.id, "serviceips", &address.to_string())
             .map(|key| (key, json!({"namespace": namespace, "name": name})));
         want(SERVICES.key(&cluster.id, namespace, name), &service, taken.into_iter().collect());
     }
-    for own in system_objects::cluster_objects().iter().filter(|own| has_feature || !own.needs_feature) {
-        let key = Key::new(&cluster.id, own.group, own.resource, own.namespace, own.name).ok();
-        want(key, &own.create(&metadata(own.name, Some(own.namespace))), Vec::new());
+
+    for object in system_objects::cluster_objects().iter().filter(|object| has_feature || !object.needs_feature) {
+        let key = Key::new(&cluster.id, object.group, object.resource, object.namespace, object.name).ok();
+        want(key, &object.create(&metadata(object.name, Some(object.namespace))), Vec::new());
     }
+
+    // The objects that list the addresses of the API.
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     for (resource, name, mut object) in crate::store::api_addresses::initial_objects(&view)? {
         let labels = object["metadata"]["labels"].take();
@@ -218,6 +243,7 @@ pub async fn cluster_objects(
         object["metadata"]["labels"] = labels;
         want(resource.key(&cluster.id, "default", &name), &object, Vec::new());
     }
+
     create_missing(replica, &wanted, Instant::now() + deadline).await
 }
 
@@ -228,18 +254,20 @@ pub async fn cluster_objects(
 pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Duration) -> Result<(), BootstrapError> {
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     let ids = stored_ids(&view)?;
+
     let mut result = Ok(());
     for id in ids {
         let view = replica.read(Consistency::Stale, deadline).await?;
         let mut namespaces = Vec::new();
         NAMESPACES.each(&view, &id, |namespace| namespaces.push(namespace.name().to_owned()))?;
-        // New namespaces copy it from this one.
+        // `kube-system` comes first, because new namespaces copy the CA from it.
         namespaces.sort_by_key(|name| name != "kube-system");
+
         for namespace in namespaces {
             let plan = |view: &View| plan_ca(view, &id, &namespace, serving_ca_pem);
             let until = Instant::now() + deadline;
             match plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await {
-                // One tenant must not keep the CA from the others.
+                // A tenant that is over its budget must not keep the other tenants from getting the CA.
                 Err(error @ BootstrapError::Propose(ProposeError::OverBudget(_))) => result = Err(error),
                 Err(error) => return Err(error),
                 Ok(_) => {}
@@ -256,30 +284,33 @@ fn plan_ca(view: &View, cluster: &str, namespace: &str, pem: &str) -> Result<Wri
     if map.text(&["data", "ca.crt"]) == pem {
         return Ok(WritePlan::Unchanged(()));
     }
+
     field::set(&mut map.value, &["data", "ca.crt"], pem);
     Ok(WritePlan::commit(vec![Compare::at(&map.key, map.revision)], vec![put_back(&map).into()], ()))
 }
 
 /// An object that has to exist, and the records that are created together with it.
-struct Wanted {
+struct WantedObject {
     key: Key,
     op: Op,
     records: Vec<(Key, Value)>,
 }
 
-/// Creates what is missing of `wanted`, in one transaction.
-async fn create_missing(replica: &Replica, wanted: &[Wanted], until: Instant) -> Result<(), BootstrapError> {
-    let plan = |view: &View| plan(view, wanted);
+/// Creates those objects of `wanted` that do not exist yet, in one transaction.
+async fn create_missing(replica: &Replica, wanted: &[WantedObject], until: Instant) -> Result<(), BootstrapError> {
+    let plan = |view: &View| plan_missing(view, wanted);
     plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await.map(drop)
 }
 
-fn plan(view: &View, wanted: &[Wanted]) -> Result<WritePlan<()>, BootstrapError> {
+fn plan_missing(view: &View, wanted: &[WantedObject]) -> Result<WritePlan<()>, BootstrapError> {
     let mut compares = Vec::new();
     let mut ops = Vec::new();
-    for Wanted { key, op, records } in wanted {
+
+    for WantedObject { key, op, records } in wanted {
         if view.get(key)?.is_some() {
             continue;
         }
+
         compares.push(Compare::absent(key));
         ops.push(op.clone());
         for (key, record) in records {
@@ -289,5 +320,6 @@ fn plan(view: &View, wanted: &[Wanted]) -> Result<WritePlan<()>, BootstrapError>
             }
         }
     }
+
     Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(compares, ops, ()) })
 }

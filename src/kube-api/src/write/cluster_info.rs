@@ -1,5 +1,6 @@
-//! `kube-public/cluster-info`: the address and the CA of a cluster, as a kubeconfig without a user. It is signed with each
-//! bootstrap token, so that a new node which has only a token can trust it.
+//! Builds the ConfigMap `kube-public/cluster-info`, which holds the address and the CA of a cluster as a kubeconfig
+//! without a user. The kubeconfig is signed with each bootstrap token, so that a new node which has only a token can
+//! trust it.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -17,19 +18,19 @@ use crate::write::Writer;
 
 /// Where `quiltd proxy` listens on each node.
 pub(crate) const PROXY: &str = "127.0.0.1:7445";
-/// The key of a signature, before the id of its token.
+/// The prefix of a signature's key in the ConfigMap. The id of the token follows it.
 const SIGNATURE: &str = "jws-kubeconfig-";
 const KUBECONFIG: [&str; 2] = ["data", "kubeconfig"];
 
-/// The line with the URL of `cluster` at `address`.
-fn server(cluster: &str, address: &str) -> String {
+/// Returns the `server:` line of a kubeconfig for `cluster` at `address`.
+fn server_line(cluster: &str, address: &str) -> String {
     let path = if cluster == ClusterId::built_in().as_str() { String::new() } else { format!("/clusters/{cluster}") };
     format!("    server: https://{address}{path}\n")
 }
 
 pub(crate) fn kubeconfig(cluster: &str, address: &str, ca_pem: &str) -> String {
     let ca = STANDARD.encode(ca_pem);
-    let server = server(cluster, address);
+    let server = server_line(cluster, address);
     format!(
         "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    certificate-authority-data: {ca}\n{server}"
     )
@@ -45,9 +46,10 @@ pub(crate) fn renew(
     tokens: &[StoredToken],
     now: Timestamp,
 ) {
-    if field::text(map, &KUBECONFIG).is_none_or(|text| text.contains(&server(cluster, PROXY))) {
+    if field::text(map, &KUBECONFIG).is_none_or(|text| text.contains(&server_line(cluster, PROXY))) {
         field::set(map, &KUBECONFIG, kubeconfig(cluster, address, ca_pem));
     }
+
     let content = field::text_or_empty(map, &KUBECONFIG).to_owned();
     let Some(data) = field::ensure_map(map, &["data"]) else { return };
     data.retain(|key, _| !key.starts_with(SIGNATURE));
@@ -60,7 +62,8 @@ pub(crate) fn is_signed(map: &Value) -> bool {
     field::map(map, &["data"]).is_some_and(|data| data.keys().any(|key| key.starts_with(SIGNATURE)))
 }
 
-/// A JSON Web Signature without its content. kubeadm compares the text, so the header has to be exactly this.
+/// Returns a detached JSON Web Signature of `content`. kubeadm compares it as text, so the header has to be exactly
+/// this.
 fn signature(id: &str, secret: &str, content: &str) -> String {
     let header = URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"HS256","kid":"{id}"}}"#));
     let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(content));
@@ -68,19 +71,24 @@ fn signature(id: &str, secret: &str, content: &str) -> String {
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(tag))
 }
 
-/// The bootstrap tokens of a cluster, expired ones included. No other Secret is decrypted.
+/// Reads the bootstrap tokens of a cluster, including expired ones. No other Secret is decrypted.
 pub(crate) fn tokens(writer: &Writer, view: &View, cluster: &str) -> Result<Vec<StoredToken>, Problem> {
     let mut found = Vec::new();
     let Ok(prefix) = KeyPrefix::namespace(cluster, SECRETS.group, SECRETS.resource, NAMESPACE) else {
         return Ok(found);
     };
+
     let mut after = SECRETS.key(cluster, NAMESPACE, NAME_PREFIX);
     loop {
         let page = view.scan(&prefix, after.as_ref(), PAGE)?;
         for (key, record) in &page.records {
             let Some(id) = key.parts().name.strip_prefix(NAME_PREFIX) else { return Ok(found) };
-            found.extend(StoredToken::read(id, &records::parse(&writer.store.root_key, SECRETS.kind(), record)?));
+            let secret = records::parse(&writer.store.root_key, SECRETS.kind(), record)?;
+            if let Some(token) = StoredToken::read(id, &secret) {
+                found.push(token);
+            }
         }
+
         match page.records.last() {
             Some((key, _)) if page.more => after = Some(key.clone()),
             _ => return Ok(found),

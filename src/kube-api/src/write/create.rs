@@ -1,4 +1,4 @@
-//! Plans a new object.
+//! Plans the creation of an object: generates its name and uid, checks its namespace, and passes it to admission.
 
 use std::sync::Arc;
 
@@ -19,11 +19,10 @@ use crate::store::commit::WritePlan;
 use crate::write::admission::{self, Part};
 use crate::write::{ObjectWrite, metadata, object_key};
 
-/// Names that are tried for one `generateName`.
+/// The most names that are tried for one `generateName`.
 const GENERATED_NAMES_MAX: u8 = 8;
 
-/// Plans a new object. Server-side apply uses it too, where the object does not exist yet. `uid` is for callers that have to
-/// know it before the object exists.
+/// Plans the creation of an object. A caller that must know the object's uid in advance can choose it with `uid`.
 ///
 /// # Errors
 /// The object is not admitted, or exists.
@@ -39,9 +38,18 @@ pub fn plan(
         field::set(&mut object, &["metadata", "name"], name);
     }
     let name = field::text_or_empty(&object, &["metadata", "name"]).to_owned();
-    let namespace = write.kind.is_namespaced().then(|| check_namespace(write, view, &name)).transpose()?;
-    // Validation says better what is wrong with a name that cannot be in a key.
-    let key = write.key(&name).or_else(|problem| admission::create(write.kind, &mut object).and(Err(problem)))?;
+
+    let namespace_guard = if write.kind.is_namespaced() { Some(check_namespace(write, view, &name)?) } else { None };
+    let key = match write.key(&name) {
+        Ok(key) => key,
+        Err(problem) => {
+            // Validation has a better message for a name that cannot be part of a key.
+            admission::create(write.kind, &mut object)?;
+            return Err(problem);
+        }
+    };
+
+    // A new APIService with a Service replaces the control plane's placeholder of the same name.
     let parts = key.parts();
     if (parts.group, parts.resource) == served::API_SERVICES
         && field::get(&object, &["spec", "service"]).is_some()
@@ -51,12 +59,14 @@ pub fn plan(
         let old = crate::store::parse(&key, &record)?.value;
         return admission::plan(write, view, Part::Main, &key, Some((&old, &record)), object);
     }
+
     let uid = uid.map_or_else(|| write.attempts.uid(&key), str::to_owned);
     metadata::set_identity(&mut object, &uid, &write.attempts.now().rfc3339());
-    Ok(admission::plan(write, view, Part::Main, &key, None, object)?.with_compares(namespace.into_iter().collect()))
+    let plan = admission::plan(write, view, Part::Main, &key, None, object)?;
+    Ok(plan.with_compares(namespace_guard.into_iter().collect()))
 }
 
-/// Plans the object that an update or an apply has not found.
+/// Plans the creation of an object that an update or an apply has not found.
 pub(crate) fn plan_in_place(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -65,28 +75,35 @@ pub(crate) fn plan_in_place(
     if !field::text_or_empty(&object, &["metadata", "uid"]).is_empty() {
         return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
     }
+
     // The request is authorized as an update or a patch, which is not enough for a new object.
     let creation = Attributes::object("create", write.kind, write.namespace, write.name);
     let grant = authz::check(&write.writer.authorizer, view, write.cluster, write.identity, &creation)?;
+
     let namespace = write.kind.is_namespaced().then(|| write.namespace.into());
     field::set_or_remove(&mut object, &["metadata", "namespace"], namespace);
     Ok(plan(write, view, &object, None)?.with_compares(grant.compares))
 }
 
-/// A name that begins with `prefix` and is free in `view`.
+/// Returns a name that begins with `prefix` and is not in use in `view`.
 fn generate_name(write: &ObjectWrite<'_>, view: &View, prefix: &str) -> Result<String, Problem> {
     let mut name = String::new();
     for taken in 0..GENERATED_NAMES_MAX {
         name = write.attempts.generate_name(prefix, taken);
-        if write.key(&name).ok().map(|key| view.revision_of(&key)).transpose()?.flatten().is_none() {
+        let is_taken = match write.key(&name) {
+            Ok(key) => view.revision_of(&key)?.is_some(),
+            Err(_) => false,
+        };
+        if !is_taken {
             return Ok(name);
         }
     }
+
     Err(Status::generate_name_conflict(write.kind.into(), &name).into())
 }
 
-/// The part of a stored Namespace that decides whether it takes new objects. Every creation reads it, and parsing all of
-/// the object takes several times as long.
+/// The part of a stored Namespace that decides whether it takes new objects. Every creation reads it, and parsing all
+/// of the object takes several times as long.
 #[derive(Deserialize)]
 struct NamespaceState {
     metadata: NamespaceMetadata,
@@ -105,13 +122,14 @@ struct NamespaceStatus {
     phase: Option<String>,
 }
 
-/// Refuses a new object where its namespace does not exist or is being deleted. The transaction requires that neither
-/// changes before it commits.
+/// Refuses a new object if its namespace does not exist or is being deleted. Returns the compare that the namespace is
+/// unchanged at the commit.
 fn check_namespace(write: &ObjectWrite<'_>, view: &View, name: &str) -> Result<Compare, Problem> {
     let kind = namespaces();
     let namespace = write.namespace;
     let key = object_key(&write.cluster.id, kind, "", namespace)?;
     let record = view.get_cached(&key)?.ok_or_else(|| Problem::not_found(kind, namespace))?;
+
     let state: NamespaceState = serde_json::from_slice(&record.value)
         .map_err(|error| Problem::internal(&format!("the stored namespace {namespace} is corrupt: {error}")))?;
     if state.metadata.deletion_timestamp.is_some() || state.status.phase.as_deref() == Some("Terminating") {
@@ -123,6 +141,7 @@ fn check_namespace(write: &ObjectWrite<'_>, view: &View, name: &str) -> Result<C
             "metadata.namespace",
         ));
     }
+
     Ok(Compare::at(&key, Revision::new(record.mod_revision)))
 }
 

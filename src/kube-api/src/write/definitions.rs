@@ -1,7 +1,8 @@
-//! Definitions of custom resources in a manifest or a restore.
+//! Establishes the CustomResourceDefinitions that are part of a manifest or a restore.
 //!
-//! A controller establishes new definitions, but only after they are committed. For objects of the new kind to be in the
-//! same transaction, its plan establishes its definitions itself, as far as their names are free.
+//! Normally a controller sets a definition's condition `Established`, but only after the definition is committed. So
+//! that objects of the new kind can be in the same transaction, its plan establishes the definition itself, provided
+//! that no other definition uses its names.
 
 use std::collections::BTreeSet;
 
@@ -29,28 +30,33 @@ pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Val
     if is_decided || is_own_group || !has_valid_webhook {
         return Ok(false);
     }
-    let own = field::text_or_empty(definition, &["metadata", "name"]);
-    let wanted = Names::of(field::get(definition, &["spec", "names"]));
+
+    let own_name = field::text_or_empty(definition, &["metadata", "name"]);
+    let wanted = Names::from_json(field::get(definition, &["spec", "names"]));
     let prefix =
         KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|error| Problem::internal(&error.to_string()))?;
     for (key, _) in view.revisions(&prefix)? {
         let name = key.parts().name;
-        if name == own || name.split_once('.').is_none_or(|(_, of)| of != group) {
+        // The name of a definition is `plural.group`.
+        if name == own_name || name.split_once('.').is_none_or(|(_, other_group)| other_group != group) {
             continue;
         }
+
         let Some(record) = view.get(&key)? else { continue };
-        let other: Outline = serde_json::from_slice(&record.value).unwrap_or_default();
-        if wanted.overlap(&Names::of(field::get(&other.status, &["acceptedNames"]))) {
+        let other: DefinitionStatus = serde_json::from_slice(&record.value).unwrap_or_default();
+        let taken = Names::from_json(field::get(&other.status, &["acceptedNames"]));
+        if wanted.overlap(&taken) {
             return Ok(false);
         }
     }
+
     establish::establish(definition, &store.now());
     Ok(true)
 }
 
-/// A definition without its schemas, which are skipped and not parsed into values.
+/// The status of a stored definition. Its schemas are skipped without being parsed into values.
 #[derive(Default, Deserialize)]
-struct Outline {
+struct DefinitionStatus {
     #[serde(default)]
     status: Value,
 }
@@ -63,12 +69,13 @@ struct Names<'a> {
 }
 
 impl<'a> Names<'a> {
-    fn of(names: Option<&'a Value>) -> Self {
+    fn from_json(names: Option<&'a Value>) -> Self {
         let Some(names) = names else { return Self::default() };
         let texts = |fields: [&str; 2]| {
             let texts = fields.into_iter().filter_map(|field| field::text(names, &[field]));
             texts.filter(|text| !text.is_empty()).collect::<BTreeSet<_>>()
         };
+
         let mut resources = texts(["plural", "singular"]);
         resources.extend(field::items(names, &["shortNames"]).iter().filter_map(Value::as_str));
         Self { resources, kinds: texts(["kind", "listKind"]) }

@@ -1,6 +1,6 @@
-//! `DeleteOptions`: preconditions, grace period and propagation of a deletion.
+//! [`DeleteOptions`]: the preconditions, grace period and propagation policy of a deletion.
 //!
-//! They come in the body or as query parameters, and the body wins, as in upstream. Upstream ignores all query
+//! The options come in the body or as query parameters, and the body wins, as in upstream. Upstream ignores all query
 //! parameters once there is a body, even `dryRun`; here they still apply where the body does not set the same option.
 
 use quilt_values::field;
@@ -11,15 +11,16 @@ use serde_json::{Value, json};
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, Query};
 
-/// What happens to the objects that the deleted one owns.
+/// What happens to the *dependents* of a deleted object: the objects that name it as their owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Propagation {
     /// Not specified: the object's finalizers decide, or else its kind.
     Unset,
-    /// They are deleted after it.
+    /// The dependents are deleted after their owner.
     Background,
-    /// They are deleted before it.
+    /// The dependents are deleted before their owner.
     Foreground,
+    /// The dependents stay, and lose their owner reference.
     Orphan,
 }
 
@@ -38,6 +39,7 @@ impl DeleteOptions {
     /// Reads a `DeleteOptions` document; null means no options.
     pub fn from_document(document: &Value) -> Result<Self, Problem> {
         let mut errors = Vec::new();
+
         let policy = field::text(document, &["propagationPolicy"]);
         let orphans = field::get(document, &["orphanDependents"]).and_then(Value::as_bool);
         if let (Some(policy), Some(_)) = (policy, orphans) {
@@ -55,14 +57,17 @@ impl DeleteOptions {
                 Propagation::Unset
             }
         };
+
         let dry_run = field::items(document, &["dryRun"]);
         if dry_run.iter().any(|value| value != "All") {
             errors.push(FieldError::not_supported(&Path::new("dryRun"), &json!(dry_run), &["All"]));
         }
+
         if !errors.is_empty() {
             let options = Resource { group: "meta.k8s.io", plural: "deleteoptions", kind: "DeleteOptions" };
             return Err(Status::invalid(options, "", &errors).into());
         }
+
         let precondition = |field: &str| {
             field::text(document, &["preconditions", field]).filter(|text| !text.is_empty()).map(str::to_owned)
         };
@@ -76,7 +81,8 @@ impl DeleteOptions {
         })
     }
 
-    /// Deletes the object with this uid, and its dependents after it, with the grace period from its own spec.
+    /// Returns the options that delete the object with this uid, with the grace period from its own spec, and its
+    /// dependents after it.
     pub fn background(uid: &str) -> Self {
         Self {
             grace_seconds: None,
@@ -87,7 +93,7 @@ impl DeleteOptions {
         }
     }
 
-    /// Deletes a Pod that has ended: there is nothing left to wait for.
+    /// Returns the options that delete a Pod that has ended. It needs no grace period.
     pub fn ended(uid: &str) -> Self {
         Self { grace_seconds: Some(0), propagation: Propagation::Unset, ..Self::background(uid) }
     }
@@ -97,7 +103,8 @@ impl DeleteOptions {
     }
 }
 
-/// Adds the options of the query that the document does not set.
+/// Copies into a `DeleteOptions` document those options of the query that it does not set. `preconditions` names the
+/// query parameters that count as preconditions.
 pub(crate) fn add_query(document: &mut Value, query: &Query, preconditions: &[&str]) -> Result<(), Problem> {
     let absent = |document: &Value, path: &[&str]| field::get(document, path).is_none();
     if absent(document, &["gracePeriodSeconds"])
@@ -105,6 +112,7 @@ pub(crate) fn add_query(document: &mut Value, query: &Query, preconditions: &[&s
     {
         field::set(document, &["gracePeriodSeconds"], seconds);
     }
+
     if absent(document, &["propagationPolicy"]) && absent(document, &["orphanDependents"]) {
         if let Some(policy) = query.get("propagationPolicy") {
             field::set(document, &["propagationPolicy"], policy);
@@ -113,6 +121,7 @@ pub(crate) fn add_query(document: &mut Value, query: &Query, preconditions: &[&s
             field::set(document, &["orphanDependents"], query.flag("orphanDependents")?);
         }
     }
+
     for &field in preconditions {
         if absent(document, &["preconditions", field])
             && let Some(text) = query.get(field)
@@ -120,6 +129,7 @@ pub(crate) fn add_query(document: &mut Value, query: &Query, preconditions: &[&s
             field::set(document, &["preconditions", field], text);
         }
     }
+
     let dry_run: Vec<Value> = query.all("dryRun").filter(|value| !value.is_empty()).map(Value::from).collect();
     if !dry_run.is_empty() {
         let sent = field::items(document, &["dryRun"]).to_vec();
@@ -157,6 +167,7 @@ mod tests {
             resource_version: Some(version.into()),
             ..NONE
         };
+
         let cases = [
             ("", Value::Null, NONE),
             ("unknown=1", json!({}), NONE),
@@ -179,6 +190,7 @@ mod tests {
             ("uid=u&resourceVersion=7", json!({}), limited("u", "7")),
             ("uid=u&resourceVersion=7", json!({"preconditions": {"uid": "v"}}), limited("v", "7")),
         ];
+
         for (query, body, expected) in cases {
             assert_eq!(options(query, body.clone()), Ok(expected), "{query} {body}");
         }
@@ -212,6 +224,7 @@ mod tests {
                 "query parameter gracePeriodSeconds is \"soon\", expected an integer",
             ),
         ];
+
         for (query, body, expected) in cases {
             assert_eq!(options(query, body.clone()), Err(expected.to_owned()), "{query} {body}");
         }

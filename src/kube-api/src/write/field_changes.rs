@@ -1,8 +1,10 @@
-//! The changes of an update, field by field, as people read them.
+//! Compares two versions of an object, and lists the changed fields in a form for people to read. Secret values are
+//! masked, and long values are cut.
 //!
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
 //!
-//! A comparison ends early if its request has to stop. The caller learns that from its next charge of the allowance.
+//! The work is charged to the request's *allowance*, its budget of time and memory. When that runs out, the comparison
+//! ends early without an error, and the caller's next charge fails.
 
 mod lines;
 
@@ -19,36 +21,39 @@ use crate::store::records;
 /// Shown instead of a secret value.
 pub const MASK: &str = "***";
 
-/// Longer texts are cut.
+/// The most characters that are shown of one value or path.
 const CHARACTERS_MAX: usize = 1_000;
-/// Of a longer text or list without keys, only the changed lines or items are shown, and only so many of them.
+/// A string, or a list without keys, is shown whole up to this size. Beyond it, only the changed lines or items are
+/// shown.
 const WHOLE_BYTES_MAX: usize = 200;
+/// The most changed lines or items that are shown for one string or list.
 const PLACES_MAX: usize = 100;
-/// Longer lists are compared without keys: finding the items of two lists takes time for each pair of them.
+/// Longer lists are compared by position, because matching items by their keys takes quadratic time.
 const ITEMS_MAX: usize = 500;
 /// A text with more lines is compared as one line.
 const LINES_MAX: usize = 100_000;
 /// The changes of one object beyond this number, or beyond this much memory, are only counted.
 const CHANGES_MAX: usize = 1_000;
 const CHANGES_BYTES_MAX: usize = 1 << 20;
-/// After this much work on the lists of one object, further lists are shown as a whole. Each level of nested lists repeats the
-/// work for all that is below it. Work is counted in bytes that could be parsed in the same time.
+/// The most work that is spent on the lists of one object; further lists are shown as a whole. It needs a limit because
+/// each level of nested lists repeats the work for everything below it. The unit is the time to parse one byte.
 const LIST_WORK_MAX: usize = 8 << 20;
 
 /// Metadata that the control plane writes with each change.
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
 
-/// What identifies the items of a list, in the order in which it is tried. All items need the first key of a set.
+/// The sets of keys that can identify the items of a list, in the order in which they are tried. A set fits only if
+/// every item has its first key.
 const IDENTITIES: [&[&str]; 6] =
     [&["name"], &["mountPath"], &["port", "protocol"], &["containerPort", "protocol"], &["key"], &["type"]];
 
-/// The changes between two versions of an object. `sent` is what the manifest says.
+/// Returns the changes between two versions of an object. `sent` is the object as the manifest has it.
 pub fn changes(kind: &Kind, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
     compare(&records::sensitive(kind), kind.subresource("status").is_none(), old, new, sent).changes
 }
 
-/// All changes between two stored versions of an object.
+/// Returns all changes between two stored versions of an object.
 pub fn between(kind: &Kind, old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
     between_masking(&records::sensitive(kind), old, new, with_status).changes
 }
@@ -57,16 +62,17 @@ pub fn between(kind: &Kind, old: &Value, new: &Value, with_status: bool) -> Vec<
 #[derive(Default)]
 pub(crate) struct Comparison {
     pub(crate) changes: Vec<FieldChange>,
-    /// About the memory that the changes take.
+    /// The approximate memory that the changes take.
     pub(crate) bytes: usize,
-    /// See [`LIST_WORK_MAX`].
+    /// The work spent on lists, in the unit of [`LIST_WORK_MAX`].
     pub(crate) list_work: usize,
 }
 
-/// As [`between`], where only the sensitive fields of the kind are known.
+/// Compares like [`between`], for a caller that has no [`Kind`] but knows the names of its sensitive fields.
 pub(crate) fn between_masking(sensitive: &[&str], old: &Value, new: &Value, with_status: bool) -> Comparison {
     let mut found = compare(sensitive, with_status, old, new, new);
-    // It repeats the other changes.
+
+    // The annotation of `kubectl apply` only repeats the other changes.
     let last_applied = format!("metadata.annotations{}", step(LAST_APPLIED));
     found.changes.retain(|change| change.path != last_applied);
     found
@@ -78,19 +84,20 @@ pub(crate) fn mark_omission(remark: &str) -> FieldChange {
 }
 
 fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent: &Value) -> Comparison {
-    let mut walk = Walk::default();
+    let mut walk = DiffWalk::default();
     for field in keys(Some(old), Some(new)) {
         if matches!(field, "apiVersion" | "kind") || (field == "status" && !with_status) {
             continue;
         }
+
         walk.is_masked = sensitive.contains(&field);
-        // Texts of a Secret are stored under another name than the one in the manifest.
+        // A Secret's `stringData` is stored as `data`, so the manifest cannot show which stored keys it has set.
         let sent = if walk.is_masked { new } else { sent };
         let members = Versions { old: old.get(field), new: new.get(field), sent: sent.get(field) };
         if field == "metadata" {
-            walk.metadata(members, !sensitive.is_empty());
+            walk.visit_metadata(members, !sensitive.is_empty());
         } else {
-            walk.below(&format!(".{field}"), members);
+            walk.visit_child(&format!(".{field}"), members);
         }
     }
 
@@ -100,7 +107,7 @@ fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent
     walk.found
 }
 
-/// The value at one place. Null counts as absent.
+/// The value at one path in the old object, the new object and the manifest. Null counts as absent.
 #[derive(Clone, Copy)]
 struct Versions<'a> {
     old: Option<&'a Value>,
@@ -115,31 +122,35 @@ impl<'a> Versions<'a> {
     }
 }
 
+/// A depth-first walk over two versions of an object, which collects their differences.
 #[derive(Default)]
-struct Walk {
+struct DiffWalk {
+    /// The path of the value that is being visited.
     path: String,
+    /// Whether that value is secret.
     is_masked: bool,
     found: Comparison,
+    /// The number of changes that were only counted.
     omitted: usize,
 }
 
-impl Walk {
-    fn metadata(&mut self, versions: Versions<'_>, has_secrets: bool) {
+impl DiffWalk {
+    fn visit_metadata(&mut self, versions: Versions<'_>, has_secrets: bool) {
         for field in keys(versions.old, versions.new).filter(|field| !OWN_METADATA.contains(field)) {
             let members = versions.member(field);
             if field != "annotations" {
-                self.below(&format!(".metadata.{field}"), members);
+                self.visit_child(&format!(".metadata.{field}"), members);
                 continue;
             }
             for name in keys(members.old, members.new).filter(|name| *name != UPDATED_AT) {
                 self.is_masked = has_secrets && name == LAST_APPLIED;
-                self.below(&format!(".metadata.annotations{}", step(name)), members.member(name));
+                self.visit_child(&format!(".metadata.annotations{}", step(name)), members.member(name));
             }
             self.is_masked = false;
         }
     }
 
-    fn below(&mut self, step: &str, versions: Versions<'_>) {
+    fn visit_child(&mut self, step: &str, versions: Versions<'_>) {
         let length = self.path.len();
         self.path.push_str(step);
         self.visit(versions);
@@ -151,43 +162,48 @@ impl Walk {
             return;
         }
 
-        match (known(versions.old), known(versions.new)) {
+        match (non_null(versions.old), non_null(versions.new)) {
             (None, None) => {}
             (Some(old), Some(new)) if old == new => {}
-            // That comparison may have read most of the object.
+            // The test for equality above may have read most of the object, so the allowance is checked again.
             (Some(Value::Object(_) | Value::Array(_)), _) if allowance::charge().is_err() => {}
             (Some(Value::Object(_)), Some(Value::Object(_))) => {
                 for key in keys(versions.old, versions.new) {
-                    self.below(&step(key), versions.member(key));
+                    self.visit_child(&step(key), versions.member(key));
                 }
             }
             (Some(Value::Array(old)), Some(Value::Array(new))) => {
                 let sent = versions.sent.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-                self.items(old, new, sent, versions);
+                self.visit_items(old, new, sent, versions);
             }
             (Some(Value::String(old)), Some(Value::String(new))) if self.is_long(old.len().max(new.len())) => {
-                self.lines(old, new);
+                self.visit_lines(old, new);
             }
-            // Nobody asked for a new value that is not in the manifest.
-            (None, Some(_)) if known(versions.sent).is_none() => {}
-            _ => self.note(versions),
+            // A new value that is not in the manifest is a default, or was allocated.
+            (None, Some(_)) if non_null(versions.sent).is_none() => {}
+            _ => self.record_change(versions),
         }
     }
 
-    fn items(&mut self, old: &[Value], new: &[Value], sent: &[Value], versions: Versions<'_>) {
+    /// Compares two lists. Their items are matched by their keys if possible, and otherwise by position.
+    fn visit_items(&mut self, old: &[Value], new: &[Value], sent: &[Value], versions: Versions<'_>) {
         let is_short = [old, new, sent].into_iter().all(|list| list.len() <= ITEMS_MAX);
-        let identity = is_short.then(|| find_identity(&[old, new])).flatten();
-        let Some(identity) = identity.filter(|keys| self.afford_work(estimate_matching(keys, [old, new, sent]))) else {
-            return self.items_without_keys(old, new, versions);
-        };
+        let identity = if is_short { find_identity(&[old, new]) } else { None };
+        let Some(identity) = identity else { return self.visit_items_by_position(old, new, versions) };
+        let can_afford = self.try_spend_work(estimate_matching(identity, [old, new, sent]));
+        if !can_afford {
+            return self.visit_items_by_position(old, new, versions);
+        }
+
         let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
         // The order matters in many lists, such as those of init containers and of variables.
         if !new.iter().filter_map(|item| in_list(old, item)).is_sorted() {
             let order = |list: &[Value]| cut(&list.iter().map(|item| label(identity, item)).collect());
             let old = order(old);
             let new = order(new);
-            self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
+            self.record_change(Versions { old: Some(&old), new: Some(&new), sent: None });
         }
+
         let removed = old.iter().filter(|item| in_list(new, item).is_none());
         for item in new.iter().chain(removed) {
             let find = |list: &'_ [Value]| in_list(list, item);
@@ -196,12 +212,12 @@ impl Walk {
                 new: find(new).and_then(|at| new.get(at)),
                 sent: find(sent).and_then(|at| sent.get(at)),
             };
-            self.below(&format!("[{}]", label(identity, item)), members);
+            self.visit_child(&format!("[{}]", label(identity, item)), members);
         }
     }
 
-    /// Counts work on a list, unless it is more than is left.
-    const fn afford_work(&mut self, work: usize) -> bool {
+    /// Counts `work` against [`LIST_WORK_MAX`]. Returns false, and counts nothing, if it does not fit.
+    const fn try_spend_work(&mut self, work: usize) -> bool {
         let is_left = self.found.list_work + work <= LIST_WORK_MAX;
         if is_left {
             self.found.list_work += work;
@@ -209,33 +225,38 @@ impl Walk {
         is_left
     }
 
-    /// The places of a change would tell something about a secret value.
+    /// Whether only the changed parts of a value are shown. Never for a secret value: the positions of its changes
+    /// would reveal something about it.
     const fn is_long(&self, bytes: usize) -> bool {
         bytes > WHOLE_BYTES_MAX && !self.is_masked
     }
 
-    fn items_without_keys(&mut self, old: &[Value], new: &[Value], versions: Versions<'_>) {
-        if !self.afford_work(old.iter().chain(new).map(field::size).sum()) {
-            return self.note(versions);
+    fn visit_items_by_position(&mut self, old: &[Value], new: &[Value], versions: Versions<'_>) {
+        let can_afford = self.try_spend_work(old.iter().chain(new).map(field::size).sum());
+        if !can_afford {
+            return self.record_change(versions);
         }
 
         let texts = [old, new].map(|list| Vec::from_iter(list.iter().map(Value::to_string)));
         if !texts.iter().any(|texts| self.is_long(texts.iter().map(String::len).sum())) {
-            return self.note(versions);
+            return self.record_change(versions);
         }
+
         let places = lines::compare(&texts[0], &texts[1]);
         drop(texts);
 
         self.visit_places(&places, |walk, from, to| {
             let old = from.map(|at| &old[at]);
             let new = to.map(|at| &new[at]);
-            walk.below(&format!("[{}]", to.or(from).unwrap_or_default()), Versions { old, new, sent: new });
+            walk.visit_child(&format!("[{}]", to.or(from).unwrap_or_default()), Versions { old, new, sent: new });
         });
     }
 
-    fn lines(&mut self, old: &str, new: &str) {
+    /// Compares two long strings line by line.
+    fn visit_lines(&mut self, old: &str, new: &str) {
         let is_split = [old, new].iter().all(|text| text.split('\n').nth(LINES_MAX).is_none());
         let [old, new] = [old, new].map(|text| if is_split { text.split('\n').collect() } else { vec![text] });
+
         self.visit_places(&lines::compare(&old, &new), |walk, from, to| {
             let [from_text, to_text] = match (from.map(|at| old[at]), to.map(|at| new[at])) {
                 (Some(old), Some(new)) if walk.is_long(old.len().max(new.len())) => {
@@ -243,29 +264,37 @@ impl Walk {
                 }
                 (old, new) => [old, new].map(|line| line.map(Value::from)),
             };
+
             let length = walk.path.len();
             if old.len().max(new.len()) > 1 {
                 walk.path.push_str(&format!(" line {}", to.or(from).unwrap_or_default() + 1));
             }
-            walk.note(Versions { old: from_text.as_ref(), new: to_text.as_ref(), sent: None });
+            walk.record_change(Versions { old: from_text.as_ref(), new: to_text.as_ref(), sent: None });
             walk.path.truncate(length);
         });
     }
 
+    /// Calls `each` with the old and the new index of the first [`PLACES_MAX`] differences, and counts the rest.
     fn visit_places(
         &mut self,
         places: &[(Option<usize>, Option<usize>)],
         mut each: impl FnMut(&mut Self, Option<usize>, Option<usize>),
     ) {
-        places.iter().take(PLACES_MAX).for_each(|(from, to)| each(self, *from, *to));
-        if let rest @ 1.. = places.len().saturating_sub(PLACES_MAX) {
+        for (from, to) in places.iter().take(PLACES_MAX) {
+            each(self, *from, *to);
+        }
+
+        let rest = places.len().saturating_sub(PLACES_MAX);
+        if rest > 0 {
             let old = Value::from("…");
             let new = Value::from(format!("… ({rest} more changes)"));
-            self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
+            self.record_change(Versions { old: Some(&old), new: Some(&new), sent: None });
         }
     }
 
-    fn note(&mut self, Versions { old, new, sent }: Versions<'_>) {
+    /// Adds a change at the current path, or only counts it if there are too many.
+    fn record_change(&mut self, versions: Versions<'_>) {
+        let Versions { old, new, sent } = versions;
         if self.found.changes.len() >= CHANGES_MAX || self.found.bytes >= CHANGES_BYTES_MAX {
             self.omitted += 1;
             return;
@@ -273,13 +302,14 @@ impl Walk {
 
         // A new object or list is shown without the defaults that it gets.
         let is_nested = new.is_some_and(|new| new.is_object() || new.is_array());
-        let to = known(sent).filter(|_| is_nested).or(new);
-        let shown = |value: Option<&Value>| match known(value) {
+        let to = if is_nested { non_null(sent).or(new) } else { new };
+        let shown = |value: Option<&Value>| match non_null(value) {
             None => Value::Null,
             Some(_) if self.is_masked => MASK.into(),
             Some(value) => cut(value),
         };
-        // Each change repeats the keys above it.
+
+        // The path is cut too, because every change below a long key repeats that key.
         let path = self.path.trim_start_matches('.');
         let path = path[..path.floor_char_boundary(CHARACTERS_MAX)].to_owned();
         let change = FieldChange { path, from: shown(old), to: shown(to) };
@@ -292,7 +322,7 @@ impl Walk {
 
 /// Returns the work of comparing the `keys` of each item with those of all items of another list.
 fn estimate_matching(keys: &[&str], lists: [&[Value]; 3]) -> usize {
-    /// Comparing so many bytes takes about as long as parsing one.
+    /// Comparing this many bytes takes about as long as parsing one.
     const BYTES_PER_WORK: usize = 8;
 
     let longest = lists.iter().map(|list| list.len()).max().unwrap_or_default();
@@ -300,23 +330,23 @@ fn estimate_matching(keys: &[&str], lists: [&[Value]; 3]) -> usize {
     longest * values.map(|value| 1 + field::size(value) / BYTES_PER_WORK).sum::<usize>()
 }
 
-fn known(value: Option<&Value>) -> Option<&Value> {
+fn non_null(value: Option<&Value>) -> Option<&Value> {
     value.filter(|value| !value.is_null())
 }
 
-/// The keys of both objects, in order and each once.
+/// Returns the keys of both objects, sorted and without duplicates.
 fn keys<'a>(old: Option<&'a Value>, new: Option<&'a Value>) -> impl Iterator<Item = &'a str> + use<'a> {
-    let of = |value: Option<&'a Value>| value.and_then(Value::as_object).into_iter().flat_map(Map::keys);
-    let keys: std::collections::BTreeSet<&str> = of(old).chain(of(new)).map(String::as_str).collect();
+    let keys_in = |value: Option<&'a Value>| value.and_then(Value::as_object).into_iter().flat_map(Map::keys);
+    let keys: std::collections::BTreeSet<&str> = keys_in(old).chain(keys_in(new)).map(String::as_str).collect();
     keys.into_iter()
 }
 
-/// The part of a path that leads to a member.
+/// Returns the segment of a path that leads to the member `key`: `.key`, or `[key]` if it contains a dot or a slash.
 pub(crate) fn step(key: &str) -> String {
     if key.contains(['.', '/']) { format!("[{key}]") } else { format!(".{key}") }
 }
 
-/// The keys that distinguish the items in each of the lists.
+/// Returns the first set of keys that distinguishes the items within each of the lists.
 pub(crate) fn find_identity(lists: &[&[Value]]) -> Option<&'static [&'static str]> {
     IDENTITIES.into_iter().find(|keys| lists.iter().all(|items| identifies(keys, items)))
 }
@@ -325,10 +355,21 @@ pub(crate) fn find_identity(lists: &[&[Value]]) -> Option<&'static [&'static str
 fn identifies(keys: &[&str], items: &[Value]) -> bool {
     let Some(first) = keys.first() else { return false };
     let mut labels = std::collections::BTreeSet::new();
-    items.iter().all(|item| item.get(*first).is_some_and(|value| !value.is_null()) && labels.insert(label(keys, item)))
+    for item in items {
+        if non_null(item.get(*first)).is_none() {
+            return false;
+        }
+        let is_unique = labels.insert(label(keys, item));
+        if !is_unique {
+            return false;
+        }
+    }
+
+    true
 }
 
-/// Whether both items have the same identity. The manifest may omit a part that has a default.
+/// Whether both items have the same identity. Keys after the first may be missing, since a manifest can omit those with
+/// defaults.
 fn is_same(keys: &[&str], one: &Value, other: &Value) -> bool {
     keys.iter().all(|key| match (one.get(*key), other.get(*key)) {
         (Some(one), Some(other)) => one == other,
@@ -336,7 +377,7 @@ fn is_same(keys: &[&str], one: &Value, other: &Value) -> bool {
     })
 }
 
-/// The values of the `keys` of an item.
+/// Returns the name of an item in a path: the values of its `keys`, such as `80/TCP`.
 pub(crate) fn label(keys: &[&str], item: &Value) -> String {
     let values = keys.iter().filter_map(|key| item.get(*key));
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -356,8 +397,10 @@ fn cut(value: &Value) -> Value {
     }
 }
 
-/// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Whether `new` differs from `old` only by
-/// recording the same keys for `data`, which is not worth a write.
+/// Whether `new` differs from `old` only in that its `managedFields` list keys under `data` instead of `stringData`.
+///
+/// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Correcting that alone is not worth a
+/// write.
 pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
     let renamed = |secret: &Value| {
         let mut secret = secret.clone();
@@ -372,6 +415,7 @@ pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
         }
         secret
     };
+
     kind.group.is_empty() && kind.kind == "Secret" && renamed(old) == renamed(new)
 }
 
@@ -405,6 +449,7 @@ mod tests {
             "metadata": {"labels": {"x.y/z": "2"}},
             "spec": {"replicas": 3, "template": {"spec": {"containers": [{"name": "c", "image": "c:1"}, {"name": "a", "image": "a:2"}]}}},
         });
+
         let at = "spec.template.spec.containers";
         assert_eq!(
             shown("apps", "Deployment", &old, &new, &sent),
@@ -430,6 +475,7 @@ mod tests {
             {"port": 53, "protocol": "UDP", "nodePort": 30002},
         ]);
         let sent = json!({"spec": {"ports": [{"port": 80, "targetPort": 8080}, {"port": 53, "protocol": "UDP"}]}});
+
         assert_eq!(
             shown("", "Service", &old, &new, &sent),
             [
@@ -448,6 +494,7 @@ mod tests {
             json!({"metadata": {"annotations": {LAST_APPLIED: "secret2"}}, "data": {"a": "c2VjcmV0Mg==", "c": "bmV3"}});
         let sent = json!({"stringData": {"a": "secret2", "c": "new"}});
         let masked = json!(MASK);
+
         assert_eq!(
             shown("", "Secret", &old, &new, &sent),
             [
@@ -457,6 +504,7 @@ mod tests {
                 (format!("metadata.annotations[{LAST_APPLIED}]"), masked.clone(), masked),
             ]
         );
+
         let long = json!({"data": {"a": "ä".repeat(5_000)}});
         let changes = shown("", "ConfigMap", &json!({"data": {"a": "x"}}), &long, &long);
         assert_eq!(changes[0].2, format!("{}… (10000 bytes)", "ä".repeat(1_000)));
@@ -469,6 +517,7 @@ mod tests {
         lines[149] = "option 150 = off".into();
         lines.remove(9);
         let new = json!({"data": {"file": lines.join("\n"), "line": format!("{0}b{0}", "x".repeat(2_000))}});
+
         let part = |letter: &str| json!(format!("…{0}{letter}{0}…", "x".repeat(30)));
         let expected = [
             ("data.file line 10".into(), json!("option 10 = on"), Value::Null),
@@ -483,6 +532,7 @@ mod tests {
         let old = json!({"rules": rules});
         rules.push(rule("*"));
         let new = json!({"rules": rules});
+
         let expected = ("rules[40]".to_owned(), Value::Null, rule("*"));
         assert_eq!(shown("rbac.authorization.k8s.io", "ClusterRole", &old, &new, &new), [expected]);
     }

@@ -1,4 +1,5 @@
-//! Records in `metadata.managedFields` who owns the fields that a write changes.
+//! [`FieldManager`]: the name under which a write is recorded in `metadata.managedFields` as the owner of the fields
+//! that it changes.
 
 use quilt_objects::apply::{self, Writer};
 use quilt_objects::kinds::Kind;
@@ -9,11 +10,11 @@ use crate::write::admission::Part;
 #[derive(Clone, Copy, Debug)]
 pub struct FieldManager<'a> {
     pub name: &'a str,
-    /// The subresource through which it writes; empty for the object itself.
+    /// The subresource through which the manager writes; empty for the object itself.
     pub subresource: &'a str,
 }
 
-/// The control plane itself, and the Quilt API.
+/// The field manager of the control plane itself and of the Quilt API.
 pub const QUILT: FieldManager<'_> = FieldManager { name: "quilt", subresource: "" };
 
 impl<'a> FieldManager<'a> {
@@ -21,7 +22,7 @@ impl<'a> FieldManager<'a> {
         Writer { manager: self.name, subresource: self.subresource, now }
     }
 
-    /// Records it as the owner of what differs between `old` and `new`.
+    /// Records this manager in `new` as the owner of the fields that differ from `old`.
     pub(crate) fn track(self, kind: &Kind, part: Part, old: Option<&Value>, new: &mut Value, now: &str) {
         let subresource = match part {
             // An agent reports the status of its node together with labels and annotations.

@@ -1,5 +1,9 @@
-//! Plans of writes. The Kubernetes API, the Quilt API and the control plane itself each make an [`ObjectWrite`]: one
-//! object, and who writes it. [`create`], [`update`], [`apply`] and [`delete`] plan a transaction from it.
+//! Plans the transactions that change objects.
+//!
+//! The Kubernetes API, the Quilt API and the control plane itself each describe a change as an [`ObjectWrite`]: one
+//! object, and who writes it. [`create`], [`update`], [`apply`] and [`delete`] turn that into a *plan*: the operations
+//! of a transaction, and its *compares*, the preconditions under which it commits. If a compare fails, the write is
+//! planned again on the newer state; see [`Attempts`].
 
 pub mod admission;
 pub mod api_only;
@@ -48,17 +52,19 @@ use crate::write::admission::Part;
 use crate::write::field_manager::FieldManager;
 use crate::write::lifecycle::AllocationContext;
 
-/// What the writes of one replica share.
+/// The state that all writes of one replica share.
 pub struct Writer {
     pub store: Arc<Store>,
     pub authorizer: Authorizer,
-    /// Every namespace has it in the ConfigMap `kube-root-ca.crt`.
+    /// The CA of the API's certificate, which is published in each namespace as the ConfigMap `kube-root-ca.crt`.
     pub serving_ca: ServingCa,
     /// The address of this replica's API, for the Endpoints of the Service `kubernetes`.
     pub(crate) advertise: Option<SocketAddr>,
+    /// If set, reviews clients' writes in place of the cluster's own webhooks and policies.
     reviewer: Option<Arc<dyn Reviewer>>,
     pub(crate) outbound: Outbound,
     pub(crate) conversions: ConversionCache,
+    /// The compiled admission webhooks and policies of each cluster.
     configured: Indexes<Configured>,
     /// Requests that wait for admission webhooks, by cluster.
     in_review: Arc<Pool>,
@@ -90,11 +96,12 @@ impl Writer {
     }
 }
 
+/// One write of one object, with the identity that makes it.
 #[derive(Clone, Copy)]
 pub struct ObjectWrite<'a> {
     pub writer: &'a Writer,
     pub attempts: &'a Attempts,
-    /// Who writes; authorized already.
+    /// The author of the write, who has already been authorized.
     pub identity: &'a Identity,
     pub cluster: &'a Cluster,
     pub kind: &'a Kind,
@@ -108,7 +115,7 @@ pub struct ObjectWrite<'a> {
 }
 
 impl<'a> ObjectWrite<'a> {
-    /// A write of the control plane itself.
+    /// Describes a write that the control plane itself makes.
     pub fn own(
         attempts: &'a Attempts,
         cluster: &'a Cluster,
@@ -135,13 +142,14 @@ impl<'a> ObjectWrite<'a> {
         &self.writer.store
     }
 
-    /// What else allows the client to do this, as preconditions of the write; `None` if nothing does.
+    /// Authorizes the client for a further action. Returns the compares that keep the permission valid, or `None` if
+    /// the action is not allowed.
     pub(crate) fn also_allows(&self, view: &View, attributes: &Attributes) -> Result<Option<Vec<Compare>>, Problem> {
         let grant = authz::allows(&self.writer.authorizer, view, self.cluster, self.identity, attributes)?;
         Ok(grant.map(|grant| grant.compares))
     }
 
-    /// The key of object `name` in this write's namespace.
+    /// Returns the key of the object `name` in this write's namespace.
     pub fn key(&self, name: &str) -> Result<Key, Problem> {
         object_key(&self.cluster.id, self.kind, self.namespace, name)
     }
@@ -152,14 +160,14 @@ impl<'a> ObjectWrite<'a> {
         manager.track(self.kind, part, old, new, &self.attempts.now().rfc3339());
     }
 
-    /// What the kind's allocations are decided on.
+    /// Returns the context in which the object's addresses and ports are allocated.
     pub(crate) fn allocation<'v>(&'v self, view: &'v View) -> AllocationContext<'v> {
         let replica = &self.store().replica;
         AllocationContext { writer: self.writer, view, cluster: self.cluster, now_ms: replica.wall_ms() }
     }
 }
 
-/// Where an object is stored.
+/// Returns the key under which an object is stored.
 pub fn object_key(cluster: &str, kind: &Kind, namespace: &str, name: &str) -> Result<Key, Problem> {
     Key::new(cluster, &kind.storage_group, &kind.plural, namespace, name)
         .map_err(|error| Problem::bad_request(error.to_string()))

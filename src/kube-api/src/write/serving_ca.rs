@@ -1,4 +1,4 @@
-//! [`ServingCa`]: the CAs that clients verify replicas with.
+//! [`ServingCa`]: the CA certificates with which clients verify the replicas' serving certificates.
 
 use std::sync::Arc;
 

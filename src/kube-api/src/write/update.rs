@@ -1,4 +1,5 @@
-//! The one way in which every write changes an existing object: plan a new version from the stored one.
+//! Plans a change of an existing object: reads the stored version, derives the new one from it, checks the client's
+//! preconditions, and passes it to admission. Every update, patch and apply goes through here.
 
 use quilt_proto::{Key, Record};
 use quilt_raft::View;
@@ -23,7 +24,7 @@ pub fn plan(
     plan_stored(write, view, part, &key, view.get(&key)?, make)
 }
 
-/// As [`plan`], for a caller that has read the record at `key`.
+/// Plans like [`plan`], for a caller that has already read the record at `key`.
 pub(super) fn plan_stored(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -35,6 +36,7 @@ pub(super) fn plan_stored(
     let record = record.ok_or_else(|| Problem::not_found(write.kind, write.name))?;
     let old = records::parse(&write.store().root_key, write.kind, &record)?;
     let new = make(&old)?;
+
     check_preconditions(write, &old, &new)?;
     admission::plan(write, view, part, key, Some((&old, &record)), new)
 }
@@ -42,11 +44,13 @@ pub(super) fn plan_stored(
 /// Checks the uid and the resourceVersion in the new version, if any, against the stored object.
 fn check_preconditions(write: &ObjectWrite<'_>, old: &Value, new: &Value) -> Result<(), Problem> {
     let text = |object: &Value, field: &str| field::text_or_empty(object, &["metadata", field]).to_owned();
+
     let uid = text(new, "uid");
-    let own_uid = text(old, "uid");
-    if !uid.is_empty() && uid != own_uid {
-        return Err(Status::uid_precondition(write.kind.into(), write.name, &uid, &own_uid).into());
+    let stored_uid = text(old, "uid");
+    if !uid.is_empty() && uid != stored_uid {
+        return Err(Status::uid_precondition(write.kind.into(), write.name, &uid, &stored_uid).into());
     }
+
     let version = text(new, "resourceVersion");
     if version.is_empty() || version == "0" || version == text(old, "resourceVersion") {
         return Ok(());
@@ -59,7 +63,7 @@ fn check_preconditions(write: &ObjectWrite<'_>, old: &Value, new: &Value) -> Res
     Err(Problem::modified(write.kind, write.name))
 }
 
-/// The object of a write, with the resourceVersion that it was stored at.
+/// Returns the object of a committed write, with the resourceVersion at which it was stored.
 pub(crate) fn with_revision(outcome: WriteOutcome<Value>) -> Value {
     let mut object = outcome.answer;
     if let Some(first) = outcome.first {

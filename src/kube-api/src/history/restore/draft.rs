@@ -112,7 +112,7 @@ impl Draft {
     /// Writes an object that has passed admission, with its addresses and what it takes of quotas.
     pub(super) fn put(&mut self, write: &ObjectWrite<'_>, old: Option<&Value>, mut new: Value) -> Result<(), Problem> {
         let key = write.key(write.name)?;
-        let mut claims = (lifecycle::of(write.kind).allocate)(&write.allocation(&self.view), old, Some(&mut new))?;
+        let mut claims = (lifecycle::for_kind(write.kind).allocate)(&write.allocation(&self.view), old, Some(&mut new))?;
         claims.ops.insert(0, records::put_any_version(&self.store, write.kind, &key, &new)?);
         for mut quota in self.quotas(write)? {
             let effect = quota::charge(&mut quota.value, write.kind.into(), old, &new, write.attempts.now());
@@ -143,7 +143,7 @@ impl Draft {
     /// Removes an object at once, so that another can take its place.
     pub(super) fn remove(&mut self, write: &ObjectWrite<'_>, old: &Value) -> Result<(), Problem> {
         let key = write.key(write.name)?;
-        let mut claims = (lifecycle::of(write.kind).allocate)(&write.allocation(&self.view), Some(old), None)?;
+        let mut claims = (lifecycle::for_kind(write.kind).allocate)(&write.allocation(&self.view), Some(old), None)?;
         claims.ops.insert(0, Op::delete(&key));
         self.rely_on(&key)?;
         self.add(claims.compares, claims.ops)?;

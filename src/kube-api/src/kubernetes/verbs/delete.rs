@@ -63,7 +63,7 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 
 /// The Status that answers a deletion.
 fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response<Body>, Problem> {
-    let removed_kind = lifecycle::of(&request.kind).removed_kind;
+    let removed_kind = lifecycle::for_kind(&request.kind).removed_kind;
     let kind = if removed_kind.is_empty() { &*request.kind.plural } else { removed_kind };
     let uid = field::text_or_empty(object, &["metadata", "uid"]);
     let status = Status::deleted((&*request.kind).into(), kind, &request.name, uid);

@@ -1,7 +1,8 @@
-//! [`Configured`]: the compiled webhooks and policies of a cluster, as an index.
+//! [`Configured`]: an index that holds the compiled admission webhooks and policies of a cluster.
 //!
 //! A write is planned on the state of its replica, which may lack a configuration that the client has just created
-//! elsewhere. So every new version of one also writes a *marker*, and other writes require the marker that they have seen.
+//! through another replica. So each change of a configuration also writes a *marker* record. Every other write has a
+//! compare on the marker, and is planned again if the marker has changed.
 
 use std::sync::Arc;
 
@@ -14,12 +15,13 @@ use crate::store;
 use crate::store::index::Index;
 use crate::write::Writer;
 
+/// The resource name in the marker's key.
 const MARKERS: &str = "admission";
 
 #[derive(Debug, Default)]
 pub(crate) struct Configured {
     configuration: Arc<Configuration>,
-    /// Requires the marker as it was read.
+    /// The compare that holds while the marker is unchanged.
     guard: Option<Compare>,
 }
 
@@ -34,24 +36,27 @@ impl Index for Configured {
             self.guard = record.map(|record| Compare::at(&key, Revision::new(record.mod_revision)));
             return Ok(());
         }
+
         let object = record.map(|record| store::parse(&key, record)).transpose()?.map(|stored| stored.value);
         Arc::make_mut(&mut self.configuration).put(parts.resource, parts.name, object.as_ref());
         Ok(())
     }
 }
 
-fn marker(cluster: &str) -> Option<Key> {
+fn marker_key(cluster: &str) -> Option<Key> {
     Key::new(cluster, INTERNAL_GROUP, MARKERS, "", "changed").ok()
 }
 
-/// For the transaction that creates or updates a configuration. A deletion needs none, since refusals are confirmed on
-/// the latest state.
+/// Returns the operation that rewrites the marker, for a transaction that creates or updates a configuration. Deleting
+/// a configuration needs no marker, because every refusal is confirmed on the latest state.
 pub(crate) fn mark_change(cluster: &str) -> Option<Op> {
-    marker(cluster).map(|key| Op::put(&key, "{}"))
+    marker_key(cluster).map(|key| Op::put(&key, "{}"))
 }
 
-/// The configuration of `view` or a newer one, without what a plan has added to the view: a manifest is not reviewed by
-/// its own webhooks. With it comes the precondition of the writes that it admits. `None` until every replica enforces it.
+/// Returns the configuration at the revision of `view` or a later one, and the compare that the admitted writes need.
+/// Returns `None` until every replica enforces webhooks.
+///
+/// Objects that a plan has added to the view are ignored, so a manifest is not reviewed by its own webhooks.
 pub(super) fn read(
     writer: &Writer,
     view: &View,
@@ -60,15 +65,16 @@ pub(super) fn read(
     if !writer.store.replica.is_active(Feature::AdmissionWebhooks) {
         return Ok(None);
     }
+
     writer.configured.update(&view.at(view.revision())?, cluster, |index| {
         if index.guard.is_none() {
-            index.guard = marker(cluster).map(|key| Compare::absent(&key));
+            index.guard = marker_key(cluster).map(|key| Compare::absent(&key));
         }
         index.guard.clone().map(|guard| (Arc::clone(&index.configuration), guard))
     })
 }
 
-/// The configuration that this replica has, unless it is empty.
+/// Returns the configuration in this replica's own state, or `None` if it has no webhooks and no policies.
 pub(crate) fn in_force(writer: &Writer, cluster: &str) -> Result<Option<Arc<Configuration>>, ReadError> {
     let read = read(writer, &writer.store.replica.own_view(), cluster)?;
     Ok(read.map(|(configuration, _)| configuration).filter(|configuration| !configuration.is_empty()))

@@ -11,28 +11,38 @@ pub(super) fn warn_of_no_effect<H: Host>(host: &H, key: &Key, object: &Value) ->
     let parts = key.parts();
     let warnings = match (parts.group, parts.resource) {
         ("", "configmaps") if (parts.namespace, parts.name) == dns::CONFIG_MAP => DnsSettings::read(object).1,
-        ("networking.k8s.io", "ingresses") => Vec::from_iter(check_ingress(host, object)?),
+        ("networking.k8s.io", "ingresses") => match check_ingress(host, object)? {
+            Some(warning) => vec![warning],
+            None => Vec::new(),
+        },
         _ => Vec::new(),
     };
-    warnings.into_iter().for_each(|warning| host.warn(Topic::NoEffect, warning));
+
+    for warning in warnings {
+        host.warn(Topic::NoEffect, warning);
+    }
     Ok(())
 }
 
-/// A controller shows itself by an IngressClass, or by the address that it has given the Ingress.
+/// Returns a warning if no controller seems to serve the Ingress. The signs of a controller are an IngressClass, or an
+/// address in the status of the Ingress.
 fn check_ingress<H: Host>(host: &H, ingress: &Value) -> Result<Option<String>, H::Error> {
     const CLASSES: Resource<'_> = Resource::new("networking.k8s.io", "ingressclasses");
+
     if !field::items(ingress, &["status", "loadBalancer", "ingress"]).is_empty() {
         return Ok(None);
     }
-    let class = field::text(ingress, &["spec", "ingressClassName"]);
-    let why = match class {
-        _ if host.list_first(CLASSES, "", 1)?.1 == 0 => {
-            "this cluster has no IngressClass; to get one, run: quiltd addon enable traefik".to_owned()
-        }
-        Some(class) if host.get(CLASSES, "", class)?.is_none() => {
-            format!("there is no IngressClass {class:?}; see: kubectl get ingressclass")
-        }
-        _ => return Ok(None),
+
+    let (_, class_count) = host.list_first(CLASSES, "", 1)?;
+    let why = if class_count == 0 {
+        "this cluster has no IngressClass; to get one, run: quiltd addon enable traefik".to_owned()
+    } else if let Some(class) = field::text(ingress, &["spec", "ingressClassName"])
+        && host.get(CLASSES, "", class)?.is_none()
+    {
+        format!("there is no IngressClass {class:?}; see: kubectl get ingressclass")
+    } else {
+        return Ok(None);
     };
+
     Ok(Some(format!("the Ingress has no effect until a controller takes it, and {why}")))
 }

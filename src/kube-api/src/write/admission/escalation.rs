@@ -1,5 +1,7 @@
-//! Nobody can grant more than they have. A client that writes a role needs all of its permissions, or the verb `escalate`
-//! on it; one that writes a binding needs those of the bound role, or the verb `bind` on the role.
+//! Prevents privilege escalation through RBAC: a client cannot grant more permissions than it has.
+//!
+//! To write a role, a client needs all permissions of that role, or the verb `escalate` on it. To write a binding, it
+//! needs all permissions of the bound role, or the verb `bind` on the role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +21,16 @@ use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 use crate::write::lifecycle::Claims;
 
-/// Texts that are compared for one write. The combinations of long lists can be more than anybody could check.
+/// The most string comparisons for one write. A rule stands for every combination of its lists, so a few long lists can
+/// describe more permissions than could ever be checked.
 const COMPARISONS_MAX: usize = 10_000_000;
-/// What a part of a rule costs besides the comparison of texts.
+/// The fixed cost of checking one permission, counted in string comparisons.
 const PART_COST: usize = 10;
 /// The comparison ends after this many missing permissions.
 const MISSING_MAX: usize = 10_000;
-/// Missing permissions that an error lists.
+/// The most lines of missing permissions that an error lists.
 const LISTED_MAX: usize = 100;
-/// What it shows of a text, which each combination repeats.
+/// The most bytes of one verb, group, resource or name in the error, which repeats them for each combination.
 const SHOWN_BYTES_MAX: usize = 256;
 
 /// Checks a write of a role or binding. Returns preconditions for the transaction.
@@ -44,15 +47,17 @@ pub(crate) fn admit(
     if is_unlimited(write.identity, write.cluster) || old.is_some_and(|old| grants_the_same(old, new)) {
         return Ok(Claims::default());
     }
-    let writer = Writer { write, view, name: field::text_or_empty(new, &["metadata", "name"]) };
+
+    let checker = EscalationCheck { write, view, name: field::text_or_empty(new, &["metadata", "name"]) };
     let compares = match &*write.kind.plural {
-        "roles" | "clusterroles" => writer.role(old, new)?,
-        _ => writer.binding(new)?,
+        "roles" | "clusterroles" => checker.check_role(old, new)?,
+        _ => checker.check_binding(new)?,
     };
     Ok(Claims { compares, ops: Vec::new() })
 }
 
-/// The service account of a controller is bound before it exists, so creating it grants its role.
+/// Checks the creation of a ServiceAccount. The accounts of Kubernetes' controllers are bound to their roles before
+/// they exist, so creating one of them grants its role.
 pub(crate) fn admit_account(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -64,48 +69,52 @@ pub(crate) fn admit_account(
     if old.is_some() || !is_bound || write.identity.user == "system:kube-controller-manager" {
         return Ok(Claims::default());
     }
+
     let grant = check(&write.writer.authorizer, view, write.cluster, write.identity, &Attributes::escalation())?;
     Ok(Claims { compares: grant.compares, ops: Vec::new() })
 }
 
-/// Whether at most the metadata has changed that decides when an object is deleted: controllers write it.
+/// Whether the two versions differ at most in the metadata that controllers write to manage deletion.
 fn grants_the_same(old: &Value, new: &Value) -> bool {
-    let rest = |object: &Value| {
+    let without_metadata = |object: &Value| {
         let mut object = object.clone();
         for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
             field::remove(&mut object, &["metadata", field]);
         }
         object
     };
-    rest(old) == rest(new)
+    without_metadata(old) == without_metadata(new)
 }
 
-struct Writer<'a> {
+/// The check of one write of a role or a binding.
+struct EscalationCheck<'a> {
     write: &'a ObjectWrite<'a>,
     view: &'a View,
     /// Name of the new object.
     name: &'a str,
 }
 
-/// What a comparison of rules with those that a client has resulted in.
+/// The result of comparing rules with the permissions that a client holds.
 enum Comparison {
-    /// It has them all, from bindings and roles that are as these say.
+    /// The client holds all permissions. The compares require that the granting bindings and roles are unchanged.
     Covered(Vec<Compare>),
-    /// Descriptions of what it lacks.
+    /// Descriptions of the permissions that the client lacks.
     Missing(BTreeSet<String>),
+    /// The comparison would exceed [`COMPARISONS_MAX`].
     TooLarge,
 }
 
-impl Writer<'_> {
-    fn role(&self, old: Option<&Value>, new: &Value) -> Result<Vec<Compare>, Problem> {
+impl EscalationCheck<'_> {
+    fn check_role(&self, old: Option<&Value>, new: &Value) -> Result<Vec<Compare>, Problem> {
         let ObjectWrite { kind, namespace, name, .. } = *self.write;
-        if let Some(compares) =
-            self.write.also_allows(self.view, &Attributes::object("escalate", kind, namespace, name))?
-        {
+        let escalate = Attributes::object("escalate", kind, namespace, name);
+        if let Some(compares) = self.write.also_allows(self.view, &escalate)? {
             return Ok(compares);
         }
-        let mut compares = self.has_all(&Rule::of_role(new))?;
-        // An aggregation can gather any rule later.
+
+        let mut compares = self.require_permissions(&Rule::of_role(new))?;
+
+        // An aggregated role can gain any rule later, so its author must hold every permission.
         let aggregates = |role: &Value| field::get(role, &["aggregationRule"]).is_some();
         if aggregates(new) || old.is_some_and(aggregates) {
             match self.compare(&Rule::everything())? {
@@ -113,14 +122,16 @@ impl Writer<'_> {
                 _ => return Err(self.forbidden("must have cluster-admin privileges to use the aggregationRule")),
             }
         }
+
         Ok(compares)
     }
 
-    fn binding(&self, new: &Value) -> Result<Vec<Compare>, Problem> {
+    fn check_binding(&self, new: &Value) -> Result<Vec<Compare>, Problem> {
         let ObjectWrite { cluster, namespace, .. } = *self.write;
         let role = field::text_or_empty(new, &["roleRef", "name"]);
         let is_role = field::text(new, &["roleRef", "kind"]) == Some("Role");
-        let (resource, of) = if is_role { ("roles", namespace) } else { ("clusterroles", "") };
+        let (resource, role_namespace) = if is_role { ("roles", namespace) } else { ("clusterroles", "") };
+
         let bind = Attributes {
             verb: "bind".into(),
             group: GROUP.into(),
@@ -132,11 +143,13 @@ impl Writer<'_> {
         if let Some(compares) = self.write.also_allows(self.view, &bind)? {
             return Ok(compares);
         }
+
         let missing = || Status::not_found(Resource { group: GROUP, plural: resource, kind: "" }, role);
-        let key = Key::new(&cluster.id, GROUP, resource, of, role).map_err(|_| missing())?;
-        // Not from the index: the role may be part of the same manifest.
+        let key = Key::new(&cluster.id, GROUP, resource, role_namespace, role).map_err(|_| missing())?;
+        // The role is read from the view and not from the index, because it may be part of the same manifest.
         let (role, revision) = record(self.view, &key)?.ok_or_else(missing)?;
-        let mut compares = self.has_all(&Rule::of_role(&role))?;
+
+        let mut compares = self.require_permissions(&Rule::of_role(&role))?;
         compares.push(Compare::at(&key, revision));
         Ok(compares)
     }
@@ -145,7 +158,8 @@ impl Writer<'_> {
         Problem::forbidden(self.write.kind, self.name, why)
     }
 
-    fn has_all(&self, rules: &[Rule]) -> Result<Vec<Compare>, Problem> {
+    /// Refuses the write unless the client holds all permissions of `rules`.
+    fn require_permissions(&self, rules: &[Rule]) -> Result<Vec<Compare>, Problem> {
         let missing = match self.compare(rules)? {
             Comparison::Covered(compares) => return Ok(compares),
             Comparison::TooLarge => {
@@ -156,15 +170,17 @@ impl Writer<'_> {
             }
             Comparison::Missing(missing) => missing,
         };
+
         let identity = self.write.identity;
         let mut lines: Vec<&str> = missing.iter().take(LISTED_MAX).map(String::as_str).collect();
         if missing.len() > LISTED_MAX {
             lines.push("...");
         }
+
         Err(self.forbidden(&format!(
             "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
             identity.user,
-            list(identity.groups.iter().map(String::as_str)),
+            format_go_list(identity.groups.iter().map(String::as_str)),
             lines.join("\n")
         )))
     }
@@ -176,14 +192,18 @@ impl Writer<'_> {
     }
 }
 
+/// Expands `rules` into single permissions, and looks for each among the roles that the client holds.
 fn compare(held: &[Held], rules: &[Rule]) -> Comparison {
-    let texts = |rule: &Rule| {
-        1 + [&rule.verbs, &rule.groups, &rule.resources, &rule.names, &rule.urls].map(Vec::len).iter().sum::<usize>()
+    let count_texts = |rule: &Rule| {
+        let lists = [&rule.verbs, &rule.groups, &rule.resources, &rule.names, &rule.urls];
+        1 + lists.map(Vec::len).iter().sum::<usize>()
     };
-    let costs: Vec<usize> = held.iter().map(|held| held.rules.iter().map(texts).sum()).collect();
+    let costs: Vec<usize> = held.iter().map(|held| held.rules.iter().map(count_texts).sum()).collect();
+
     let mut comparisons = 0;
     let mut used = BTreeSet::new();
     let mut missing = Missing::default();
+
     for part in rules.iter().flat_map(Rule::parts) {
         let mut is_covered = false;
         for (index, (held, cost)) in held.iter().zip(&costs).enumerate() {
@@ -194,10 +214,12 @@ fn compare(held: &[Held], rules: &[Rule]) -> Comparison {
                 break;
             }
         }
+
         comparisons += PART_COST;
         if comparisons > COMPARISONS_MAX {
             return Comparison::TooLarge;
         }
+
         if !is_covered {
             missing.add(part);
             if missing.count >= MISSING_MAX {
@@ -205,6 +227,7 @@ fn compare(held: &[Held], rules: &[Rule]) -> Comparison {
             }
         }
     }
+
     if missing.count == 0 {
         let compares = held.iter().enumerate().filter(|(index, _)| used.contains(index));
         return Comparison::Covered(compares.flat_map(|(_, held)| held.compares.clone()).collect());
@@ -215,7 +238,9 @@ fn compare(held: &[Held], rules: &[Rule]) -> Comparison {
 /// The permissions that a client lacks, with all verbs on one resource in one line.
 #[derive(Default)]
 struct Missing<'a> {
+    /// The missing verbs, keyed by API group, resource and object name.
     resources: BTreeMap<(&'a str, &'a str, Option<&'a str>), Vec<&'a str>>,
+    /// Pairs of a non-resource URL and a verb.
     urls: BTreeSet<(&'a str, &'a str)>,
     count: usize,
 }
@@ -240,15 +265,18 @@ impl<'a> Missing<'a> {
     fn lines(self) -> BTreeSet<String> {
         let resources = self.resources.into_iter().map(|((group, resource, name), verbs)| {
             let name = name.map_or_else(String::new, |name| format!(", ResourceNames:[{name:?}]"));
-            format!("{{APIGroups:[{group:?}], Resources:[{resource:?}]{name}, Verbs:{}}}", list(verbs.into_iter()))
+            format!(
+                "{{APIGroups:[{group:?}], Resources:[{resource:?}]{name}, Verbs:{}}}",
+                format_go_list(verbs.into_iter())
+            )
         });
         let urls = self.urls.into_iter().map(|(url, verb)| format!("{{NonResourceURLs:[{url:?}], Verbs:[{verb:?}]}}"));
         resources.chain(urls).collect()
     }
 }
 
-/// Quoted texts, as Go prints a list of them.
-fn list<'a>(texts: impl Iterator<Item = &'a str>) -> String {
+/// Formats quoted strings as Go prints a list of them.
+fn format_go_list<'a>(texts: impl Iterator<Item = &'a str>) -> String {
     format!("[{}]", texts.map(|text| format!("{text:?}")).collect::<Vec<_>>().join(" "))
 }
 
@@ -272,7 +300,7 @@ mod tests {
         }
     }
 
-    /// Several bindings together can cover a rule. Those that contribute nothing are no precondition.
+    /// Several bindings together can cover a rule. A binding that contributes nothing does not become a precondition.
     #[test]
     fn a_rule_covered_by_several_bindings() {
         let held = [
@@ -281,13 +309,14 @@ mod tests {
             held(&json!([{"verbs": ["list"], "apiGroups": ["", "apps"], "resources": ["*"]}])),
         ];
         let wanted = rules(&json!([{"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]}]));
+
         match compare(&held, &wanted) {
             Comparison::Covered(compares) => assert_eq!(compares.len(), 4),
             _ => panic!("both verbs are granted"),
         }
     }
 
-    /// The permissions that are missing, as upstream lists them.
+    /// Missing permissions are listed in upstream's format.
     #[test]
     fn missing_permissions() {
         let held = [held(&json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]))];
@@ -296,6 +325,7 @@ mod tests {
             {"verbs": ["get"], "apiGroups": ["apps"], "resources": ["deployments"], "resourceNames": ["web"]},
             {"verbs": ["get"], "nonResourceURLs": ["/metrics"]}]));
         let Comparison::Missing(missing) = compare(&held, &wanted) else { panic!("much is missing") };
+
         assert_eq!(
             missing.into_iter().collect::<Vec<_>>(),
             [
@@ -307,12 +337,13 @@ mod tests {
         );
     }
 
-    /// A short body can have more combinations than anybody could check.
+    /// A short body can describe more combinations than could ever be checked.
     #[test]
     fn hostile_lists_are_refused_in_time() {
         let many: Vec<String> = (0..2000).map(|n| n.to_string()).collect();
         let wanted = rules(&json!([{"verbs": many, "apiGroups": many, "resources": many, "resourceNames": many}]));
         let all = held(&json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]));
+
         assert!(matches!(compare(&[all], &wanted), Comparison::TooLarge));
     }
 
@@ -322,8 +353,9 @@ mod tests {
         let wanted = rules(
             &json!([{"verbs": long, "apiGroups": long, "resources": long, "resourceNames": long, "nonResourceURLs": long}]),
         );
+
         let Comparison::Missing(lines) = compare(&[], &wanted) else { panic!("nothing is held") };
-        assert!(lines.len() == 2);
+        assert_eq!(lines.len(), 2);
         assert!(lines.iter().all(|line| line.len() < 5 * SHOWN_BYTES_MAX));
     }
 }

@@ -1,5 +1,8 @@
-//! Runs [the admission chain](quilt_objects::admission::admit) for a write of either API, and adds the steps that depend on
-//! who writes or on the cluster's pools.
+//! Runs [the admission chain](quilt_objects::admission::admit) for a write of either API, and plans the transaction
+//! that stores the admitted object.
+//!
+//! The chain itself is pure. [`ApiHost`] gives it access to the stored state, and adds the steps that depend on the
+//! author of the write or on the cluster's free addresses and ports.
 
 pub(crate) mod configured;
 mod effects;
@@ -40,10 +43,10 @@ use crate::store::commit::WritePlan;
 use crate::store::directory::Cluster;
 use crate::store::{self, NAMESPACES, StoredObject, records};
 
-/// Most bytes of other objects that are read only to warn about them.
+/// The most bytes of other objects that are read only to warn about them.
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
-/// Completes and validates a new object, as far as that needs no cluster.
+/// Fills in the defaults of a new object and validates it, with those steps of admission that need no cluster.
 ///
 /// # Errors
 /// The object is invalid.
@@ -51,8 +54,8 @@ pub fn create(kind: &Kind, object: &mut Value) -> Result<(), Problem> {
     Ok(chain::check_alone(kind, object)?)
 }
 
-/// Admits `object`, and plans the transaction that writes it at `key`. `stored` is the version that it replaces, parsed and
-/// as its record.
+/// Admits `object`, and plans the transaction that writes it at `key`. `stored` is the version that it replaces, both
+/// parsed and as a record.
 pub(super) fn plan(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -62,8 +65,9 @@ pub(super) fn plan(
     mut object: Value,
 ) -> Result<WritePlan<Value>, Problem> {
     let replica = &write.store().replica;
-    let scrutiny = reviews::of_object(write, view)?;
+    let scrutiny = reviews::for_object(write, view)?;
     let unreviewed = Reviews::default();
+
     // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
     let is_own = write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
@@ -86,31 +90,48 @@ pub(super) fn plan(
     };
     let request = Request { settings: api_only::adjust(write, request.settings), ..request };
     let has_no_account = api_only::stays_without_account(write, &object);
-    // They are about an earlier plan.
+
+    // Discard the warnings of an earlier attempt to plan this write.
     write.attempts.take_warnings();
     let mut host =
         ApiHost { write, view, part, key, stored, has_no_account, claims: Claims::default(), outcome: Outcome::Stored };
     let charged = chain::admit(&mut host, &request, &mut object)?;
+
     if part == Part::Main && write.store().api_only.is_none() {
         effects::warn_of_no_effect(&host, key, &object)?;
     }
-    let mut ops = vec![match (host.outcome, stored) {
+
+    let write_op = match (host.outcome, stored) {
         (Outcome::Unchanged, Some((old, _))) => return Ok(WritePlan::Unchanged(old.clone())),
         (Outcome::Removed, _) => Op::delete(key),
         _ => records::put(write.store(), write.kind, key, &object)?,
-    }];
-    let unchanged = |(_, record): (_, &Record)| Compare::at(key, Revision::new(record.mod_revision));
-    let mut compares = vec![stored.map_or_else(|| Compare::absent(key), unchanged)];
+    };
+    let is_still_as_read = match stored {
+        Some((_, record)) => Compare::at(key, Revision::new(record.mod_revision)),
+        None => Compare::absent(key),
+    };
+
+    let mut ops = vec![write_op];
+    let mut compares = vec![is_still_as_read];
+
     compares.extend(host.claims.compares);
     ops.extend(host.claims.ops);
+
     // Two writers that charge the same quota cannot both succeed at once, whichever replicas they use.
     compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
     ops.extend(charged.iter().map(|quota| Op::from(put_back(quota))));
-    compares.extend(scrutiny.guard);
+
+    if let Some(guard) = scrutiny.guard {
+        compares.push(guard);
+    }
+
+    // The object is itself an admission webhook configuration, a policy or a policy's binding.
     if write.kind.group == dynamic::GROUP {
         if replica.is_active(Feature::AdmissionWebhooks) {
             compares.extend(parameters::check_access(write, view, request.old, &object)?);
-            ops.extend(configured::mark_change(&write.cluster.id));
+            if let Some(marker) = configured::mark_change(&write.cluster.id) {
+                ops.push(marker);
+            }
         } else {
             write.attempts.warn(
                 Topic::NoEffect,
@@ -118,9 +139,11 @@ pub(super) fn plan(
             );
         }
     }
+
     if !charged.is_empty() {
-        write.writer.turns.note(&write.cluster.id, write.namespace);
+        write.writer.turns.note_quota_charge(&write.cluster.id, write.namespace);
     }
+
     Ok(WritePlan::commit(compares, ops, object))
 }
 
@@ -132,6 +155,7 @@ const fn pod_security_floor(cluster: &Cluster) -> Level {
     }
 }
 
+/// The admission chain's access to the state, for one write through the API.
 struct ApiHost<'a> {
     write: &'a ObjectWrite<'a>,
     view: &'a View,
@@ -140,7 +164,7 @@ struct ApiHost<'a> {
     stored: Option<(&'a Value, &'a Record)>,
     /// Whether the object is a Pod that is stored without the default service account.
     has_no_account: bool,
-    /// What the steps add to the transaction.
+    /// The compares and operations that the steps of admission add to the transaction.
     claims: Claims,
     outcome: Outcome,
 }
@@ -176,6 +200,7 @@ impl Host for ApiHost<'_> {
         else {
             return Ok((Vec::new(), 0));
         };
+
         let page = self.view.scan(&prefix, None, Limit { records: count, bytes: SAMPLE_BYTES_MAX })?;
         let total = if page.more { self.view.revisions(&prefix)?.len() } else { page.records.len() };
         let objects = page.records.iter().map(|(key, record)| store::parse(key, record));
@@ -184,9 +209,11 @@ impl Host for ApiHost<'_> {
 
     fn pod_security_policy(&self, namespace: &str) -> Result<Policy, Problem> {
         let Some(key) = NAMESPACES.key(&self.write.cluster.id, "", namespace) else { return Ok(Policy::default()) };
-        // Every new Pod asks, and most namespaces need not be parsed.
+
+        // This runs for every new Pod, so only a namespace that mentions a Pod Security label is parsed.
         let has_labels = |record: &Record| store::contains(&record.value, pod_security::PREFIX.as_bytes());
         let Some(record) = self.view.get_cached(&key)?.filter(has_labels) else { return Ok(Policy::default()) };
+
         let namespace = store::parse(&key, &record)?.value;
         Ok(Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])))
     }
@@ -208,11 +235,13 @@ impl Host for ApiHost<'_> {
             Some(old) => reserved::keep_placement(self.write.identity, self.write.kind, old, object),
             None => reserved::forget_placement(self.write.identity, self.write.kind, object),
         }
+
         if self.has_no_account {
             api_only::remove_default_account(object);
         }
         self.write.track(self.part, self.old(), object);
-        // Validation compares it with the stored Pod, which has got the default too.
+
+        // Validation compares the new Pod with the stored one, which was given the default account too.
         if self.has_no_account
             && let Some(spec) = field::get_mut(object, &["spec"])
         {
@@ -225,37 +254,44 @@ impl Host for ApiHost<'_> {
         if self.has_no_account {
             api_only::remove_default_account(object);
         }
+
         api_only::check(self.write, self.view, self.stored.is_none(), object)?;
         reserved::check(identity, kind, self.old(), object)?;
         node_restriction::restrict(identity, kind, self.part, self.old(), object)?;
-        self.claims = (lifecycle::of(kind).admit)(self.write, self.view, self.part, self.old(), object)?;
+
+        self.claims = (lifecycle::for_kind(kind).admit)(self.write, self.view, self.part, self.old(), object)?;
         if self.stored.is_none() && self.view.get(self.key)?.is_some() {
             return Err(Status::already_exists(kind.into(), self.key.parts().name).into());
         }
+
         Ok(())
     }
 
     fn allocate(&mut self, object: &mut Value) -> Result<Outcome, Problem> {
-        let lifecycle = lifecycle::of(self.write.kind);
+        let lifecycle = lifecycle::for_kind(self.write.kind);
         let context = self.write.allocation(self.view);
-        if metadata::is_deleting(object)
+
+        let is_deletion_complete = metadata::is_deleting(object)
             && metadata::finalizers(object).is_empty()
             && field::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
-            && (lifecycle.is_removable)(object)
-        {
+            && (lifecycle.is_removable)(object);
+        if is_deletion_complete {
             self.claims = (lifecycle.allocate)(&context, self.old(), None)?;
             self.outcome = Outcome::Removed;
             return Ok(self.outcome);
         }
+
         let allocated = (lifecycle.allocate)(&context, self.old(), Some(object))?;
         self.claims.compares.extend(allocated.compares);
         self.claims.ops.extend(allocated.ops);
+
         if let Some((old, record)) = self.stored {
             apply::keep_times(old, object);
             if records::same(old, object) && records::is_in_storage_version(self.write.kind, record) {
                 self.outcome = Outcome::Unchanged;
             }
         }
+
         Ok(self.outcome)
     }
 }

@@ -1,4 +1,6 @@
-//! A policy can show its parameters in a message. So whoever names objects as parameters must be allowed to read them.
+//! Checks that the author of an admission policy or its binding may read the objects that it names as parameters.
+//!
+//! A policy can print its parameters in a message, so naming an object as a parameter is a way of reading it.
 
 use quilt_objects::admission::dynamic::GROUP;
 use quilt_objects::kinds::registry::registry;
@@ -19,7 +21,7 @@ const KIND: [&str; 2] = ["spec", "paramKind"];
 const REFERENCE: [&str; 2] = ["spec", "paramRef"];
 const POLICY: [&str; 2] = ["spec", "policyName"];
 
-/// Checks a policy or a binding whose parameters are new. Returns what the permission rests on.
+/// Checks a policy or a binding if its parameters have changed. Returns the compares that keep the permission valid.
 pub(super) fn check_access(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -30,11 +32,13 @@ pub(super) fn check_access(
     if [KIND, REFERENCE, POLICY].iter().all(is_kept) {
         return Ok(Vec::new());
     }
+
     let user = &write.identity.user;
     let (field, attributes, why) = if let Some(kind) = field::get(new, &KIND) {
         let [name, version] = ["kind", "apiVersion"].map(|field| field::text_or_empty(kind, &[field]));
         let objects = format!("all objects of the referenced paramKind (kind={name}, apiVersion={version})");
-        ("paramKind", reading(write, view, kind)?, format!("user {user} must have \"get\" permission on {objects}"))
+        let why = format!("user {user} must have \"get\" permission on {objects}");
+        ("paramKind", permission_to_read(write, view, kind)?, why)
     } else if let Some(reference) = field::get(new, &REFERENCE) {
         let policies = write.kind.plural.replace("policybindings", "policies");
         let key = Key::new(&write.cluster.id, GROUP, &policies, "", field::text_or_empty(new, &POLICY)).ok();
@@ -43,22 +47,26 @@ pub(super) fn check_access(
             None => None,
         };
         let kind = policy.as_ref().and_then(|policy| field::get(&policy.value, &KIND)).unwrap_or(&Value::Null);
+
         let [namespace, name] = ["namespace", "name"].map(|field| field::text_or_empty(reference, &[field]).to_owned());
         let why = format!("user {user} does not have \"get\" permission on the object referenced by paramRef");
-        ("paramRef", Attributes { namespace, name, ..reading(write, view, kind)? }, why)
+        ("paramRef", Attributes { namespace, name, ..permission_to_read(write, view, kind)? }, why)
     } else {
         return Ok(Vec::new());
     };
+
     write.also_allows(view, &attributes)?.ok_or_else(|| {
         let error = FieldError::forbidden(&Path::new("spec").child(field), &why);
         Problem::invalid(write.kind, field::text_or_empty(new, &["metadata", "name"]), &[error])
     })
 }
 
-/// To read all objects of a `paramKind`; or all objects at all, as long as that is not known.
-fn reading(write: &ObjectWrite<'_>, view: &View, param_kind: &Value) -> Result<Attributes, Problem> {
+/// Returns the permission to read all objects of a `paramKind`. If the kind is not known, returns the permission to
+/// read objects of every kind.
+fn permission_to_read(write: &ObjectWrite<'_>, view: &View, param_kind: &Value) -> Result<Attributes, Problem> {
     let (group, version) = split_api_version(field::text_or_empty(param_kind, &["apiVersion"]));
     let name = field::text_or_empty(param_kind, &["kind"]);
+
     let custom = kinds_of_group(write.store(), view, &write.cluster.id, group)?;
     let custom = custom.iter().map(|(kind, _)| &**kind).find(|kind| kind.kind == name);
     Ok(match registry().kind(group, version, name).or(custom) {

@@ -1,5 +1,5 @@
-//! Fields that only the control plane may write: `quilt.sh/*` labels and annotations of Nodes, Pods and Pod templates,
-//! and `Workload.status`. Even cluster admins may not change them.
+//! Protects the fields that only the control plane may write: the `quilt.sh/*` labels and annotations of Nodes, Pods
+//! and Pod templates, and `Workload.status`. Even cluster admins may not change them.
 
 use quilt_objects::kinds::Kind;
 use quilt_values::field;
@@ -9,12 +9,13 @@ use serde_json::Value;
 use crate::access::identity::{Identity, IdentityKind};
 use crate::http::problem::Problem;
 
-/// Reserved places of one kind.
+/// The reserved parts of one kind.
 struct Reserved {
     group: &'static str,
     resource: &'static str,
-    /// Where labels and annotations are reserved.
+    /// The paths of the `metadata` blocks whose `quilt.sh/*` labels and annotations are reserved.
     metadata: &'static [&'static [&'static str]],
+    /// The paths of fields that are reserved as a whole.
     fields: &'static [&'static [&'static str]],
 }
 
@@ -33,28 +34,33 @@ const RESERVED: [Reserved; 10] = [
     Reserved { group: "", resource: "podtemplates", metadata: &[&["template", "metadata"]], fields: &[] },
 ];
 
-/// Removes what the scheduler wrote into the Pod from which a new one is copied: `kubectl debug --copy-to`,
-/// `kubectl replace --force` and restored backups send it back.
+/// Removes the scheduler's annotations from a new Pod that a client has copied from an existing one. `kubectl debug
+/// --copy-to`, `kubectl replace --force` and restored backups all send these annotations back.
 pub(crate) fn forget_placement(identity: &Identity, kind: &Kind, new: &mut Value) {
     if identity.kind == IdentityKind::ControlPlane || kind.plural != "pods" || !kind.group.is_empty() {
         return;
     }
+
     for name in [REPLICA_INDEX, GPU_IDS] {
         field::remove(new, &["metadata", "annotations", name]);
     }
+
     let annotations = ["metadata", "annotations"];
     if field::map(new, &annotations).is_some_and(Map::is_empty) {
         field::remove(new, &annotations);
     }
 }
 
-/// Keeps what the scheduler wrote into a Pod when a client replaces all its annotations.
+/// Keeps the scheduler's annotations of a Pod when a client replaces all of its annotations.
 pub(crate) fn keep_placement(identity: &Identity, kind: &Kind, old: &Value, new: &mut Value) {
     if identity.kind == IdentityKind::ControlPlane || kind.plural != "pods" || !kind.group.is_empty() {
         return;
     }
+
     for path in [REPLICA_INDEX, GPU_IDS].map(|name| ["metadata", "annotations", name]) {
-        if let Some(value) = field::get(old, &path).filter(|_| field::get(new, &path).is_none()) {
+        if let Some(value) = field::get(old, &path)
+            && field::get(new, &path).is_none()
+        {
             field::set(new, &path, value.clone());
         }
     }
@@ -69,12 +75,14 @@ pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: 
     else {
         return Ok(());
     };
+
     let empty = Value::Null;
     let is_new = old.is_none();
     let old = old.unwrap_or(&empty);
     let name = field::text_or_empty(new, &["metadata", "name"]);
     let refuse =
         |field: String| Err(Problem::forbidden(kind, name, &format!("{field} is written by the control plane only")));
+
     for path in reserved.fields {
         // Creating an object resets its status anyway.
         let is_reset = is_new && path.first() == Some(&"status");
@@ -82,22 +90,26 @@ pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: 
             return refuse(path.join("."));
         }
     }
+
     for path in reserved.metadata {
         for part in ["labels", "annotations"] {
             let path: Vec<&str> = path.iter().copied().chain([part]).collect();
-            if let Some(key) = changed(field::map(old, &path), field::map(new, &path)) {
+            if let Some(key) = find_changed_key(field::map(old, &path), field::map(new, &path)) {
                 return refuse(format!("{}[{key}]", path.join(".")));
             }
         }
     }
+
     Ok(())
 }
 
 type Map = serde_json::Map<String, Value>;
 
-/// The first reserved key whose value differs.
-fn changed(old: Option<&Map>, new: Option<&Map>) -> Option<String> {
-    let reserved = |key: &&String| key.starts_with(PREFIX) && *key != APPLICATION;
-    let keys = old.into_iter().chain(new).flat_map(Map::keys).filter(reserved);
-    keys.into_iter().find(|key| old.and_then(|map| map.get(*key)) != new.and_then(|map| map.get(*key))).cloned()
+/// Returns the first reserved key whose value differs between the two maps.
+fn find_changed_key(old: Option<&Map>, new: Option<&Map>) -> Option<String> {
+    let is_reserved = |key: &&String| key.starts_with(PREFIX) && *key != APPLICATION;
+    let differs = |key: &&String| old.and_then(|map| map.get(*key)) != new.and_then(|map| map.get(*key));
+
+    let keys = old.into_iter().chain(new).flat_map(Map::keys);
+    keys.filter(is_reserved).find(differs).cloned()
 }

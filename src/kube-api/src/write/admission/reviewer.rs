@@ -1,7 +1,10 @@
-//! [`ClusterReviewer`]: runs the policies and calls the webhooks of a cluster, in upstream's order.
+//! [`ClusterReviewer`]: runs the admission policies and calls the admission webhooks of a cluster, in upstream's order.
 //!
-//! Mutating policies come first, then mutating webhooks, one after the other, and then once more those that ask for it.
-//! After validation come the validating policies, and then the validating webhooks, several at once.
+//! Mutating policies run first, then mutating webhooks, one after the other. Those with `reinvocationPolicy: IfNeeded`
+//! run once more if a later step has changed the object. After the built-in validation come the validating policies,
+//! and then the validating webhooks, several at once.
+//!
+//! A [`Question`] asks for one of these two phases for one object.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,17 +41,18 @@ use crate::store::{self, directory, records};
 use crate::write::conversion::Hook;
 use crate::write::{ObjectWrite, Writer, object_key};
 
-/// Objects of one plan that are reviewed at the same time.
+/// The most objects of one plan that are reviewed at the same time.
 const QUESTIONS_AT_ONCE: usize = 16;
-/// Validating webhooks that are called at the same time for one object. Each call has a copy of it.
+/// The most validating webhooks that are called at the same time for one object. Each call holds a copy of the object.
 const CALLS_AT_ONCE: usize = 16;
 
-/// Most bytes that are read to find the parameters of one binding.
+/// The most stored bytes that are read to find the parameters of one binding.
 const PARAMETER_BYTES_MAX: usize = 16 << 20;
-/// Memory for the parsed parameters of one binding. Small values and defaults take far more than what is stored.
+/// The most memory for the parsed parameters of one binding. A parsed object can be far larger than its record, because
+/// of defaults and the overhead of small values.
 const PARSED_PARAMETER_BYTES_MAX: usize = 64 << 20;
 
-/// Reviews the requests of one author, by one version of the configuration.
+/// Reviews the requests of one author with one version of the cluster's webhooks and policies.
 #[derive(Clone)]
 pub(super) struct ClusterReviewer {
     writer: Arc<Writer>,
@@ -57,26 +61,30 @@ pub(super) struct ClusterReviewer {
     identity: Arc<Identity>,
     author: Arc<Author>,
     audit_event: PendingEvent,
-    /// The objects of its questions are in their [stored form](stored_form).
+    /// Whether the questions come from a controller, whose objects are in their [stored form](stored_form).
     is_for_controller: bool,
 }
 
-/// The reviewer for a controller, which appears as the service account `kube-system/{account}`, or as the user `account`
-/// if that begins with `system:`. `None` if the cluster has no webhooks and no policies.
+/// Returns the reviewer for the writes of a controller, or `None` if the cluster has no webhooks and no policies.
+///
+/// The controller appears as the service account `kube-system/{account}`, or as the user `account` if that name begins
+/// with `system:`.
 ///
 /// # Errors
-/// They could not be read.
+/// The webhooks and policies could not be read.
 pub fn reviewer_of_controller(
     writer: &Arc<Writer>,
     cluster: &str,
     account: &str,
 ) -> Result<Option<Arc<dyn Reviewer>>, ReadError> {
     let Some(configuration) = configured::in_force(writer, cluster)? else { return Ok(None) };
+
     let identity = if account.starts_with("system:") {
         identify_component(cluster, account)
     } else {
-        service_account(cluster, "kube-system", account)
+        identify_service_account(cluster, "kube-system", account)
     };
+
     Ok(Some(Arc::new(ClusterReviewer {
         writer: Arc::clone(writer),
         cluster: cluster.into(),
@@ -104,7 +112,7 @@ fn identify_component(cluster: &str, user: &str) -> Identity {
     }
 }
 
-fn service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
+fn identify_service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
     Identity {
         user: identity::service_account_user(namespace, name),
         groups: [identity::service_account_groups(namespace), vec![AUTHENTICATED.to_owned()]].concat(),
@@ -114,10 +122,17 @@ fn service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
     }
 }
 
-fn user_info(Identity { user, uid, groups, extra, .. }: &Identity) -> Value {
+/// Returns the `userInfo` of an AdmissionReview.
+fn user_info(identity: &Identity) -> Value {
+    let Identity { user, uid, groups, extra, .. } = identity;
+
     let mut info = json!({"username": user, "groups": groups});
-    field::set_or_remove(&mut info, &["uid"], (!uid.is_empty()).then(|| json!(uid)));
-    field::set_or_remove(&mut info, &["extra"], (!extra.is_empty()).then(|| json!(extra)));
+    if !uid.is_empty() {
+        field::set(&mut info, &["uid"], json!(uid));
+    }
+    if !extra.is_empty() {
+        field::set(&mut info, &["extra"], json!(extra));
+    }
     info
 }
 
@@ -133,7 +148,7 @@ impl Reviewer for ClusterReviewer {
     }
 
     fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
-        let answers: Vec<_> = questions.iter().map(|question| self.answer_apart(question.clone())).collect();
+        let answers: Vec<_> = questions.iter().map(|question| self.answer_on_worker(question.clone())).collect();
         Box::pin(futures::stream::iter(answers).buffered(QUESTIONS_AT_ONCE).collect::<Vec<Answer>>())
     }
 
@@ -161,7 +176,7 @@ impl fmt::Display for Mutator<'_> {
 }
 
 impl ClusterReviewer {
-    pub(super) fn of_client(write: &ObjectWrite<'_>, configuration: Arc<Configuration>, options: Value) -> Self {
+    pub(super) fn for_client(write: &ObjectWrite<'_>, configuration: Arc<Configuration>, options: Value) -> Self {
         Self {
             writer: Arc::clone(write.attempts.writer()),
             cluster: write.cluster.id.as_str().into(),
@@ -173,8 +188,8 @@ impl ClusterReviewer {
         }
     }
 
-    /// Expressions may take long, so they run on the workers of the tenant.
-    fn answer_apart(&self, question: Question) -> BoxFuture<'static, Answer> {
+    /// Answers a question on one of the tenant's worker threads, because CEL expressions may take long.
+    fn answer_on_worker(&self, question: Question) -> BoxFuture<'static, Answer> {
         let own = self.clone();
         let place = self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX);
         let answer: BoxFuture<'static, Answer> = Box::pin(async move { own.answer(question).await });
@@ -197,6 +212,7 @@ impl ClusterReviewer {
         answer
     }
 
+    /// Answers a question whose objects are in the form in which the API serves them.
     async fn answer_served(&self, question: Question) -> Answer {
         let phase = question.phase;
         let mut remarks = Remarks::default();
@@ -205,6 +221,8 @@ impl ClusterReviewer {
             Ok(request) => self.check(&request, &mut remarks).await.map(|()| None),
             Err(status) => Err(status),
         };
+
+        // Several steps may set the same audit annotation. Their distinct values are joined.
         let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (key, value) in remarks.annotations {
             let values = annotations.entry(key).or_default();
@@ -212,12 +230,15 @@ impl ClusterReviewer {
                 values.push(value);
             }
         }
+
         for (key, values) in annotations {
             self.audit_event.annotate_once(key, values.join(", "));
         }
+
         Answer { verdict, warnings: remarks.warnings, mutators: remarks.mutators }
     }
 
+    /// Runs the mutating phase. Returns the new object, or `None` if no step has changed it.
     async fn mutate(&self, sent: &AdmissionRequest, remarks: &mut Remarks) -> Result<Option<Value>, Status> {
         let mut steps = Vec::new();
         for (policy, binding) in self.configuration.policies(Phase::Mutate, sent.action()) {
@@ -226,9 +247,10 @@ impl ClusterReviewer {
         for (index, webhook) in self.configuration.webhooks(Phase::Mutate, sent.action()) {
             steps.push(Mutator::Webhook(index, webhook));
         }
+
         let mut request = sent.clone();
         let mut changes = 0_usize;
-        // Those that may run again, each with the number of changes that it has seen.
+        // The steps that may be reinvoked, each with the number of changes up to its own run.
         let mut again = Vec::new();
         for step in steps {
             let Some(is_changed) = self.run_mutator(step, 0, &mut request, remarks).await? else { continue };
@@ -237,17 +259,24 @@ impl ClusterReviewer {
                 Mutator::Policy(policy, _) => policy.is_reinvoked,
                 Mutator::Webhook(_, webhook) => webhook.is_reinvoked,
             };
-            again.extend(is_reinvoked.then_some((step, changes)));
-        }
-        for (step, seen) in again {
-            if seen < changes {
-                changes += usize::from(self.run_mutator(step, 1, &mut request, remarks).await? == Some(true));
+            if is_reinvoked {
+                again.push((step, changes));
             }
         }
+
+        for (step, seen) in again {
+            if seen < changes {
+                let is_changed = self.run_mutator(step, 1, &mut request, remarks).await?;
+                if is_changed == Some(true) {
+                    changes += 1;
+                }
+            }
+        }
+
         if changes == 0 { Ok(None) } else { request.into_object(&mut remarks.warnings).map(Some) }
     }
 
-    /// Returns whether it has changed the object; `None` if it does not match.
+    /// Runs one mutating step. Returns whether it has changed the object, or `None` if it does not match the request.
     async fn run_mutator(
         &self,
         step: Mutator<'_>,
@@ -255,14 +284,17 @@ impl ClusterReviewer {
         request: &mut AdmissionRequest,
         remarks: &mut Remarks,
     ) -> Result<Option<bool>, Status> {
-        let (matched, changed) = match step {
+        let (matched_version, changed) = match step {
             Mutator::Policy(policy, binding) => {
-                let Some((mut matched, all)) = self.bind(policy, binding, request).await? else { return Ok(None) };
+                let Some((mut matched, parameters)) = self.bind(policy, binding, request).await? else {
+                    return Ok(None);
+                };
                 let before = matched.object.clone();
-                for params in &all {
+                for params in &parameters {
                     policy.mutate(binding, &mut matched, params, &|check| self.authorize(check))?;
                 }
-                (matched.version, Some(matched.object).filter(|after| *after != before))
+                let changed = if matched.object == before { None } else { Some(matched.object) };
+                (matched.version, changed)
             }
             Mutator::Webhook(index, webhook) => {
                 let Some(matched) = self.request_for(webhook, request).await? else { return Ok(None) };
@@ -270,22 +302,25 @@ impl ClusterReviewer {
                 (matched.version, webhook.conclude(outcome, (round, index), remarks)?)
             }
         };
+
         let Some(mut object) = changed else { return Ok(Some(false)) };
         if request.has_own_kind() {
-            self.convert(&mut object, &matched, &request.version).await?;
+            self.convert(&mut object, &matched_version, &request.version).await?;
         }
+
         request.object = object;
         remarks.mutators.push(step.to_string());
         Ok(Some(true))
     }
 
+    /// Runs the validating phase.
     async fn check(&self, request: &AdmissionRequest, remarks: &mut Remarks) -> Result<(), Status> {
         // All policies run, for their warnings and annotations. The first denial counts.
         let mut verdict = Ok(());
         for (policy, binding) in self.configuration.policies(Phase::Check, request.action()) {
             match self.bind(policy, binding, request).await {
-                Ok(Some((matched, all))) => {
-                    for params in &all {
+                Ok(Some((matched, parameters))) => {
+                    for params in &parameters {
                         let own = policy.validate(binding, &matched, params, &|check| self.authorize(check), remarks);
                         verdict = verdict.and(own);
                     }
@@ -295,26 +330,30 @@ impl ClusterReviewer {
             }
         }
         verdict?;
+
         let webhooks: Vec<_> = self.configuration.webhooks(Phase::Check, request.action()).collect();
         let mut calls = Vec::new();
+        // Webhooks that want the same API version share one converted request.
         let mut by_version = BTreeMap::new();
         for (index, webhook) in webhooks {
             if let Some(matched) = self.request_for(webhook, request).await? {
                 let shared = by_version.entry(matched.version.api_version()).or_insert_with(|| Arc::new(matched));
-                calls.push(self.ask_for_consent(index, webhook, Arc::clone(shared)));
+                calls.push(self.call_validating_webhook(index, webhook, Arc::clone(shared)));
             }
         }
+
         let mut verdict = Ok(());
         let mut answers = futures::stream::iter(calls).buffered(CALLS_AT_ONCE);
-        while let Some((own, said)) = answers.next().await {
-            remarks.warnings.extend(said.warnings);
-            remarks.annotations.extend(said.annotations);
-            verdict = verdict.and(own);
+        while let Some((call_verdict, call_remarks)) = answers.next().await {
+            remarks.warnings.extend(call_remarks.warnings);
+            remarks.annotations.extend(call_remarks.annotations);
+            verdict = verdict.and(call_verdict);
         }
+
         verdict
     }
 
-    async fn ask_for_consent(
+    async fn call_validating_webhook(
         &self,
         index: usize,
         webhook: &Webhook,
@@ -322,9 +361,11 @@ impl ClusterReviewer {
     ) -> (Result<(), Status>, Remarks) {
         let mut remarks = Remarks::default();
         let outcome = self.call(webhook, &request, &mut remarks).await;
-        (webhook.conclude(outcome, (0, index), &mut remarks).map(drop), remarks)
+        let verdict = webhook.conclude(outcome, (0, index), &mut remarks).map(drop);
+        (verdict, remarks)
     }
 
+    /// Sends an AdmissionReview to a webhook. Returns the object if the webhook has patched it.
     async fn call(
         &self,
         webhook: &Webhook,
@@ -334,16 +375,19 @@ impl ClusterReviewer {
         let uid = fresh_id();
         let until = Instant::now() + webhook.timeout;
         let review = webhook.review(request, &uid)?;
+
         let target = Target::parse(&webhook.client_config);
         let target = target.map_err(|why| Failure::Call(format!("could not get REST client: {why}")))?;
         let target = target.with_timeout(webhook.timeout);
+
         let failed = |why: String| Failure::Call(format!("failed to call webhook: {why}"));
         let slot = Slot::wait_for(&self.writer.outbound, &self.cluster, &target, until).await.map_err(failed)?;
         let answer = Box::pin(slot.call(&target, review, until)).await.map_err(failed)?;
+
         webhook.read_answer(request, &uid, &answer, remarks)
     }
 
-    /// The request as the webhook gets it; `None` if it does not.
+    /// Returns the request in the API version that the webhook wants, or `None` if the webhook does not match it.
     async fn request_for(
         &self,
         webhook: &Webhook,
@@ -355,7 +399,8 @@ impl ClusterReviewer {
         Ok(is_called.then_some(matched))
     }
 
-    /// The request as the policy gets it, and the parameters for each evaluation; `None` if it does not.
+    /// Returns the request in the API version that the policy wants, and the parameters for each evaluation. Returns
+    /// `None` if the policy is not evaluated for this request.
     async fn bind(
         &self,
         policy: &Policy,
@@ -366,12 +411,16 @@ impl ClusterReviewer {
         if self.matching_version(&binding.criteria, request)?.is_none() {
             return Ok(None);
         }
-        let mut all = vec![Value::Null];
+
+        // A policy without parameters is evaluated once.
+        let mut parameters = vec![Value::Null];
         if let Some((api_version, name)) = &policy.param_kind {
-            // Parameters are often created together with their binding, maybe on another replica.
+            // The read is linearizable, because parameters are often created together with their binding, possibly
+            // through another replica.
             let store = &self.writer.store;
             let view = store.replica.read(Consistency::Linearizable, store.deadline).await;
             let view = view.map_err(status_of)?;
+
             let (group, version) = split_api_version(api_version);
             let kinds = self.kinds(&view, group, version)?;
             let Some(kind) = kinds.iter().find(|(kind, _)| kind.version == version && kind.kind == name.as_str())
@@ -379,32 +428,41 @@ impl ClusterReviewer {
                 let why = format!("failed to find resource referenced by paramKind: '{group}/{version}, Kind={name}'");
                 return policy.misconfigured(request, None, &why).map(|()| None);
             };
+
             let found = match binding.parameters(&kind.0, &request.question().namespace) {
-                Ok(None) => Ok(all),
+                Ok(None) => Ok(parameters),
                 Ok(Some(wanted)) => match self.read_parameters(&view, kind, &wanted).await {
                     Ok(found) => binding.require_parameters(found),
                     Err(problem) => Err(problem.to_string()),
                 },
                 Err(why) => Err(why),
             };
-            all = match found {
+
+            parameters = match found {
                 Ok(found) => found,
                 Err(why) => return policy.misconfigured(request, Some(binding), &why).map(|()| None),
             };
         }
-        Ok(Some((self.in_version(request, version).await?, all)))
+
+        let matched = self.in_version(request, version).await?;
+        Ok(Some((matched, parameters)))
     }
 
+    /// Reads the objects that a binding names or selects as its parameters.
     async fn read_parameters(
         &self,
         view: &View,
-        (kind, definition): &CustomKind,
+        param_kind: &CustomKind,
         wanted: &Parameters<'_>,
     ) -> Result<Vec<Value>, Problem> {
+        let (kind, definition) = param_kind;
+
         let mut found: Vec<(Key, Record)> = Vec::new();
         if !wanted.name.is_empty() {
             let key = object_key(&self.cluster, kind, wanted.namespace, wanted.name)?;
-            found.extend(view.get(&key)?.map(|record| (key, record)));
+            if let Some(record) = view.get(&key)? {
+                found.push((key, record));
+            }
         } else if let Ok(prefix) =
             KeyPrefix::namespace(&self.cluster, &kind.storage_group, &kind.plural, wanted.namespace)
         {
@@ -420,58 +478,68 @@ impl ClusterReviewer {
                 return Err(Problem::too_large("the collection of parameters", PARAMETER_BYTES_MAX));
             }
         }
-        let hook =
-            definition.as_ref().and_then(|of| Hook::new(&self.writer, &self.cluster, kind, of, webhook::TIMEOUT));
+
+        let hook = definition
+            .as_ref()
+            .and_then(|definition| Hook::new(&self.writer, &self.cluster, kind, definition, webhook::TIMEOUT));
         if let Some(hook) = hook {
             Box::pin(hook.records(&mut found)).await?;
         }
+
         let mut parsed = Vec::<Value>::new();
         let mut bytes = 0;
         for (_, record) in &found {
-            // Most bindings have one parameter, which is not measured.
+            // Each parameter is measured only when another follows, so the usual single parameter is never measured.
             bytes += parsed.last().map_or(0, |last| document::parsed_bytes(last.to_string().as_bytes()));
             if bytes > PARSED_PARAMETER_BYTES_MAX {
                 return Err(Problem::too_large("the parsed form of the parameters", PARSED_PARAMETER_BYTES_MAX));
             }
             parsed.push(records::parse(&self.writer.store.root_key, kind, record)?);
         }
+
         Ok(parsed)
     }
 
-    /// The built-in kinds of this group and version, or else the custom ones of the group.
+    /// Returns the built-in kinds of this group and version, or else the custom kinds of the group.
     fn kinds(&self, view: &View, group: &str, version: &str) -> Result<Vec<CustomKind>, Status> {
         if !is_built_in(group, version) {
             return kinds_of_group(&self.writer.store, view, &self.cluster, group).map_err(status_of);
         }
+
         let own = registry().kinds().iter().filter(|kind| kind.group == group && kind.version == version);
         Ok(own.map(|kind| (Arc::clone(kind), None)).collect())
     }
 
-    /// All served versions of the objects of `kind`.
+    /// Returns all served versions of `kind`.
     fn versions(&self, kind: &Kind) -> Result<Vec<CustomKind>, Status> {
         let is_same = |other: &Kind| other.storage_group == kind.storage_group && other.plural == kind.plural;
         if kind.custom.is_none() {
             let same = registry().kinds().iter().filter(|other| is_same(other));
             return Ok(same.map(|other| (Arc::clone(other), None)).collect());
         }
+
         let mut all = self.kinds(&self.writer.store.replica.own_view(), &kind.group, &kind.version)?;
         all.retain(|(other, _)| is_same(other));
         Ok(all)
     }
 
+    /// Returns the API version in which the request matches the rules of a webhook, a policy or a binding, if it does.
     fn matching_version(&self, criteria: &Criteria, request: &AdmissionRequest) -> Result<Option<Arc<Kind>>, Status> {
         if !criteria.selects(request) {
             return Ok(None);
         }
+
         let own = &request.version;
         let versions = if criteria.needs_versions(request) { self.versions(own)? } else { Vec::new() };
         let others: Vec<&Kind> = versions.iter().map(|(kind, _)| &**kind).collect();
+
         Ok(criteria.version(request, &others).map(|matched| {
             let other = versions.iter().map(|(kind, _)| kind).find(|kind| std::ptr::eq(Arc::as_ptr(kind), matched));
             Arc::clone(other.unwrap_or(own))
         }))
     }
 
+    /// Returns a copy of the request with its objects converted to `version`.
     async fn in_version(&self, request: &AdmissionRequest, version: Arc<Kind>) -> Result<AdmissionRequest, Status> {
         let mut matched = request.clone();
         if request.has_own_kind() {
@@ -482,29 +550,34 @@ impl ClusterReviewer {
         Ok(matched)
     }
 
-    /// Converts an object of the resource `from`. A custom one that is deleted may still be in any version.
+    /// Converts an object from one version of its resource to another. A custom resource that is being deleted may
+    /// still be in any version, so its own `apiVersion` decides whether it needs conversion.
     async fn convert(&self, object: &mut Value, from: &Kind, to: &Arc<Kind>) -> Result<(), Status> {
         let wanted = to.api_version();
         if field::text(object, &["apiVersion"]).is_none_or(|present| present == wanted) {
             return Ok(());
         }
+
         if to.has_webhook() {
             let definition = self.versions(to)?.into_iter().find_map(|(_, definition)| definition);
-            let hook = definition.and_then(|of| Hook::new(&self.writer, &self.cluster, to, &of, webhook::TIMEOUT));
+            let hook = definition
+                .and_then(|definition| Hook::new(&self.writer, &self.cluster, to, &definition, webhook::TIMEOUT));
             let hook = hook.ok_or_else(|| status_of(Problem::definition_changed()))?;
             let converted = Box::pin(hook.convert(vec![object.take()], &wanted, Instant::now() + webhook::TIMEOUT));
             *object = converted.await.map_err(status_of)?.pop().unwrap_or_default();
         } else if to.custom.is_none() {
             convert::to_stored(from, object).map_err(status_of)?;
         }
+
         convert::to_served(to, object).map_err(status_of)
     }
 
-    /// Answers a check of `authorizer` in an expression.
+    /// Answers a permission check that a CEL expression makes through its variable `authorizer`.
     fn authorize(&self, check: &AccessCheck) -> Decision {
         let account = check.service_account.as_ref();
-        let account = account.map(|(namespace, name)| service_account(&self.cluster, namespace, name));
+        let account = account.map(|(namespace, name)| identify_service_account(&self.cluster, namespace, name));
         let identity = account.as_ref().unwrap_or(&self.identity);
+
         let attributes = match &check.path {
             Some(path) => Attributes::path(&check.verb, path),
             None => Attributes {
@@ -517,16 +590,17 @@ impl ClusterReviewer {
                 ..Attributes::default()
             },
         };
+
         let view = self.writer.store.replica.own_view();
         let grant = directory::find(&view, &self.cluster).and_then(|entry| match entry {
             Some(entry) => authz::allows(&self.writer.authorizer, &view, &entry.cluster, identity, &attributes),
             None => Ok(None),
         });
+
         match grant {
             Ok(Some(grant)) => Decision { is_allowed: true, reason: grant.reason(identity), error: None },
-            refused => {
-                Decision { is_allowed: false, reason: String::new(), error: refused.err().map(|why| why.to_string()) }
-            }
+            Ok(None) => Decision { is_allowed: false, reason: String::new(), error: None },
+            Err(why) => Decision { is_allowed: false, reason: String::new(), error: Some(why.to_string()) },
         }
     }
 }

@@ -1,4 +1,7 @@
-//! [`RequestReviews`]: what webhooks and policies have said about the writes of one request.
+//! [`RequestReviews`]: the answers of admission webhooks and policies about the writes of one request.
+//!
+//! Planning a write is synchronous, but a review may call a webhook. So a plan that needs a missing answer fails, the
+//! answer is fetched and kept here, and the write is planned again.
 
 use std::sync::{Arc, Weak};
 
@@ -19,10 +22,10 @@ use crate::http::query::DryRun;
 use crate::store::NAMESPACES;
 use crate::write::{ObjectWrite, Writer};
 
-/// Subresources whose body is reviewed, and not what they do with it.
+/// The subresources for which the request's body is reviewed, and not the write that results from it.
 const REVIEWED_BY_BODY: [&str; 3] = ["binding", "eviction", "token"];
 
-/// How often the configuration may change during a request.
+/// The most versions of the admission configuration that one request may meet.
 const CONFIGURATIONS_MAX: usize = 16;
 
 pub(crate) const REVIEWS: PoolSpec = PoolSpec {
@@ -33,16 +36,17 @@ pub(crate) const REVIEWS: PoolSpec = PoolSpec {
     beyond: "429",
 };
 
-/// What a request has until it is answered.
+/// The state that a request holds until it is answered.
 #[derive(Debug, Default)]
 pub struct InProgress {
-    /// Given up before a review: slow webhooks must not keep the replica from working on other requests.
+    /// The request's place among those that the replica works on at once. It is released before a review, so that slow
+    /// webhooks cannot hold up other requests.
     pub seat: Mutex<Option<Working>>,
-    /// For the response, also if it is an error.
+    /// The warnings for the response, which are sent with an error too.
     pub warnings: Mutex<Vec<String>>,
 }
 
-/// What reviews need to know of a client's request, besides its objects.
+/// The details of a client's request that reviews need, besides its objects.
 #[derive(Debug, Default)]
 pub struct Sent {
     pub subresource: String,
@@ -53,24 +57,25 @@ pub struct Sent {
 
 #[derive(Default)]
 pub(crate) struct RequestReviews {
-    /// `None` for the replica's own upkeep, which serves all clusters and so waits for the webhooks of none.
+    /// `None` for the replica's own background writes. They serve all clusters, so they must not wait for one cluster's
+    /// webhooks.
     sent: Option<Sent>,
     consulted: Mutex<Vec<Consulted>>,
 }
 
-/// The answers of one version of a configuration to one user.
+/// The answers that one version of the configuration has given for one user.
 struct Consulted {
     configuration: Arc<Configuration>,
     user: String,
     reviews: Arc<Reviews>,
 }
 
-/// What a write has to pass.
+/// The reviews that a write has to pass.
 #[derive(Default)]
 pub(super) struct Scrutiny {
-    /// `None` if its cluster has no webhooks and no policies.
+    /// `None` if the cluster has no webhooks and no policies.
     pub(super) reviews: Option<Arc<Reviews>>,
-    /// Requires that none was added meanwhile.
+    /// The compare that fails if a webhook or a policy has been added or changed since the plan was made.
     pub(super) guard: Option<Compare>,
 }
 
@@ -79,7 +84,7 @@ impl RequestReviews {
         Self { sent: Some(sent), consulted: Mutex::default() }
     }
 
-    /// The reviews for which the last plan lacked an answer.
+    /// Returns the reviews for which the last plan lacked an answer.
     fn incomplete(&self) -> Option<Arc<Reviews>> {
         let consulted = self.consulted.lock();
         let found = consulted.iter().find(|one| one.reviews.are_incomplete())?;
@@ -90,9 +95,10 @@ impl RequestReviews {
         self.incomplete().is_some()
     }
 
-    /// Gets answers that the last plan lacked.
+    /// Fetches the answers that the last plan lacked.
     pub(crate) async fn fetch(&self, writer: &Writer) -> Result<(), Problem> {
         let Some(reviews) = self.incomplete() else { return Ok(()) };
+
         let _waiting = writer.in_review.try_take(&crate::gate::holder(), 1)?;
         if let Some(request) = self.in_progress() {
             *request.seat.lock() = None;
@@ -108,36 +114,42 @@ impl RequestReviews {
         self.sent.as_ref().map_or("", |sent| &sent.subresource)
     }
 
+    /// Returns the reviews for the current configuration and the author of `write`, and creates them on first use.
     fn consult(&self, write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
         let Some(sent) = &self.sent else { return Ok(Scrutiny::default()) };
         let cluster = &write.cluster.id;
         let user = &write.identity.user;
+
         let Some((configuration, guard)) = configured::read(write.writer, view, cluster)? else {
             return Ok(Scrutiny::default());
         };
         if configuration.is_empty() && write.writer.reviewer.is_none() {
             return Ok(Scrutiny { reviews: None, guard: Some(guard) });
         }
+
         let mut consulted = self.consulted.lock();
         let known = consulted.iter().find(|one| Arc::ptr_eq(&one.configuration, &configuration) && one.user == *user);
         if let Some(known) = known {
             return Ok(Scrutiny { reviews: Some(Arc::clone(&known.reviews)), guard: Some(guard) });
         }
+
         if consulted.len() >= CONFIGURATIONS_MAX {
             return Err(Unanswered.into());
         }
+
         let reviewer = write.writer.reviewer.clone().unwrap_or_else(|| {
             let options = json!({"fieldManager": sent.field_manager, "fieldValidation": sent.field_validation});
-            Arc::new(ClusterReviewer::of_client(write, Arc::clone(&configuration), options)) as Arc<dyn Reviewer>
+            Arc::new(ClusterReviewer::for_client(write, Arc::clone(&configuration), options)) as Arc<dyn Reviewer>
         });
         let reviews = Arc::new(Reviews::new(Some(reviewer)).through(&sent.subresource));
         consulted.push(Consulted { configuration, user: user.clone(), reviews: Arc::clone(&reviews) });
+
         Ok(Scrutiny { reviews: Some(reviews), guard: Some(guard) })
     }
 }
 
-/// What the object of `write` has to pass.
-pub(super) fn of_object(write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
+/// Returns the reviews that the object of `write` has to pass.
+pub(super) fn for_object(write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
     let reviews = write.attempts.reviews();
     if REVIEWED_BY_BODY.contains(&reviews.subresource()) {
         Ok(Scrutiny::default())
@@ -148,17 +160,18 @@ pub(super) fn of_object(write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny
 
 /// Whether the cluster of `write` has webhooks or policies.
 pub(crate) fn is_reviewed(write: &ObjectWrite<'_>, view: &View) -> Result<bool, Problem> {
-    Ok(of_object(write, view)?.reviews.is_some())
+    Ok(for_object(write, view)?.reviews.is_some())
 }
 
-/// Has the deletion of `old` reviewed. Returns a precondition for it. `options` makes its `DeleteOptions`.
+/// Submits the deletion of `old` for review, and returns the compare that the deletion needs. `options` builds the
+/// `DeleteOptions`, and is called only if there is a review.
 pub(crate) fn review_deletion(
     write: &ObjectWrite<'_>,
     view: &View,
     old: &Value,
     options: impl FnOnce() -> Value,
 ) -> Result<Option<Compare>, Problem> {
-    let Scrutiny { reviews, guard } = of_object(write, view)?;
+    let Scrutiny { reviews, guard } = for_object(write, view)?;
     if let Some(reviews) = reviews {
         let options = options();
         let subject = Subject { old: Some(old), options: Some(&options), ..subject(write, Operation::Delete, "") };
@@ -167,16 +180,16 @@ pub(crate) fn review_deletion(
     Ok(guard)
 }
 
-/// Has the body of a request to a subresource reviewed, and returns it with its mutations.
+/// Submits the body of a request to a subresource for review, and returns the mutated body.
 pub(crate) fn review_body(
     write: &ObjectWrite<'_>,
     view: &View,
     operation: Operation,
     body: Value,
 ) -> Result<Value, Problem> {
-    let of_request = write.attempts.reviews();
-    match of_request.consult(write, view)?.reviews {
-        Some(reviews) => ask(write, view, &reviews, &subject(write, operation, of_request.subresource()), body),
+    let request_reviews = write.attempts.reviews();
+    match request_reviews.consult(write, view)?.reviews {
+        Some(reviews) => ask(write, view, &reviews, &subject(write, operation, request_reviews.subresource()), body),
         None => Ok(body),
     }
 }
@@ -199,8 +212,9 @@ fn ask(
     subject: &Subject<'_>,
     body: Value,
 ) -> Result<Value, Problem> {
-    // They are about an earlier plan.
+    // Discard the warnings of an earlier attempt to plan this write.
     write.attempts.take_warnings();
+
     let namespace = || -> Result<Option<Value>, Problem> {
         Ok(NAMESPACES.get(view, &write.cluster.id, "", write.namespace)?.map(|stored| stored.value))
     };

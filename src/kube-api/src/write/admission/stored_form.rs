@@ -38,8 +38,8 @@ pub(super) fn complete_question(store: &Store, cluster: &str, stored: &Question)
     Ok(question)
 }
 
-/// Gives a mutated object the form of the `stored` one. Returns `None` for a kind with sensitive fields: a controller could
-/// neither validate nor encrypt them.
+/// Gives a mutated object the form of the `stored` one. Returns `None` for a kind with sensitive fields: a controller
+/// could neither validate nor encrypt them.
 pub(super) fn strip_mutated(kind: &Kind, stored: &Value, mut mutated: Value) -> Option<Value> {
     if !records::sensitive(kind).is_empty() {
         return None;

@@ -1,5 +1,8 @@
-//! [`Turns`]: those who create objects in a namespace with quotas take turns on each replica. Each of them changes a
-//! quota, so that all others would have to plan again, and give up after many attempts.
+//! [`Turns`]: a lock for each namespace with a ResourceQuota, so that clients of one replica create objects there one
+//! at a time.
+//!
+//! Each creation changes the quota, which makes every concurrent plan fail its compare. Without the lock, those writes
+//! would be planned again and again, and finally give up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,21 +11,21 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-/// Namespaces that are remembered, before those that nobody writes to are forgotten.
+/// When this many namespaces have a lock, the locks that are not in use are dropped.
 const NAMESPACES_MAX: usize = 1_000;
 
-/// Held by the one whose turn it is.
-type Turn = Arc<tokio::sync::Mutex<()>>;
+/// The lock of one namespace.
+type NamespaceLock = Arc<tokio::sync::Mutex<()>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
-    /// By cluster and namespace.
-    namespaces: Mutex<HashMap<(String, String), Turn>>,
+    /// Keyed by cluster and namespace.
+    namespaces: Mutex<HashMap<(String, String), NamespaceLock>>,
 }
 
 impl Turns {
-    /// Notes that a quota of the namespace was charged.
-    pub(crate) fn note(&self, cluster: &str, namespace: &str) {
+    /// Notes that a quota of the namespace was charged, so that later writers take turns.
+    pub(crate) fn note_quota_charge(&self, cluster: &str, namespace: &str) {
         let mut namespaces = self.namespaces.lock();
         if namespaces.len() >= NAMESPACES_MAX {
             namespaces.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -30,7 +33,8 @@ impl Turns {
         namespaces.entry((cluster.to_owned(), namespace.to_owned())).or_default();
     }
 
-    /// Waits for the caller's turn, at most until the deadline. `None` at once for a namespace without quotas.
+    /// Waits for the namespace's lock. Returns `None` if `until` passes first, and at once for a namespace without
+    /// quotas.
     pub(crate) async fn take(&self, cluster: &str, namespace: &str, until: Instant) -> Option<OwnedMutexGuard<()>> {
         let turn = {
             let namespaces = self.namespaces.lock();
@@ -39,6 +43,7 @@ impl Turns {
             }
             Arc::clone(namespaces.get(&(cluster.to_owned(), namespace.to_owned()))?)
         };
+
         timeout_at(until, turn.lock_owned()).await.ok()
     }
 }
@@ -54,12 +59,16 @@ mod tests {
     async fn writers_take_turns() {
         let turns = Turns::default();
         let soon = || Instant::now() + Duration::from_millis(10);
+
         assert!(turns.take("c", "a", soon()).await.is_none());
-        turns.note("c", "a");
+
+        turns.note_quota_charge("c", "a");
         assert!(turns.take("c", "b", soon()).await.is_none());
+
         let first = turns.take("c", "a", soon()).await;
         assert!(first.is_some());
         assert!(turns.take("c", "a", soon()).await.is_none(), "the deadline has passed");
+
         drop(first);
         assert!(turns.take("c", "a", soon()).await.is_some());
     }

@@ -1,7 +1,7 @@
-//! `CertificateSigningRequest`: who may request, approve and sign, and the signers of the control plane itself.
+//! Admission of `CertificateSigningRequest`s: who may request, approve and sign a certificate.
 //!
-//! The write that approves a request also signs it. So nothing has to wait for a signer, and a certificate exists exactly
-//! if its approval was committed.
+//! For the signers that the control plane runs itself, the write that approves a request also signs it. So nothing has
+//! to wait for a signing controller, and a certificate exists exactly if its approval was committed.
 
 mod signer;
 mod signing_request;
@@ -47,48 +47,61 @@ pub(crate) fn admit(
     new: &mut Value,
 ) -> Result<Claims, Problem> {
     match (old, part) {
-        (None, _) => submit(write, view, new),
-        (Some(old), Part::Approval | Part::Status) => decide(write, view, part, old, new),
+        (None, _) => admit_new_request(write, view, new),
+        (Some(old), Part::Approval | Part::Status) => admit_status_change(write, view, part, old, new),
         // Only metadata can change.
         (Some(_), _) => Ok(Claims::default()),
     }
 }
 
-/// The signer that a request names, if the control plane runs it.
+/// Returns the signer that a request names, if the control plane runs that signer itself.
 fn own_signer(write: &ObjectWrite<'_>, request: &Value) -> Option<Signer> {
-    Signer::of(signer_name(request)).filter(|_| write.store().api_only.is_none())
+    let signer = Signer::from_name(signer_name(request))?;
+    if write.store().api_only.is_some() { None } else { Some(signer) }
 }
 
-/// A new request. It is on behalf of its sender, and those of kubelets may be approved at once.
-fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<Claims, Problem> {
+/// Admits a new request: records its sender in the spec and validates it. A kubelet's request may be approved and
+/// signed at once.
+fn admit_new_request(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<Claims, Problem> {
     let identity = write.identity;
     let optional = |value: Value| Some(value).filter(|value| *value != json!({}) && *value != json!(""));
     field::set(request, &["spec", "username"], identity.user.as_str());
     field::set_or_remove(request, &["spec", "uid"], optional(json!(identity.uid)));
     field::set(request, &["spec", "groups"], json!(identity.groups));
     field::set_or_remove(request, &["spec", "extra"], optional(json!(identity.extra)));
+
     let name = field::text_or_empty(request, &["metadata", "name"]).to_owned();
     let parsed = parse(request);
-    let errors = errors(request, parsed.as_ref().err().copied());
+    let errors = validate_spec(request, parsed.as_ref().err().copied());
     let (Ok(parsed), true) = (parsed, errors.is_empty()) else {
         return Err(Problem::invalid(write.kind, &name, &errors));
     };
+
     let Some(signer) = own_signer(write, request) else { return Ok(Claims::default()) };
     signer
         .check_groups(&parsed)
-        .and_then(|()| check_own_names(write, &parsed))
+        .and_then(|()| check_reserved_names(write, &parsed))
         .map_err(|why| Problem::forbidden(write.kind, &name, &why))?;
+
     let Some((message, permission)) = automatic_approval(write, view, signer, &parsed, request)? else {
         return Ok(Claims::default());
     };
+
     add_condition(write, request, APPROVED, "AutoApproved", message);
     let mut claims = sign(write, view, signer, &parsed, request)?;
     claims.compares.extend(permission);
     Ok(claims)
 }
 
-/// A change of the status, directly or through `approval`.
-fn decide(write: &ObjectWrite<'_>, view: &View, part: Part, old: &Value, new: &mut Value) -> Result<Claims, Problem> {
+/// Admits a change of the status, made through the subresource `status` or `approval`, and signs the request once it is
+/// approved.
+fn admit_status_change(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    part: Part,
+    old: &Value,
+    new: &mut Value,
+) -> Result<Claims, Problem> {
     let is_approval = part == Part::Approval;
     if is_approval {
         field::keep(new, old, &CERTIFICATE);
@@ -96,27 +109,31 @@ fn decide(write: &ObjectWrite<'_>, view: &View, part: Part, old: &Value, new: &m
     if field::get(old, &["status"]) == field::get(new, &["status"]) && !is_approval {
         return Ok(Claims::default());
     }
+
     let verb = if is_approval { "approve" } else { "sign" };
     let Some(permission) = may_use_signer(write, view, verb, signer_name(old))? else {
         let why = format!("user not permitted to {verb} requests with signerName {:?}", signer_name(old));
         return Err(Problem::forbidden(write.kind, write.name, &why));
     };
-    let errors = status_errors(is_approval, old, new);
+
+    let errors = validate_status_change(is_approval, old, new);
     if !errors.is_empty() {
         return Err(Problem::invalid(write.kind, write.name, &errors));
     }
-    set_times(&write.attempts.now().rfc3339(), old, new);
-    let is_signed = field::get(new, &CERTIFICATE).is_some() || condition::get(new, FAILED).is_some();
-    let is_ready = !is_signed && condition::get(new, APPROVED).is_some();
+
+    set_condition_times(&write.attempts.now().rfc3339(), old, new);
+    let is_concluded = field::get(new, &CERTIFICATE).is_some() || condition::get(new, FAILED).is_some();
+    let is_ready = !is_concluded && condition::get(new, APPROVED).is_some();
     let mut claims = match (own_signer(write, new), parse(new)) {
         (Some(signer), Ok(parsed)) if is_ready => sign(write, view, signer, &parsed, new)?,
         _ => Claims::default(),
     };
+
     claims.compares.extend(permission);
     Ok(claims)
 }
 
-/// Signs an approved request, or records why its signer does not sign it.
+/// Signs an approved request. If the signer refuses it, adds the condition `Failed` with the reason.
 fn sign(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -125,7 +142,7 @@ fn sign(
     request: &mut Value,
 ) -> Result<Claims, Problem> {
     let usages: Vec<&str> = field::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
-    let checked = signer.check(parsed, &usages).and_then(|()| check_own_names(write, parsed));
+    let checked = signer.check(parsed, &usages).and_then(|()| check_reserved_names(write, parsed));
     let public_key = parsed.public_key.as_ref().ok_or("the key or the signature of the request is not supported");
     let public_key = match checked.and_then(|()| public_key.map_err(str::to_owned)) {
         Ok(public_key) => public_key,
@@ -134,19 +151,28 @@ fn sign(
             return Ok(Claims::default());
         }
     };
+
     // A dry run must not hand out a certificate.
     if write.dry_run == DryRun::All {
         return Ok(Claims::default());
     }
+
     let now_secs = write.store().replica.wall_ms() / 1000;
-    let wanted = field::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
-    // A node that has joined stays, and a serving certificate grants nothing.
+    let wanted_secs = field::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+
+    // A certificate inherits the *bound* of the credential that approves it, and so ends with that credential. Two
+    // kinds are exempt: a node that joins with a bootstrap token must outlast the token, and a serving certificate
+    // grants no access.
     let is_joining = signer == Signer::KubeletClient
         && field::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
     let bound = write.identity.inherited_bound(&write.store().replica);
-    let bound = bound.filter(|_| !is_joining && signer != Signer::KubeletServing);
-    let left = bound.map_or(CERTIFICATE_SECS_MAX, |bound| bound.expires_at.saturating_sub(now_secs));
-    let mut params = valid(now_secs, wanted.unwrap_or(CERTIFICATE_SECS_MAX).min(CERTIFICATE_SECS_MAX).min(left));
+    let is_exempt = is_joining || signer == Signer::KubeletServing;
+    let bound = if is_exempt { None } else { bound };
+    let secs_left = bound.map_or(CERTIFICATE_SECS_MAX, |bound| bound.expires_at.saturating_sub(now_secs));
+    let lifetime_secs = wanted_secs.unwrap_or(CERTIFICATE_SECS_MAX).min(CERTIFICATE_SECS_MAX).min(secs_left);
+
+    let mut params = valid(now_secs, lifetime_secs);
+
     params.subject_alt_names.clone_from(&parsed.names);
     if let Some(bound) = bound {
         params.subject_alt_names.push(SanType::URI(bound.to_uri().try_into().map_err(AuthorityError::from)?));
@@ -160,19 +186,23 @@ fn sign(
             _ => {}
         }
     }
+
     let authority = ClientAuthority::of(view, &write.store().root_key, &write.cluster.id, now_secs)?;
     let certificate = authority.issue(&params, &parsed.subject, public_key)?;
     field::set(request, &CERTIFICATE, STANDARD.encode(pem("CERTIFICATE", &certificate)));
     Ok(Claims { compares: authority.compares, ops: authority.ops })
 }
 
-/// Bindings and the audit log take names that begin with `quilt:` for keys, tenants and agents.
-fn check_own_names(write: &ObjectWrite<'_>, parsed: &SigningRequest) -> Result<(), String> {
-    let own = parsed.groups.iter().chain([&parsed.user]).find(|name| name.starts_with(OWN_PREFIX));
-    match own.filter(|_| write.store().replica.is_active(Feature::BoundCredentials)) {
-        Some(name) => Err(format!("{name:?} is reserved: no user or group may begin with {OWN_PREFIX}")),
-        None => Ok(()),
+/// Refuses a user or group that begins with `quilt:`. In role bindings and in the audit log, such names stand for keys,
+/// tenants and agents.
+fn check_reserved_names(write: &ObjectWrite<'_>, parsed: &SigningRequest) -> Result<(), String> {
+    let reserved = parsed.groups.iter().chain([&parsed.user]).find(|name| name.starts_with(OWN_PREFIX));
+    if let Some(name) = reserved
+        && write.store().replica.is_active(Feature::BoundCredentials)
+    {
+        return Err(format!("{name:?} is reserved: no user or group may begin with {OWN_PREFIX}"));
     }
+    Ok(())
 }
 
 impl From<AuthorityError> for Problem {
@@ -193,8 +223,8 @@ fn parse(request: &Value) -> Result<SigningRequest, &'static str> {
     SigningRequest::parse(&pem.map_err(|_| "it is not base64")?)
 }
 
-/// Why a kubelet's own request needs no approval by a person. Its sender must be allowed to make such requests; what
-/// allows that is a precondition of the write.
+/// Decides whether a kubelet's request is approved without a person. If so, returns the message for the condition
+/// `Approved`, and the compares that keep the sender's permission valid.
 fn automatic_approval(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -206,29 +236,39 @@ fn automatic_approval(
     if signer == Signer::Client || signer.check(parsed, &usages).is_err() {
         return Ok(None);
     }
+
     if signer == Signer::KubeletServing {
         let message = "Auto approving kubelet serving certificate for the addresses of its own node.";
-        return Ok(is_for_own_node(write, view, parsed)?.map(|exists| (message, vec![exists])));
+        return Ok(check_own_node(write, view, parsed)?.map(|exists| (message, vec![exists])));
     }
+
     let may_create = |subresource: &str| {
         let attributes =
             Attributes { subresource: subresource.into(), ..Attributes::object("create", write.kind, "", "") };
         write.also_allows(view, &attributes)
     };
+
     if parsed.user == write.identity.user
         && let Some(permission) = may_create("selfnodeclient")?
     {
         return Ok(Some(("Auto approving self kubelet client certificate after SubjectAccessReview.", permission)));
     }
+
     let permission = may_create("nodeclient")?;
     Ok(permission.map(|found| ("Auto approving kubelet client certificate after SubjectAccessReview.", found)))
 }
 
-/// Whether a kubelet asks for a certificate in its own name, and only for addresses that its Node has. If so, the
-/// precondition that the Node exists. The control plane takes such a certificate as proof of the name, not of the addresses.
-fn is_for_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest) -> Result<Option<Compare>, Problem> {
-    let Some(name) = node_of(write.identity).filter(|_| parsed.user == write.identity.user) else { return Ok(None) };
+/// Checks that a kubelet asks for a serving certificate in its own name, and only for addresses of its Node. If so,
+/// returns the compare that the Node still exists.
+///
+/// The control plane takes such a certificate as proof of the node's name, not of its addresses.
+fn check_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest) -> Result<Option<Compare>, Problem> {
+    let Some(name) = node_of(write.identity) else { return Ok(None) };
+    if parsed.user != write.identity.user {
+        return Ok(None);
+    }
     let Some(node) = NODES.get(view, &write.cluster.id, "", name)? else { return Ok(None) };
+
     let addresses = field::items(&node.value, &["status", "addresses"]);
     let is_own = |wanted: &SanType| {
         addresses.iter().map(|own| field::text_or_empty(own, &["address"])).any(|own| match wanted {
@@ -237,10 +277,15 @@ fn is_for_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest
             _ => false,
         })
     };
-    Ok(parsed.names.iter().all(is_own).then(|| Compare::exists(&node.key)))
+    if !parsed.names.iter().all(is_own) {
+        return Ok(None);
+    }
+
+    Ok(Some(Compare::exists(&node.key)))
 }
 
-/// What allows the client to `approve` or `sign` requests for this signer, or for all signers of its domain.
+/// Authorizes the client to `approve` or `sign` requests for this signer, or for all signers of its domain. Returns the
+/// compares that keep the permission valid, or `None` if the client lacks it.
 fn may_use_signer(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -263,14 +308,16 @@ fn may_use_signer(
     Ok(None)
 }
 
-/// What is wrong with the spec of a new request. `unparsed` is what is wrong with its PKCS #10 part.
-fn errors(request: &Value, unparsed: Option<&str>) -> Vec<FieldError> {
+/// Validates the spec of a new request. `parse_error` is the error of its PKCS #10 part, if any.
+fn validate_spec(request: &Value, parse_error: Option<&str>) -> Vec<FieldError> {
     let at = Path::new("spec");
     let mut errors = Vec::new();
-    if let Some(why) = unparsed {
+
+    if let Some(why) = parse_error {
         let sent = field::get(request, &["spec", "request"]).unwrap_or(&Value::Null);
         errors.push(FieldError::invalid(&at.child("request"), sent, why));
     }
+
     let usages = field::items(request, &["spec", "usages"]);
     if usages.is_empty() {
         errors.push(FieldError::required(&at.child("usages"), ""));
@@ -280,6 +327,7 @@ fn errors(request: &Value, unparsed: Option<&str>) -> Vec<FieldError> {
             errors.push(FieldError::duplicate(&at.child("usages").index(index), usage));
         }
     }
+
     let signer = signer_name(request);
     let is_qualified = signer.split_once('/').is_some_and(|(domain, path)| domain.contains('.') && !path.is_empty());
     if signer.is_empty() {
@@ -291,17 +339,20 @@ fn errors(request: &Value, unparsed: Option<&str>) -> Vec<FieldError> {
         let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         errors.push(FieldError::invalid(&at.child("signerName"), &signer.into(), why));
     }
+
     if let Some(secs) = field::int(request, &["spec", "expirationSeconds"]).filter(|secs| *secs < EXPIRATION_SECS_MIN) {
         let why = "may not specify a duration less than 600 seconds (10 minutes)";
         errors.push(FieldError::invalid(&at.child("expirationSeconds"), &secs.into(), why));
     }
+
     errors
 }
 
-/// What a change of the status may not do.
-fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError> {
+/// Validates a change of the conditions and the certificate in the status.
+fn validate_status_change(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError> {
     let at = Path::new("status.conditions");
     let mut errors = Vec::new();
+
     for kind in [APPROVED, DENIED, FAILED] {
         let change = match (condition::get(old, kind), condition::get(new, kind)) {
             (Some(_), None) => "remove",
@@ -310,6 +361,7 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         };
         errors.push(FieldError::forbidden(&at, &format!("updates may not {change} a condition of type {kind:?}")));
     }
+
     let conditions = field::items(new, &CONDITIONS);
     for (index, condition) in conditions.iter().enumerate() {
         let kind = field::text_or_empty(condition, &["type"]);
@@ -325,6 +377,7 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
             errors.push(FieldError::invalid(&Path::new("status.conditions"), &kind.into(), why));
         }
     }
+
     let certificate = |object| field::text_or_empty(object, &CERTIFICATE).to_owned();
     let before = certificate(old);
     let after = certificate(new);
@@ -335,6 +388,7 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         let why = "must contain at least one CERTIFICATE PEM block";
         errors.push(FieldError::invalid(&Path::new("status.certificate"), &"<certificate data>".into(), why));
     }
+
     errors
 }
 
@@ -343,8 +397,8 @@ fn is_certificate(base64: &str) -> bool {
     x509_parser::pem::parse_x509_pem(&pem).is_ok_and(|(_, pem)| pem.label == "CERTIFICATE" && pem.parse_x509().is_ok())
 }
 
-/// Sets the times that the client left out.
-fn set_times(now: &str, old: &Value, new: &mut Value) {
+/// Fills in the times that the client has left out of the conditions.
+fn set_condition_times(now: &str, old: &Value, new: &mut Value) {
     for condition in field::items_mut(new, &CONDITIONS) {
         field::fill(condition, "lastUpdateTime", now);
         if field::get(condition, &["lastTransitionTime"]).is_none() {

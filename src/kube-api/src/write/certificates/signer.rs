@@ -1,4 +1,5 @@
-//! [`Signer`]: the signers of Kubernetes that issue certificates for its API, and what each of them signs.
+//! [`Signer`]: the three built-in signers of Kubernetes that the control plane runs, and which certificate signing
+//! requests each of them accepts.
 
 use rcgen::SanType;
 
@@ -12,11 +13,11 @@ pub(super) enum Signer {
     Client,
     /// Client certificates of kubelets.
     KubeletClient,
-    /// Certificates for the endpoints of kubelets.
+    /// Serving certificates of kubelets.
     KubeletServing,
 }
 
-/// What a certificate may be used for, in the words of the API.
+/// The key usages of a certificate, as `spec.usages` spells them.
 pub(super) const DIGITAL_SIGNATURE: &str = "digital signature";
 pub(super) const KEY_ENCIPHERMENT: &str = "key encipherment";
 pub(super) const CLIENT_AUTH: &str = "client auth";
@@ -33,29 +34,34 @@ impl Signer {
         }
     }
 
-    /// `None` for the signers of others.
-    pub(super) fn of(name: &str) -> Option<Self> {
+    /// Returns the signer with this name, or `None` if the control plane does not run it.
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|signer| signer.name() == name)
     }
 
-    /// Members of some groups may do everything, at the API or at kubelets, so whoever approves requests could give
-    /// himself any permission.
+    /// Refuses a client certificate for a group whose members may do everything, at the API or at kubelets. Otherwise
+    /// the permission to approve requests would lead to every other permission.
     ///
     /// # Errors
-    /// Why it does not sign a request with these groups.
+    /// The message that names the forbidden group.
     pub(super) fn check_groups(self, request: &SigningRequest) -> Result<(), String> {
+        if self != Self::Client {
+            return Ok(());
+        }
+
         let unlimited =
             request.groups.iter().find(|group| [MASTERS, TENANT_ADMINS, CONTROL_PLANE].contains(&group.as_str()));
-        match unlimited.filter(|_| self == Self::Client) {
+        match unlimited {
             Some(group) => Err(format!("use of {} signer with {group} group is not allowed", self.name())),
             None => Ok(()),
         }
     }
 
-    /// Whether it signs this request for these usages. The request may be older than the rules for new ones.
+    /// Checks that this signer signs the request for these usages. It repeats checks of new requests, because a stored
+    /// request may predate them.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why the signer refuses.
     pub(super) fn check(self, request: &SigningRequest, usages: &[&str]) -> Result<(), String> {
         match self {
             Self::Client => {
@@ -63,22 +69,23 @@ impl Signer {
                 check_client_usages(usages)
             }
             Self::KubeletClient => {
-                check_node(request)?;
-                check_names(request, &[DNS, EMAIL, ADDRESS, URI])?;
-                check_usages(usages, CLIENT_AUTH)
+                check_node_subject(request)?;
+                forbid_names(request, &[DNS, EMAIL, ADDRESS, URI])?;
+                check_kubelet_usages(usages, CLIENT_AUTH)
             }
             Self::KubeletServing => {
-                check_node(request)?;
+                check_node_subject(request)?;
                 if !request.has_name(DNS.1) && !request.has_name(ADDRESS.1) {
                     return Err("DNS or IP subjectAltName is required".into());
                 }
-                check_names(request, &[EMAIL, URI])?;
-                check_usages(usages, SERVER_AUTH)
+                forbid_names(request, &[EMAIL, URI])?;
+                check_kubelet_usages(usages, SERVER_AUTH)
             }
         }
     }
 }
 
+/// A type of subject alternative name: its name in messages, and the test for it.
 type NameKind = (&'static str, fn(&SanType) -> bool);
 
 const DNS: NameKind = ("DNS", |name| matches!(name, SanType::DnsName(_)));
@@ -86,14 +93,14 @@ const EMAIL: NameKind = ("Email", |name| matches!(name, SanType::Rfc822Name(_)))
 const ADDRESS: NameKind = ("IP", |name| matches!(name, SanType::IpAddress(_)));
 const URI: NameKind = ("URI", |name| matches!(name, SanType::URI(_)));
 
-fn check_names(request: &SigningRequest, forbidden: &[NameKind]) -> Result<(), String> {
+fn forbid_names(request: &SigningRequest, forbidden: &[NameKind]) -> Result<(), String> {
     match forbidden.iter().find(|(_, is_kind)| request.has_name(*is_kind)) {
         Some((kind, _)) => Err(format!("{kind} subjectAltNames are not allowed")),
         None => Ok(()),
     }
 }
 
-fn check_node(request: &SigningRequest) -> Result<(), String> {
+fn check_node_subject(request: &SigningRequest) -> Result<(), String> {
     if request.groups != [NODES] {
         return Err(format!("subject organization is not {NODES}"));
     }
@@ -103,13 +110,14 @@ fn check_node(request: &SigningRequest) -> Result<(), String> {
     }
 }
 
-/// The usages of a kubelet. Only keys for RSA need `key encipherment`.
-fn check_usages(usages: &[&str], purpose: &str) -> Result<(), String> {
+/// Checks the usages of a kubelet's certificate. `key encipherment` is optional, because only RSA keys need it.
+fn check_kubelet_usages(usages: &[&str], purpose: &str) -> Result<(), String> {
     let allowed = [purpose, DIGITAL_SIGNATURE, KEY_ENCIPHERMENT];
     let is_complete = usages.contains(&purpose) && usages.contains(&DIGITAL_SIGNATURE);
     if is_complete && usages.iter().all(|usage| allowed.contains(usage)) {
         return Ok(());
     }
+
     let mut expected = allowed;
     expected.sort_unstable();
     Err(format!("usages did not match [{}]", expected.join(" ")))
@@ -120,6 +128,7 @@ fn check_client_usages(usages: &[&str]) -> Result<(), String> {
     if let Some(other) = usages.iter().find(|usage| !allowed.contains(usage)) {
         return Err(format!("invalid usage for client certificate: {other}"));
     }
+
     if usages.contains(&CLIENT_AUTH) {
         Ok(())
     } else {
@@ -139,10 +148,13 @@ mod tests {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let with_names = CertificateParams::new(names).expect("names").serialize_request(&key).expect("a request");
         let names = SigningRequest::parse(with_names.pem().expect("PEM").as_bytes()).expect("valid").names;
+
         let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
         let pem = client_signing_request(user, &groups, &key).expect("a request");
         let request = SigningRequest::parse(pem.as_bytes()).expect("valid");
-        assert_eq!((request.user.as_str(), &request.groups), (user, &groups));
+
+        assert_eq!(request.user, user);
+        assert_eq!(request.groups, groups);
         assert!(request.public_key.is_some());
         SigningRequest { names, ..request }
     }
@@ -157,12 +169,14 @@ mod tests {
         let why = |signer: Signer, request: &SigningRequest, usages: &[&str]| {
             signer.check(request, usages).err().unwrap_or_default()
         };
+
         assert_eq!(why(Signer::Client, &jane, &client), "");
         for group in [MASTERS, TENANT_ADMINS, CONTROL_PLANE] {
             assert!(why(Signer::Client, &request("root", &["dev", group], &[]), &client).contains(group));
         }
         assert_eq!(why(Signer::Client, &jane, &server), "invalid usage for client certificate: server auth");
         assert!(why(Signer::Client, &jane, &["digital signature"]).starts_with("missing required usage"));
+
         assert_eq!(why(Signer::KubeletClient, &node, &client), "");
         assert_eq!(why(Signer::KubeletClient, &jane, &client), "subject organization is not system:nodes");
         assert_eq!(why(Signer::KubeletClient, &endpoint, &client), "DNS subjectAltNames are not allowed");
@@ -171,6 +185,7 @@ mod tests {
             "usages did not match [client auth digital signature key encipherment]"
         );
         assert!(why(Signer::KubeletClient, &request("system:node:", &[NODES], &[]), &client).contains("common name"));
+
         assert_eq!(why(Signer::KubeletServing, &endpoint, &server), "");
         assert_eq!(why(Signer::KubeletServing, &node, &server), "DNS or IP subjectAltName is required");
     }

@@ -1,4 +1,4 @@
-//! [`SigningRequest`]: what a PKCS #10 request asks for.
+//! [`SigningRequest`]: the subject, names and public key of a parsed PKCS #10 certificate request.
 
 use std::net::IpAddr;
 
@@ -11,12 +11,14 @@ use x509_parser::prelude::FromDer;
 use crate::access::authn::der::user_and_groups;
 
 pub(crate) struct SigningRequest {
-    /// The name as it was sent, for the certificate.
+    /// The subject in DER, exactly as it was sent. It is copied into the certificate.
     pub(super) subject: Vec<u8>,
     pub(super) user: String,
     pub(super) groups: Vec<String>,
+    /// The subject alternative names.
     pub(super) names: Vec<SanType>,
-    /// `None` if its algorithm is not supported, or if the sender has not proved that it has the private key.
+    /// `None` if the key's algorithm is not supported, or if the request's signature does not prove that the sender has
+    /// the private key.
     pub(super) public_key: Option<SubjectPublicKeyInfo>,
 }
 
@@ -24,7 +26,7 @@ impl SigningRequest {
     /// Parses a request in PEM format.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The reason why the request is malformed.
     pub(crate) fn parse(pem: &[u8]) -> Result<Self, &'static str> {
         let (_, pem) = parse_x509_pem(pem)
             .ok()
@@ -34,8 +36,10 @@ impl SigningRequest {
             .ok()
             .filter(|(rest, _)| rest.is_empty())
             .ok_or("the PEM block does not contain a certificate request")?;
+
         let information = &request.certification_request_info;
         let (user, groups) = user_and_groups(&information.subject).ok_or("the subject has a name that is not text")?;
+
         let extensions = request.requested_extensions().into_iter().flatten();
         let names = extensions.filter_map(|extension| match extension {
             ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
@@ -43,13 +47,17 @@ impl SigningRequest {
         });
         // As in Kubernetes, other kinds of names are left out of the certificate.
         let names = names.flatten().filter(|name| is_issued(name)).map(alternative_name).collect::<Option<_>>();
+
         let public_key = SubjectPublicKeyInfo::from_der(information.subject_pki.raw).ok();
+        let names = names.ok_or("a subject alternative name is invalid")?;
+        let is_key_proven = public_key.is_some() && request.verify_signature().is_ok();
+
         Ok(Self {
             subject: information.subject.as_raw().to_vec(),
             user,
             groups,
-            names: names.ok_or("a subject alternative name is invalid")?,
-            public_key: public_key.filter(|_| request.verify_signature().is_ok()),
+            names,
+            public_key: if is_key_proven { public_key } else { None },
         })
     }
 
@@ -58,6 +66,7 @@ impl SigningRequest {
     }
 }
 
+/// Whether names of this type are copied into the certificate.
 fn is_issued(name: &GeneralName<'_>) -> bool {
     !matches!(
         name,
@@ -99,8 +108,12 @@ mod tests {
             let request = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a request");
             SigningRequest::parse(request.pem().expect("PEM").as_bytes())
         };
+
         let request = parse("jörg").expect("valid");
-        assert_eq!((request.user.as_str(), request.groups.join(","), request.names.len()), ("jörg", "dev".into(), 1));
+        assert_eq!(request.user, "jörg");
+        assert_eq!(request.groups.join(","), "dev");
+        assert_eq!(request.names.len(), 1);
+
         assert!(parse("root\0").is_err());
     }
 }

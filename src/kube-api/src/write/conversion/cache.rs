@@ -1,40 +1,43 @@
-//! Stored objects in other versions, as webhooks have converted them.
+//! [`ConversionCache`]: stored custom resources in other API versions, as conversion webhooks have returned them.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Record, Revision};
 
 use crate::store::cache::Cache;
 
-/// Maximum memory, over all clusters.
+/// The most memory that the cache takes, for all clusters together.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Memory of an entry besides its texts.
+/// The memory that an entry takes besides its key, version and object.
 const OVERHEAD_BYTES: usize = 256;
 
-/// One revision of an object in one version. Another spec of its definition may have another webhook.
+/// Identifies one revision of an object in one API version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Id {
+pub(super) struct ConversionKey {
     pub(super) key: Key,
     pub(super) revision: u64,
-    /// Such as `example.com/v1`.
+    /// The API version that the object was converted to, such as `example.com/v1`.
     pub(super) to: String,
+    /// The revision since which the definition has had its spec. Another spec may name another webhook.
     pub(super) definition_since: Revision,
 }
 
-/// The bytes of a record that a converted object replaces.
+/// A converted object, in the form of the corresponding fields of a [`Record`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Content {
+pub(super) struct ConvertedObject {
     pub(super) value: Bytes,
     pub(super) splice_at: u32,
 }
 
-impl Content {
+impl ConvertedObject {
+    /// Replaces the object in `record` with this one.
     pub(super) fn replace(self, record: &mut Record) {
-        (record.value, record.splice_at) = (self.value, self.splice_at);
+        record.value = self.value;
+        record.splice_at = self.splice_at;
     }
 }
 
-pub(crate) struct ConversionCache(pub(super) Cache<Id, Content>);
+pub(crate) struct ConversionCache(pub(super) Cache<ConversionKey, ConvertedObject>);
 
 impl ConversionCache {
     pub(crate) fn used_bytes(&self) -> u64 {
@@ -54,21 +57,23 @@ impl Default for ConversionCache {
 mod tests {
     use super::*;
 
-    /// The memory is limited, and what is in use stays.
+    /// The cache stays within its memory, and keeps the entry that is in use.
     #[test]
     fn unused_conversions_are_dropped() {
         let ConversionCache(cache) = ConversionCache::default();
-        let id = |revision| Id {
+        let id = |revision| ConversionKey {
             key: Key::new("c", "example.com", "databases", "n", "a").expect("a key"),
             revision,
             to: "example.com/v1".into(),
             definition_since: Revision::new(1),
         };
-        let content = Content { value: vec![b'x'; BYTES_MAX / 20].into(), splice_at: 0 };
+        let content = ConvertedObject { value: vec![b'x'; BYTES_MAX / 20].into(), splice_at: 0 };
+
         for revision in 0..40 {
             cache.insert(id(revision), content.clone());
             assert!(cache.get(&id(0)).is_some(), "{revision}");
         }
+
         assert!(cache.get(&id(39)).is_some());
         assert!(cache.len() <= 20);
     }

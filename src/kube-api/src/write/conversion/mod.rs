@@ -1,8 +1,9 @@
-//! Conversion of custom resources by the webhooks of their definitions.
+//! Converts custom resources between API versions with the conversion webhooks of their CustomResourceDefinitions.
 //!
-//! Reads convert the records that they are about to render, a page at a time. Writes are planned without waiting, so a plan
-//! that lacks a conversion is discarded, and made again once the webhook has answered. What a webhook made of a stored
-//! object is cached. Objects in the version of the request never need it, and neither do deletions.
+//! Reads convert the records that they are about to render, a page at a time. Writes are planned synchronously, so a
+//! plan that lacks a conversion is discarded, and made again once the webhook has answered. Conversions of stored
+//! objects are cached. The webhook is never called for an object that is stored in the version of the request, nor for
+//! a deletion.
 
 mod cache;
 mod hook;
@@ -10,4 +11,4 @@ mod planning;
 
 pub(crate) use cache::ConversionCache;
 pub use hook::Hook;
-pub(super) use planning::Planning;
+pub(super) use planning::WriteConversions;

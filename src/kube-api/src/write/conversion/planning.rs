@@ -1,4 +1,7 @@
-//! [`Planning`]: the conversions that one write needs. Plans cannot wait, so they only note what they lack.
+//! [`WriteConversions`]: the webhook conversions that the plans of one write need.
+//!
+//! A plan cannot wait for a webhook. It only notes each conversion that it lacks; these are fetched before the write is
+//! planned again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -17,10 +20,10 @@ use tokio::time::Instant;
 use super::hook::Hook;
 use crate::http::problem::Problem;
 
-/// How long a write waits for conversions that only show who owns which field.
+/// How long a write waits for conversions that only serve to update `managedFields`.
 const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Planning {
+pub(crate) struct WriteConversions {
     until: Instant,
     needs_ownership: bool,
     state: Mutex<Conversions>,
@@ -28,32 +31,32 @@ pub(crate) struct Planning {
 
 #[derive(Default)]
 struct Conversions {
-    /// `None` if the webhook cannot convert an object.
-    known: HashMap<Id, Option<Value>>,
-    lacking: HashMap<Id, Lacking>,
+    /// The conversions that have been fetched. A value is `None` if the webhook could not convert the object.
+    known: HashMap<ConversionId, Option<Value>>,
+    lacking: HashMap<ConversionId, LackingConversion>,
 }
 
-/// SHA-256 of the content of an object and of the wanted version.
-type Id = [u8; 32];
+/// The SHA-256 of an object's content and of the wanted API version.
+type ConversionId = [u8; 32];
 
-struct Lacking {
+struct LackingConversion {
     hook: Hook,
     object: Value,
     to: String,
     purpose: Purpose,
 }
 
-impl Planning {
-    /// The conversions of a request may take `timeout` together. If `needs_ownership`, the write fails unless it is known
-    /// who owns which field.
+impl WriteConversions {
+    /// All conversions of the request may take `timeout` together. If `needs_ownership`, the write also fails when the
+    /// conversions that only serve to update `managedFields` fail.
     pub(crate) fn new(timeout: Duration, needs_ownership: bool) -> Arc<Self> {
         Arc::new(Self { until: Instant::now() + timeout, needs_ownership, state: Mutex::default() })
     }
 
-    /// The kind to plan with.
+    /// Returns the hook's kind, changed so that its conversions go through this object.
     pub(crate) fn kind(self: &Arc<Self>, hook: Hook) -> Arc<Kind> {
         let kind = Kind::clone(hook.kind());
-        let converter = Arc::new(Planned { planning: Arc::clone(self), hook });
+        let converter = Arc::new(PlanConverter { conversions: Arc::clone(self), hook });
         Arc::new(Kind { versions: kind.versions.converted_by(converter), ..kind })
     }
 
@@ -62,31 +65,42 @@ impl Planning {
         !self.state.lock().lacking.is_empty()
     }
 
-    /// Makes the conversions that the last plan lacked.
+    /// Fetches the conversions that the last plan lacked.
     pub(crate) async fn complete(&self) -> Result<(), Problem> {
         let started = Instant::now();
         let lacking = std::mem::take(&mut self.state.lock().lacking);
-        let is_optional = !self.needs_ownership && lacking.values().all(|one| one.purpose == Purpose::Compare);
+        let is_optional =
+            !self.needs_ownership && lacking.values().all(|conversion| conversion.purpose == Purpose::Compare);
         let until = if is_optional { self.until.min(started + OWNERSHIP_TIMEOUT) } else { self.until };
-        let mut reviews: BTreeMap<(String, String), Vec<(Id, Lacking)>> = BTreeMap::new();
-        for (id, one) in lacking {
-            reviews.entry((one.hook.definition().to_owned(), one.to.clone())).or_default().push((id, one));
+
+        // One ConversionReview is sent for each definition and target version.
+        let mut reviews: BTreeMap<(String, String), Vec<(ConversionId, LackingConversion)>> = BTreeMap::new();
+        for (id, conversion) in lacking {
+            reviews
+                .entry((conversion.hook.definition().to_owned(), conversion.to.clone()))
+                .or_default()
+                .push((id, conversion));
         }
+
         for ((_, to), wanted) in reviews {
             let Some((_, first)) = wanted.first() else { continue };
-            let objects = wanted.iter().map(|(_, one)| one.object.clone()).collect();
+            let objects = wanted.iter().map(|(_, conversion)| conversion.object.clone()).collect();
             let converted = match first.hook.convert(objects, &to, until).await {
                 Ok(converted) => converted.into_iter().map(Some).collect(),
                 Err(problem) if is_optional => {
-                    // Otherwise a broken webhook would make objects read-only that are stored in the right version.
+                    // Otherwise a broken webhook would prevent writes even to objects that are stored in the right
+                    // version.
                     tracing::info!(%problem, "the owners of fields in another version were not updated");
                     vec![None; wanted.len()]
                 }
                 Err(problem) => return Err(problem),
             };
-            for ((id, one), converted) in wanted.into_iter().zip(converted) {
-                if let Some(converted) = converted.as_ref().filter(|_| one.purpose == Purpose::Read) {
-                    one.hook.learn(&one.object, &to, converted);
+
+            for ((id, conversion), converted) in wanted.into_iter().zip(converted) {
+                if let Some(converted) = &converted
+                    && conversion.purpose == Purpose::Read
+                {
+                    conversion.hook.cache_conversion(&conversion.object, &to, converted);
                 }
                 self.state.lock().known.insert(id, converted);
             }
@@ -95,43 +109,49 @@ impl Planning {
     }
 }
 
-/// The webhook of one kind while a write is planned.
-struct Planned {
-    planning: Arc<Planning>,
+/// Stands in for the webhook of one kind while a write is planned: returns known conversions, and notes the missing
+/// ones.
+struct PlanConverter {
+    conversions: Arc<WriteConversions>,
     hook: Hook,
 }
 
-impl fmt::Debug for Planned {
+impl fmt::Debug for PlanConverter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the webhook of {}", self.hook.definition())
     }
 }
 
-impl Converter for Planned {
+impl Converter for PlanConverter {
     fn convert(&self, object: &Value, to: &str, purpose: Purpose) -> Option<Value> {
         let id = identify(object, to);
-        let state = &mut *self.planning.state.lock();
+        let state = &mut *self.conversions.state.lock();
+
         if let Some(known) = state.known.get(&id) {
             let mut converted = known.clone()?;
             restore_metadata(object, &mut converted).ok()?;
             return Some(converted);
         }
+
         if purpose == Purpose::Read
-            && let Some(known) = self.hook.known(object, to)
+            && let Some(known) = self.hook.find_cached(object, to)
         {
             return Some(known);
         }
-        let lacking = || Lacking { hook: self.hook.clone(), object: object.clone(), to: to.to_owned(), purpose };
-        let one = state.lacking.entry(id).or_insert_with(lacking);
-        if one.purpose == Purpose::Compare {
-            one.purpose = purpose;
+
+        let lacking =
+            || LackingConversion { hook: self.hook.clone(), object: object.clone(), to: to.to_owned(), purpose };
+        let conversion = state.lacking.entry(id).or_insert_with(lacking);
+        if conversion.purpose == Purpose::Compare {
+            conversion.purpose = purpose;
         }
         None
     }
 }
 
-/// Ignores the metadata that differs from plan to plan, such as uids and times. A webhook does not change it anyway.
-fn identify(object: &Value, to: &str) -> Id {
+/// Hashes an object with its target version. Of the metadata it covers only labels and annotations: a webhook cannot
+/// change the rest, and uids and times may differ from plan to plan.
+fn identify(object: &Value, to: &str) -> ConversionId {
     let mut digest = Context::new(&SHA256);
     let mut add = |name: &str, value: &str| {
         for text in [name, value] {
@@ -139,6 +159,7 @@ fn identify(object: &Value, to: &str) -> Id {
             digest.update(text.as_bytes());
         }
     };
+
     add("", to);
     for (name, value) in object.as_object().into_iter().flatten().filter(|(name, _)| *name != "metadata") {
         add(name, &value.to_string());
@@ -146,7 +167,8 @@ fn identify(object: &Value, to: &str) -> Id {
     for name in ["labels", "annotations"] {
         add(name, &field::get(object, &["metadata", name]).map(Value::to_string).unwrap_or_default());
     }
-    let mut id = Id::default();
+
+    let mut id = ConversionId::default();
     id.copy_from_slice(digest.finish().as_ref());
     id
 }

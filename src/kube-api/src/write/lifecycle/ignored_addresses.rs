@@ -1,5 +1,6 @@
-//! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents leaves out. Earlier
-//! releases accept them, and nodes of kubelets may use some of them.
+//! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents ignores, such as IPv6
+//! or loopback addresses. They are not refused, because earlier releases accept them, and nodes with kubelets may use
+//! some of them.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;
@@ -14,7 +15,7 @@ use crate::store::cidr::{Ipv4Block, routable};
 use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 
-/// See [`super::Lifecycle::admit`].
+/// Adds the warning to a client's write, if the cluster has nodes with the Pod network of agents. Refuses nothing.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -32,18 +33,21 @@ pub(super) fn admit(
     Ok(Claims::default())
 }
 
-/// About the first such address. Each of the three kinds has only some of these fields.
+/// Returns a warning about the first ignored address, if any. Each of the three kinds has only some of the fields read
+/// here.
 fn warning(object: &Value) -> Option<String> {
-    let of_service = field::items(object, &["spec", "externalIPs"]).iter();
+    let external_ips = field::items(object, &["spec", "externalIPs"]).iter();
     let subsets = field::items(object, &["subsets"]).iter();
-    let of_endpoints = subsets.flat_map(|subset| field::items(subset, &["addresses"])).map(|address| &address["ip"]);
-    let of_slice = field::items(object, &["endpoints"]).iter().map(|endpoint| &endpoint["addresses"][0]);
-    let mut addresses = of_service.chain(of_endpoints).chain(of_slice).filter_map(Value::as_str);
+    let endpoint_ips = subsets.flat_map(|subset| field::items(subset, &["addresses"])).map(|address| &address["ip"]);
+    let slice_ips = field::items(object, &["endpoints"]).iter().map(|endpoint| &endpoint["addresses"][0]);
+
+    let mut addresses = external_ips.chain(endpoint_ips).chain(slice_ips).filter_map(Value::as_str);
     if let Some(address) = addresses.find(|address| routable(address).is_none()) {
         return Some(format!(
             "address {address:?} has no effect on nodes of agents: it must be IPv4, and not loopback, link-local or multicast"
         ));
     }
+
     let mut ranges = field::items(object, &["spec", "loadBalancerSourceRanges"]).iter().filter_map(Value::as_str);
     let range = ranges.find(|range| Ipv4Block::parse_leniently(range).is_none())?;
     Some(format!(
@@ -67,6 +71,7 @@ mod tests {
                 json!({"endpoints": [{"addresses": [address]}]}),
             ]
         };
+
         assert_eq!(objects("10.0.0.1").map(|object| warning(&object)), [None, None, None, None]);
         assert!(objects("::1").iter().all(|object| warning(object).is_some_and(|text| text.contains("\"::1"))));
         assert_eq!(objects("127.0.0.1").map(|object| warning(&object).is_some()), [true, false, true, true]);

@@ -1,5 +1,5 @@
-//! What is special about a kind when its objects are created, updated or deleted, as data. Verbs ask [`of`] and never
-//! name a kind themselves.
+//! [`Lifecycle`]: a table of what is special about a kind when its objects are created, updated or deleted. The verbs
+//! look a kind up with [`for_kind`], and never name a kind themselves.
 
 mod definitions;
 mod ignored_addresses;
@@ -26,20 +26,21 @@ use crate::store::directory::Cluster;
 use crate::write::admission::{Part, escalation};
 use crate::write::{ObjectWrite, Writer, certificates};
 
+/// The special behaviour of one kind.
 pub(crate) struct Lifecycle {
     group: &'static str,
     resource: &'static str,
-    /// How to delete an object, given the grace period that the client asks for.
+    /// Decides how to delete an object, given the grace period that the client asks for.
     pub(crate) deletion: fn(&Value, Option<u64>) -> Result<Deletion, Problem>,
-    /// Applies when neither the request nor the object's finalizers say what happens to its dependents.
+    /// What happens to the object's dependents if neither the request nor its finalizers decide that.
     pub(crate) dependents: Dependents,
     /// Whether a deleted object without finalizers can be removed.
     pub(crate) is_removable: fn(&Value) -> bool,
     /// `details.kind` in the response to a deletion; the plural if empty.
     pub(crate) removed_kind: &'static str,
-    /// Allocates what the object needs from the cluster's pools, and releases what it no longer needs.
+    /// Allocates the addresses and ports that the object needs, and releases those that it no longer needs.
     pub(crate) allocate: Allocate,
-    /// Completes and checks a write by who makes it. `old` is `None` for a new object.
+    /// Runs the steps of admission that depend on the author of the write. `old` is `None` for a new object.
     pub admit: Admit,
     /// Releases what becomes free when the object is marked as deleted, even if a finalizer still keeps it.
     pub(crate) release_when_marked: fn(&AllocationContext<'_>, &Value) -> Result<Claims, Problem>,
@@ -54,40 +55,44 @@ type Admit = fn(&ObjectWrite<'_>, &View, Part, old: Option<&Value>, new: &mut Va
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Deletion {
     Now,
-    /// It is marked as deleted. Its node has `grace_seconds` to end it.
+    /// The object is marked as deleted, and its node has `grace_seconds` to stop it.
     Graceful {
         grace_seconds: u64,
     },
-    /// It is marked as deleted and gets these changes. A controller removes it when it is empty.
+    /// The object is marked as deleted, and these changes are merged into it. A controller removes it once the objects
+    /// in it are gone.
     Marked(Value),
 }
 
-/// What happens to the objects that an object owns when it is deleted.
+/// What happens to the *dependents* of a deleted object: the objects that name it as their owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dependents {
-    /// They are deleted after it.
+    /// The dependents are deleted after their owner.
     Deleted,
+    /// The dependents stay.
     Orphaned,
-    /// Objects of this kind own none, so a deletion never waits for any.
+    /// Objects of this kind have no dependents, so a deletion never waits for any.
     None,
 }
 
-/// What an allocation can depend on.
+/// The state on which addresses and ports are allocated.
 pub(crate) struct AllocationContext<'a> {
     pub writer: &'a Writer,
     pub view: &'a View,
     pub cluster: &'a Cluster,
-    /// The wall time of the write.
+    /// The wall-clock time of the write.
     pub now_ms: u64,
 }
 
-/// What the object's allocations add to the transaction that writes it.
+/// The compares and operations that an allocation or a step of admission adds to the transaction that writes the
+/// object.
 #[derive(Default)]
 pub(crate) struct Claims {
     pub compares: Vec<Compare>,
     pub ops: Vec<Op>,
 }
 
+/// The lifecycle of a kind with nothing special.
 const PLAIN: Lifecycle = Lifecycle {
     group: "",
     resource: "",
@@ -141,7 +146,8 @@ static ENTRIES: [Lifecycle; 22] = [
     Lifecycle { group: "networking.k8s.io", resource: "networkpolicies", admit: network_policies::admit, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },
-    // Both are older than garbage collection: their clients delete the Pods themselves, or want to keep them.
+    // Jobs and ReplicationControllers predate garbage collection: their clients delete the Pods themselves, or want to
+    // keep them.
     Lifecycle { group: "batch", resource: "jobs", dependents: Dependents::Orphaned, ..PLAIN },
     Lifecycle { resource: "replicationcontrollers", dependents: Dependents::Orphaned, ..PLAIN },
     roles("clusterroles"),
@@ -156,7 +162,7 @@ const fn roles(resource: &'static str) -> Lifecycle {
 
 static DEFAULT: Lifecycle = PLAIN;
 
-/// Most kinds have nothing special.
-pub(crate) fn of(kind: &Kind) -> &'static Lifecycle {
+/// Returns the lifecycle of `kind`. Most kinds have the plain one.
+pub(crate) fn for_kind(kind: &Kind) -> &'static Lifecycle {
     ENTRIES.iter().find(|entry| entry.resource == kind.plural && entry.group == kind.group).unwrap_or(&DEFAULT)
 }

@@ -15,13 +15,14 @@ pub(super) fn deletion(namespace: &Value, _grace_seconds: Option<u64>) -> Result
     if SYSTEM_NAMESPACES.contains(&name) {
         return Err(Status::forbidden(RESOURCE, name, "this namespace may not be deleted").into());
     }
+
     if is_removable(namespace) {
         return Ok(Deletion::Now);
     }
     Ok(Deletion::Marked(json!({"status": {"phase": "Terminating"}})))
 }
 
-/// `spec.finalizers` keep the Namespace until it is empty.
+/// Whether the Namespace has no `spec.finalizers`, which keep it until it is empty.
 pub(super) fn is_removable(namespace: &Value) -> bool {
     field::items(namespace, &["spec", "finalizers"]).is_empty()
 }

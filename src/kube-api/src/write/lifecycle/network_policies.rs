@@ -1,4 +1,4 @@
-//! Tells the author of a NetworkPolicy about nodes that do not enforce it.
+//! Warns the author of a NetworkPolicy about nodes that do not enforce it.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;
@@ -10,7 +10,7 @@ use crate::store::agent_networks;
 use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 
-/// See [`super::Lifecycle::admit`].
+/// Adds a warning if no agent, or not every agent, runs the Pod network that enforces policies. Refuses nothing.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -18,17 +18,19 @@ pub(super) fn admit(
     _old: Option<&Value>,
     _new: &mut Value,
 ) -> Result<Claims, Problem> {
-    match agent_networks::count(write.store(), view, &write.cluster.id)? {
-        (0, _) => write.attempts.warn(
+    let (enforcing, others) = agent_networks::count(write.store(), view, &write.cluster.id)?;
+    if enforcing == 0 {
+        write.attempts.warn(
             Topic::NoEffect,
             "NetworkPolicy has no effect here yet: it needs agents with --runtime cri, or a network plugin of kubelets"
                 .to_owned(),
-        ),
-        (_, 0) => {}
-        (_, others) => write.attempts.warn(
+        );
+    } else if others > 0 {
+        write.attempts.warn(
             Topic::NoEffect,
             format!("NetworkPolicy has no effect on {others} node(s) whose agents run without --runtime cri"),
-        ),
+        );
     }
+
     Ok(Claims::default())
 }

@@ -1,6 +1,7 @@
-//! Nodes: an agent's node has a token, a name and a subnet in records beside its Node. Deleting the Node deletes them
-//! in the same transaction, whether the Kubernetes API or the Quilt API does it. Uncordoning a Node also ends its
-//! draining.
+//! The lifecycle of Nodes.
+//!
+//! The node of an agent has three internal records beside its Node object: its token, its name and its subnet. Deleting
+//! the Node, through either API, deletes them in the same transaction. Uncordoning a Node also ends its draining.
 
 use quilt_proto::{Compare, Op};
 use quilt_raft::View;
@@ -16,7 +17,8 @@ use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 pub use crate::write::admission::node_restriction::is_restricted_label;
 
-/// The record of a node's name. By it the others are found when the Node is deleted.
+/// Returns the record of a node's name. It names the records of the token and the subnet, so that they can be deleted
+/// with the Node.
 pub fn name_record(token: &str, node: &str, node_id: &str, subnet: &str) -> Value {
     json!({"node": node, "node_id": node_id, "token": token, "subnet": subnet})
 }
@@ -32,7 +34,8 @@ pub(super) fn admit(
     node_labels::admit(write, view, old, new)
 }
 
-/// Allocates only for other nodes: the registration of an agent has allocated everything.
+/// Allocates the subnet of a Node without an agent, and releases the records of a removed Node. An agent's Node gets
+/// its records when the agent registers.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
@@ -41,8 +44,10 @@ pub(super) fn allocate(
     match (old, new) {
         (Some(old), None) => {
             let mut claims =
-                if pod_cidr::is_of_agent(old) { release(context, old) } else { pod_cidr::release(context, old) }?;
-            claims.ops.extend(node_labels::release(context, old)?);
+                if pod_cidr::is_agent_node(old) { release(context, old) } else { pod_cidr::release(context, old) }?;
+            if let Some(delete_labels) = node_labels::release(context, old)? {
+                claims.ops.push(delete_labels);
+            }
             Ok(claims)
         }
         (_, Some(_)) if context.writer.store.api_only.is_some() => Ok(Claims::default()),
@@ -54,17 +59,22 @@ pub(super) fn allocate(
     }
 }
 
-/// Token, name and subnet become free when the Node is marked as deleted, even if a finalizer keeps it for longer.
+/// Releases the token, name and subnet of an agent's node. This happens as soon as the Node is marked as deleted, even
+/// if a finalizer keeps it for longer.
 pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<Claims, Problem> {
     let cluster = &context.cluster.id;
     let name = field::text_or_empty(node, &["metadata", "annotations", NAME]);
-    let Some(name_key) = internal(cluster, "nodenames", name).filter(|_| !name.is_empty()) else {
-        return Ok(Claims::default()); // no agent registered this node
-    };
+    if name.is_empty() {
+        // No agent has registered this node.
+        return Ok(Claims::default());
+    }
+
+    let Some(name_key) = internal(cluster, "nodenames", name) else { return Ok(Claims::default()) };
     let Some((held, revision)) = record(context.view, &name_key)? else { return Ok(Claims::default()) };
     if held["node_id"] != node["metadata"]["uid"] {
         return Ok(Claims::default());
     }
+
     let others = [("nodetokens", "token"), ("subnets", "subnet")].into_iter().filter_map(|(resource, field)| {
         let name = field::text(&held, &[field]).filter(|name| !name.is_empty())?;
         internal(cluster, resource, name)
@@ -73,16 +83,18 @@ pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<C
     Ok(Claims { compares: vec![Compare::at(&name_key, revision)], ops })
 }
 
-/// A schedulable node is not draining. The taint must not remain, or cordoning it later would drain it again.
+/// Removes the draining taint from a schedulable Node. Otherwise cordoning the Node later would drain it again.
 fn end_draining(node: &mut Value) {
     if field::flag(node, &["spec", "unschedulable"]) {
         return;
     }
+
     let taints = field::items(node, &["spec", "taints"]);
     let kept: Vec<Value> = taints.iter().filter(|taint| taint["key"] != TAINT_DRAINING).cloned().collect();
     if kept.len() == taints.len() {
         return;
     }
+
     if kept.is_empty() {
         field::remove(node, &["spec", "taints"]);
     } else {
@@ -104,9 +116,11 @@ mod tests {
         let mut node = json!({"spec": {"unschedulable": true, "taints": taints}});
         end_draining(&mut node);
         assert_eq!(node["spec"]["taints"], taints);
+
         node["spec"]["unschedulable"] = json!(false);
         end_draining(&mut node);
         assert_eq!(node["spec"]["taints"], json!([{"key": "a", "effect": "NoSchedule"}]));
+
         let mut only = json!({"spec": {"taints": [{"key": "quilt.sh/draining", "effect": "NoSchedule"}]}});
         end_draining(&mut only);
         assert_eq!(only, json!({"spec": {}}));

@@ -1,5 +1,8 @@
-//! The subnet of a Node that no agent has registered, such as a kubelet's. It is taken from the same records as those of
-//! agents, in the transaction that writes `spec.podCIDR`, and released in the one that removes the Node.
+//! Allocates `spec.podCIDR` for Nodes that no agent has registered, such as those of kubelets.
+//!
+//! The cluster's Pod range is divided into numbered subnets, and each subnet in use has an internal record; agents use
+//! the same records. The record is created in the transaction that writes `spec.podCIDR`, and deleted in the one that
+//! removes the Node.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_proto::{Compare, Key, Op};
@@ -21,33 +24,38 @@ use crate::store::{NODES, agent_networks, put_record, record};
 use crate::write::admission::Part;
 use crate::write::{ObjectWrite, metadata};
 
-const ONE: [&str; 2] = ["spec", "podCIDR"];
-const ALL: [&str; 2] = ["spec", "podCIDRs"];
+const POD_CIDR: [&str; 2] = ["spec", "podCIDR"];
+const POD_CIDRS: [&str; 2] = ["spec", "podCIDRs"];
 
-pub(super) fn is_of_agent(node: &Value) -> bool {
+pub(super) fn is_agent_node(node: &Value) -> bool {
     field::get(node, &["metadata", "labels", AGENT]).is_some()
 }
 
-/// The subnet that a Node names in either field; of two, that of IPv4.
-fn named(node: &Value) -> Option<&str> {
-    let one = field::text(node, &ONE).filter(|text| !text.is_empty());
-    let all = one.into_iter().chain(field::items(node, &ALL).iter().filter_map(Value::as_str));
+/// Returns the subnet that a Node names in `podCIDR` or `podCIDRs`. If it names two, returns the IPv4 subnet.
+fn named_subnet(node: &Value) -> Option<&str> {
+    let one = field::text(node, &POD_CIDR).filter(|text| !text.is_empty());
+    let all = one.into_iter().chain(field::items(node, &POD_CIDRS).iter().filter_map(Value::as_str));
     all.min_by_key(|subnet| subnet.contains(':'))
 }
 
-/// Whether the subnet has no address of the cluster's range. Such a one is its author's to manage.
+/// Whether the subnet lies entirely outside the cluster's Pod range. Its author manages such a subnet, so it gets no
+/// record.
 fn is_foreign(cluster: &Cluster, subnet: &str) -> Result<bool, Problem> {
-    let range = range(cluster)?;
-    Ok(Ipv4Block::parse_leniently(subnet)
-        .map_or_else(|| subnet.contains(':'), |subnet| !range.includes(subnet) && !subnet.includes(range)))
+    let range = pod_range(cluster)?;
+    Ok(match Ipv4Block::parse_leniently(subnet) {
+        Some(subnet) => !range.includes(subnet) && !subnet.includes(range),
+        // An IPv6 subnet.
+        None => subnet.contains(':'),
+    })
 }
 
-/// Whether the Node is to get a subnet.
+/// Whether the Node needs a subnet and has none yet.
 pub(crate) fn is_missing(node: &Value) -> bool {
-    named(node).is_none() && !is_of_agent(node) && !metadata::is_deleting(node)
+    named_subnet(node).is_none() && !is_agent_node(node) && !metadata::is_deleting(node)
 }
 
-/// Refuses a subnet that a kubelet has chosen itself, and any while a replica would not release it.
+/// Refuses a subnet that a kubelet has chosen itself. Refuses every client's choice while the control plane has a
+/// replica of an earlier release, which would not release the subnet.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -55,13 +63,17 @@ pub(super) fn admit(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
-    if write.identity.kind == IdentityKind::ControlPlane || old.and_then(named).is_some() || named(new).is_none() {
+    if write.identity.kind == IdentityKind::ControlPlane
+        || old.and_then(named_subnet).is_some()
+        || named_subnet(new).is_none()
+    {
         return Ok(Claims::default());
     }
+
     let why = match node_of(write.identity) {
         Some(node) => format!("node {node:?} is not allowed to set spec.podCIDR"),
         None if write.store().replica.is_active(Feature::KubeletSubnets) => {
-            if is_foreign(write.cluster, named(new).unwrap_or_default())?
+            if is_foreign(write.cluster, named_subnet(new).unwrap_or_default())?
                 && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
             {
                 let range = &write.cluster.pod_cidr;
@@ -74,65 +86,75 @@ pub(super) fn admit(
     Err(Problem::forbidden(write.kind, field::text_or_empty(new, &["metadata", "name"]), &why))
 }
 
-/// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, it stays without.
+/// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, the Node stays without.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
     node: &mut Value,
 ) -> Result<Claims, Problem> {
     let AllocationContext { writer, view, cluster, .. } = *context;
-    if old.and_then(named).is_some() || is_of_agent(node) || !writer.store.replica.is_active(Feature::KubeletSubnets) {
+    if old.and_then(named_subnet).is_some()
+        || is_agent_node(node)
+        || !writer.store.replica.is_active(Feature::KubeletSubnets)
+    {
         return Ok(Claims::default());
     }
+
     let name = field::text_or_empty(node, &["metadata", "name"]).to_owned();
-    let range = range(cluster)?;
-    let index = if let Some(wanted) = named(node) {
-        if is_foreign(cluster, wanted)? { None } else { Some(check_wanted(context, node, wanted)?) }
+    let range = pod_range(cluster)?;
+    let index = if let Some(wanted) = named_subnet(node) {
+        if is_foreign(cluster, wanted)? { None } else { Some(check_wanted_subnet(context, node, wanted)?) }
     } else if is_missing(node) {
-        // All requests share the index, so it must not see what the earlier parts of a manifest are to write.
-        let is_usable = |index| !key(cluster, index).is_ok_and(|key| view.is_pending(&key));
+        // All requests share the index of subnets, so it is updated from the committed state only. Subnets that earlier
+        // objects of the same manifest have taken are excluded separately.
+        let is_usable = |index| !subnet_key(cluster, index).is_ok_and(|key| view.is_pending(&key));
         let count = range.subnets(cluster.node_cidr_prefix);
         let committed = view.at(view.revision())?;
         writer.store.subnets.newest(&committed, &cluster.id, |subnets| subnets.offer(&name, count, is_usable))?
     } else {
         None
     };
-    let Some((index, subnet)) = index.and_then(|index| Some((index, range.subnet(cluster.node_cidr_prefix, index)?)))
-    else {
-        return Ok(Claims::default());
-    };
-    if named(node).is_none() {
-        field::set(node, &ONE, subnet.to_string());
-        field::set(node, &ALL, json!([subnet.to_string()]));
+    let Some(index) = index else { return Ok(Claims::default()) };
+    let Some(subnet) = range.subnet(cluster.node_cidr_prefix, index) else { return Ok(Claims::default()) };
+
+    if named_subnet(node).is_none() {
+        field::set(node, &POD_CIDR, subnet.to_string());
+        field::set(node, &POD_CIDRS, json!([subnet.to_string()]));
     }
-    let key = key(cluster, index)?;
+
+    let key = subnet_key(cluster, index)?;
     let holder = subnet_record(&name, field::text_or_empty(node, &["metadata", "uid"]));
     Ok(Claims { compares: vec![Compare::absent(&key)], ops: vec![put_record(&key, &holder)] })
 }
 
-/// The index of the subnet that a client asks for, if it is a free one of the cluster.
-fn check_wanted(context: &AllocationContext<'_>, node: &Value, wanted: &str) -> Result<u64, Problem> {
+/// Returns the number of the subnet that a client asks for. Fails unless it is a free subnet of the cluster.
+fn check_wanted_subnet(context: &AllocationContext<'_>, node: &Value, wanted: &str) -> Result<u64, Problem> {
     let cluster = context.cluster;
     let invalid = |why: &str| {
         let errors = [FieldError::invalid(&Path::new("spec.podCIDR"), &wanted.into(), why)];
         Problem::invalid(NODES.kind(), field::text_or_empty(node, &["metadata", "name"]), &errors)
     };
+
     let Some(index) = index_of(cluster, wanted)? else {
         let Cluster { node_cidr_prefix, pod_cidr, .. } = cluster;
         let why = format!("must be a /{node_cidr_prefix} subnet of {pod_cidr}; leave it out to get a free one");
         return Err(invalid(&why));
     };
-    if let Some((holder, _)) = record(context.view, &key(cluster, index)?)? {
+
+    if let Some((holder, _)) = record(context.view, &subnet_key(cluster, index)?)? {
         let why = format!("node {} has this subnet; leave it out to get a free one", holder["node"]);
         return Err(invalid(&why));
     }
     Ok(index)
 }
 
-/// Releases the subnet of a Node that is removed. While a finalizer keeps the Node, its Pods may still have addresses.
+/// Releases the subnet of a Node that is removed. This must not happen earlier: while a finalizer keeps the Node, its
+/// Pods may still have addresses.
 pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<Claims, Problem> {
-    let Some(index) = index_of(context.cluster, named(node).unwrap_or_default())? else { return Ok(Claims::default()) };
-    let key = key(context.cluster, index)?;
+    let Some(index) = index_of(context.cluster, named_subnet(node).unwrap_or_default())? else {
+        return Ok(Claims::default());
+    };
+    let key = subnet_key(context.cluster, index)?;
     Ok(match record(context.view, &key)? {
         Some((holder, revision)) if holder["node_id"] == node["metadata"]["uid"] => {
             Claims { compares: vec![Compare::at(&key, revision)], ops: vec![Op::delete(&key)] }
@@ -141,15 +163,15 @@ pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<C
     })
 }
 
-fn range(cluster: &Cluster) -> Result<Ipv4Block, Problem> {
+fn pod_range(cluster: &Cluster) -> Result<Ipv4Block, Problem> {
     Ipv4Block::parse(&cluster.pod_cidr).map_err(|error| Problem::internal(&format!("the cluster's pod_cidr: {error}")))
 }
 
 fn index_of(cluster: &Cluster, subnet: &str) -> Result<Option<u64>, Problem> {
-    let range = range(cluster)?;
+    let range = pod_range(cluster)?;
     Ok(Ipv4Block::parse(subnet).ok().and_then(|subnet| range.index_of(cluster.node_cidr_prefix, subnet)))
 }
 
-fn key(cluster: &Cluster, index: u64) -> Result<Key, Problem> {
+fn subnet_key(cluster: &Cluster, index: u64) -> Result<Key, Problem> {
     internal(&cluster.id, "subnets", &subnet_name(index)).ok_or_else(|| Problem::internal("the key of a subnet"))
 }

@@ -1,4 +1,4 @@
-//! Pods: a bound one is deleted with a grace period.
+//! Decides whether a deleted Pod gets a grace period, and how long it is.
 
 use quilt_values::{field, phase};
 use serde_json::Value;
@@ -8,13 +8,15 @@ use crate::http::problem::Problem;
 
 const DEFAULT_GRACE_SECONDS: u64 = 30;
 
-/// A Pod that is not bound or has ended is removed at once. Otherwise its node gets time to stop it.
+/// A Pod that is not bound to a node, or has ended, is removed at once. Otherwise its node gets time to stop it.
 pub(super) fn deletion(pod: &Value, requested: Option<u64>) -> Result<Deletion, Problem> {
-    let own = field::int(pod, &["spec", "terminationGracePeriodSeconds"]).and_then(|own| u64::try_from(own).ok());
-    let grace_seconds = requested.or(own).unwrap_or(DEFAULT_GRACE_SECONDS);
-    let bound = !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty();
-    let ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
-    Ok(if bound && !ended && grace_seconds > 0 { Deletion::Graceful { grace_seconds } } else { Deletion::Now })
+    let from_spec =
+        field::int(pod, &["spec", "terminationGracePeriodSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+    let grace_seconds = requested.or(from_spec).unwrap_or(DEFAULT_GRACE_SECONDS);
+
+    let is_bound = !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty();
+    let has_ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
+    Ok(if is_bound && !has_ended && grace_seconds > 0 { Deletion::Graceful { grace_seconds } } else { Deletion::Now })
 }
 
 #[cfg(test)]
@@ -36,6 +38,7 @@ mod tests {
             (pod(json!({"nodeName": "n"}), "Running"), Some(0), Deletion::Now),
             (pod(json!({"nodeName": "n"}), "Succeeded"), None, Deletion::Now),
         ];
+
         for (pod, requested, expected) in cases {
             assert_eq!(deletion(&pod, requested).expect("a plan"), expected, "{pod} {requested:?}");
         }

@@ -1,4 +1,4 @@
-//! Priority classes: only one can be the default, and those of the system stay.
+//! The rules for PriorityClasses: only one can be the default, and the two system classes cannot be deleted.
 
 use quilt_objects::admission::priority::Class;
 use quilt_raft::{Feature, View};
@@ -15,27 +15,28 @@ pub(super) fn allocate(
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
-    let deleted = old.filter(|_| new.is_none()).map(|old| field::text_or_empty(old, &["metadata", "name"]));
-    if let Some(name @ ("system-node-critical" | "system-cluster-critical")) = deleted
+    if let (Some(deleted), None) = (old, &new)
+        && let name @ ("system-node-critical" | "system-cluster-critical") =
+            field::text_or_empty(deleted, &["metadata", "name"])
         && context.writer.store.replica.is_active(Feature::UpstreamRules)
     {
         let why = "this is a system priority class and cannot be deleted";
         return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, why));
     }
+
     if let Some(class) = new.filter(|class| field::flag(class, &["globalDefault"])) {
         let name = field::text_or_empty(class, &["metadata", "name"]);
-        if let Some(other) = defaults(context.view, &context.cluster.id)?
-            .into_iter()
-            .find(|other| other.global_default && other.name != name)
-        {
+        let candidates = defaults(context.view, &context.cluster.id)?;
+        if let Some(other) = candidates.into_iter().find(|other| other.global_default && other.name != name) {
             let why = format!("PriorityClass {} is already marked as default. Only one default can exist", other.name);
             return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, &why));
         }
     }
+
     Ok(Claims::default())
 }
 
-/// The classes that may be the default. Most others are not parsed.
+/// Returns the classes that may be the default. A search in the stored bytes skips most others without parsing them.
 pub(crate) fn defaults(view: &View, cluster: &str) -> Result<Vec<Class>, Problem> {
     let is_marked = |value: &[u8]| contains(value, br#""globalDefault":true"#);
     let classes = PRIORITY_CLASSES.list(view, cluster, |record| is_marked(&record.value))?;

@@ -1,5 +1,7 @@
-//! Quotas: a new one rewrites its Namespace. Every transaction that creates an object requires an unchanged Namespace, so
-//! none can be planned without the quota and committed after it was counted.
+//! Makes the creation of a ResourceQuota also rewrite its Namespace, without changing it.
+//!
+//! Every transaction that creates an object requires an unchanged Namespace. So an object that was planned before the
+//! quota existed cannot be committed after the quota's usage has been counted.
 
 use quilt_objects::codec::record::put_back;
 use quilt_proto::Op;
@@ -18,8 +20,9 @@ pub(super) fn allocate(
     let mut claims = Claims::default();
     if let (None, Some(quota)) = (old, new) {
         let namespace = field::text_or_empty(quota, &["metadata", "namespace"]);
-        let namespace = NAMESPACES.get(context.view, &context.cluster.id, "", namespace)?;
-        claims.ops.extend(namespace.map(|namespace| Op::from(put_back(&namespace))));
+        if let Some(namespace) = NAMESPACES.get(context.view, &context.cluster.id, "", namespace)? {
+            claims.ops.push(Op::from(put_back(&namespace)));
+        }
     }
     Ok(claims)
 }

@@ -1,7 +1,10 @@
-//! Secrets of type `kubernetes.io/service-account-token` get a token of the service account that they name, in the write
-//! that creates them. They belong to the account, and are deleted after it.
+//! Secrets that hold credentials: service account tokens and bootstrap tokens.
 //!
-//! These tokens and bootstrap tokens expire and are revoked with a short-lived credential that writes them.
+//! A Secret of type `kubernetes.io/service-account-token` gets a token for the service account that it names, in the
+//! write that creates it. The account owns the Secret, so the Secret is deleted after it.
+//!
+//! If a short-lived credential writes either kind of token, the token inherits its *bound*: it expires and is revoked
+//! together with that credential.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -29,7 +32,7 @@ const TOKEN_ID: [&str; 3] = ["metadata", "annotations", SERVICE_ACCOUNT_TOKEN_ID
 const BOOTSTRAP_KEYS: [&str; 5] =
     ["token-id", "token-secret", "expiration", "usage-bootstrap-authentication", "auth-extra-groups"];
 
-/// Gives a new or changed token the bound of its writer. Only a writer without a bound can remove one.
+/// Records the writer's bound in a new or changed token. Only a writer without a bound can remove a bound.
 #[expect(clippy::unnecessary_wraps, reason = "the signature of `Lifecycle::admit`")]
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
@@ -38,7 +41,8 @@ pub(super) fn admit(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
-    let Some(own) = write.identity.inherited_bound(&write.store().replica) else { return Ok(Claims::default()) };
+    let Some(inherited) = write.identity.inherited_bound(&write.store().replica) else { return Ok(Claims::default()) };
+
     let old = old.unwrap_or(&Value::Null);
     let differs = |key: &&str| field::get(old, &["data", key]) != field::get(new, &["data", key]);
     let is_new = match field::text(new, &["type"]) {
@@ -46,14 +50,16 @@ pub(super) fn admit(
         Some(bootstrap_token::TYPE) => BOOTSTRAP_KEYS.iter().any(differs),
         _ => return Ok(Claims::default()),
     };
+
     if is_new {
-        field::set(new, &bound::ANNOTATION, json!(own).to_string());
+        field::set(new, &bound::ANNOTATION, json!(inherited).to_string());
     } else if field::get(old, &bound::ANNOTATION) != field::get(new, &bound::ANNOTATION) {
         field::keep(new, old, &bound::ANNOTATION);
     }
     Ok(Claims::default())
 }
 
+/// Fills in a service account token Secret: the CA, the namespace, the owner, and a new token if it has none.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
@@ -65,6 +71,7 @@ pub(super) fn allocate(
     if context.writer.store.api_only.is_some() {
         return Ok(Claims::default());
     }
+
     let text = |path: &[&str]| field::text_or_empty(secret, path).to_owned();
     let [namespace, name] = ["namespace", "name"].map(|field| text(&["metadata", field]));
     let account = text(&["metadata", "annotations", SERVICE_ACCOUNT_NAME]);
@@ -76,11 +83,13 @@ pub(super) fn allocate(
             format!("error looking up service account {namespace}/{account}: serviceaccount \"{account}\" not found");
         return Err(Problem::forbidden(SECRETS.kind(), &name, &why));
     };
-    if let Some(authority) = authority(context, &namespace)? {
+
+    if let Some(authority) = read_serving_ca(context, &namespace)? {
         field::set(secret, &["data", "ca.crt"], STANDARD.encode(authority));
     }
     field::set(secret, &["data", "namespace"], STANDARD.encode(&namespace));
-    own(secret, &account);
+    set_account_as_owner(secret, &account);
+
     let token = field::text_or_empty(secret, &TOKEN);
     if !token.is_empty() {
         // Only a token that was issued for this Secret has an id.
@@ -90,6 +99,7 @@ pub(super) fn allocate(
         }
         return Ok(Claims::default());
     }
+
     let issuer = TokenIssuer::new(&context.writer.store, context.view, &context.cluster.id)?;
     let (token, id) = issuer.issue_stored(&namespace, &name, Reference::to(&account))?;
     field::set(secret, &TOKEN, STANDARD.encode(token));
@@ -99,7 +109,7 @@ pub(super) fn allocate(
 }
 
 /// Makes the service account an owner, so that garbage collection deletes the Secret after it.
-fn own(secret: &mut Value, account: &StoredObject) {
+fn set_account_as_owner(secret: &mut Value, account: &StoredObject) {
     field::set(secret, &["metadata", "annotations", SERVICE_ACCOUNT_UID], account.uid());
     let owners = field::items(secret, &["metadata", "ownerReferences"]);
     if !owners.iter().any(|owner| field::text(owner, &["uid"]) == Some(account.uid())) {
@@ -111,8 +121,8 @@ fn own(secret: &mut Value, account: &StoredObject) {
     }
 }
 
-/// The CA that Pods of the namespace verify the API with.
-fn authority(context: &AllocationContext<'_>, namespace: &str) -> Result<Option<String>, ReadError> {
+/// Returns the CA with which Pods of the namespace verify the API.
+fn read_serving_ca(context: &AllocationContext<'_>, namespace: &str) -> Result<Option<String>, ReadError> {
     let map = CONFIG_MAPS.get(context.view, &context.cluster.id, namespace, ROOT_CA)?;
     let authority = map.as_ref().map_or("", |map| map.text(&["data", "ca.crt"]));
     let authority =

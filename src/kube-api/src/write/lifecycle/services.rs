@@ -1,6 +1,9 @@
-//! Services: cluster IPs, node ports and load balancer addresses are allocated and released in the transaction that
-//! writes the Service. An allocated one has a record, so a transaction that allocates it requires that there is none.
-//! A cluster IP also has an IPAddress, which users can see and delete.
+//! Allocates and releases the cluster IPs, node ports and load balancer addresses of a Service, in the transaction that
+//! writes it.
+//!
+//! Each of the three is a *pool*. Every allocated address or port has an internal record, and the transaction that
+//! allocates it requires that the record is absent. A cluster IP also has an IPAddress object, which users can see and
+//! delete.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -23,15 +26,16 @@ use crate::store::cidr::Ipv4Block;
 use crate::store::{agent_networks, list, put, put_record, record};
 
 const RESOURCE: Resource<'_> = Resource { group: "", plural: "services", kind: "Service" };
-/// As in upstream.
+/// The range of node ports, which is upstream's default.
 const NODE_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
-/// Random candidates before the pool is searched in order.
+/// How many random candidates are tried before a pool is searched in order.
 const RANDOM_CANDIDATES: usize = 32;
 /// As in upstream, the first addresses of a large range are only allocated to Services that ask for them.
 const STATIC_BAND: u32 = 256;
 
 const PORT_TAKEN: &str = "provided port is already allocated";
 
+/// The pool of cluster IPs.
 const CLUSTER_IPS: &str = "serviceips";
 /// The pool of load-balancer addresses.
 const BALANCERS: &str = "loadbalancerips";
@@ -39,8 +43,11 @@ const BALANCERS: &str = "loadbalancerips";
 /// An allocated address or port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
+    /// The resource name of the pool's records.
     pool: &'static str,
+    /// The address or the port number.
     name: String,
+    /// The path of the field that holds it, for error messages.
     field: String,
 }
 
@@ -51,57 +58,68 @@ impl Claim {
     }
 }
 
-/// See [`super::Lifecycle::allocate`].
+/// Fills in the addresses and ports that `new` lacks. Returns what the transaction needs to allocate the new ones and
+/// to release those that only `old` has.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
-    let held = old.map(claims).unwrap_or_default();
-    let mut claims_out = Claims::default();
+    let held = old.map(list_claims).unwrap_or_default();
+    let mut claims = Claims::default();
+
     let owner = new.as_deref().or(old).map_or(Value::Null, |service| {
         json!({
             "namespace": field::text_or_empty(service, &["metadata", "namespace"]),
             "name": field::text_or_empty(service, &["metadata", "name"]),
         })
     });
+
     let wanted = match new {
         Some(service) => {
-            claims_out.compares.extend(fill_cluster_ip(context, &held, service)?);
-            fill(context, &held, service)?;
-            claims(service)
+            if let Some(range_is_unchanged) = fill_cluster_ip(context, &held, service)? {
+                claims.compares.push(range_is_unchanged);
+            }
+            fill_ports_and_balancer(context, &held, service)?;
+            list_claims(service)
         }
         None => BTreeSet::new(),
     };
+
     for claim in wanted.iter().filter(|claim| !held.iter().any(|own| own.is_same(claim))) {
         let key = key(context, claim.pool, &claim.name)?;
         if claim.pool == BALANCERS && !is_free_balancer(context, &claim.name)? {
             continue;
         }
-        claims_out.compares.push(Compare::absent(&key));
-        claims_out.ops.push(put_record(&key, &owner));
+
+        claims.compares.push(Compare::absent(&key));
+        claims.ops.push(put_record(&key, &owner));
         if let Some(key) = address_key(context, claim.pool, &claim.name) {
             let now = Timestamp(context.now_ms).rfc3339();
-            let own = json!({"name": claim.name, "uid": fresh_id(), "creationTimestamp": now});
-            claims_out.compares.push(Compare::absent(&key));
-            claims_out.ops.push(put(&key, &addresses::ip_address(&own, &owner)));
+            let metadata = json!({"name": claim.name, "uid": fresh_id(), "creationTimestamp": now});
+            claims.compares.push(Compare::absent(&key));
+            claims.ops.push(put(&key, &addresses::ip_address(&metadata, &owner)));
         }
     }
+
     for claim in held.iter().filter(|claim| !wanted.iter().any(|kept| kept.is_same(claim))) {
         let key = key(context, claim.pool, &claim.name)?;
         if claim.pool == BALANCERS && record(context.view, &key)?.is_none_or(|(holder, _)| holder != owner) {
             continue;
         }
-        claims_out.ops.push(Op::delete(&key));
-        claims_out.ops.extend(address_key(context, claim.pool, &claim.name).as_ref().map(Op::delete));
+        claims.ops.push(Op::delete(&key));
+        if let Some(key) = address_key(context, claim.pool, &claim.name) {
+            claims.ops.push(Op::delete(&key));
+        }
     }
-    Ok(claims_out)
+
+    Ok(claims)
 }
 
-/// Whether a load-balancer address is in our pool and free. Other controllers write their own addresses, and may give
-/// several Services the same one.
+/// Whether a load balancer address is in the cluster's own pool and is free. Other controllers write their own
+/// addresses, and may give several Services the same one.
 fn is_free_balancer(context: &AllocationContext<'_>, address: &str) -> Result<bool, Problem> {
-    let pool = network(&context.cluster.load_balancer_cidr)?;
+    let pool = parse_range(&context.cluster.load_balancer_cidr)?;
     let ours = address.parse::<Ipv4Addr>().is_ok_and(|ip| pool.contains(ip));
     Ok(ours && context.view.get(&key(context, BALANCERS, address)?)?.is_none())
 }
@@ -110,8 +128,9 @@ fn key(context: &AllocationContext<'_>, pool: &str, name: &str) -> Result<Key, P
     Key::new(&context.cluster.id, INTERNAL_GROUP, pool, "", name).map_err(|error| Problem::internal(&error.to_string()))
 }
 
-/// Everything that is allocated to a Service, without duplicates: ports with different protocols may share a node port.
-fn claims(service: &Value) -> BTreeSet<Claim> {
+/// Returns all addresses and ports of a Service, without duplicates: ports with different protocols may share a node
+/// port.
+fn list_claims(service: &Value) -> BTreeSet<Claim> {
     let mut out = BTreeSet::new();
     let mut add = |pool, name: String, field: String| {
         let claim = Claim { pool, name, field };
@@ -119,11 +138,13 @@ fn claims(service: &Value) -> BTreeSet<Claim> {
             out.insert(claim);
         }
     };
+
     for (index, ip) in field::items(service, &["spec", "clusterIPs"]).iter().filter_map(Value::as_str).enumerate() {
         if ip.parse::<Ipv4Addr>().is_ok() {
             add(CLUSTER_IPS, ip.into(), format!("spec.clusterIPs[{index}]"));
         }
     }
+
     for (index, port) in field::items(service, &["spec", "ports"]).iter().enumerate() {
         if let Some(port) = field::int(port, &["nodePort"]).filter(|port| *port > 0) {
             add("nodeports", port.to_string(), format!("spec.ports[{index}].nodePort"));
@@ -132,32 +153,37 @@ fn claims(service: &Value) -> BTreeSet<Claim> {
     if let Some(port) = field::int(service, &["spec", "healthCheckNodePort"]).filter(|port| *port > 0) {
         add("nodeports", port.to_string(), "spec.healthCheckNodePort".into());
     }
-    if kind_of(service) == "LoadBalancer" {
+
+    if service_type(service) == "LoadBalancer" {
         for ingress in field::items(service, &["status", "loadBalancer", "ingress"]) {
             if let Some(ip) = field::text(ingress, &["ip"]).filter(|ip| ip.parse::<Ipv4Addr>().is_ok()) {
                 add(BALANCERS, ip.into(), "status.loadBalancer".into());
             }
         }
     }
+
     out
 }
 
-fn kind_of(service: &Value) -> &str {
+fn service_type(service: &Value) -> &str {
     field::text(service, &["spec", "type"]).unwrap_or("ClusterIP")
 }
 
-/// Sets the cluster IP. If it is from a further range, returns the condition that this range is not deleted meanwhile.
+/// Sets the cluster IP. If it comes from an additional ServiceCIDR, returns the compare that this ServiceCIDR is
+/// unchanged.
 fn fill_cluster_ip(
     context: &AllocationContext<'_>,
     held: &BTreeSet<Claim>,
     service: &mut Value,
 ) -> Result<Option<Compare>, Problem> {
-    if kind_of(service) == "ExternalName" {
+    if service_type(service) == "ExternalName" {
         return Ok(None);
     }
+
     let listed =
         field::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).filter(|ip| !ip.is_empty());
     let asked = listed.unwrap_or_else(|| field::text_or_empty(service, &["spec", "clusterIP"])).to_owned();
+
     // Only a Service that asks for the address of the cluster's DNS gets it.
     let dns = dns_address(&context.cluster.service_cidr).map(|address| (CLUSTER_IPS, address.to_string()));
     let taken: BTreeSet<_> = dns.into_iter().collect();
@@ -167,24 +193,28 @@ fn fill_cluster_ip(
             let is_allowed = is_inside || asked == "None" || held.iter().any(|claim| claim.name == asked);
             return Ok(is_allowed.then(|| asked.clone()));
         }
+
         let low = if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 };
         let high = range.size().saturating_sub(2);
         if low > high {
             Ok(None)
         } else {
-            pick(context, CLUSTER_IPS, &taken, low, high, |n| range.address(n).to_string())
+            pick_free(context, CLUSTER_IPS, &taken, low, high, |n| range.address(n).to_string())
         }
     };
-    if let Some(ip) = choose(network(&context.cluster.service_cidr)?)? {
+
+    if let Some(ip) = choose(parse_range(&context.cluster.service_cidr)?)? {
         set_cluster_ip(service, &ip);
         return Ok(None);
     }
-    for (range, is_kept) in further_ranges(context)? {
+
+    for (range, is_unchanged) in list_additional_ranges(context)? {
         if let Some(ip) = choose(range)? {
             set_cluster_ip(service, &ip);
-            return Ok(Some(is_kept));
+            return Ok(Some(is_unchanged));
         }
     }
+
     if asked.is_empty() {
         return Err(exhausted("failed to allocate a serviceIP: range is full"));
     }
@@ -195,60 +225,81 @@ fn fill_cluster_ip(
     Err(refuse(service, "spec.clusterIPs", &json!([asked]), &why))
 }
 
-/// The IPv4 ranges of the ServiceCIDRs that are not being deleted, each with the condition that it is unchanged.
-fn further_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Compare)>, Problem> {
+/// Returns the IPv4 ranges of the additional ServiceCIDRs that are not being deleted, each with the compare that it is
+/// unchanged.
+fn list_additional_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Compare)>, Problem> {
     let (group, resource) = addresses::SERVICE_CIDRS;
-    let prefix = KeyPrefix::resource(&context.cluster.id, group, resource).ok().filter(|_| has_addresses(context));
+    let prefix = if has_address_objects(context) {
+        KeyPrefix::resource(&context.cluster.id, group, resource).ok()
+    } else {
+        None
+    };
+
     let mut ranges = Vec::new();
     for object in list(context.view, prefix, |_| true)?.iter().filter(|object| !object.is_terminating()) {
         let cidrs = field::items(&object.value, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
-        let cidrs = cidrs.filter(|cidr| *cidr != context.cluster.service_cidr);
-        let range = cidrs.filter_map(|cidr| Ipv4Block::parse(cidr).ok()).take(1);
-        ranges.extend(range.map(|range| (range, Compare::at(&object.key, object.revision))));
+        let mut cidrs = cidrs.filter(|cidr| *cidr != context.cluster.service_cidr);
+        if let Some(range) = cidrs.find_map(|cidr| Ipv4Block::parse(cidr).ok()) {
+            ranges.push((range, Compare::at(&object.key, object.revision)));
+        }
     }
     Ok(ranges)
 }
 
-fn has_addresses(context: &AllocationContext<'_>) -> bool {
+/// Whether all replicas know ServiceCIDR and IPAddress objects.
+fn has_address_objects(context: &AllocationContext<'_>) -> bool {
     context.writer.store.replica.is_active(Feature::UpstreamObjects)
 }
 
-/// The key of the IPAddress, if the claim is a cluster IP.
+/// Returns the key of the IPAddress object, if the claim is a cluster IP.
 fn address_key(context: &AllocationContext<'_>, pool: &str, name: &str) -> Option<Key> {
+    if pool != CLUSTER_IPS || !has_address_objects(context) {
+        return None;
+    }
+
     let (group, resource) = addresses::IP_ADDRESSES;
-    (pool == CLUSTER_IPS && has_addresses(context))
-        .then(|| Key::new(&context.cluster.id, group, resource, "", name).ok())?
+    Key::new(&context.cluster.id, group, resource, "", name).ok()
 }
 
-/// Whether a Service has it, or an IPAddress reserves it.
+/// Whether a Service holds the address or port, or an IPAddress object reserves it.
 fn is_taken(context: &AllocationContext<'_>, pool: &str, name: &str) -> Result<bool, Problem> {
-    let exists = |key: &Key| context.view.get(key).map(|record| record.is_some());
-    Ok(exists(&key(context, pool, name)?)? || address_key(context, pool, name).as_ref().map_or(Ok(false), exists)?)
+    if context.view.get(&key(context, pool, name)?)?.is_some() {
+        return Ok(true);
+    }
+
+    let Some(address_key) = address_key(context, pool, name) else { return Ok(false) };
+    Ok(context.view.get(&address_key)?.is_some())
 }
 
-/// Sets the ports and the load balancer's address, and refuses what the Service asks for but cannot have.
-fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut Value) -> Result<(), Problem> {
-    let kind = kind_of(service).to_owned();
+/// Sets the node ports and the load balancer's address, and refuses an address or port that the Service asks for but
+/// that is taken.
+fn fill_ports_and_balancer(
+    context: &AllocationContext<'_>,
+    held: &BTreeSet<Claim>,
+    service: &mut Value,
+) -> Result<(), Problem> {
+    let kind = service_type(service).to_owned();
     let mut taken = BTreeSet::new();
     if kind == "NodePort" || kind == "LoadBalancer" {
-        fill_ports(context, service, &kind, &mut taken)?;
+        fill_node_ports(context, service, &kind, &mut taken)?;
     }
+
     // Another controller is responsible for a Service with a class.
     let is_ours = field::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty()
         && context.writer.store.api_only.is_none();
     let is_pending = field::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
     if kind == "LoadBalancer" && is_ours && is_pending && !nodes_carry_load_balancers(context)? {
-        let pool = network(&context.cluster.load_balancer_cidr)?;
+        let pool = parse_range(&context.cluster.load_balancer_cidr)?;
         // If the pool is exhausted the address stays pending, as in a cloud: the Service works without it.
-        if let Some(ip) =
-            pick(context, BALANCERS, &taken, 1, pool.size().saturating_sub(2), |n| pool.address(n).to_string())?
-        {
+        let last = pool.size().saturating_sub(2);
+        if let Some(ip) = pick_free(context, BALANCERS, &taken, 1, last, |n| pool.address(n).to_string())? {
             field::set(service, &["status", "loadBalancer", "ingress"], json!([{"ip": ip, "ipMode": "VIP"}]));
         }
     }
-    for claim in claims(service).into_iter().filter(|claim| claim.pool != BALANCERS) {
-        let own = held.iter().any(|old| old.pool == claim.pool && old.name == claim.name);
-        if !own && is_taken(context, claim.pool, &claim.name)? {
+
+    for claim in list_claims(service).into_iter().filter(|claim| claim.pool != BALANCERS) {
+        let is_held = held.iter().any(|old| old.is_same(&claim));
+        if !is_held && is_taken(context, claim.pool, &claim.name)? {
             return Err(match claim.name.parse::<i64>() {
                 Ok(port) => refuse(service, &claim.field, &json!(port), PORT_TAKEN),
                 Err(_) => {
@@ -258,6 +309,7 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
             });
         }
     }
+
     Ok(())
 }
 
@@ -273,7 +325,8 @@ fn nodes_carry_load_balancers(context: &AllocationContext<'_>) -> Result<bool, P
         && agent_networks::count(store, context.view, &context.cluster.id)?.0 > 0)
 }
 
-fn fill_ports(
+/// Checks the node ports that the Service names, and picks the missing ones. Adds all of them to `taken`.
+fn fill_node_ports(
     context: &AllocationContext<'_>,
     service: &mut Value,
     kind: &str,
@@ -283,12 +336,7 @@ fn fill_ports(
         || field::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
     let first = *NODE_PORTS.start();
     let last = *NODE_PORTS.end();
-    let fresh = |taken: &mut BTreeSet<(&'static str, String)>| -> Result<i64, Problem> {
-        let port = pick(context, "nodeports", taken, 0, last - first, |n| (first + n).to_string())?
-            .ok_or_else(|| exhausted("no node port is left"))?;
-        taken.insert(("nodeports", port.clone()));
-        port.parse::<i64>().map_err(|error| Problem::internal(&error.to_string()))
-    };
+
     for (index, port) in field::items(service, &["spec", "ports"]).iter().enumerate() {
         let Some(given) = field::int(port, &["nodePort"]).filter(|given| *given != 0) else { continue };
         if !u32::try_from(given).is_ok_and(|given| NODE_PORTS.contains(&given)) {
@@ -297,37 +345,84 @@ fn fill_ports(
         }
         taken.insert(("nodeports", given.to_string()));
     }
+
     if allocates {
-        // Ports with the same number and different protocols, as for DNS, share a node port.
-        let read = |port: &Value| {
-            let protocol = field::text_or_empty(port, &["protocol"]).to_owned();
-            (field::int(port, &["port"]), protocol, field::int(port, &["nodePort"]).unwrap_or(0))
-        };
-        let mut known: Vec<_> = field::items(service, &["spec", "ports"]).iter().map(read).collect();
-        for (index, port) in field::items_mut(service, &["spec", "ports"]).iter_mut().enumerate() {
-            let (number, protocol, own) = read(port);
-            if own > 0 {
-                continue;
-            }
-            let shared = known.iter().find(|(other, by, node)| *other == number && *by != protocol && *node > 0);
-            let node_port = match shared {
-                Some((.., node_port)) => *node_port,
-                None => fresh(taken)?,
-            };
-            known[index].2 = node_port;
-            field::set(port, &["nodePort"], node_port);
-        }
+        fill_missing_node_ports(context, service, taken)?;
     }
-    let local = field::text_or_empty(service, &["spec", "externalTrafficPolicy"]) == "Local";
-    if kind == "LoadBalancer" && local && field::int(service, &["spec", "healthCheckNodePort"]).unwrap_or(0) == 0 {
-        let number = fresh(taken)?;
+
+    let is_local = field::text_or_empty(service, &["spec", "externalTrafficPolicy"]) == "Local";
+    if kind == "LoadBalancer" && is_local && field::int(service, &["spec", "healthCheckNodePort"]).unwrap_or(0) == 0 {
+        let number = pick_node_port(context, taken)?;
         field::set(service, &["spec", "healthCheckNodePort"], number);
     }
+
     Ok(())
 }
 
-/// A free address or port of a pool. Random candidates come first, so that concurrent requests rarely choose the same.
-fn pick(
+/// The fields of one entry in `spec.ports` that decide its node port.
+struct ServicePort {
+    number: Option<i64>,
+    protocol: String,
+    /// Zero if it has none.
+    node_port: i64,
+}
+
+impl ServicePort {
+    fn read(port: &Value) -> Self {
+        Self {
+            number: field::int(port, &["port"]),
+            protocol: field::text_or_empty(port, &["protocol"]).to_owned(),
+            node_port: field::int(port, &["nodePort"]).unwrap_or(0),
+        }
+    }
+}
+
+/// Gives a node port to each port without one. Ports with the same number and different protocols, as for DNS, share a
+/// node port.
+fn fill_missing_node_ports(
+    context: &AllocationContext<'_>,
+    service: &mut Value,
+    taken: &mut BTreeSet<(&'static str, String)>,
+) -> Result<(), Problem> {
+    let mut known: Vec<_> = field::items(service, &["spec", "ports"]).iter().map(ServicePort::read).collect();
+
+    for (index, port) in field::items_mut(service, &["spec", "ports"]).iter_mut().enumerate() {
+        let own = ServicePort::read(port);
+        if own.node_port > 0 {
+            continue;
+        }
+
+        let twin = known
+            .iter()
+            .find(|other| other.number == own.number && other.protocol != own.protocol && other.node_port > 0);
+        let node_port = match twin {
+            Some(twin) => twin.node_port,
+            None => pick_node_port(context, taken)?,
+        };
+        known[index].node_port = node_port;
+        field::set(port, &["nodePort"], node_port);
+    }
+
+    Ok(())
+}
+
+/// Picks a free node port, and adds it to `taken`.
+fn pick_node_port(
+    context: &AllocationContext<'_>,
+    taken: &mut BTreeSet<(&'static str, String)>,
+) -> Result<i64, Problem> {
+    let first = *NODE_PORTS.start();
+    let last = *NODE_PORTS.end();
+    let port = pick_free(context, "nodeports", taken, 0, last - first, |n| (first + n).to_string())?
+        .ok_or_else(|| exhausted("no node port is left"))?;
+
+    taken.insert(("nodeports", port.clone()));
+    port.parse::<i64>().map_err(|error| Problem::internal(&error.to_string()))
+}
+
+/// Returns a free address or port of a pool, among those that `name` gives for the numbers `low` to `high`. Random
+/// candidates come first, so that concurrent requests rarely choose the same.
+fn pick_free(
     context: &AllocationContext<'_>,
     pool: &'static str,
     taken: &BTreeSet<(&'static str, String)>,
@@ -340,6 +435,7 @@ fn pick(
         let free = !taken.contains(&(pool, name.clone())) && !is_taken(context, pool, &name)?;
         Ok(free.then_some(name))
     };
+
     let span = u64::from(high.saturating_sub(low)) + 1;
     for _ in 0..RANDOM_CANDIDATES {
         let offset = u32::try_from(random()? % span).unwrap_or(0);
@@ -347,12 +443,15 @@ fn pick(
             return Ok(Some(name));
         }
     }
-    // Bounded, because a range can have a million addresses. It is all but full if none of so many is free.
+
+    // The search is bounded, because a range can have a million addresses. If none of this many is free, the range is
+    // nearly full.
     for n in (low..=high).take(65_536) {
         if let Some(name) = free(n)? {
             return Ok(Some(name));
         }
     }
+
     Ok(None)
 }
 
@@ -376,7 +475,7 @@ fn refuse(service: &Value, field: &str, value: &Value, why: &str) -> Problem {
     problem
 }
 
-fn network(cidr: &str) -> Result<Ipv4Block, Problem> {
+fn parse_range(cidr: &str) -> Result<Ipv4Block, Problem> {
     Ipv4Block::parse(cidr)
         .map_err(|error| Problem::internal(&format!("the address range {cidr} of the cluster: {error}")))
 }

@@ -1,4 +1,7 @@
-//! Quilt workloads: an annotation has the time of the last change of the spec, and the status must have room for all slots.
+//! The rules for writing a Workload of the Quilt API.
+//!
+//! An annotation records when its spec last changed. Its status lists one *slot* for each replica, so a spec is refused
+//! if the object could not be stored with all of its slots.
 
 use quilt_raft::{Feature, VALUE_BYTES_MAX};
 use quilt_values::field;
@@ -11,12 +14,14 @@ use crate::http::problem::Problem;
 use crate::store::WORKLOADS;
 
 const UPDATED_AT_PATH: [&str; 3] = ["metadata", "annotations", UPDATED_AT];
-/// A slot in the status as JSON, without the workload's name, with which that of its Pod begins.
+/// The size of one slot as JSON, without the prefix of its Pod's name.
 const SLOT_BYTES: usize = 88;
+/// The most bytes of the workload's name that become the prefix of a Pod's name.
 const POD_PREFIX_BYTES_MAX: usize = 57;
-/// For the rest of the status, and for metadata that is added later.
+/// The room for the rest of the status, and for metadata that is added later.
 const MARGIN_BYTES: usize = 8 << 10;
 
+/// Checks the size of the workload, and sets the time of its last change. Allocates nothing.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
@@ -26,29 +31,33 @@ pub(super) fn allocate(
         if context.writer.store.replica.is_active(Feature::TenantBudgets) {
             check_room(old, new)?;
         }
+
         match old.filter(|old| field::get(old, &["spec"]) == field::get(new, &["spec"])) {
-            Some(old) => keep(new, old),
+            Some(old) => keep_update_time(new, old),
             None => field::set(new, &UPDATED_AT_PATH, (context.now_ms / 1000).to_string()),
         }
     }
     Ok(Claims::default())
 }
 
-/// The size of the workload once all its replicas exist, and the part of each replica in that.
+/// Returns the size of the workload once all its replicas exist, and the size of one slot.
 fn full_size(workload: &Value) -> (usize, usize) {
     let size = |part: &str| workload.get(part).map_or(0, |part| part.to_string().len());
     let slot = SLOT_BYTES + field::text_or_empty(workload, &["metadata", "name"]).len().min(POD_PREFIX_BYTES_MAX);
     let replicas = usize::try_from(field::int(workload, &["spec", "replicas"]).unwrap_or(0)).unwrap_or(0);
+
     (slot.saturating_mul(replicas).saturating_add(size("metadata") + size("spec") + MARGIN_BYTES), slot)
 }
 
-/// Refuses a spec that leaves no room for the slots. One that an earlier release has accepted may stay, or shrink.
+/// Refuses a spec that leaves no room for the slots. An oversized spec that an earlier release has accepted may stay as
+/// it is, or shrink.
 fn check_room(old: Option<&Value>, new: &Value) -> Result<(), Problem> {
     let (bytes, slot) = full_size(new);
     let is_no_worse = |old: &Value| old.get("spec") == new.get("spec") || bytes <= full_size(old).0;
     if bytes <= VALUE_BYTES_MAX || old.is_some_and(is_no_worse) {
         return Ok(());
     }
+
     let replicas = field::int(new, &["spec", "replicas"]).unwrap_or(0);
     let most = usize::try_from(replicas).unwrap_or(0).saturating_sub((bytes - VALUE_BYTES_MAX).div_ceil(slot));
     let why = format!(
@@ -59,8 +68,8 @@ fn check_room(old: Option<&Value>, new: &Value) -> Result<(), Problem> {
     Err(Problem::invalid(WORKLOADS.kind(), field::text_or_empty(new, &["metadata", "name"]), &[error]))
 }
 
-/// Discards what the client sent as the time.
-fn keep(new: &mut Value, old: &Value) {
+/// Keeps the stored time of the last change, and discards any that the client has sent.
+fn keep_update_time(new: &mut Value, old: &Value) {
     if field::get(old, &UPDATED_AT_PATH).is_some() || field::get(new, &UPDATED_AT_PATH).is_some() {
         field::keep(new, old, &UPDATED_AT_PATH);
     }
