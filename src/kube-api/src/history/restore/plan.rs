@@ -1,57 +1,48 @@
 //! Plans a restore: each object is authorized and admitted as a write of the caller.
 
+mod delete;
+mod object;
+mod put;
+mod report;
 mod rollout;
 mod switch;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use quilt_api_types::restore::{Action, PlannedChange, Restore, STAYS};
-use quilt_objects::codec::convert;
-use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_api_types::restore::Restore;
 use quilt_objects::kinds::Kind;
-use quilt_proto::{Compare, Key, KeyPrefix};
+use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
 use quilt_shares::allowance;
-use quilt_values::document::Parsed;
 use quilt_values::field;
 use quilt_values::well_known::INTERNAL_GROUP;
 use ring::hmac;
 use serde_json::{Value, json};
-use uuid::Uuid;
 
 use self::switch::ClaimUsers;
 use super::draft::Draft;
-use super::rules::{
-    self, ACCOUNTS, CLAIMS, DEFINITIONS, FINALIZERS, JOBS, NODES, OWNERS, PODS, UID, VOLUMES, resource_of,
-};
-use super::select::{Reader, Scope, Selection, is_gone, list_contents, map_dependents};
+use super::not_found;
+use super::rules::{self, OWNERS};
+use super::select::{Reader, Scope, Selection, is_gone, map_dependents};
 use super::slot::Slot;
 use super::source::Source;
-use super::staged::{Step, fingerprint};
+use super::staged::Step;
 use super::undo::{Findings, Undo};
 use super::waiting::Waiting;
-use super::{adapt, not_found, sets};
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::outbound::webhook;
 use crate::store::cluster_kinds::DefinitionVersion;
-use crate::store::commit::{Compares, WritePlan};
-use crate::store::{self, Head, records};
-use crate::write::admission::Part;
-use crate::write::admission::reviews::review_deletion;
+use crate::store::commit::Compares;
+use crate::store::{self, Head};
 use crate::write::conversion::Hook;
-use crate::write::{Attempts, ObjectWrite, Writer, create, definitions, field_changes, metadata, update};
+use crate::write::{Attempts, ObjectWrite, Writer};
 
-const STORED_VERSIONS: [&str; 2] = ["status", "storedVersions"];
 const ERRORS_MAX: usize = 100;
-/// Once the changed fields and the warnings of a plan take this much memory, those of further objects are left out.
-const DETAILS_BYTES_MAX: usize = 32 << 20;
-/// Of what a deleted Namespace or definition contains, in its note.
-const CONTENTS_MAX: usize = 20;
 const ERROR_CHARS_MAX: usize = 8_000;
 
 /// What stays the same when a restore is planned again.
@@ -216,42 +207,6 @@ struct Planner<'a> {
 type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Problem>;
 
 impl Planner<'_> {
-    fn complete_report(&mut self) -> Result<(), Problem> {
-        let report = &mut self.plan.report;
-        let findings = std::mem::take(&mut self.findings);
-        let keeps_data = |change: &PlannedChange| {
-            change.notes.iter().any(|note| {
-                [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
-            })
-        };
-        let is_new_storage = |change: &PlannedChange| {
-            matches!(change.action, Action::Create | Action::Replace)
-                && [CLAIMS.1, VOLUMES.1].contains(&change.resource.as_str())
-        };
-        if report.changes.iter().any(|change| is_new_storage(change) && !keeps_data(change)) {
-            report.notes.push("The contents of volumes are not restored.".into());
-        }
-        if self.created.iter().any(|key| resource_of(key) == ACCOUNTS && !rules::is_default_account(key)) {
-            report.notes.push(
-                "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
-                 tokens are not restored."
-                    .into(),
-            );
-        }
-        if let count @ 1.. = self.task.source.count_left_out()? {
-            report
-                .notes
-                .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
-        }
-        report.notes.extend(findings.notes);
-        report.counts.unchanged += findings.unchanged;
-        (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
-        report.incomplete = findings.incomplete;
-        report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
-        report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
-        Ok(())
-    }
-
     /// Whether the command that is undone has written this very object.
     fn is_undone(&self, key: &Key) -> bool {
         self.task.undo.as_ref().is_some_and(|undo| undo.found.writes.contains_key(key))
@@ -352,384 +307,5 @@ impl Planner<'_> {
         for part in [&key.bytes()[..], what.as_bytes(), version.as_bytes()] {
             self.plan.digest.update(part);
         }
-    }
-
-    fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
-        *super::count_of(&mut self.plan.report.counts, action) += 1;
-        let has_room = self.details_bytes < DETAILS_BYTES_MAX;
-
-        let warnings = self.task.attempts.take_warnings();
-        if has_room {
-            self.details_bytes += warnings.iter().map(String::len).sum::<usize>();
-            self.notes.extend(warnings);
-        } else if !warnings.is_empty() {
-            self.notes.push("its warnings are not shown: the plan is too long".to_owned());
-        }
-
-        let fields = versions.map(|(old, new)| {
-            if !has_room {
-                return vec![field_changes::mark_omission("the plan is too long")];
-            }
-            let found = field_changes::between_masking(&records::sensitive(kind), old, new, !adapt::has_status(kind));
-            self.details_bytes += found.bytes;
-            found.changes
-        });
-        self.plan.report.changes.push(PlannedChange {
-            action,
-            api_version: kind.api_version(),
-            kind: kind.kind.to_string(),
-            resource: rules::qualify(resource_of(key)),
-            namespace: key.parts().namespace.to_owned(),
-            name: key.parts().name.to_owned(),
-            fields: fields.unwrap_or_default(),
-            notes: std::mem::take(&mut self.notes),
-        });
-    }
-
-    #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
-    fn prune(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Value) -> Result<(), Problem> {
-        if self.task.prune {
-            self.allow("delete", write)?;
-            self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
-            self.note_contents(key)?;
-            let finalizers = field::items(&current, &FINALIZERS).iter().filter_map(Value::as_str);
-            if let finalizers @ [_, ..] = &Vec::from_iter(finalizers)[..] {
-                self.notes.push(format!("{STAYS}: {:.500}", finalizers.join(", ")));
-            }
-            let version = fingerprint(write.kind, &current);
-            self.digest(key, "delete", &version);
-            let object = json!({"apiVersion": current["apiVersion"]});
-            self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), &object, false));
-        }
-        self.report(if self.task.prune { Action::Delete } else { Action::Keep }, write.kind, key, None);
-        Ok(())
-    }
-
-    /// Says what is deleted with an object. For an undo, what the command has not created is a conflict.
-    fn note_contents(&mut self, key: &Key) -> Result<(), Problem> {
-        if matches!(resource_of(key), CLAIMS | VOLUMES) {
-            self.notes.push("its data may be deleted with it".to_owned());
-        }
-        let contents = list_contents((&self.present, self.reader.view), (&self.dependents, &self.surplus), key)?;
-        // What the command has only given an owner loses that again.
-        let stays = |it: &Key| self.is_undone(it) && !rules::parents(it).any(|parent| parent == *key);
-        let names = self.name_readable(contents.iter().filter(|it| !stays(it)))?;
-        if self.task.undo.is_some() {
-            let conflict =
-                |name| format!("{name}: it was created since, and would be deleted with {}", rules::describe(key));
-            self.findings.add_conflicts(names.iter().map(conflict));
-        }
-        self.note_deletions(key, names);
-        Ok(())
-    }
-
-    /// Describes objects of the present, without the names of those that the caller may not list.
-    fn name_readable<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Result<Vec<String>, Problem> {
-        let mut names = Vec::new();
-        for key in keys {
-            names.push(match self.reader.may_read(key, false, None)? {
-                true => rules::describe(key),
-                false => "an object that you may not list".to_owned(),
-            });
-        }
-        names.dedup();
-        Ok(names)
-    }
-
-    fn note_deletions(&mut self, key: &Key, mut names: Vec<String>) {
-        if names.is_empty() {
-            return;
-        }
-        self.digest(key, "contents", &names.concat());
-        if names.len() > CONTENTS_MAX {
-            let rest = names.drain(CONTENTS_MAX..).count();
-            names.push(format!("{rest} more"));
-        }
-        self.notes.push(format!("this also deletes {}", names.join(", ")));
-    }
-
-    fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
-        let kind = write.kind;
-        // An undo has the status of the present in its objects.
-        let source = if self.task.undo.is_some() { fingerprint(kind, &object) } else { object.to_string() };
-        self.digest(key, "source", &source);
-        let current = self.plan.draft.get(key, kind)?;
-        let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
-        let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
-        let owner_returns = owners.into_iter().any(|owner| self.created.contains(&owner));
-        // Controllers may be deleting it right now.
-        let is_endangered = owner_returns || rules::parents(key).any(|parent| self.created.contains(&parent));
-        let is_asked_for = self.task.scope.names(key) || self.is_undone(key) || !self.task.scope.only.is_empty();
-        if let Some(live) = live.filter(|_| resource_of(key) == NODES && self.task.undo.is_none()) {
-            object = adapt::to_existing_node(&object, live);
-        }
-        if rules::is_derived(key, &object) && !is_asked_for {
-            let is_wanted =
-                is_endangered && self.reader.may(&Attributes::object("create", kind, write.namespace, ""))?;
-            if !is_wanted {
-                return Ok(());
-            }
-        }
-        let missing_owner = self.follow_owners(key, &mut object)?;
-        let action = match &missing_owner {
-            Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(missing)))),
-            None => self.write(write, key, object, current.as_ref())?,
-        };
-        let live_set = live.filter(|_| resource_of(key) == rules::SETS);
-        let Some(action) = action else {
-            self.leave(kind, key, current.as_ref().unwrap_or(&Value::Null), is_endangered)?;
-            return live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, set));
-        };
-        let lacks_data = self.notes.iter().any(|note| adapt::tells_of_missing_data(note));
-        if lacks_data {
-            self.findings.add_incomplete(&rules::describe(key), &self.notes.join("; "));
-            // Clients of release 0.4.0 do not read `incomplete`.
-            self.findings.missed += usize::from(self.task.undo.is_some());
-        }
-        if action == Action::Skip {
-            // The note of its claim says that a volume is gone.
-            if resource_of(key) != VOLUMES || current.is_some() || is_asked_for {
-                if !lacks_data {
-                    self.judge_skip(key, missing_owner.as_ref())?;
-                }
-                self.report(action, kind, key, None);
-            }
-            return Ok(());
-        }
-        if self.notes.iter().any(|note| note == adapt::DATA_IS_KEPT) {
-            self.digest(key, "data", "");
-        }
-        let new = self.plan.draft.get(key, kind)?.unwrap_or_default();
-        let version = live.map(|live| fingerprint(kind, live));
-        // A plan stays the same while the deletion that it undoes goes on.
-        if version.is_some() || !is_endangered {
-            let what = if action == Action::Update { "update" } else { "create" };
-            self.digest(key, what, version.as_deref().unwrap_or_default());
-        }
-        if let Some(set) = live_set {
-            self.note_scaled_claims(key, set, &new)?;
-        }
-        self.report(action, kind, key, live.map(|live| (live, &new)));
-        let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
-        let sets_finalizers = live.is_some_and(|live| metadata::finalizers(live) != metadata::finalizers(&new));
-        let mut step = Step::new(key, Some(action), version, &new, is_endangered || has_owners);
-        step.sets_finalizers = sets_finalizers;
-        self.plan.steps.push(step);
-        live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, &new))
-    }
-
-    /// Names the claims that a StatefulSet deletes once the restore has scaled it down from `old` to `new`.
-    fn note_scaled_claims(&mut self, key: &Key, old: &Value, new: &Value) -> Result<(), Problem> {
-        let claims = sets::find_scaled_claims(&self.present, key, old, new)?;
-        let names = self.name_readable(claims.iter())?;
-        self.note_deletions(key, names);
-        Ok(())
-    }
-
-    /// Records that an object does not come back, unless it had done its work or was going with its owner anyway.
-    fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
-        if self.notes == [adapt::HAS_ENDED] {
-            return Ok(());
-        }
-        let why = self.notes.join("; ");
-        if self.is_undone(key) {
-            self.findings.miss(format!("{}: {why}", rules::describe(key)));
-            return Ok(());
-        }
-
-        let is_harmless = match missing_owner {
-            Some(owner) if matches!(resource_of(owner), JOBS | NODES | PODS) => true,
-            Some(owner) => self.task.source.restorable(owner)?.is_none(),
-            None => false,
-        };
-        if !is_harmless {
-            self.findings.add_incomplete(&rules::describe(key), &why);
-        }
-        Ok(())
-    }
-
-    fn skip(&mut self, why: impl Into<String>) -> Action {
-        self.notes.push(why.into());
-        Action::Skip
-    }
-
-    /// The object is as it should be.
-    fn leave(&mut self, kind: &Kind, key: &Key, current: &Value, is_endangered: bool) -> Result<(), Problem> {
-        self.plan.report.counts.unchanged += 1;
-        if !is_endangered {
-            return Ok(());
-        }
-        let is_only_marked = !metadata::finalizers(current).is_empty() || resource_of(key) == PODS;
-        self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, current)), current, true));
-        // Its status may change all the time.
-        if is_only_marked {
-            self.plan.draft.rely_on(key)
-        } else {
-            self.plan.draft.add(vec![Compare::exists(key)], Vec::new())
-        }
-    }
-
-    /// Refers to the owners that have the same names now. Returns one of them if all are gone.
-    fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
-        let view = &self.plan.draft.view;
-        let mut missing = None;
-        let mut has_owner = false;
-        for reference in field::items_mut(object, &OWNERS) {
-            if let Some(owner) = self.task.source.owner_key(key, reference) {
-                if is_gone(view, &owner)? {
-                    if !self.unplanned.contains(&owner) {
-                        missing = Some(owner);
-                        continue;
-                    }
-                } else if let Some(record) = view.get(&owner)? {
-                    field::set(reference, &["uid"], Head::read(&owner, &record)?.uid);
-                }
-            }
-            has_owner = true;
-        }
-        Ok(missing.filter(|_| !has_owner))
-    }
-
-    /// Makes `object` of `current`. `None` if that changes nothing.
-    fn write(
-        &mut self,
-        write: &ObjectWrite<'_>,
-        key: &Key,
-        object: Value,
-        current: Option<&Value>,
-    ) -> Result<Option<Action>, Problem> {
-        let kind = write.kind;
-        if let Some(current) = current
-            && let Some(action) = self.switch_back(write, key, &object, current)?
-        {
-            return Ok(Some(action));
-        }
-
-        let Some(live) = current.filter(|current| !metadata::is_deleting(current)) else {
-            return self.create(write, key, object, current).map(Some);
-        };
-        if rules::is_left_out(key, live) {
-            return Ok(Some(self.skip("a credential or the object of a controller has its name now")));
-        }
-        let is_change = |object: &Value| !adapt::has_same_written_part(kind, object, live);
-        let mut new = object.clone();
-        adapt::to_existing(key, &mut new, live);
-        let is_same = field::get(&object, &UID) == field::get(live, &UID);
-        if self.is_undone(key) && is_same {
-            field::keep(&mut new, &object, &FINALIZERS);
-        }
-        if !is_change(&new) {
-            if !self.notes.is_empty() {
-                return Ok(Some(Action::Skip));
-            }
-            // What a switch has written to a volume follows from what becomes of its claim.
-            let follows_claim = rules::claim_of(key, live).is_some_and(|claim| self.is_undone(&claim));
-            let is_missed = self.is_undone(key) && is_same && is_change(&object) && !follows_claim;
-            return Ok(is_missed.then(|| self.skip("controllers have acted on the change, so it cannot be taken back")));
-        }
-        self.allow("update", write)?;
-        let mut new = self.decode(kind, new)?;
-        let update = |new: &Value| update::plan(write, &self.plan.draft.view, Part::Main, &|_| Ok(new.clone()));
-        match adapt::with_free_addresses(key, &mut new, &mut self.notes, update) {
-            Ok(WritePlan::Commit(change)) if is_change(&change.answer) => {
-                self.plan.draft.add(change.compares, change.ops)?;
-                Ok(Some(Action::Update))
-            }
-            Ok(_) if self.is_undone(key) && is_same => Ok(Some(self.skip("admission puts the change back"))),
-            Ok(_) => Ok((!self.notes.is_empty()).then_some(Action::Skip)),
-            // What a webhook or a policy refuses is not tried in another way.
-            Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
-                let causes = problem.status().details.iter().flat_map(|details| &details.causes);
-                let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
-                self.notes.retain(|note| note == adapt::STAYS_WITHOUT_DATA);
-                self.notes.push(format!("{} cannot be changed back", Vec::from_iter(fields).join(", ")));
-                if rules::has_contents(key) || resource_of(key) == NODES || !metadata::finalizers(live).is_empty() {
-                    return Ok(Some(self.skip("to replace it, delete it first")));
-                }
-                self.create(write, key, object, current).map(Some)
-            }
-            Err(problem) => Err(problem),
-        }
-    }
-
-    fn decode(&mut self, kind: &Kind, mut value: Value) -> Result<Value, Problem> {
-        if field::text_or_empty(&value, &["apiVersion"]) != kind.api_version() {
-            convert::to_served(kind, &mut value)?;
-        }
-        let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
-        self.notes.extend(decoded.warnings);
-        Ok(decoded.object)
-    }
-
-    /// Returns whether a new object may have this uid.
-    fn take_uid(&mut self, uid: &str) -> bool {
-        Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())
-    }
-
-    fn create(
-        &mut self,
-        write: &ObjectWrite<'_>,
-        key: &Key,
-        object: Value,
-        current: Option<&Value>,
-    ) -> Result<Action, Problem> {
-        if let Some(why) = adapt::reason_to_skip(key, &object, current.is_none()) {
-            return Ok(self.skip(why));
-        }
-        let is_same = current.is_some_and(|current| field::get(current, &UID) == field::get(&object, &UID));
-        // A Job that is known to have finished comes back as such.
-        let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
-        if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
-            return Ok(self.skip(adapt::HAS_ENDED));
-        }
-        self.allow("create", write)?;
-        let mut object = self.decode(write.kind, object)?;
-        let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
-        // The operator of a copy would take over what that of the original has made.
-        if self.task.source.is_sent()
-            && rules::is_custom(resource_of(key))
-            && adapt::has_status(write.kind)
-            && field::remove(&mut object, &["status"]).is_some()
-        {
-            self.notes.push("its status starts empty, so its operator sees a new object".to_owned());
-        }
-        if let Some(current) = current {
-            self.allow("delete", write)?;
-            if metadata::is_deleting(current) {
-                // As for the removal of its finalizers.
-                self.allow("update", write)?;
-                self.notes.push("its deletion is stopped".to_owned());
-            }
-            let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
-            self.plan.draft.add(guard.into_iter().collect(), Vec::new())?;
-            self.plan.draft.remove(write, current)?;
-            self.uids.remove(field::text_or_empty(current, &UID));
-        }
-        if !self.take_uid(field::text_or_empty(&object, &UID)) {
-            field::remove(&mut object, &UID);
-        }
-        let draft = &mut self.plan.draft;
-        self.notes
-            .extend(adapt::to_new(draft, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned));
-        let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
-        if let WritePlan::Commit(change) = adapt::with_free_addresses(key, &mut object, &mut self.notes, create)? {
-            draft.add(change.compares, change.ops)?;
-            let status = field::get(&object, &["status"]).filter(|_| adapt::has_status(write.kind));
-            if status.is_some() || resource_of(key) == DEFINITIONS {
-                let mut new = change.answer.clone();
-                if let Some(status) = status {
-                    field::set(&mut new, &["status"], status.clone());
-                } else {
-                    definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
-                    // Its objects come back in the versions in which they were stored.
-                    if !stored_versions.is_empty() {
-                        field::set(&mut new, &STORED_VERSIONS, stored_versions);
-                    }
-                }
-                draft.put(write, Some(&change.answer), new)?;
-            }
-        }
-        self.created.insert(key.clone());
-        Ok(if current.is_some() { Action::Replace } else { Action::Create })
     }
 }

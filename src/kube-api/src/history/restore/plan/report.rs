@@ -1,0 +1,114 @@
+//! Writes the report of a restore: an entry for each object with its action, changed fields and notes, and the remarks on the
+//! restore as a whole.
+
+use quilt_api_types::restore::{Action, PlannedChange};
+use quilt_objects::kinds::Kind;
+use quilt_proto::Key;
+use serde_json::Value;
+
+use super::Planner;
+use crate::history::restore::rules::{self, ACCOUNTS, CLAIMS, JOBS, NODES, PODS, VOLUMES, resource_of};
+use crate::history::restore::{adapt, count_of};
+use crate::http::problem::Problem;
+use crate::store::records;
+use crate::write::field_changes;
+
+/// Once the changed fields and the warnings of a plan take this much memory, those of further objects are left out.
+const DETAILS_BYTES_MAX: usize = 32 << 20;
+
+impl Planner<'_> {
+    pub(super) fn complete_report(&mut self) -> Result<(), Problem> {
+        let report = &mut self.plan.report;
+        let findings = std::mem::take(&mut self.findings);
+        let keeps_data = |change: &PlannedChange| {
+            change.notes.iter().any(|note| {
+                [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
+            })
+        };
+        let is_new_storage = |change: &PlannedChange| {
+            matches!(change.action, Action::Create | Action::Replace)
+                && [CLAIMS.1, VOLUMES.1].contains(&change.resource.as_str())
+        };
+        if report.changes.iter().any(|change| is_new_storage(change) && !keeps_data(change)) {
+            report.notes.push("The contents of volumes are not restored.".into());
+        }
+        if self.created.iter().any(|key| resource_of(key) == ACCOUNTS && !rules::is_default_account(key)) {
+            report.notes.push(
+                "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
+                 tokens are not restored."
+                    .into(),
+            );
+        }
+        if let count @ 1.. = self.task.source.count_left_out()? {
+            report
+                .notes
+                .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
+        }
+        report.notes.extend(findings.notes);
+        report.counts.unchanged += findings.unchanged;
+        (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
+        report.incomplete = findings.incomplete;
+        report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
+        report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
+        Ok(())
+    }
+
+    pub(super) fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
+        *count_of(&mut self.plan.report.counts, action) += 1;
+        let has_room = self.details_bytes < DETAILS_BYTES_MAX;
+
+        let warnings = self.task.attempts.take_warnings();
+        if has_room {
+            self.details_bytes += warnings.iter().map(String::len).sum::<usize>();
+            self.notes.extend(warnings);
+        } else if !warnings.is_empty() {
+            self.notes.push("its warnings are not shown: the plan is too long".to_owned());
+        }
+
+        let fields = versions.map(|(old, new)| {
+            if !has_room {
+                return vec![field_changes::mark_omission("the plan is too long")];
+            }
+            let found = field_changes::between_masking(&records::sensitive(kind), old, new, !adapt::has_status(kind));
+            self.details_bytes += found.bytes;
+            found.changes
+        });
+        self.plan.report.changes.push(PlannedChange {
+            action,
+            api_version: kind.api_version(),
+            kind: kind.kind.to_string(),
+            resource: rules::qualify(resource_of(key)),
+            namespace: key.parts().namespace.to_owned(),
+            name: key.parts().name.to_owned(),
+            fields: fields.unwrap_or_default(),
+            notes: std::mem::take(&mut self.notes),
+        });
+    }
+
+    /// Records that an object does not come back, unless it had done its work or was going with its owner anyway.
+    pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
+        if self.notes == [adapt::HAS_ENDED] {
+            return Ok(());
+        }
+        let why = self.notes.join("; ");
+        if self.is_undone(key) {
+            self.findings.miss(format!("{}: {why}", rules::describe(key)));
+            return Ok(());
+        }
+
+        let is_harmless = match missing_owner {
+            Some(owner) if matches!(resource_of(owner), JOBS | NODES | PODS) => true,
+            Some(owner) => self.task.source.restorable(owner)?.is_none(),
+            None => false,
+        };
+        if !is_harmless {
+            self.findings.add_incomplete(&rules::describe(key), &why);
+        }
+        Ok(())
+    }
+
+    pub(super) fn skip(&mut self, why: impl Into<String>) -> Action {
+        self.notes.push(why.into());
+        Action::Skip
+    }
+}
