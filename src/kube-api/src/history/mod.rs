@@ -1,5 +1,8 @@
-//! `GET /quilt/history`: the changes of a cluster, the newest first, and `GET /quilt/commands`: the commands that made
-//! them. A change is shown to whoever may list its kind now.
+//! The history of a cluster: who changed which object, and how to take changes back.
+//!
+//! `GET /quilt/history` lists single changes, the newest first. `GET /quilt/commands` groups them into *commands*, such
+//! as one run of kubectl. A change is shown only to a caller who may list its kind now. [`restore`] undoes commands,
+//! and restores and exports objects.
 
 mod commands;
 mod kinds;
@@ -22,20 +25,24 @@ use crate::http::route::Target;
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::respond_value;
 
+/// The largest `limit` that a request may ask for.
 const CHANGES_MAX: usize = 1_000;
 
 pub(crate) async fn serve(request: ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let query = parse_query(&request.query)?;
+
     let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
     let response = place.run(async move {
         if !matches!(target, Target::Commands) {
             let page = page::read(&request, &view, &authorized, &query).await?;
             return respond_value(StatusCode::OK, Encoding::Json, &page);
         }
+
         let automatic = request.query.flag("automatic")?;
         let query = CommandsQuery { namespace: query.namespace, limit: query.limit, automatic };
-        respond_value(StatusCode::OK, Encoding::Json, &commands::list(&request, &view, &authorized, &query)?)
+        let commands = commands::list(&request, &view, &authorized, &query)?;
+        respond_value(StatusCode::OK, Encoding::Json, &commands)
     });
     response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
@@ -46,6 +53,7 @@ fn parse_query(query: &Query) -> Result<HistoryQuery, Problem> {
     if let Some(limit) = limit.filter(|limit| !(1..=CHANGES_MAX).contains(limit)) {
         return Err(Problem::bad_request(format!("query parameter limit is {limit}, expected 1 to {CHANGES_MAX}")));
     }
+
     Ok(HistoryQuery {
         resource: text("resource"),
         namespace: text("namespace"),

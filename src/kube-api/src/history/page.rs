@@ -1,5 +1,8 @@
-//! Reads one page of the history, backwards. The changes of one object are found by its versions. All others are
-//! filtered by key and user, so only the objects that may be shown are parsed.
+//! Reads one page of a cluster's history, from the newest change backwards.
+//!
+//! A query for one object follows that object's versions. Any other query scans the rows of the history and filters
+//! them by key and user, so that only the objects that may be shown are parsed. The *floor* is the oldest revision that
+//! the history still has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,21 +35,24 @@ use crate::store::{self, cluster_kinds, records};
 use crate::write::field_changes::{between_masking, mark_omission};
 
 const CHANGES_DEFAULT: usize = 100;
-/// Revisions of one read. All clusters draw from the same revisions, so it may find few changes.
+/// The range of revisions that one read covers. All clusters share one sequence of revisions, so a read may find few
+/// changes.
 const REVISIONS_PER_READ: u64 = 2_048;
-/// A page ends after this much work, counted as bytes of ordinary objects that are parsed.
+/// A page ends after this much work. The unit of work is the time to parse one byte of an ordinary object.
 pub(super) const WORK_MAX: usize = 16 << 20;
+/// The fixed work of looking at one row of the history, and of one read.
 const WORK_OF_ROW: usize = 128;
 const WORK_OF_READ: usize = 2_048;
-/// One unit of work is so many bytes of a record that is only read, or so many bytes of memory for parsed values.
+/// One unit of work equals this many bytes of a record that is only read, or this many bytes of memory for parsed
+/// values.
 const READ_BYTES_PER_WORK: usize = 4;
 const PARSED_BYTES_PER_WORK: usize = 16;
 /// Two versions are not compared if they take more memory than this without their common parts.
 const COMPARED_BYTES_MAX: usize = 64 << 20;
 
-/// Shown for changes without a user, such as expiry.
+/// The user that is shown for changes without one, such as an expiry.
 const CONTROL_PLANE: &str = "system:control-plane";
-/// Programs write these all the time, so they are shown only if they are asked for.
+/// Programs write these resources all the time, so their changes are shown only if the query names them.
 pub(super) const NOISY: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
 
 pub(super) async fn read(
@@ -56,7 +62,8 @@ pub(super) async fn read(
     query: &HistoryQuery,
 ) -> Result<History, Problem> {
     let cluster = request.cluster.id.as_str();
-    let mut reader = Reader::new(request, view, authorized, query)?;
+    let mut reader = ChangeReader::new(request, view, authorized, query)?;
+
     let now_ms = request.api.replica.wall_ms();
     let since = find_revision(view, cluster, query.since.as_deref().unwrap_or("0"), now_ms)?;
     let is_cut = since.is_none() && view.floor(cluster) > Revision::ZERO;
@@ -66,6 +73,7 @@ pub(super) async fn read(
         begins_at: if is_cut { oldest_time_ms(view, cluster)?.map(format_time) } else { None },
         ..History::default()
     };
+
     let since = since.unwrap_or(Revision::ZERO);
     let mut upto = previous(query.before.unwrap_or(u64::MAX).into()).min(view.revision());
     while reader.may_read_objects && upto > since.max(view.floor(cluster)) {
@@ -74,20 +82,25 @@ pub(super) async fn read(
             if page.changes.len() >= query.limit.unwrap_or(CHANGES_DEFAULT) || reader.is_exhausted() {
                 return Ok(History { next: Some(revision.get() + 1), ..page });
             }
+
             match reader.describe(revision, &change) {
-                Ok(shown) => page.changes.extend(shown),
-                // The rest has just left the history.
+                Ok(Some(shown)) => page.changes.push(shown),
+                Ok(None) => {}
+                // This change and all older ones have just left the history.
                 Err(_) if revision <= view.floor(cluster) && allowance::charge().is_ok() => return Ok(page),
                 Err(problem) => return Err(problem),
             }
         }
-        (upto, reader.work) = (rest, reader.work + WORK_OF_READ);
+
+        upto = rest;
+        reader.work += WORK_OF_READ;
         tokio::task::yield_now().await;
     }
+
     Ok(page)
 }
 
-/// False if the caller has no right to any object, so that the history need not be searched.
+/// Whether the caller may read any object at all. If not, the history need not be searched.
 pub(super) fn may_read_objects(request: &ClusterRequest, view: &View, caller: &Authorized) -> Result<bool, ReadError> {
     authz::may_read_objects(&request.api.writer.authorizer, view, &caller.cluster, &caller.identity)
 }
@@ -96,31 +109,34 @@ fn previous(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 
-/// `None` for a change from before feature level 2.
+/// Returns the user who made a change, or `None` for a change from before feature level 2, which recorded no user and
+/// no time.
 pub(super) fn name_user(change: &Change) -> Option<String> {
     let user = Author::parse(&change.user).user;
     (change.wall_ms != 0).then(|| if user.is_empty() { CONTROL_PLANE } else { user }.to_owned())
 }
 
-pub(super) struct Reader<'a> {
+/// Selects the changes that a query asks for and its caller may see, describes them, and counts the work.
+pub(super) struct ChangeReader<'a> {
     request: &'a ClusterRequest,
     view: &'a View,
     authorized: &'a Authorized,
     query: &'a HistoryQuery,
     kind: Option<Arc<Kind>>,
-    /// `None` for all, and for a kind without namespaces.
+    /// The namespace that the query selects. `None` for all namespaces, and for a cluster-scoped kind.
     namespace: Option<&'a str>,
     /// Set if the query selects one object.
     key: Option<Key>,
     /// False if the user may see no change at all.
     pub(super) may_read_objects: bool,
     pub(super) compares_large_objects: bool,
-    /// By the revision of their definition.
+    /// The custom kinds that have been looked up, keyed by the revision of their definition.
     custom_kinds: BTreeMap<Revision, DefinedKind>,
+    /// The work done so far, in the unit of [`WORK_MAX`].
     pub(super) work: usize,
 }
 
-/// What one version of a definition says.
+/// The name of a custom kind in one version of its definition, and whether the definition was being deleted.
 struct DefinedKind {
     name: String,
     is_deleting: bool,
@@ -146,11 +162,11 @@ struct KindName {
 struct ChangedObject {
     old: Option<Value>,
     new: Option<Value>,
-    /// If false, both are only outlines.
+    /// False if the versions were too large to parse. Both then hold only their metadata and a few other fields.
     is_comparable: bool,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ChangeReader<'a> {
     /// Refuses a query for a kind that the user may not list: an empty answer would say that nothing has changed.
     pub(super) fn new(
         request: &'a ClusterRequest,
@@ -162,7 +178,8 @@ impl<'a> Reader<'a> {
         let find = if may_read_objects { find_former_kind } else { find_kind };
         let kind = query.resource.as_deref().map(|typed| find(request, view, typed)).transpose()?;
         let is_namespaced = kind.as_ref().is_none_or(|kind| kind.is_namespaced());
-        let namespace = query.namespace.as_deref().filter(|_| is_namespaced);
+        let namespace = if is_namespaced { query.namespace.as_deref() } else { None };
+
         let mut key = None;
         if let Some(kind) = &kind {
             let within = namespace.unwrap_or_default();
@@ -175,6 +192,7 @@ impl<'a> Reader<'a> {
                 key = Some(request.key_of(kind, within, name)?);
             }
         }
+
         Ok(Self {
             request,
             view,
@@ -190,16 +208,18 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Whether the work for one page is done.
+    /// Whether the work that one page may take is used up.
     const fn is_exhausted(&self) -> bool {
         self.work > WORK_MAX
     }
 
-    /// The last few rows after `since` up to `upto`, and the revision up to which the others are.
+    /// Reads the newest few rows in the range after `since` and up to `upto`. Also returns the revision at which the
+    /// unread part of the range ends.
     fn read_rows(&self, since: Revision, upto: Revision) -> Result<(HistoryRows, Revision), ReadError> {
         if upto <= since {
             return Ok((Vec::new(), since));
         }
+
         let view = self.view.at(upto)?;
         let cluster = self.request.cluster.id.as_str();
         if let Some(key) = &self.key {
@@ -207,16 +227,18 @@ impl<'a> Reader<'a> {
             let rest = last.as_ref().map_or(since, |(revision, _)| previous(*revision));
             return Ok((last.into_iter().collect(), rest));
         }
+
         let mut after = since.max(upto.get().saturating_sub(REVISIONS_PER_READ).into());
         let rows = view.history(cluster, after, usize::MAX)?;
         if rows.is_empty() {
-            // A quiet cluster can be millions of revisions behind, so its last change is found by bisection.
+            // A quiet cluster can be millions of revisions behind, so a binary search finds its last change.
             let mut low = since;
             while after.get() > low.get() + REVISIONS_PER_READ {
                 let middle = low.get().midpoint(after.get()).into();
                 if view.history(cluster, middle, 1)?.is_empty() { after = middle } else { low = middle }
             }
         }
+
         Ok((rows, after))
     }
 
@@ -227,26 +249,29 @@ impl<'a> Reader<'a> {
         let namespace = namespace_of(key);
         let is_wanted = self.namespace.is_none_or(|wanted| wanted == namespace)
             && self.query.name.as_ref().is_none_or(|name| name == parts.name);
-        let is_of_kind = self.kind.as_ref().map_or_else(
+        let has_wanted_kind = self.kind.as_ref().map_or_else(
             || parts.group != INTERNAL_GROUP && !NOISY.contains(&resource),
             |kind| resource == (&*kind.storage_group, &*kind.plural),
         );
-        if !is_wanted || !is_of_kind {
+        if !is_wanted || !has_wanted_kind {
             return Ok(false);
         }
+
         let is_by_system = change.wall_ms != 0 && Author::parse(&change.user).is_system();
         if !is_by_system || self.query.system || self.query.name.is_some() {
             return self.may_list(key, revision, change);
         }
 
-        // Nothing else in a namespace would show that its custom resources were deleted with their definition.
+        // The system's changes are hidden, with one exception: custom resources that were deleted with their
+        // definition. Nothing else in their namespace would show that they are gone.
         Ok(change.kind() == ChangeKind::Delete
             && registry().stored(parts.group, parts.resource).is_none()
             && self.may_list(key, revision, change)?
             && self.find_custom_kind(&qualify(resource), previous(revision))?.is_some_and(|kind| kind.is_deleting))
     }
 
-    /// Whether the user may see a change. The Namespace is read only if the roles leave that open.
+    /// Whether the user may see a change. A role in a namespace gives no access to an earlier namespace of the same
+    /// name, so the Namespace is checked too, unless the roles alone decide.
     fn may_list(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let namespace = namespace_of(key);
@@ -272,13 +297,14 @@ impl<'a> Reader<'a> {
             return Ok(false);
         }
 
-        // The deletion of a Namespace belongs to it, although it is gone at that revision.
+        // The deletion of a Namespace counts as a change in that namespace, although it is gone at that revision.
         let is_namespace = (parts.group, parts.resource) == ("", "namespaces");
         let at = if is_namespace && change.previous_revision != 0 { previous(revision) } else { revision };
         Ok(choose_scope(self.view, &cluster.id, namespace, at)? == namespace)
     }
 
-    /// `None` if the change is not selected, or has changed no field that is shown.
+    /// Describes a change for the response. Returns `None` if the change is not selected, or has changed no field that
+    /// is shown.
     pub(super) fn describe(&mut self, revision: Revision, change: &Change) -> Result<Option<ObjectChange>, Problem> {
         allowance::charge_step()?;
         self.work += WORK_OF_ROW;
@@ -286,6 +312,7 @@ impl<'a> Reader<'a> {
         if !self.selects(&key, revision, change)? {
             return Ok(None);
         }
+
         let parts = key.parts();
         let resource = qualify((parts.group, parts.resource));
         let built_in = registry().stored(parts.group, parts.resource);
@@ -294,6 +321,7 @@ impl<'a> Reader<'a> {
             None => self.find_custom_kind(&resource, previous(revision))?.map(|kind| kind.name.clone()),
         };
         let Some(kind) = kind else { return Ok(None) };
+
         let ChangedObject { old, new, is_comparable } = self.read_versions(built_in, &key, revision)?;
         let is_marked = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
         let shows_creation = self.query.created;
@@ -304,6 +332,7 @@ impl<'a> Reader<'a> {
                 Ok(vec![mark_omission("too large to compare")])
             }
         };
+
         let (action, object, fields) = match (&old, &new) {
             (None, None) => return Ok(None),
             (None, Some(new)) if shows_creation => {
@@ -315,8 +344,13 @@ impl<'a> Reader<'a> {
             (Some(old), Some(new)) if is_marked(new) && !is_marked(old) => (Action::Delete, new, Vec::new()),
             (Some(old), Some(new)) => (Action::Update, new, compare(old, new)?),
         };
+
+        if action == Action::Update && fields.is_empty() {
+            return Ok(None);
+        }
+
         let is_known = change.wall_ms != 0;
-        Ok((action != Action::Update || !fields.is_empty()).then(|| ObjectChange {
+        Ok(Some(ObjectChange {
             revision: revision.get(),
             undo_revision: revision.get().saturating_sub(change.txn_offset + 1),
             restorable: is_restorable(&key, object),
@@ -335,11 +369,12 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// The kind, if `resource` was a custom one. Other records are not objects.
+    /// Returns the custom kind that `resource` named at a revision. `None` means that its records are not objects.
     fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<&DefinedKind>, ReadError> {
         let key =
             Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource);
         let Ok(key) = key else { return Ok(None) };
+
         let Some(defined) = self.view.at(at)?.revision_of(&key)? else { return Ok(None) };
         if !self.custom_kinds.contains_key(&defined) {
             let Some(record) = self.read_record(&key, at)? else { return Ok(None) };
@@ -347,6 +382,7 @@ impl<'a> Reader<'a> {
             let kind = DefinedKind { name: spec.names.kind, is_deleting: metadata.deletion_timestamp.is_some() };
             self.custom_kinds.insert(defined, kind);
         }
+
         Ok(self.custom_kinds.get(&defined))
     }
 
@@ -374,7 +410,7 @@ impl<'a> Reader<'a> {
         let parsed: usize = versions.iter().flatten().map(|record| parsed_bytes(&record.value)).sum();
         let has_fields = versions[1].is_some() && (versions[0].is_some() || self.query.created);
         let is_affordable = parsed <= COMPARED_BYTES_MAX && self.compares_large_objects;
-        let is_comparable = bytes < 2 * LARGE_BYTES || has_fields && is_affordable;
+        let is_comparable = bytes < 2 * LARGE_BYTES || (has_fields && is_affordable);
         if is_comparable {
             self.work += bytes.max(parsed / PARSED_BYTES_PER_WORK);
         }

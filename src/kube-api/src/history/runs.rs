@@ -1,4 +1,8 @@
-//! Divides the writes of each author into commands (decision 66).
+//! Groups the writes of each author into *commands*, such as one run of kubectl or one Helm upgrade (decision 66).
+//!
+//! A program that sends a session id, as kubectl does, has one command for each session. Helm's commands are recognised
+//! by the records that it keeps of its releases. Any other program's command ends when it pauses, or writes the same
+//! object again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -12,16 +16,16 @@ use serde::Deserialize;
 use super::restore::is_side_effect;
 use crate::access::author::Author;
 
-/// Ends the command of a program that does not name its runs.
+/// A pause of this length ends the command of a program that sends no session id.
 const PAUSE_MS: u64 = 5_000;
-/// Ends any command.
+/// A pause of this length ends any command.
 const PAUSE_MAX_MS: u64 = 1_800_000;
 const ROWS_PER_READ: usize = 4_096;
-/// Begins the names of the objects in which Helm records the versions of a release.
+/// The prefix of the names of the Secrets or ConfigMaps in which Helm records the versions of a release.
 const HELM_RECORD: &str = "sh.helm.release.v1.";
 
 /// One write of a command.
-pub(super) struct Write {
+pub(super) struct CommandWrite {
     /// The first revision of the command.
     pub(super) command: Revision,
     /// Whether earlier writes of the command may have left the history.
@@ -31,22 +35,25 @@ pub(super) struct Write {
     pub(super) change: Change,
 }
 
-/// Calls `each` with the writes after `floor` of the users that are `wanted`, the oldest first.
+/// Calls `each` with the writes after `floor`, the oldest first, of the authors that `is_wanted` accepts. Writes of the
+/// system are skipped.
 pub(super) fn visit(
     view: &View,
     cluster: &str,
     floor: Revision,
     is_wanted: impl Fn(&str) -> bool,
-    mut each: impl FnMut(Write) -> ControlFlow<()>,
+    mut each: impl FnMut(CommandWrite) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
     let floor_ms = view.floor_time_ms(cluster)?;
-    let mut runs = HashMap::<String, Run>::new();
+    let mut runs = HashMap::<String, CurrentCommand>::new();
     let mut after = floor;
+
     loop {
         let rows = view.history(cluster, after, ROWS_PER_READ)?;
         let Some((last, newest)) = rows.last() else { return Ok(()) };
         let now_ms = newest.wall_ms;
         after = *last;
+
         for (revision, change) in rows {
             allowance::charge_step()?;
             if Author::parse(&change.user).is_system() || !is_wanted(&change.user) {
@@ -55,26 +62,30 @@ pub(super) fn visit(
             let Some(key) = Key::from_bytes(change.key.clone()).ok().filter(|key| !is_side_effect(key)) else {
                 continue;
             };
+
             let has_session = !Author::parse(&change.user).session.is_empty();
-            let release = if has_session { None } else { Release::read(view, &key, revision, &change, floor)? };
-            let step = Step { key: &key, change: &change, has_session, release };
+            let release = if has_session { None } else { HelmRelease::read(view, &key, revision, &change, floor)? };
+            let write = ObservedWrite { key: &key, change: &change, has_session, release };
+
             let run = runs.entry(change.user.clone()).or_default();
-            if run.ends_before(&step) {
+            if run.ends_before(&write) {
                 let is_cut = floor_ms.is_some_and(|floor_ms| change.wall_ms < floor_ms + PAUSE_MS);
-                *run = Run { first: Some(revision), is_cut, ..Run::default() };
+                *run = CurrentCommand { first: Some(revision), is_cut, ..CurrentCommand::default() };
             }
-            run.add(step);
+            run.add(write);
+
             let command = run.first.unwrap_or(revision);
             let is_cut = run.is_cut;
-            if each(Write { command, is_cut, revision, key, change }).is_break() {
+            if each(CommandWrite { command, is_cut, revision, key, change }).is_break() {
                 return Ok(());
             }
         }
+
         runs.retain(|_, run| now_ms <= run.last_ms + PAUSE_MAX_MS);
     }
 }
 
-/// The one label that is needed of a record of Helm. The rest is skipped.
+/// The one label that is needed from Helm's record of a release. The rest is not parsed.
 #[derive(Deserialize)]
 struct HelmRecord {
     metadata: HelmMetadata,
@@ -90,19 +101,21 @@ struct HelmLabels {
     status: String,
 }
 
-/// What a write says about a release of Helm, which waits for minutes in the middle of a command.
-struct Release {
+/// What a write says about a Helm release. Helm may wait for minutes in the middle of a command, so pauses cannot
+/// delimit its commands.
+struct HelmRelease {
+    /// The namespace and the name of the release.
     name: (String, String),
     was_open: bool,
-    /// Whether Helm is installing, upgrading, rolling back or uninstalling it.
+    /// Whether the release is *open* after the write: Helm is installing, upgrading, rolling back or uninstalling it.
     is_open: bool,
     /// Whether the write is the last one of Helm's command.
     is_last: bool,
-    /// Whether it was opened before the history begins.
+    /// Whether the release was opened before the history begins.
     is_cut: bool,
 }
 
-impl Release {
+impl HelmRelease {
     fn read(
         view: &View,
         key: &Key,
@@ -136,60 +149,68 @@ impl Release {
     }
 }
 
-struct Step<'a> {
+/// A write, with the facts that decide to which command it belongs.
+struct ObservedWrite<'a> {
     key: &'a Key,
     change: &'a Change,
     has_session: bool,
-    release: Option<Release>,
+    release: Option<HelmRelease>,
 }
 
 /// The latest command of an author.
 #[derive(Default)]
-struct Run {
+struct CurrentCommand {
     first: Option<Revision>,
     is_cut: bool,
     last_ms: u64,
-    /// The last revision of its latest transaction.
+    /// The last revision of the command's latest transaction.
     txn_end: u64,
-    /// The first object of each transaction. The others are such as the quota that it is charged to.
+    /// The first object of each transaction. Further objects of a transaction are side effects, such as a charged
+    /// quota.
     written: HashSet<Key>,
-    /// The releases that it has opened, and whether they still are open.
+    /// The Helm releases that the command has opened, and whether each is still open.
     releases: BTreeMap<(String, String), bool>,
     has_ended: bool,
 }
 
-impl Run {
+impl CurrentCommand {
     fn has_open_release(&self) -> bool {
         self.releases.values().any(|is_open| *is_open)
     }
 
-    fn ends_before(&self, step: &Step<'_>) -> bool {
-        if step.change.txn_end == self.txn_end {
+    /// Whether this command is over, so that the write begins a new one.
+    fn ends_before(&self, write: &ObservedWrite<'_>) -> bool {
+        if write.change.txn_end == self.txn_end {
             return false;
         }
-        let pause_ms = step.change.wall_ms.saturating_sub(self.last_ms);
+
+        let pause_ms = write.change.wall_ms.saturating_sub(self.last_ms);
         if self.first.is_none() || self.has_ended || pause_ms > PAUSE_MAX_MS {
             return true;
         }
-        let opened = step.release.as_ref().filter(|release| release.opens());
-        if step.has_session {
+
+        let opened = write.release.as_ref().filter(|release| release.opens());
+        if write.has_session {
             false
         } else if self.has_open_release() {
-            // Helm was killed, and is started again, maybe for another release.
+            // A release is open. The command ends only if Helm was killed and is started again, possibly for another
+            // release.
             opened.is_some_and(|release| self.releases.contains_key(&release.name) || pause_ms > PAUSE_MS)
         } else if self.releases.is_empty() {
-            pause_ms > PAUSE_MS || self.written.contains(step.key)
+            pause_ms > PAUSE_MS || self.written.contains(write.key)
         } else {
             pause_ms > PAUSE_MS || opened.is_some()
         }
     }
 
-    fn add(&mut self, step: Step<'_>) {
-        if step.change.txn_end != self.txn_end && !step.has_session {
-            self.written.insert(step.key.clone());
+    fn add(&mut self, write: ObservedWrite<'_>) {
+        if write.change.txn_end != self.txn_end && !write.has_session {
+            self.written.insert(write.key.clone());
         }
-        (self.last_ms, self.txn_end) = (step.change.wall_ms, step.change.txn_end);
-        let Some(release) = step.release else { return };
+        self.last_ms = write.change.wall_ms;
+        self.txn_end = write.change.txn_end;
+
+        let Some(release) = write.release else { return };
         if release.is_open || release.was_open {
             self.releases.insert(release.name, release.is_open);
         }

@@ -1,4 +1,8 @@
-//! Works on the text of large stored objects. Skipping a value is many times faster than parsing it, and takes no memory.
+//! Avoids parsing large stored objects, by working on their JSON text. Skipping a value is many times faster than
+//! parsing it, and takes no memory.
+//!
+//! [`CommonParts`] cuts out what several versions of an object have in common, and [`read_outline`] parses only a few
+//! fields.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +14,15 @@ use serde_json::value::RawValue;
 
 use crate::http::problem::Problem;
 
-/// Shorter values are simply parsed.
+/// The size from which a value counts as large. Shorter values are simply parsed.
 pub(super) const LARGE_BYTES: usize = 16 << 10;
-/// Each level reads the text below it once more.
+/// How many levels of nesting are searched for common parts. Each level reads the text below it once more.
 const LEVELS_MAX: usize = 3;
-/// Stands for a common part. It is not null, for which a default could be filled in.
+/// The JSON that stands in for a common part. It is not null, because a default could be filled in for null.
 const PLACEHOLDER: &[u8] = b"0";
 
-/// The large members outside of the metadata that are the same in several versions of an object. They make no difference to a
-/// comparison or a merge of those versions.
+/// The large JSON members, outside of the metadata, that are the same in several versions of an object. They make no
+/// difference to a comparison or a merge of those versions.
 #[derive(Default)]
 pub(super) struct CommonParts<'a>(Vec<(String, CommonPart<'a>)>);
 
@@ -28,7 +32,7 @@ enum CommonPart<'a> {
 }
 
 impl<'a> CommonParts<'a> {
-    /// Begins with all large members of one version.
+    /// Starts with all large members of one version. [`Self::narrow_to`] then removes those that other versions lack.
     pub(super) fn new(version: &'a Record) -> Result<Self, Problem> {
         let mut parts = Self::find_large_members(&version.value)?;
         parts.0.retain(|(name, _)| name != "metadata");
@@ -79,7 +83,7 @@ impl<'a> CommonParts<'a> {
         Ok(())
     }
 
-    /// Returns one of the versions with a placeholder for each part.
+    /// Returns a copy of `version` with a placeholder for each common part.
     pub(super) fn omit_from(&self, version: &Record) -> Result<Record, Problem> {
         if self.is_empty() {
             return Ok(version.clone());
@@ -121,7 +125,7 @@ impl<'a> CommonParts<'a> {
     }
 }
 
-/// Parses only the fields that tell whether an object is being deleted, and whether it can be restored.
+/// Parses only the fields that show whether an object is being deleted, and whether it can be restored.
 pub(super) fn read_outline(record: &Record) -> Result<Value, Problem> {
     let members = split_members(&record.value)?;
     let metadata = split_members(members.get("metadata").copied().unwrap_or_default())?;
@@ -133,7 +137,7 @@ pub(super) fn read_outline(record: &Record) -> Result<Value, Problem> {
             field::set(&mut outline, &[name], parse(text)?);
         }
     }
-    // It tells whether an APIService is the control plane's own.
+    // `spec.service` shows whether an APIService is the control plane's own.
     if let Some(spec) = members.get("spec").filter(|text| text.starts_with(b"{"))
         && let Some(text) = split_members(spec)?.get("service").filter(|text| text.len() < LARGE_BYTES)
     {
@@ -147,7 +151,7 @@ pub(super) fn read_outline(record: &Record) -> Result<Value, Problem> {
     Ok(outline)
 }
 
-/// Returns the text of each member of an object. Any other value has none.
+/// Returns the text of each member of a JSON object. Any other value has no members.
 fn split_members(text: &[u8]) -> Result<BTreeMap<String, &[u8]>, Problem> {
     allowance::charge()?;
     if !text.starts_with(b"{") {
@@ -158,7 +162,8 @@ fn split_members(text: &[u8]) -> Result<BTreeMap<String, &[u8]>, Problem> {
     Ok(members.into_iter().map(|(name, member)| (name, member.get().as_bytes())).collect())
 }
 
-/// Explains why a stored object was not parsed. A parser also fails when its request has to stop.
+/// Returns the error for a stored object that was not parsed. That need not mean corruption: a parser also fails when
+/// its request is cancelled or has used up its allowance.
 pub(super) fn report_corruption(error: impl std::fmt::Display) -> Problem {
     match allowance::charge() {
         Ok(()) => Problem::internal(&format!("a stored object is corrupt: {error}")),

@@ -62,9 +62,7 @@ fn plan_removal(view: &View) -> Result<WritePlan<()>, BootstrapError> {
     let accounts = NAMESPACE_NAMES.map(|namespace| SERVICE_ACCOUNTS.key(&id, namespace, SERVICE_ACCOUNT));
     let maps = kubeadm::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
     let classes = cluster_objects().iter().filter(|object| object.resource == "storageclasses");
-    let classes = classes.map(|class| {
-        Key::new(&id, class.group, class.resource, "", class.name).ok()
-    });
+    let classes = classes.map(|class| Key::new(&id, class.group, class.resource, "", class.name).ok());
 
     let ops = accounts.into_iter().chain(maps).chain(classes).flatten().map(|key| Op::delete(&key)).collect();
     Ok(WritePlan::commit(Vec::new(), ops, ()))

@@ -1,4 +1,8 @@
-//! What of an object does not come back as it was, because it belongs to the cluster as it is now.
+//! Adapts an earlier version of an object to the cluster as it is now, before a restore writes it.
+//!
+//! Some fields must not come back as they were, because controllers and nodes have decided them: addresses, the node of
+//! a Pod, the binding of a volume, the status. A *claim* is a PersistentVolumeClaim, and a *directory* is a
+//! PersistentVolume of the built-in driver, which lies on one node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -41,12 +45,14 @@ const BINDING: [&str; 8] = [
 /// Annotations with which the control plane counts and dates changes.
 const COUNTERS: [&str; 3] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation", UPDATED_AT];
-/// Annotations that are messages between users and the node of a claim. No restore takes them back.
+/// Annotations that are messages between users and the node of a claim, such as a request for a backup. No restore
+/// takes them back.
 const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
+/// The metadata that does not count as written by users.
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
 
-/// Of one object, which are read to learn whether it has ended.
+/// The most versions of one Job or Pod that are read to learn whether it has ended.
 const VERSIONS_MAX: usize = 10_000;
 
 pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data that is on it now";
@@ -70,7 +76,7 @@ pub(super) fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// Returns what users have written of an object, as JSON.
+/// Returns the part of an object that users have written, as JSON.
 pub(super) fn render_content(kind: &Kind, object: &Value) -> Vec<u8> {
     let head = copy_content_metadata(object);
     let members = [object, &head].into_iter().filter_map(Value::as_object).flatten();
@@ -107,7 +113,7 @@ fn copy_content_metadata(object: &Value) -> Value {
     head
 }
 
-/// As [`copy_content_metadata`], with the finalizers.
+/// Returns an object that has only the metadata which users write, and the finalizers.
 fn copy_written_metadata(object: &Value) -> Value {
     let mut head = copy_content_metadata(object);
     if !field::items(object, &FINALIZERS).is_empty() {
@@ -116,6 +122,7 @@ fn copy_written_metadata(object: &Value) -> Value {
     head
 }
 
+/// Gives the annotations `names` the values that they have in `current`, and removes those that it lacks.
 fn keep_annotations(object: &mut Value, current: &Value, names: &[&str]) {
     for name in names {
         field::keep(object, current, &["metadata", "annotations", name]);
@@ -125,15 +132,16 @@ fn keep_annotations(object: &mut Value, current: &Value, names: &[&str]) {
     }
 }
 
-/// Takes from the current version what controllers have decided since.
+/// Prepares an earlier `object` for an update of `current`: copies into it what controllers have decided since.
 pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     let has_address =
         |service: &Value| field::text_or_empty(service, &["spec", "clusterIP"]).parse::<Ipv4Addr>().is_ok();
+
     let kept: &[&[&str]] = match resource_of(key) {
         NAMESPACES => &[&["spec"]],
         SERVICES if has_address(object) && has_address(current) => &[&["spec", "clusterIP"], &["spec", "clusterIPs"]],
         CLAIMS => &[&["spec", "volumeName"], &["spec", "storageClassName"]],
-        // With an earlier policy it might be deleted at once.
+        // With its earlier reclaim policy, a released volume might be deleted at once.
         VOLUMES if field::text(current, &["status", "phase"]) == Some("Released") => {
             &[&["spec", "claimRef"], &["spec", "persistentVolumeReclaimPolicy"]]
         }
@@ -145,44 +153,54 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
         (RBAC, _) if field::get(object, &["aggregationRule"]).is_some() => &[&["rules"]],
         _ => &[],
     };
+
     for path in kept {
         field::keep(object, current, path);
     }
+
     for field in ["finalizers", "resourceVersion", "uid"] {
         field::keep(object, current, &["metadata", field]);
     }
+
     // The status stays, and so do the owners of its fields.
     let records = owners::combine_records(object, current);
     field::set_or_remove(object, &owners::RECORDS, records);
+
     keep_annotations(object, current, &BINDING);
     keep_annotations(object, current, &COUNTERS);
     keep_annotations(object, current, &MESSAGES);
-    // Without this record, a directory that is lost would be created again, empty.
+
+    // Without this annotation, the node would create a lost directory again, empty.
     if field::get(current, &["metadata", "annotations", CREATED]).is_some() {
         keep_annotations(object, current, &[CREATED]);
     }
 }
 
-/// The `current` Node with the labels, the taints and the cordon of an earlier version. The taints for its conditions stay.
+/// Returns the `current` Node with the labels, the taints and the cordon of an earlier version. The taints that reflect
+/// its conditions stay as they are now.
 pub(super) fn to_existing_node(earlier: &Value, current: &Value) -> Value {
     const TAINTS: [&str; 2] = ["spec", "taints"];
+
     let mut node = current.clone();
     field::keep(&mut node, earlier, &["metadata", "labels"]);
     field::keep(&mut node, earlier, &["spec", "unschedulable"]);
+
     let is_automatic = |taint: &&Value| field::text_or_empty(taint, &["key"]).starts_with("node.kubernetes.io/");
     let set_by_users = |node| Vec::from_iter(field::items(node, &TAINTS).iter().filter(|it| !is_automatic(it)));
     if set_by_users(earlier) != set_by_users(current) {
         let taints = field::items(current, &TAINTS).iter().filter(is_automatic).chain(set_by_users(earlier));
         field::set(&mut node, &TAINTS, Vec::from_iter(taints.cloned()));
     }
+
     node
 }
 
-/// Whether the history knows that this Job or Pod has ended, which may have been after the version in `object`.
+/// Whether the history shows that this Job or Pod has ended, which may have been after the version in `object`.
 pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<bool, Problem> {
     if !matches!(resource_of(key), JOBS | PODS) {
         return Ok(false);
     }
+
     let mut upto = view.revision();
     for _ in 0..VERSIONS_MAX {
         let past = view.at(upto)?;
@@ -194,11 +212,12 @@ pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<
             if resource_of(key) == JOBS {
                 return Ok(is_finished(&version));
             }
-            // A Pod also ends because it is deleted.
+            // A Pod that is being deleted ends because of that, which does not count. An earlier version decides.
             if !metadata::is_deleting(&version) {
                 return Ok(has_ended(&version));
             }
         }
+
         let Some((revision, _)) = last.filter(|(revision, _)| *revision > view.floor(key.cluster())) else { break };
         upto = Revision::new(revision.get() - 1);
     }
@@ -213,6 +232,7 @@ pub(super) fn has_ended(pod: &Value) -> bool {
     phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some()
 }
 
+/// Copies from `current` what the scheduler, admission and debugging have added to a Pod.
 fn keep_placement(pod: &mut Value, current: &Value) {
     for part in ["labels", "annotations"] {
         let names = [&*pod, current].into_iter().filter_map(|pod| field::map(pod, &["metadata", part])).flatten();
@@ -226,7 +246,7 @@ fn keep_placement(pod: &mut Value, current: &Value) {
     }
 }
 
-/// Why an object that is gone is not created again.
+/// Returns why an object that is gone must not be created again, if there is a reason.
 pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<&'static str> {
     match resource_of(key) {
         PODS if has_ended(object) => Some(HAS_ENDED),
@@ -236,16 +256,18 @@ pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Opti
     }
 }
 
+/// Whether the volume's storage is deleted once its claim is.
 fn goes_with_claim(volume: &Value) -> bool {
     rules::is_provisioned(volume) && field::text(volume, &["spec", "persistentVolumeReclaimPolicy"]) == Some("Delete")
 }
 
-/// Prepares an object for its creation, in place of `current` if there is one. Only a status that it keeps is left in it, and only
-/// a uid that it may have again. Returns a note for the plan.
+/// Prepares an object for its creation, in place of `current` if there is one. Removes its status and its uid, unless
+/// it may have them again. Returns a note for the plan.
 pub(super) fn to_new(
     draft: &mut Draft,
     cluster: &Cluster,
-    (key, kind): (&Key, &Kind),
+    key: &Key,
+    kind: &Kind,
     object: &mut Value,
     current: Option<&Value>,
 ) -> Result<Option<&'static str>, Problem> {
@@ -256,10 +278,11 @@ pub(super) fn to_new(
             to_existing(key, object, same);
             field::retain(object, &["metadata", "finalizers"], |name| name != "orphan" && name != "foregroundDeletion");
         }
-        if is_storage || resource_of(key) == JOBS && is_finished(same) {
+        if is_storage || (resource_of(key) == JOBS && is_finished(same)) {
             field::keep(object, same, &["status"]);
         }
     }
+
     let (keeps_status, note) = match resource_of(key) {
         JOBS if is_finished(object) => (true, None),
         JOBS => (false, Some("it had not finished, and starts from the beginning")),
@@ -268,6 +291,7 @@ pub(super) fn to_new(
         SERVICES => (false, Some("the address of its load balancer is assigned anew")),
         PODS => {
             keep_placement(object, &Value::Null);
+            // The Pod keeps its node only if a client has set it, and not the scheduler.
             let is_pinned = |fields: &Value| {
                 fields.get("subresource").is_none()
                     && field::get(fields, &["fieldsV1", "f:spec", "f:nodeName"]).is_some()
@@ -275,7 +299,7 @@ pub(super) fn to_new(
             if !field::items(object, &["metadata", "managedFields"]).iter().any(is_pinned) {
                 field::remove(object, &["spec", "nodeName"]);
             }
-            // A node never starts a Pod again that it has stopped.
+            // A node never starts a Pod again that it has stopped, so the Pod needs a new uid.
             field::remove(object, &UID);
             (false, Some("it starts anew, with another uid"))
         }
@@ -285,7 +309,8 @@ pub(super) fn to_new(
         VOLUMES if lacks_node(&draft.view, key, object)? => {
             (false, Some("it is on a node that this cluster does not have, so Pods that use it stay pending"))
         }
-        // Its operator may have noted there what it made outside of the cluster.
+        // A custom resource keeps its status: its operator may have recorded there what it has made outside of the
+        // cluster.
         other if rules::is_custom(other) => {
             if has_status(kind) {
                 // The generation starts anew.
@@ -295,31 +320,39 @@ pub(super) fn to_new(
         }
         _ => (false, None),
     };
+
     if has_status(kind) && !keeps_status {
         field::remove(object, &["status"]);
     }
+
     Ok(note)
 }
 
-/// Whether a volume is a directory of a node that is not there, as in a clone.
+/// Whether a volume is a directory on a node that the cluster does not have, as in a clone.
 fn lacks_node(view: &View, key: &Key, volume: &Value) -> Result<bool, Problem> {
-    let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"]).filter(|_| is_directory(volume));
-    let Some(node) = node.and_then(|node| Key::new(key.cluster(), NODES.0, NODES.1, "", node).ok()) else {
+    let Some(node) = read_directory_node(volume) else { return Ok(false) };
+    let Ok(node) = Key::new(key.cluster(), NODES.0, NODES.1, "", node) else {
         return Ok(false);
     };
     Ok(view.revision_of(&node)?.is_none())
 }
 
-/// `None` if the cluster of `key` has no such Node.
+/// Returns the name of the node on which a volume lies, if the volume is a directory.
+pub(super) fn read_directory_node(volume: &Value) -> Option<&str> {
+    let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"])?;
+    is_directory(volume).then_some(node)
+}
+
+/// Returns whether a Node is ready, or `None` if the cluster of `key` has no such Node.
 pub(super) fn read_readiness(view: &View, key: &Key, node: &str) -> Result<Option<bool>, Problem> {
     let node = rules::sibling(key, NODES, "", node).map(|node| record(view, &node)).transpose()?.flatten();
     Ok(node.map(|(node, _)| condition::is_true(&node, "Ready")))
 }
 
-/// Returns the node of a directory, if that is missing, is not ready, or has lost the directory. No Pod can use the volume then.
+/// Returns the node of a directory if that node is missing, is not ready, or has lost the directory. No Pod can use the
+/// volume then.
 pub(super) fn find_lost_node<'a>(view: &View, key: &Key, volume: &'a Value) -> Result<Option<&'a str>, Problem> {
-    let node = field::text(volume, &["spec", "csi", "volumeAttributes", "node"]).filter(|_| is_directory(volume));
-    let Some(node) = node else { return Ok(None) };
+    let Some(node) = read_directory_node(volume) else { return Ok(None) };
     let stored = rules::sibling(key, NODES, "", node).map(|node| record(view, &node)).transpose()?.flatten();
 
     let name = field::text_or_empty(volume, &["metadata", "name"]);
@@ -337,15 +370,17 @@ pub(super) fn is_bound(claim: &Value) -> bool {
     field::text(claim, &["status", "phase"]) == Some("Bound")
 }
 
-/// The volume at `key`, unless its data is being deleted. The transaction requires that this does not begin before it.
+/// Returns the volume at `key`, unless its data is being deleted. Adds compares to `draft`, so that the transaction
+/// fails if that deletion begins first.
 pub(super) fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<Value>, Problem> {
     let Some((volume, _)) = record(&draft.view, key)?.filter(|(volume, _)| !metadata::is_deleting(volume)) else {
         return Ok(None);
     };
 
-    // Other provisioners delete at once. Ours keeps a directory until it starts this Pod to remove it.
+    // Other provisioners delete the data at once. Ours keeps a directory until it starts this Pod to remove it.
     let cleaner = rules::sibling(key, PODS, "kube-system", &format!("delete-{}", key.parts().name));
-    match cleaner.filter(|_| is_directory(&volume)) {
+    let cleaner = if is_directory(&volume) { cleaner } else { None };
+    match cleaner {
         Some(cleaner) if draft.view.revision_of(&cleaner)?.is_some() => return Ok(None),
         Some(cleaner) => draft.rely_on(&cleaner)?,
         None if goes_with_claim(&volume) => return Ok(None),
@@ -360,18 +395,27 @@ pub(super) fn forget_binding(claim: &mut Value) {
     keep_annotations(claim, &Value::Null, &BINDING);
 }
 
-/// Returns whether the claim is still bound, and a note.
+/// Binds a claim that is created again to its former volume, if that still has the data, and otherwise prepares it for
+/// a new volume. Returns whether the claim is bound, and a note for the plan.
 fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, Option<&'static str>), Problem> {
     if let Some(named) = rules::volume_of(key, claim)
         && let Some(mut volume) = find_intact_volume(draft, &named)?
     {
-        // Nothing is known about the storage of a volume that is created too.
+        // If the restore creates the volume too, nothing is known about its data.
         let is_away = find_lost_node(&draft.view, &named, &volume)?.is_some();
-        let note = (!draft.view.is_pending(&named)).then_some(if is_away { DATA_IS_AWAY } else { DATA_IS_KEPT });
+        let note = if draft.view.is_pending(&named) {
+            None
+        } else if is_away {
+            Some(DATA_IS_AWAY)
+        } else {
+            Some(DATA_IS_KEPT)
+        };
+
         match field::text(&volume, &["spec", "claimRef", "uid"]) {
             None => return Ok((false, note)),
             holder if holder == field::text(claim, &UID) => {
-                // The write refuses a controller that has just decided to delete the data.
+                // Writing the volume makes the transaction of a controller fail that has just decided to delete the
+                // data.
                 if goes_with_claim(&volume) {
                     field::set(&mut volume, &["status", "phase"], "Bound");
                     draft.add(Vec::new(), vec![put_back(&StoredObject::new(named, volume)).into()])?;
@@ -381,7 +425,9 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
             Some(_) => {}
         }
     }
-    // Provisioners name storage after the uid. The old storage may be in deletion, or belong to the original of a clone.
+
+    // The claim needs a new uid, because provisioners name storage after it. The old storage may be in deletion, or
+    // belong to the original of a clone.
     field::remove(claim, &UID);
     let was_bound = is_bound(claim);
     if was_bound {
@@ -394,6 +440,7 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
 /// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.
 pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value) -> Result<bool, Problem> {
     let [ingress] = field::items(service, &["status", "loadBalancer", "ingress"]) else { return Ok(false) };
+
     let address = field::text_or_empty(ingress, &["ip"]);
     let pool = Ipv4Block::parse(&cluster.load_balancer_cidr).ok().zip(address.parse::<Ipv4Addr>().ok());
     match internal(&cluster.id, "loadbalancerips", address) {
@@ -404,7 +451,8 @@ pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value)
     }
 }
 
-/// Repeats `write` without each address or node port that a Service cannot have, and notes which.
+/// Calls `write` with the object. While that refuses a Service because an address or a node port is not free, removes
+/// that one from the Service, adds a note, and calls it again.
 pub(super) fn with_free_addresses<T>(
     key: &Key,
     object: &mut Value,
@@ -413,19 +461,29 @@ pub(super) fn with_free_addresses<T>(
 ) -> Result<T, Problem> {
     loop {
         match write(object) {
-            Err(problem) if resource_of(key) == SERVICES => notes.push(drop_address(object, &problem).ok_or(problem)?),
+            Err(problem) if resource_of(key) == SERVICES => {
+                let note = drop_address(object, &problem).ok_or(problem)?;
+                notes.push(note);
+            }
             other => return other,
         }
     }
 }
 
+/// Removes the address or node port that `problem` reports as not free, and returns a note about it. Returns `None` for
+/// any other problem.
 fn drop_address(service: &mut Value, problem: &Problem) -> Option<String> {
-    let cause = problem.status().details.as_ref()?.causes.first().filter(|_| problem.is_not_free)?;
+    if !problem.is_not_free {
+        return None;
+    }
+    let cause = problem.status().details.as_ref()?.causes.first()?;
+
     if cause.field == "spec.clusterIPs" {
         let listed = field::remove(service, &["spec", "clusterIPs"]);
         let address = field::remove(service, &["spec", "clusterIP"]).or_else(|| listed?.get(0).cloned())?;
         return Some(format!("address {} is not free: it gets another one", address.as_str()?));
     }
+
     let port = match cause.field.strip_prefix("spec.ports[").and_then(|rest| rest.strip_suffix("].nodePort")) {
         Some(at) => field::remove(
             field::items_mut(service, &["spec", "ports"]).get_mut(at.parse::<usize>().ok()?)?,

@@ -1,8 +1,13 @@
-//! Finds what controllers and operators have deleted because of a command, although no owner reference says so.
+//! For an undo, finds the objects that controllers and operators have deleted because of the command, although no owner
+//! reference says so.
 //!
-//! The history records no causes. A deletion is *proven* to follow from the command in two cases: a StatefulSet has deleted the
-//! claims of the ordinals that the command has scaled away, or an operator has deleted an object that is related to one which it
-//! was finalizing. Other deletions by an operator at that time are only *suspected*, and the undo names them.
+//! The history records no causes. A deletion is *proven* to follow from the command in two cases: a StatefulSet has
+//! deleted the PersistentVolumeClaims of the ordinals that the command has scaled away, or an operator has deleted an
+//! object that is related to one which it was finalizing. The undo brings those objects back. Other deletions by an
+//! operator at that time are only *suspected*, and the undo merely names them.
+//!
+//! An *operator* here is a program that reacts to the cluster, other than the control plane's own controllers and
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -19,18 +24,18 @@ use super::replay::{Replayed, read_changes};
 use super::rules::{self, CLAIMS, OWNERS, SETS, UID, resource_of};
 use super::select::is_gone;
 use super::sets;
-use super::source::Source;
+use super::source::ObjectSource;
 use super::undo::Cascade;
 use crate::access::author::Author;
-use crate::history::commands::Found;
+use crate::history::commands::FoundCommand;
 use crate::http::problem::Problem;
 
-/// For so long after the write of a custom resource, a deletion in its namespace may be its operator's reaction.
+/// For this long after the write of a custom resource, a deletion in its namespace may be its operator's reaction.
 const REACTION_MS: u64 = 120_000;
 const ROWS_PER_READ: usize = 4_096;
 const NAME_BYTES_MAX: usize = 253;
 
-/// So many owners above a claim are asked who has deleted them.
+/// The most levels of owners above a claim that are checked for who has deleted them.
 const OWNERS_MAX: usize = 8;
 
 #[derive(Default)]
@@ -39,7 +44,7 @@ pub(super) struct Consequences {
     pub(super) suspected: BTreeMap<Key, Suspicion>,
 }
 
-/// The write of an operator with which an object has gone. Its undo brings the object back.
+/// An operator's write that has deleted an object, directly or not. Undoing that write brings the object back.
 pub(super) struct Suspicion {
     pub(super) revision: Revision,
     pub(super) user: String,
@@ -47,46 +52,47 @@ pub(super) struct Suspicion {
     pub(super) is_serious: bool,
 }
 
-/// Who may react to the custom resources that the command has changed in one namespace.
+/// The operators that may react to the custom resources that the command has changed in one namespace.
 #[derive(Default)]
 struct Reaction {
     until_ms: u64,
-    /// Those who have written such a resource since, and the managers of its fields.
+    /// The users who have written such a resource since the command.
     users: HashSet<String>,
+    /// The field managers of those resources.
     programs: HashSet<String>,
 }
 
-/// When an object was being finalized.
+/// The revisions during which an object was being finalized.
 #[derive(Clone)]
-struct Period<'a> {
+struct FinalizingPeriod<'a> {
     revisions: RangeInclusive<Revision>,
-    /// Where it counts. Empty for everywhere.
+    /// The namespace in which the period counts. Empty for all namespaces.
     namespace: &'a str,
 }
 
-impl Period<'_> {
+impl FinalizingPeriod<'_> {
     fn covers(&self, namespace: &str, at: Revision) -> bool {
         self.revisions.contains(&at) && (self.namespace.is_empty() || self.namespace == namespace)
     }
 }
 
-/// When one user was finalizing objects that the command has deleted.
+/// The periods in which one user was finalizing objects that the command has deleted.
 #[derive(Default)]
 struct Finalizations<'a> {
-    periods: Vec<Period<'a>>,
-    /// By the name and by the uid of such an object.
-    by_identity: HashMap<String, Vec<Period<'a>>>,
-    /// By each name that its spec mentions.
-    by_mention: HashMap<String, Vec<Period<'a>>>,
+    periods: Vec<FinalizingPeriod<'a>>,
+    /// The periods, keyed by the name and by the uid of the finalized object.
+    by_identity: HashMap<String, Vec<FinalizingPeriod<'a>>>,
+    /// The periods, keyed by each string in the finalized object's spec that could be a name.
+    by_mention: HashMap<String, Vec<FinalizingPeriod<'a>>>,
 }
 
 impl<'a> Finalizations<'a> {
-    fn add(&mut self, object: &Value, period: &Period<'a>) {
+    fn add(&mut self, object: &Value, period: &FinalizingPeriod<'a>) {
         self.periods.push(period.clone());
-        // Only a uid means the same object outside of its namespace.
+        // Outside of its namespace, only the uid identifies the object.
         for (path, namespace) in [(&["metadata", "name"], period.namespace), (&UID, "")] {
             let periods = self.by_identity.entry(field::text_or_empty(object, path).to_owned()).or_default();
-            periods.push(Period { namespace, ..period.clone() });
+            periods.push(FinalizingPeriod { namespace, ..period.clone() });
         }
 
         let mut open = vec![field::at(object, &["spec"])];
@@ -102,10 +108,11 @@ impl<'a> Finalizations<'a> {
         }
     }
 
-    /// Whether an object that was being finalized `at` a revision mentions `deleted`, or has given it its name or a label.
+    /// Whether `deleted` is related to an object that was being finalized at the revision `at`: that object's spec
+    /// mentions it, or that object's name or uid appears in its name, a label or an annotation.
     fn is_related(&self, key: &Key, deleted: &Value, at: Revision) -> bool {
         let namespace = key.parts().namespace;
-        let is_then = |periods: Option<&Vec<Period<'_>>>| {
+        let covers_deletion = |periods: Option<&Vec<FinalizingPeriod<'_>>>| {
             periods.is_some_and(|all| all.iter().any(|it| it.covers(namespace, at)))
         };
         let name = field::text_or_empty(deleted, &["metadata", "name"]);
@@ -114,25 +121,29 @@ impl<'a> Finalizations<'a> {
         let values = maps.flatten().filter_map(|(_, value)| value.as_str());
 
         let mut marks = name_parts.chain([name]).chain(values);
-        is_then(self.by_mention.get(name)) || marks.any(|mark| is_then(self.by_identity.get(mark)))
+        covers_deletion(self.by_mention.get(name)) || marks.any(|mark| covers_deletion(self.by_identity.get(mark)))
     }
 
-    /// Whether an object was being finalized `at` a revision in the namespace of `key`, or one of the two has no namespace.
+    /// Whether, at the revision `at`, an object was being finalized in the namespace of `key`. If either object is
+    /// cluster-scoped, the namespace does not matter.
     fn is_near(&self, key: &Key, at: Revision) -> bool {
         let namespace = key.parts().namespace;
-        self.periods.iter().any(|it| it.covers(namespace, at) || namespace.is_empty() && it.revisions.contains(&at))
+        self.periods
+            .iter()
+            .any(|period| period.covers(namespace, at) || (namespace.is_empty() && period.revisions.contains(&at)))
     }
 }
 
-/// The objects of an undo, as far as they are known.
-pub(super) struct Search<'a> {
-    pub(super) source: &'a Source,
+/// The search for the consequences of one command.
+pub(super) struct ConsequenceSearch<'a> {
+    pub(super) source: &'a ObjectSource,
     pub(super) view: &'a View,
-    pub(super) found: &'a Found,
+    pub(super) found: &'a FoundCommand,
+    /// The objects of the undo that are known so far.
     pub(super) objects: &'a BTreeMap<Key, Replayed>,
 }
 
-impl Search<'_> {
+impl ConsequenceSearch<'_> {
     pub(super) fn find_consequences(&self) -> Result<Consequences, Problem> {
         let mut consequences = Consequences::default();
         self.add_scaled_claims(&mut consequences)?;
@@ -140,7 +151,8 @@ impl Search<'_> {
         Ok(consequences)
     }
 
-    /// The objects that the command itself has changed, each with its first and last revision there.
+    /// Lists the objects that the command itself has changed, each with the revisions of the command's first and last
+    /// write to it.
     fn list_changed(&self) -> impl Iterator<Item = (&Key, Revision, Revision)> {
         self.objects.iter().filter(|(_, replayed)| replayed.had_effect).filter_map(|(key, _)| {
             let own = self.found.writes.get(key)?;
@@ -148,6 +160,7 @@ impl Search<'_> {
         })
     }
 
+    /// Adds as proven the claims that StatefulSets have deleted because the command scaled them down.
     fn add_scaled_claims(&self, consequences: &mut Consequences) -> Result<(), Problem> {
         for (key, first, last) in self.list_changed().filter(|(key, ..)| resource_of(key) == SETS) {
             let after = find_previous(first);
@@ -158,28 +171,33 @@ impl Search<'_> {
             }
 
             let mut claims = sets::find_scaled_claims(&before, key, &old, &new)?;
-            // If the set was scaled down further, a forced undo brings those ordinals back too.
+            // If the StatefulSet was scaled down further since, a forced undo brings those ordinals back too.
             if let Some((present, _)) = self.source.at(self.view.revision())?.get(key)? {
                 for claim in sets::find_scaled_claims(&before, key, &old, &present)? {
-                    claims.extend(sets::is_given_up(self.view, &claim)?.then_some(claim));
+                    if sets::is_given_up(self.view, &claim)? {
+                        claims.push(claim);
+                    }
                 }
             }
+
             let cascade = Cascade { after, until: None, is_total: false };
             consequences.proven.extend(claims.into_iter().map(|claim| (claim, cascade)));
         }
         Ok(())
     }
 
+    /// Scans the history after the command, for as long as an operator may still have been reacting to it.
     fn add_deletions_of_operators(&self, consequences: &mut Consequences) -> Result<(), Problem> {
         let finalizations = self.map_finalizations()?;
         let reactions = self.map_reactions()?;
+
         let periods = finalizations.values().flat_map(|user| &user.periods);
         let last_finalized = periods.map(|period| *period.revisions.end()).max().unwrap_or(Revision::ZERO);
         let last_ms = reactions.values().map(|reaction| reaction.until_ms).max().unwrap_or(0);
-        let Some((any_key, _)) = self.objects.first_key_value().filter(|_| last_ms > 0 || !finalizations.is_empty())
-        else {
+        if last_ms == 0 && finalizations.is_empty() {
             return Ok(());
-        };
+        }
+        let Some((any_key, _)) = self.objects.first_key_value() else { return Ok(()) };
 
         let mut after = self.found.before;
         loop {
@@ -194,43 +212,59 @@ impl Search<'_> {
                 }
                 after = revision;
 
-                let Ok(key) = Key::from_bytes(change.key.clone()) else { continue };
-                let author = Author::parse(&change.user);
-                let is_then =
-                    |user: &&Finalizations<'_>| user.periods.iter().any(|it| it.revisions.contains(&revision));
-                let finalizer = finalizations.get(author.user).filter(is_then);
-                let near =
-                    [key.parts().namespace, ""].map(|it| reactions.get(it).filter(|it| it.until_ms >= change.wall_ms));
-                let is_reaction = author.is_automatic() && near.iter().any(Option::is_some);
-                if finalizer.is_none() && !is_reaction || consequences.proven.contains_key(&key) {
-                    continue;
-                }
-                if author.is_system() {
-                    self.suspect_collected_claim(consequences, key, revision, &change)?;
-                    continue;
-                }
-                if is_reaction && resource_of(&key) == SETS {
-                    self.suspect_scaled_claims(consequences, &key, revision, author.user)?;
-                }
-
-                let Some(object) = self.read_deleted(&key, revision, &change)? else { continue };
-                let is_finalizing = finalizer.is_some_and(|user| user.is_near(&key, revision));
-                if finalizer.is_some_and(|user| user.is_related(&key, &object, revision)) {
-                    let cascade = Cascade { after: find_previous(revision), until: None, is_total: true };
-                    consequences.proven.insert(key, cascade);
-                } else if (is_finalizing || is_reaction) && self.is_still_missing(&key, &object)? {
-                    let is_known =
-                        |it: &&Reaction| it.users.contains(author.user) || it.programs.contains(author.program);
-                    let is_serious =
-                        is_finalizing || resource_of(&key) == CLAIMS || near.iter().flatten().any(is_known);
-                    let suspicion = Suspicion { revision, user: author.user.to_owned(), is_serious };
-                    consequences.suspected.entry(key).or_insert(suspicion);
-                }
+                self.judge_write(consequences, &finalizations, &reactions, revision, &change)?;
             }
         }
     }
 
-    /// Adds the claims that a set has given up because `user` has scaled it down at `revision`.
+    /// Adds the object of one later write to the consequences, if the write has deleted it and may follow from the
+    /// command.
+    fn judge_write(
+        &self,
+        consequences: &mut Consequences,
+        finalizations: &HashMap<String, Finalizations<'_>>,
+        reactions: &HashMap<&str, Reaction>,
+        revision: Revision,
+        change: &Change,
+    ) -> Result<(), Problem> {
+        let Ok(key) = Key::from_bytes(change.key.clone()) else { return Ok(()) };
+        let author = Author::parse(&change.user);
+
+        // The write matters only if its author was finalizing an object of the command, or may be reacting to one.
+        let was_finalizing =
+            |user: &&Finalizations<'_>| user.periods.iter().any(|period| period.revisions.contains(&revision));
+        let finalizer = finalizations.get(author.user).filter(was_finalizing);
+        let near = [key.parts().namespace, ""]
+            .map(|namespace| reactions.get(namespace).filter(|reaction| reaction.until_ms >= change.wall_ms));
+        let is_reaction = author.is_automatic() && near.iter().any(Option::is_some);
+        if (finalizer.is_none() && !is_reaction) || consequences.proven.contains_key(&key) {
+            return Ok(());
+        }
+
+        if author.is_system() {
+            return self.suspect_collected_claim(consequences, key, revision, change);
+        }
+        if is_reaction && resource_of(&key) == SETS {
+            self.suspect_scaled_claims(consequences, &key, revision, author.user)?;
+        }
+
+        let Some(object) = self.read_deleted(&key, revision, change)? else { return Ok(()) };
+        let is_finalizing = finalizer.is_some_and(|user| user.is_near(&key, revision));
+        if finalizer.is_some_and(|user| user.is_related(&key, &object, revision)) {
+            let cascade = Cascade { after: find_previous(revision), until: None, is_total: true };
+            consequences.proven.insert(key, cascade);
+        } else if (is_finalizing || is_reaction) && self.is_still_missing(&key, &object)? {
+            let is_known = |reaction: &&Reaction| {
+                reaction.users.contains(author.user) || reaction.programs.contains(author.program)
+            };
+            let is_serious = is_finalizing || resource_of(&key) == CLAIMS || near.iter().flatten().any(is_known);
+            let suspicion = Suspicion { revision, user: author.user.to_owned(), is_serious };
+            consequences.suspected.entry(key).or_insert(suspicion);
+        }
+        Ok(())
+    }
+
+    /// Suspects the claims that a StatefulSet has given up because `user` has scaled it down at `revision`.
     fn suspect_scaled_claims(
         &self,
         consequences: &mut Consequences,
@@ -251,8 +285,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Adds a claim that the system has deleted because an operator had deleted an owner of it. Only the undo of that write
-    /// helps: alone, the claim would lack its owner.
+    /// Suspects a claim that garbage collection has deleted because an operator had deleted one of its owners. The
+    /// suspicion names the operator's write: restored alone, the claim would lack its owner.
     fn suspect_collected_claim(
         &self,
         consequences: &mut Consequences,
@@ -272,6 +306,7 @@ impl Search<'_> {
             let reference = rules::controller(&object).or_else(|| field::items(&object, &OWNERS).first());
             let Some(owner) = reference.and_then(|it| self.source.owner_key(&key, it)) else { break };
             let Some((revision, change)) = self.find_deletion(&owner)? else { break };
+
             let author = Author::parse(&change.user);
             if !author.is_system() {
                 if author.is_automatic() {
@@ -296,7 +331,8 @@ impl Search<'_> {
         Ok(None)
     }
 
-    /// Finds the operators that have written an object between the command's request to delete it and its end.
+    /// Finds the operators that have written an object between the command's request to delete it and its removal. The
+    /// result is keyed by user.
     fn map_finalizations(&self) -> Result<HashMap<String, Finalizations<'_>>, Problem> {
         let mut finalizations = HashMap::<String, Finalizations<'_>>::new();
         for (key, replayed) in self.objects.iter().filter(|(_, replayed)| replayed.object.is_some()) {
@@ -305,7 +341,7 @@ impl Search<'_> {
             let end = changes.iter().position(|(_, change)| change.kind() == ChangeKind::Delete);
             changes.truncate(end.map_or(usize::MAX, |end| end + 1));
             let revisions = before..=end.map_or_else(|| self.view.revision(), |end| changes[end].0);
-            let period = Period { revisions, namespace: key.parts().namespace };
+            let period = FinalizingPeriod { revisions, namespace: key.parts().namespace };
 
             let own = self.found.writes.get(key);
             let later = changes.iter().skip(1).filter(|(revision, _)| own.is_none_or(|own| !own.contains(revision)));
@@ -326,7 +362,7 @@ impl Search<'_> {
         Ok(finalizations)
     }
 
-    /// Has an entry for each namespace in which the command has changed a custom resource.
+    /// Returns who may react to the command, for each namespace in which it has changed a custom resource.
     fn map_reactions(&self) -> Result<HashMap<&str, Reaction>, Problem> {
         let mut reactions = HashMap::<&str, Reaction>::new();
         for (key, _, last) in self.list_changed().filter(|(key, ..)| rules::is_custom(resource_of(key))) {
@@ -357,7 +393,8 @@ impl Search<'_> {
         Ok(object.filter(|object| !rules::is_derived(key, object) && !rules::belongs_to_pod(object)))
     }
 
-    /// A controller makes its objects again, but not the data of a claim.
+    /// Whether a deleted object is still missed. A controller creates its objects again, but a new claim lacks the old
+    /// one's data.
     fn is_still_missing(&self, key: &Key, object: &Value) -> Result<bool, Problem> {
         if resource_of(key) != CLAIMS {
             return Ok(rules::controller(object).is_none() && is_gone(self.view, key)?);

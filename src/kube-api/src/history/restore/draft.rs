@@ -1,4 +1,5 @@
-//! [`Draft`]: a transaction that is planned object by object, each on a view with the writes before it.
+//! [`Draft`]: the transaction of a restore while it is built. Objects are added one by one, and each is planned on a
+//! view that includes the writes before it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,14 +26,16 @@ use crate::write::delete::{self, DeleteOptions, Deleted};
 use crate::write::{ObjectWrite, lifecycle};
 
 pub(super) struct Draft {
+    /// The state as it would be after the operations so far.
     pub(super) view: View,
     store: Arc<Store>,
     compares: Compares,
     ops: Vec<Op>,
-    /// Where the last operation on a key is, if it is a put. A further put takes its place.
+    /// For each key whose last operation is a put, the index of that put in `ops`. A further put of the key replaces
+    /// it.
     puts: HashMap<Vec<u8>, usize>,
     bytes: usize,
-    /// By group.
+    /// The custom kinds that have been looked up, keyed by API group.
     kinds: HashMap<String, Vec<CustomKind>>,
 }
 
@@ -49,7 +52,7 @@ impl Draft {
         }
     }
 
-    /// Whether it takes at most this many percent of what a transaction may have.
+    /// Whether the draft stays within `percent` of each limit of a transaction: bytes, operations and compares.
     pub(super) fn is_within(&self, percent: usize) -> bool {
         [(self.bytes, TXN_BYTES_MAX), (self.ops.len(), TXN_OPS_MAX), (self.compares.count(), TXN_COMPARES_MAX)]
             .iter()
@@ -63,12 +66,14 @@ impl Draft {
     pub(super) fn add(&mut self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<(), Problem> {
         self.compares.add(&self.view, compares);
         self.view.add(&ops)?;
+
         for op in ops {
             self.bytes += op_bytes(&op);
             if !matches!(op.kind, Some(op::Kind::Put(_))) {
                 self.puts.remove(op.key());
             } else if let Some(at) = self.puts.get(op.key()) {
-                self.bytes -= op_bytes(&std::mem::replace(&mut self.ops[*at], op));
+                let replaced = std::mem::replace(&mut self.ops[*at], op);
+                self.bytes -= op_bytes(&replaced);
                 continue;
             } else {
                 self.puts.insert(op.key().to_vec(), self.ops.len());
@@ -78,25 +83,31 @@ impl Draft {
         Ok(())
     }
 
-    /// Requires that nobody else writes `key` before the transaction.
+    /// Adds the compare that `key` is unchanged when the transaction commits.
     pub(super) fn rely_on(&mut self, key: &Key) -> Result<(), Problem> {
         let revision = self.view.revision_of(key)?.unwrap_or(Revision::ZERO);
         self.add(vec![Compare::at(key, revision)], Vec::new())
     }
 
-    /// The kind of an object that is about to be written: in its version, or else in one that is served.
+    /// Returns the kind with which to write an object: in the object's own version if that is served, or else in
+    /// another.
     pub(super) fn kind(&mut self, key: &Key, object: &Value) -> Result<CustomKind, Problem> {
         let (group, plural) = resource_of(key);
         let (_, version) = split_api_version(field::text_or_empty(object, &["apiVersion"]));
+
+        // Writing a definition makes the cached kinds of its group outdated.
         if (group, plural) == DEFINITIONS {
             self.kinds.remove(key.parts().name.split_once('.').unwrap_or_default().1);
         }
+
         if let Some(kind) = registry().resource(group, version, plural) {
             return Ok((Arc::clone(kind), None));
         }
+
         if !self.kinds.contains_key(group) {
             self.kinds.insert(group.to_owned(), kinds_of_group(&self.store, &self.view, key.cluster(), group)?);
         }
+
         let served = self.kinds.get(group).into_iter().flatten().filter(|(kind, _)| kind.plural == plural);
         let found = served.min_by_key(|(kind, _)| (kind.version != version, kind.version != kind.storage_version));
         found.cloned().ok_or_else(|| {
@@ -109,18 +120,22 @@ impl Draft {
         self.view.get(key)?.map(|record| source::parse(&self.store.root_key, key, &kind.kind, &record)).transpose()
     }
 
-    /// Writes an object that has passed admission, with its addresses and what it takes of quotas.
+    /// Writes an object that has already passed admission. Allocates its addresses, and charges it to the quotas.
     pub(super) fn put(&mut self, write: &ObjectWrite<'_>, old: Option<&Value>, mut new: Value) -> Result<(), Problem> {
         let key = write.key(write.name)?;
-        let mut claims = (lifecycle::for_kind(write.kind).allocate)(&write.allocation(&self.view), old, Some(&mut new))?;
+        let mut claims =
+            (lifecycle::for_kind(write.kind).allocate)(&write.allocation(&self.view), old, Some(&mut new))?;
         claims.ops.insert(0, records::put_any_version(&self.store, write.kind, &key, &new)?);
+
         for mut quota in self.quotas(write)? {
             let effect = quota::charge(&mut quota.value, write.kind.into(), old, &new, write.attempts.now());
-            if effect.map_err(|why| Problem::forbidden(write.kind, write.name, &why))? == quota::Effect::Write {
+            let effect = effect.map_err(|why| Problem::forbidden(write.kind, write.name, &why))?;
+            if effect == quota::Effect::Write {
                 claims.compares.push(Compare::at(&quota.key, quota.revision));
                 claims.ops.push(put_back(&quota).into());
             }
         }
+
         self.rely_on(&key)?;
         self.add(claims.compares, claims.ops)
     }
@@ -145,12 +160,14 @@ impl Draft {
         let key = write.key(write.name)?;
         let mut claims = (lifecycle::for_kind(write.kind).allocate)(&write.allocation(&self.view), Some(old), None)?;
         claims.ops.insert(0, Op::delete(&key));
+
         self.rely_on(&key)?;
         self.add(claims.compares, claims.ops)?;
         self.refund(write, old)
     }
 
-    /// A controller would free the quota of a removed object only after the transaction.
+    /// Frees the quota of a removed object in the same transaction. The quota controller would do that only afterwards,
+    /// too late for the objects that the restore creates.
     fn refund(&mut self, write: &ObjectWrite<'_>, old: &Value) -> Result<(), Problem> {
         for mut quota in self.quotas(write)? {
             let used = Amounts::read(&quota.value, &["status", "used"]);
@@ -158,6 +175,7 @@ impl Draft {
             if freed.is_empty() || !scopes::select(&quota.value["spec"], write.kind.into(), old) {
                 continue;
             }
+
             for (name, amount) in freed.iter() {
                 let left =
                     used.get(name).filter(|used| *used > amount).map_or(Quantity::ZERO, |used| used.minus(amount));
@@ -170,6 +188,7 @@ impl Draft {
 
     fn quotas(&self, write: &ObjectWrite<'_>) -> Result<Vec<StoredObject>, Problem> {
         let prefix = KeyPrefix::namespace(&write.cluster.id, "", "resourcequotas", write.namespace);
-        Ok(store::list(&self.view, prefix.ok().filter(|_| write.kind.is_namespaced()), |_| true)?)
+        let prefix = if write.kind.is_namespaced() { prefix.ok() } else { None };
+        Ok(store::list(&self.view, prefix, |_| true)?)
     }
 }

@@ -1,4 +1,4 @@
-//! Exports the objects of a cluster or a namespace, in the order in which a restore writes them.
+//! Exports the objects of a cluster or a namespace as a Kubernetes `List`, in the order in which a restore writes them.
 
 use quilt_api_types::restore::Export;
 use quilt_raft::View;
@@ -6,8 +6,8 @@ use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::not_found;
-use super::select::{Reader, Scope, Selection};
-use super::source::Source;
+use super::select::{CallerAccess, Scope, Selection};
+use super::source::ObjectSource;
 use crate::http::problem::Problem;
 use crate::store::directory::{self, Cluster};
 use crate::store::seal::RootKey;
@@ -15,10 +15,10 @@ use crate::store::seal::RootKey;
 /// The JSON of an export ends with this, because `items` is its last field.
 const END: &[u8] = b"]}";
 
-/// Exports a cluster from any view, such as that of a backup. It blocks, and authorizes nothing.
+/// Exports a cluster from any view, such as the view of a backup. It blocks its thread, and checks no permissions.
 ///
 /// # Errors
-/// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not open its Secrets.
+/// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not decrypt its Secrets.
 pub fn export_cluster(view: &View, root: &RootKey, cluster: &str, namespace: Option<&str>) -> Result<Export, Problem> {
     let entry =
         directory::find(view, cluster)?.ok_or_else(|| not_found(&format!("there is no cluster \"{cluster:.64}\"")))?;
@@ -34,7 +34,7 @@ pub(super) fn render_export(
     root: &RootKey,
     cluster: &Cluster,
     scope: &Scope,
-    reader: Reader<'_>,
+    reader: CallerAccess<'_>,
 ) -> Result<Vec<u8>, Problem> {
     let failed = |error: serde_json::Error| Problem::internal(&error.to_string());
     let (head, items) = read_export(view, root, cluster, scope, Some(reader))?;
@@ -53,15 +53,15 @@ pub(super) fn render_export(
     Ok(body)
 }
 
-/// Returns an export without items, and the items.
+/// Returns an export without its items, and an iterator that parses them one by one.
 fn read_export(
     view: &View,
     root: &RootKey,
     cluster: &Cluster,
     scope: &Scope,
-    reader: Option<Reader<'_>>,
+    reader: Option<CallerAccess<'_>>,
 ) -> Result<(Export, impl Iterator<Item = Result<Value, Problem>> + use<>), Problem> {
-    let source = Source::stored(view, root, &cluster.id)?;
+    let source = ObjectSource::stored(view, root, &cluster.id)?;
     let selection = Selection::read(&source, scope, reader, None)?;
     if let Some(namespace) = &scope.namespace
         && selection.objects.is_empty()
@@ -72,7 +72,7 @@ fn read_export(
     let head = Export {
         api_version: "v1".into(),
         kind: "List".into(),
-        // The record has the fields of the answer, and more.
+        // The cluster's record has all fields of the export's `cluster`, and more.
         cluster: Some(serde_json::from_value(json!(cluster)).map_err(|error| Problem::internal(&error.to_string()))?),
         namespace: scope.namespace.clone(),
         revision: view.revision().get(),

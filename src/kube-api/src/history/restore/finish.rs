@@ -1,6 +1,11 @@
-//! The leader finishes staged restores. Each transaction writes a batch together with the progress, so any leader can go on.
+//! The leader's loop that finishes staged restores.
 //!
-//! The steps were admitted already. What somebody else has written since then counts as the later write, and stays.
+//! A restore that is too large for one transaction is *staged*: its steps, one for each object, are stored in records
+//! called *pieces*. Each transaction here writes a batch of steps together with the progress, so any later leader can
+//! continue.
+//!
+//! The steps have passed admission already. If another client has written an object since, that write stays and the
+//! step is skipped.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,16 +33,18 @@ use crate::write::admission::configured;
 use crate::write::{Attempts, ObjectWrite, Writer, metadata};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Pieces of a restore that has not begun after this time are deleted.
+/// The pieces of a restore that has not begun after this time are deleted.
 const STAGING_MS: u64 = 300_000;
 const NOTES_MAX: usize = 50;
 const SKIPPED: &str = "skipped";
-/// The planning of a batch lets other work have its thread after this time.
+/// The planning of a batch yields its thread to other tasks after this time.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// Runs whenever this replica leads, until `stop` completes.
+/// Finishes staged restores whenever this replica leads, until `stop` completes.
 pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
-    let (writer, replica) = (&writer, &writer.store.replica);
+    let writer = &writer;
+    let replica = &writer.store.replica;
+
     let lead = |_| async move {
         replica.activation(Feature::Restores).await;
         Box::pin(Finisher::default().finish_restores(writer)).await;
@@ -45,14 +52,15 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     replica.while_leading(stop, lead).await;
 }
 
-/// What the leader remembers, so that it reads nothing while no restore runs.
+/// Finds and advances staged restores. It remembers enough to read nothing while no restore runs.
 #[derive(Default)]
 pub struct Finisher {
+    /// The revision at which `clusters` was listed.
     listed: Option<Revision>,
     clusters: Vec<Cluster>,
-    /// When a cluster was seen without pieces.
+    /// For each cluster, the revision at which it was last seen without pieces.
     idle: HashMap<String, Revision>,
-    /// The last error of a cluster, which is logged once.
+    /// The status code of each cluster's last error, so that a repeated error is logged once.
     errors: HashMap<String, u16>,
 }
 
@@ -84,7 +92,8 @@ impl Finisher {
                 Some((tenant, id, outcome)) = batches.next() => {
                     turns.end_turn(&tenant);
                     // After a failure, the cluster waits for the next check.
-                    if self.note_outcome(&id, outcome) {
+                    let has_proposed = self.note_outcome(&id, outcome);
+                    if has_proposed {
                         turns.add_cluster(&tenant, &id);
                     }
                 }
@@ -108,13 +117,16 @@ impl Finisher {
     /// Returns the clusters that have pieces.
     async fn find_staged_clusters(&mut self, writer: &Writer) -> Result<Vec<Cluster>, Problem> {
         let view = writer.store.replica.read(Consistency::Stale, writer.store.deadline).await?;
-        if directory::prefix().zip(self.listed).is_none_or(|(prefix, since)| !view.is_unchanged(&prefix, since)) {
+        let is_list_current =
+            directory::prefix().zip(self.listed).is_some_and(|(prefix, since)| view.is_unchanged(&prefix, since));
+        if !is_list_current {
             self.clusters = directory::all(&view)?;
             self.listed = Some(view.revision());
             let mut known = std::mem::take(&mut self.idle);
             self.idle = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
             self.errors.retain(|id, _| self.clusters.iter().any(|cluster| cluster.id == *id));
         }
+
         let mut staged = Vec::new();
         for cluster in &self.clusters {
             let prefix = pieces_prefix(&cluster.id)?;
@@ -128,13 +140,15 @@ impl Finisher {
             }
             staged.push(cluster.clone());
         }
+
         Ok(staged)
     }
 
     /// Logs a new error. Returns whether a transaction was proposed.
     fn note_outcome(&mut self, cluster: &str, outcome: Result<bool, Problem>) -> bool {
         outcome.unwrap_or_else(|cause| {
-            if self.errors.insert(cluster.to_owned(), cause.code()) != Some(cause.code()) {
+            let previous = self.errors.insert(cluster.to_owned(), cause.code());
+            if previous != Some(cause.code()) {
                 tracing::warn!(cluster, %cause, "a restore cannot go on and is retried");
             }
             false
@@ -142,15 +156,19 @@ impl Finisher {
     }
 }
 
+/// Runs [`advance_cluster`] on the cluster's worker threads.
 async fn write_batch(writer: &Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
     let place = writer.store.parsers.place(Some(&cluster.id), usize::MAX);
     place.run(Box::pin(advance_cluster(Arc::clone(writer), cluster, now_ms))).await.unwrap_or(Ok(false))
 }
 
+/// Proposes the next batch of the cluster's restore, or else the deletion of abandoned pieces. Returns whether it has
+/// proposed anything.
 async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
     let replica = &writer.store.replica;
     let deadline = writer.store.deadline;
     let view = replica.read(Consistency::Linearizable, deadline).await?;
+
     let txn = match Running::read(&view, &cluster.id)? {
         Some(running) => plan_batch(&writer, &view, &cluster, running).await?,
         None => {
@@ -162,9 +180,11 @@ async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> 
             )
         }
     };
+
     if txn.ops.is_empty() {
         return Ok(false);
     }
+
     // If another write came first, the next turn plans again.
     replica.propose(txn, deadline).await?;
     Ok(true)
@@ -181,6 +201,7 @@ async fn plan_batch(
     let mut draft = Draft::new(&writer.store, view);
     let count = steps.len();
     draft.rely_on(&Running::key(&cluster.id)?)?;
+
     let report = &mut running.receipt.report;
     let mut slice_began = Instant::now();
     for step in steps.into_iter().skip(running.offset) {
@@ -193,7 +214,8 @@ async fn plan_batch(
         let action = step.action;
         let mut notes = Vec::new();
         if let Err(problem) = plan_step(&mut draft, &attempts, cluster, step, &mut notes) {
-            // Only what is wrong with this object lets the others go on without it.
+            // A step is skipped only for a problem of its own object. If the state cannot be read, the whole batch
+            // fails here.
             view.get(&key)?;
             let counted = match action {
                 Some(action) => count_of(&mut report.counts, action),
@@ -203,19 +225,23 @@ async fn plan_batch(
             report.counts.skip += 1;
             notes = vec![format!("{SKIPPED}: {:.300}", problem.to_string())];
         }
+
         for loss in notes.iter().filter(|note| note.starts_with(SKIPPED) || *note == adapt::GETS_EMPTY_VOLUME) {
             add_incomplete(&mut report.incomplete, &rules::describe(&key), loss);
         }
         report.notes.extend(notes.iter().map(|note| format!("{}: {note}", rules::describe(&key))));
         report.notes.truncate(NOTES_MAX);
+
         running.offset += 1;
         if !draft.is_within(40) {
             break;
         }
     }
+
     let mut ops = Vec::new();
     if running.offset >= count {
-        (running.batch, running.offset) = (running.batch + 1, 0);
+        running.batch += 1;
+        running.offset = 0;
         ops.extend(pieces.iter().map(Op::delete));
     }
     if running.batch < running.batches {
@@ -224,10 +250,12 @@ async fn plan_batch(
         running.receipt.report.state = State::Done;
         ops.extend([Op::delete(&Running::key(&cluster.id)?), running.receipt.put(&cluster.id)?]);
     }
+
     draft.add(Vec::new(), ops)?;
     Ok(draft.into_txn(&running.receipt.author))
 }
 
+/// Adds one step to `draft`, after checking that its object is still as the plan saw it.
 fn plan_step(
     draft: &mut Draft,
     attempts: &Attempts,
@@ -238,13 +266,16 @@ fn plan_step(
     let key = step.key(&cluster.id)?;
     let mut object = step.parse_object()?;
     let Step { action, seen, is_endangered, sets_finalizers, .. } = step;
+
     if action == Some(Action::Delete) && is_gone(&draft.view, &key)? {
         return Ok(());
     }
+
     let (kind, _) = draft.kind(&key, &object)?;
     let write = ObjectWrite::own(attempts, cluster, &kind, key.parts().namespace, key.parts().name);
     let current = draft.get(&key, &kind)?;
     let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
+
     let old = match (live, action) {
         (Some(_), None) => return draft.rely_on(&key),
         (Some(live), _) if seen != Some(fingerprint(&kind, live)) => {
@@ -270,7 +301,7 @@ fn plan_step(
                 draft.remove(&write, current)?;
             } else if resource_of(&key) == CLAIMS && (action != Some(Action::Create) || adapt::is_bound(&object)) {
                 // Its volume may have gone since the plan.
-                let note = adapt::to_new(draft, cluster, (&key, &kind), &mut object, None)?;
+                let note = adapt::to_new(draft, cluster, &key, &kind, &mut object, None)?;
                 notes.extend(
                     note.filter(|note| ![adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(note)).map(str::to_owned),
                 );
@@ -283,13 +314,18 @@ fn plan_step(
             None
         }
     };
+
     adapt::with_free_addresses(&key, &mut object, notes, |object| draft.put(&write, old, object.clone()))?;
-    draft.add(
-        Vec::new(),
-        configured::mark_change(&cluster.id).filter(|_| kind.group == dynamic::GROUP).into_iter().collect(),
-    )
+
+    if kind.group == dynamic::GROUP
+        && let Some(marker) = configured::mark_change(&cluster.id)
+    {
+        return draft.add(Vec::new(), vec![marker]);
+    }
+    Ok(())
 }
 
+/// Fails if the object's Namespace or definition is gone, and requires that both stay unchanged until the commit.
 fn require_parents(draft: &mut Draft, key: &Key) -> Result<(), Problem> {
     for parent in rules::parents(key) {
         if is_gone(&draft.view, &parent)? {

@@ -1,4 +1,5 @@
-//! Applies the difference between two versions of an object to a third.
+//! A three-way merge of JSON objects: applies the difference between two versions of an object to a third version. An
+//! undo uses it to keep the changes that others have made since the undone command.
 
 use std::collections::{HashMap, HashSet};
 
@@ -8,26 +9,28 @@ use serde_json::{Map, Value};
 
 use crate::write::field_changes::{find_identity, label, step};
 
-/// Further conflicts are only counted, and longer paths are cut: each of them repeats the keys above it.
+/// The most conflicting paths that are kept, and their greatest length. Both need a limit, because each path repeats
+/// the keys above it.
 const PATHS_MAX: usize = 10;
 const PATH_BYTES_MAX: usize = 2_000;
 
-/// The places at which both sides have changed.
+/// The fields that both sides have changed in different ways.
 #[derive(Default)]
 pub(super) struct ConflictingFields {
     pub(super) paths: Vec<String>,
-    /// How many there are besides `paths`.
+    /// The number of conflicts besides those in `paths`.
     pub(super) more: usize,
 }
 
-/// The value at one place before and after the change.
+/// The value at one path before and after the change that is applied.
 #[derive(Clone, Copy)]
 struct Edit<'a> {
     old: Option<&'a Value>,
     new: Option<&'a Value>,
 }
 
-/// Returns `own` with what has changed from `old` to `new`. Where both have changed, it stays as it is.
+/// Returns `own` with the changes from `old` to `new`. Where both sides have changed a field, it keeps the value of
+/// `own` and reports a conflict.
 pub(super) fn apply(own: Value, old: &Value, new: &Value) -> Result<(Value, ConflictingFields), Exceeded> {
     let mut merger = Merger::default();
     let merged = merger.merge_value(Some(own), Edit { old: Some(old), new: Some(new) })?;
@@ -47,7 +50,7 @@ impl Merger {
         if old == new || own.as_ref() == new {
             return Ok(own);
         }
-        // The annotation only repeats the other fields.
+        // The annotation of `kubectl apply` only repeats the other fields, so it never conflicts.
         if own.as_ref() == old || self.path.ends_with(&step(LAST_APPLIED)) {
             return Ok(new.cloned());
         }
@@ -90,8 +93,8 @@ impl Merger {
         Ok(own)
     }
 
-    /// Names the items of the own, the old and the new list. `None` if they have no identity, or the change has put them in
-    /// another order.
+    /// Returns the names by which the items of the own, the old and the new list are matched. Returns `None` if the
+    /// items have no identifying keys, or if the change has reordered them.
     fn name_items(&self, lists: [&[Value]; 3]) -> Option<[Vec<String>; 3]> {
         let identity = if self.path == ".metadata.finalizers" { None } else { Some(find_identity(&lists)?) };
         let name = |item: &Value| identity.map_or_else(|| item.to_string(), |keys| label(keys, item));
@@ -120,12 +123,17 @@ impl Merger {
         for (name, own) in own_names.iter().zip(own.into_iter().map(Some)).chain(others) {
             let [old, new] = [&old_items, &new_items].map(|items| items.get(name).copied());
             self.path.extend(["[", name, "]"]);
-            // A part of an item that the other side has added or removed is no item.
-            if own.is_none() != new.is_none() && old.is_some() && own.as_ref() != old && new != old {
+            // If one side has removed an item and the other has changed it, merging would leave only a fragment of the
+            // item.
+            let is_removed_by_one = old.is_some() && own.is_none() != new.is_none();
+            let item = if is_removed_by_one && own.as_ref() != old && new != old {
                 self.note_conflict();
-                merged.extend(own);
+                own
             } else {
-                merged.extend(self.merge_value(own, Edit { old, new })?);
+                self.merge_value(own, Edit { old, new })?
+            };
+            if let Some(item) = item {
+                merged.push(item);
             }
             self.path.truncate(length);
         }
@@ -157,6 +165,7 @@ mod tests {
     use super::*;
     use crate::write::field_changes::between_masking;
 
+    /// The allowance of a request whose client has left.
     struct Spent;
 
     impl allowance::Meter for Spent {
@@ -207,9 +216,11 @@ mod tests {
             (env(&[("a", 1)]), env(&[("a", 2), ("b", 1)]), env(&[("b", 1), ("a", 2)]), env(&[("a", 1)]), "env"),
             (finalizers(&["a"]), finalizers(&[]), finalizers(&["b"]), finalizers(&["a", "b"]), ""),
         ];
+
         for (own, old, new, merged, conflict) in cases {
             let (found, conflicts) = apply(own.clone(), &old, &new).expect("there is no request");
-            assert_eq!((found, conflicts.paths.concat().as_str()), (merged, conflict), "{own}, {old}, {new}");
+            assert_eq!(found, merged, "{own}, {old}, {new}");
+            assert_eq!(conflicts.paths.concat(), conflict, "{own}, {old}, {new}");
         }
     }
 }

@@ -1,5 +1,12 @@
-//! `/quilt/restore` and `/quilt/export`. An undo, a restore from a backup and a clone differ only in their source: each
-//! selects objects there, and writes them at new revisions as its caller would (decision 59).
+//! The routes `/quilt/restore` and `/quilt/export`.
+//!
+//! An undo, a restore from a backup and a clone are the same request with different *sources*: the history, or objects
+//! that the client sends. Each selects objects in its source, and writes them at new revisions, with the same
+//! authorization and admission as if its caller had written them (decision 59).
+//!
+//! Read the modules in the order of a request: `execute` parses it, `select` or `undo` chooses the objects, and `plan`
+//! builds the transaction. A restore that is too large for one transaction is stored by `staged`, and the leader
+//! completes it in `finish`.
 
 mod adapt;
 mod consequences;
@@ -33,8 +40,8 @@ use serde_json::json;
 pub use self::export::export_cluster;
 pub use self::finish::{Finisher, run};
 pub(super) use self::rules::{is_restorable, is_side_effect, namespace_of, qualify};
-use self::select::{Reader, Scope};
-use self::slot::{BYTES_MAX, Size, Slot};
+use self::select::{CallerAccess, Scope};
+use self::slot::{BYTES_MAX, ObjectsSize, RestoreSlot};
 use self::staged::Receipt;
 use super::revision_at;
 use crate::access::authz::{self, Attributes};
@@ -46,8 +53,9 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::{self, respond_value};
 use crate::write::admission::reviews::InProgress;
 
-/// Of a request without objects.
+/// The largest body from a caller who may not send objects.
 const SMALL_BYTES_MAX: usize = 64 << 10;
+/// The most entries in the `incomplete` of a report.
 const INCOMPLETE_MAX: usize = 100;
 
 pub(crate) async fn serve(
@@ -57,26 +65,26 @@ pub(crate) async fn serve(
     permit: &Permit,
 ) -> Result<Response<Body>, Problem> {
     match *method {
-        Method::GET => show(&request).await,
+        Method::GET => show_report(&request).await,
         Method::POST => restore(request, body, permit).await,
         _ => request.refuse(Problem::method_not_allowed(None, method.as_str())).await,
     }
 }
 
-async fn show(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
+/// Answers `GET /quilt/restore?plan=ID` with the report of a restore that is running or done.
+async fn show_report(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let view = request.view(ReadAt::Latest).await?;
     let id = request.query.get("plan").unwrap_or_default();
     execute::parse_id(id)?;
+
     let receipt = Receipt::find(&view, request.cluster.id.as_str(), id)?;
-    respond(&receipt.ok_or_else(|| not_found("this restore has not begun, or ended more than an hour ago"))?.report)
+    let receipt = receipt.ok_or_else(|| not_found("this restore has not begun, or ended more than an hour ago"))?;
+    respond(&receipt.report)
 }
 
 fn respond(report: &Restore) -> Result<Response<Body>, Problem> {
-    respond_value(
-        if report.state == State::Running { StatusCode::ACCEPTED } else { StatusCode::OK },
-        Encoding::Json,
-        report,
-    )
+    let status = if report.state == State::Running { StatusCode::ACCEPTED } else { StatusCode::OK };
+    respond_value(status, Encoding::Json, report)
 }
 
 async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Result<Response<Body>, Problem> {
@@ -86,26 +94,32 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
     if !api.store.has_feature(Feature::Restores).await {
         return Err(conflict("a restore needs feature level 2: upgrade all replicas first"));
     }
-    // Whoever sends objects chooses their uids, which no other write allows.
+
+    // A caller who sends objects chooses their uids, which no other write allows. So it needs a permission of its own.
     let sending = Attributes::path("post", "/quilt/restore");
     let may_send = authz::check(&api.writer.authorizer, &view, &caller.cluster, &caller.identity, &sending).map(drop);
     let bytes = api.read_body(body, if may_send.is_ok() { BYTES_MAX } else { SMALL_BYTES_MAX }).await;
     let bytes = bytes.map_err(|error| may_send.clone().err().unwrap_or_else(|| error.into()))?;
-    let slot = Slot::new(&api, &caller.cluster.tenant_id);
-    slot.cover(Size { sent: bytes.len(), ..Size::default() })?;
+
+    let slot = RestoreSlot::new(&api, &caller.cluster.tenant_id);
+    slot.cover(ObjectsSize { sent: bytes.len(), ..ObjectsSize::default() })?;
     let in_progress = Arc::new(InProgress { seat: permit.begin().await?.into(), ..InProgress::default() });
     request.in_progress = Arc::downgrade(&in_progress);
+
     let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
     let response = place.run(Box::pin(async move {
         let mut body: RestoreRequest = serde_json::from_slice(&bytes)
             .map_err(|error| Problem::bad_request(format!("the body is not a restore: {:.300}", error.to_string())))?;
         drop(bytes);
         body.dry_run |= request.query.dry_run()? == DryRun::All;
+
+        // The objects may be Secrets, so they are taken out before the request goes into the audit log.
         let objects = body.objects.take();
         audit_event.annotate("restore.quilt.sh/request", &format!("{:.1000}", json!(body).to_string()));
         if objects.is_some() {
             may_send.inspect_err(|_| audit_event.forbidden())?;
         }
+
         let report = execute::execute(request, RestoreRequest { objects, ..body }, slot).await?;
         audit_event.annotate("restore.quilt.sh/counts", &json!(report.counts).to_string());
         respond(&report)
@@ -131,8 +145,10 @@ pub(crate) async fn export(request: ClusterRequest) -> Result<Response<Body>, Pr
         let cluster = &authorized.cluster;
         let at = request.query.get("at").map(|at| revision_at(&view, &cluster.id, at, api.replica.wall_ms()));
         let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
-        let slot = Slot::new(api, &cluster.tenant_id);
-        let reader = Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
+
+        let slot = RestoreSlot::new(api, &cluster.tenant_id);
+        let reader =
+            CallerAccess { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
         let body = export::render_export(&past, &api.store.root_key, cluster, &scope, reader)?;
         render::respond(StatusCode::OK, Encoding::Json, slot.hold_with(body))
     });
@@ -150,7 +166,8 @@ const fn count_of(counts: &mut Counts, action: Action) -> &mut usize {
     }
 }
 
-/// Adds an entry to the `incomplete` of a report. The last one that fits says that there are more.
+/// Adds an entry to the `incomplete` of a report, its list of what did not come back. The last entry that fits says
+/// that there are more.
 fn add_incomplete(incomplete: &mut Vec<String>, object: &str, why: &str) {
     if incomplete.len() < INCOMPLETE_MAX - 1 {
         incomplete.push(format!("{object}: {why:.600}"));

@@ -1,4 +1,5 @@
-//! The part of a replay that concerns `metadata.managedFields`.
+//! Handles `metadata.managedFields`, the records of which field manager owns which field, when a restore or an undo
+//! combines two versions of an object.
 
 use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::field;
@@ -6,28 +7,29 @@ use serde_json::{Map, Value};
 
 pub(super) const RECORDS: [&str; 2] = ["metadata", "managedFields"];
 
-fn is_of_status(record: &Value) -> bool {
+fn is_status_record(record: &Value) -> bool {
     record["subresource"] == "status"
 }
 
-/// Returns an object that has only the records of `object`, without those of its status.
+/// Returns an object that has only the `managedFields` of `object`, without the records for its status.
 pub(super) fn copy_records(object: &Value) -> Value {
-    let records = field::items(object, &RECORDS).iter().filter(|record| !is_of_status(record));
+    let records = field::items(object, &RECORDS).iter().filter(|record| !is_status_record(record));
     let mut copy = Value::Object(Map::new());
     field::set(&mut copy, &RECORDS, Vec::from_iter(records.cloned()));
     copy
 }
 
-/// Returns the records of `main`, and for its status those of `status`.
+/// Returns `managedFields` that take the records for the status from the object `status`, and all others from the
+/// object `main`.
 pub(super) fn combine_records(main: &Value, status: &Value) -> Option<Value> {
-    let of_main = field::items(main, &RECORDS).iter().filter(|record| !is_of_status(record));
-    let of_status = field::items(status, &RECORDS).iter().filter(|record| is_of_status(record));
-    let records = Vec::from_iter(of_main.chain(of_status).cloned());
+    let main_records = field::items(main, &RECORDS).iter().filter(|record| !is_status_record(record));
+    let status_records = field::items(status, &RECORDS).iter().filter(|record| is_status_record(record));
+    let records = Vec::from_iter(main_records.chain(status_records).cloned());
     (!records.is_empty()).then(|| records.into())
 }
 
-/// Removes from `value` the innermost of the `fields`, which have the form of `fieldsV1`. The members in `keys` identify `value`
-/// in its list, and stay.
+/// Removes from `value` the leaves of `fields`, a set of fields in the format of `fieldsV1`. The members named in
+/// `keys` identify `value` in its list, so they stay.
 pub(super) fn remove_leaves(value: &mut Value, fields: &Value, keys: &Map<String, Value>) -> Result<(), Exceeded> {
     for (step, inner) in fields.as_object().into_iter().flatten() {
         if let Some(name) = step.strip_prefix("f:").filter(|name| !keys.contains_key(*name)) {

@@ -1,4 +1,8 @@
-//! Plans a restore: each object is authorized and admitted as a write of the caller.
+//! Plans a restore: builds its transaction and its report, one object at a time.
+//!
+//! Each object is authorized and admitted as a write of the caller. The *source* is the earlier state that the objects
+//! come from, and the *present* is the cluster as it is now. This file has the [`Planner`] and its loop; the submodules
+//! plan the single objects.
 
 mod delete;
 mod object;
@@ -25,12 +29,12 @@ use self::switch::ClaimUsers;
 use super::draft::Draft;
 use super::not_found;
 use super::rules::{self, OWNERS};
-use super::select::{Reader, Scope, Selection, is_gone, map_dependents};
-use super::slot::Slot;
-use super::source::Source;
+use super::select::{CallerAccess, Scope, Selection, is_gone, map_dependents};
+use super::slot::RestoreSlot;
+use super::source::ObjectSource;
 use super::staged::Step;
 use super::undo::{Findings, Undo};
-use super::waiting::Waiting;
+use super::waiting::WaitingObjects;
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
@@ -42,52 +46,62 @@ use crate::store::{self, Head};
 use crate::write::conversion::Hook;
 use crate::write::{Attempts, ObjectWrite, Writer};
 
+/// The most refusals that a report lists, and the most characters of each.
 const ERRORS_MAX: usize = 100;
 const ERROR_CHARS_MAX: usize = 8_000;
 
-/// What stays the same when a restore is planned again.
-pub(super) struct Task {
+/// The parameters of a restore, which stay the same when it is planned again.
+pub(super) struct RestoreTask {
     pub(super) writer: Arc<Writer>,
     pub(super) attempts: Attempts,
-    pub(super) source: Source,
+    pub(super) source: ObjectSource,
     pub(super) scope: Scope,
-    pub(super) slot: Slot,
+    pub(super) slot: RestoreSlot,
+    /// Whether objects that the source lacks are deleted.
     pub(super) prune: bool,
     pub(super) undo: Option<Undo>,
-    /// The claims of the request's `switch`, each with the name of its volume.
+    /// The PersistentVolumeClaims that the request's `switch` names, each with the name of its new volume.
     pub(super) switches: Vec<(Key, String)>,
-    /// Whether objects may be skipped until the server of their webhook is back.
+    /// Whether objects may be skipped until the server of their admission webhook is back.
     pub(super) defer: bool,
     pub(super) dry_run: DryRun,
 }
 
-pub(super) struct Plan {
+pub(super) struct RestorePlan {
     pub(super) report: Restore,
-    /// The first one whole, the texts of the first few, and their number.
+    /// The error of the first object that was refused.
     pub(super) refusal: Option<Problem>,
+    /// The messages of the first [`ERRORS_MAX`] refusals.
     pub(super) errors: Vec<String>,
+    /// The number of refused objects.
     pub(super) refused: usize,
     pub(super) draft: Draft,
-    /// The same writes, in case they are too many for one transaction.
+    /// The same writes as in `draft`, for the case that they are too many for one transaction.
     pub(super) steps: Vec<Step>,
-    /// Whether a claim gets another volume. That has no steps, since it has to be one transaction.
+    /// Whether a claim gets another volume. Such a switch has no steps, since it has to be one transaction.
     pub(super) has_switch: bool,
-    /// What the caller's permissions rest on.
+    /// The compares that keep the caller's permissions valid.
     pub(super) grants: Compares,
-    /// Of what is written and what is overwritten. It has a key, because both may be Secrets.
+    /// A digest of what is written and what is overwritten, to compare the plan with its dry run. It is keyed, because
+    /// both may be Secrets.
     pub(super) digest: hmac::Context,
 }
 
-pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<Plan, Problem> {
-    let first = plan_without(task, view, authorized, Waiting::default())?;
+/// Plans a restore. With `defer`, if objects are refused only because their webhooks are down, and the restore brings
+/// those webhooks back, it is planned a second time without these objects.
+pub(super) fn plan(task: &RestoreTask, view: &View, authorized: &Authorized) -> Result<RestorePlan, Problem> {
+    let first = plan_without(task, view, authorized, WaitingObjects::default())?;
     if !task.defer || first.waiting.refused == 0 || first.waiting.refused < first.plan.refused {
         return Ok(first.plan);
     }
+
     let cluster = &authorized.cluster.id;
     let written = first.plan.steps.iter().filter(|step| step.action.is_some()).map(|step| step.key(cluster));
-    if !first.waiting.is_helped_by(view, cluster, &written.collect::<Result<_, _>>()?)? {
+    let written = written.collect::<Result<_, _>>()?;
+    if !first.waiting.is_helped_by(view, cluster, &written)? {
         return Ok(first.plan);
     }
+
     // A refused object may have left a part of its writes in the first draft.
     drop(first.plan);
     Ok(plan_without(task, view, authorized, first.waiting)?.plan)
@@ -95,23 +109,25 @@ pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<
 
 /// Plans all objects but those that are `waiting`.
 fn plan_without<'a>(
-    task: &'a Task,
+    task: &'a RestoreTask,
     view: &'a View,
     authorized: &'a Authorized,
-    waiting: Waiting,
+    waiting: WaitingObjects,
 ) -> Result<Planner<'a>, Problem> {
     let store = &task.writer.store;
     let cluster = &authorized.cluster.id;
-    let reader = Reader { authorizer: &task.writer.authorizer, view, authorized, slot: &task.slot };
-    let present = Source::stored(view, &store.root_key, cluster)?;
+    let reader = CallerAccess { authorizer: &task.writer.authorizer, view, authorized, slot: &task.slot };
+    let present = ObjectSource::stored(view, &store.root_key, cluster)?;
+
     let (selection, mut findings) = match &task.undo {
         Some(undo) => undo.select(&task.source, &task.scope, reader)?,
         None if task.switches.is_empty() => select(task, reader, &present)?,
         None => (Selection::new(&task.source, &task.scope, Some(reader)), Findings::default()),
     };
     let surplus = std::mem::take(&mut findings.surplus);
+
     let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &store.root_key.bytes()), b"restore plan");
-    let plan = Plan {
+    let plan = RestorePlan {
         report: Restore { notes: selection.notes(), undo_revision: view.revision().get(), ..Restore::default() },
         refusal: None,
         errors: Vec::new(),
@@ -122,7 +138,8 @@ fn plan_without<'a>(
         grants: Compares::default(),
         digest: hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref())),
     };
-    let deleted = Vec::from_iter(surplus.iter().filter(|_| task.prune).cloned());
+
+    let deleted = if task.prune { surplus.clone() } else { Vec::new() };
     let chooses_uids = task.source.is_sent() || !task.switches.is_empty();
     let mut planner = Planner {
         dependents: map_dependents(&present, &deleted)?,
@@ -142,6 +159,7 @@ fn plan_without<'a>(
         details_bytes: 0,
     };
     planner.plan.grants.add(view, authorized.identity.guards.clone());
+
     // Deletions come first: they free addresses and quota.
     for key in surplus {
         let (object, _) = planner.present.get(&key)?.unwrap_or_default();
@@ -153,12 +171,18 @@ fn plan_without<'a>(
     for (key, volume) in &task.switches {
         planner.visit(key, json!({"apiVersion": "v1", "spec": {"volumeName": volume}}), Planner::switch_as_asked)?;
     }
+
     task.attempts.require_complete()?;
     planner.complete_report()?;
     Ok(planner)
 }
 
-fn select<'a>(task: &'a Task, reader: Reader<'a>, present: &Source) -> Result<(Selection<'a>, Findings), Problem> {
+/// Selects the objects of a restore that is neither an undo nor a switch.
+fn select<'a>(
+    task: &'a RestoreTask,
+    reader: CallerAccess<'a>,
+    present: &ObjectSource,
+) -> Result<(Selection<'a>, Findings), Problem> {
     let mut selection = Selection::read(&task.source, &task.scope, Some(reader), Some(reader.view))?;
     let surplus = selection.surplus(present)?;
     if selection.objects.is_empty() && surplus.is_empty() {
@@ -167,6 +191,7 @@ fn select<'a>(task: &'a Task, reader: Reader<'a>, present: &Source) -> Result<(S
              one that a controller makes, such as the Pod of a Deployment",
         ));
     }
+
     Ok((selection, Findings { surplus, ..Findings::default() }))
 }
 
@@ -181,120 +206,136 @@ fn uids_in_use(view: &View, cluster: &str) -> Result<HashSet<String>, Problem> {
     Ok(uids)
 }
 
+/// The state of one pass over the objects of a restore.
 struct Planner<'a> {
-    task: &'a Task,
-    reader: Reader<'a>,
-    present: Source,
-    plan: Plan,
+    task: &'a RestoreTask,
+    reader: CallerAccess<'a>,
+    present: ObjectSource,
+    plan: RestorePlan,
     findings: Findings,
-    waiting: Waiting,
+    waiting: WaitingObjects,
+    /// The selected objects that have not been planned successfully yet.
     unplanned: HashSet<Key>,
-    /// What the source does not have.
+    /// The objects of the present that the source lacks.
     surplus: HashSet<Key>,
-    /// What would be deleted with it.
+    /// For each object, the objects that would be deleted with it.
     dependents: HashMap<Key, Vec<Key>>,
     created: HashSet<Key>,
     refused: HashSet<Key>,
-    /// By namespace.
+    /// The Pods that use each claim, keyed by namespace, and read on first use.
     claim_users: HashMap<String, ClaimUsers>,
-    /// No two objects may have the same, as they would after an export was edited.
+    /// The uids that are taken. No two objects may get the same one, as they could after an export was edited.
     uids: HashSet<String>,
-    /// About the object that is being planned.
+    /// The notes about the object that is being planned.
     notes: Vec<String>,
+    /// The memory that the changed fields and warnings in the report take.
     details_bytes: usize,
 }
 
+/// A method of the planner that plans one object.
 type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Problem>;
 
 impl Planner<'_> {
-    /// Whether the command that is undone has written this very object.
+    /// Whether the command that is being undone has itself written this object.
     fn is_undone(&self, key: &Key) -> bool {
         self.task.undo.as_ref().is_some_and(|undo| undo.found.writes.contains_key(key))
     }
 
-    /// Whether the object or something that it needs has to wait for a webhook.
+    /// Whether the object, or an object that it needs, has to wait for a webhook.
     fn has_to_wait(&self, key: &Key, object: &Value) -> bool {
         let owners = field::items(object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
         let mut needed = owners.chain(rules::parents(key)).chain(rules::prerequisite(key, object));
         self.waiting.objects.contains(key) || needed.any(|needed| self.waiting.objects.contains(&needed))
     }
 
-    /// Plans one object. If it is refused, the others still show what else is wrong, and which reviews are needed.
+    /// Plans one object with `plan`. A refusal is only recorded, so that the other objects still show what else is
+    /// wrong, and which reviews are needed.
     fn visit(&mut self, key: &Key, object: Value, plan: Visitor<Self>) -> Result<(), Problem> {
         let has_to_wait = self.has_to_wait(key, &object);
         if has_to_wait {
             self.waiting.objects.insert(key.clone());
         }
+
         if rules::parents(key).any(|parent| self.refused.contains(&parent)) {
             return Ok(());
         }
-        let Task { writer, attempts, dry_run, .. } = self.task;
-        let Authorized { identity, cluster } = self.reader.authorized;
+
         self.notes.clear();
-        attempts.take_warnings();
-        let planned = self.plan.draft.kind(key, &object).and_then(|(mut kind, definition)| {
-            self.plan.draft.add(definition.iter().map(DefinitionVersion::unchanged).collect(), Vec::new())?;
-            if kind.has_webhook() && object["apiVersion"] == kind.api_version() && is_gone(&self.plan.draft.view, key)?
-            {
-                // It stays in the version in which it was stored: the webhook may have no server yet.
-                kind = Arc::new(Kind { storage_version: kind.version.clone(), ..Kind::clone(&kind) });
-            } else if let Some(hook) =
-                definition.and_then(|it| Hook::new(writer, &cluster.id, &kind, &it, webhook::TIMEOUT))
-            {
-                kind = attempts.converted_kind(hook, false);
-            }
-            if has_to_wait {
-                let is_deleted = self.task.prune && self.surplus.contains(key);
-                let verb = if is_deleted { "deleted" } else { "written" };
-                let action = self.skip(format!("it is {verb} when its webhook answers again"));
-                if is_deleted {
-                    self.note_contents(key)?;
-                }
-                self.report(action, &kind, key, None);
-                return Ok(());
-            }
-            let namespace = key.parts().namespace;
-            let name = key.parts().name;
-            let dry_run = *dry_run;
-            // The fields get back the managers that they had, so the next apply has no conflict.
-            let field_manager = None;
-            let write = ObjectWrite {
-                writer,
-                attempts,
-                identity,
-                cluster,
-                kind: &kind,
-                namespace,
-                name,
-                field_manager,
-                dry_run,
-            };
-            plan(self, &write, key, object)
-        });
-        // The end of the allowance is not the refusal of one object.
+        self.task.attempts.take_warnings();
+        let planned = self.plan_object(key, object, has_to_wait, plan);
+
+        // If the request has used up its allowance or was cancelled, that ends the whole plan, and is no refusal of
+        // this object.
         allowance::charge()?;
+
         match planned {
             Ok(()) => {
                 self.unplanned.remove(key);
+                Ok(())
             }
-            Err(problem) => {
-                self.reader.view.check_readable(&cluster.id)?;
-                self.refused.insert(key.clone());
-                self.waiting.note(key, &problem);
-                if self.plan.errors.len() < ERRORS_MAX {
-                    self.plan.errors.push(format!(
-                        "{}: {:.ERROR_CHARS_MAX$}",
-                        rules::describe(key),
-                        problem.to_string()
-                    ));
-                }
-                self.plan.refusal.get_or_insert(problem);
-                self.plan.refused += 1;
-            }
+            Err(problem) => self.record_refusal(key, problem),
         }
+    }
+
+    /// Finds the kind of an object, and calls `plan` with its write, unless the object has to wait for a webhook.
+    fn plan_object(&mut self, key: &Key, object: Value, has_to_wait: bool, plan: Visitor<Self>) -> Result<(), Problem> {
+        let RestoreTask { writer, attempts, dry_run, .. } = self.task;
+        let Authorized { identity, cluster } = self.reader.authorized;
+
+        let (mut kind, definition) = self.plan.draft.kind(key, &object)?;
+        self.plan.draft.add(definition.iter().map(DefinitionVersion::unchanged).collect(), Vec::new())?;
+        if kind.has_webhook() && object["apiVersion"] == kind.api_version() && is_gone(&self.plan.draft.view, key)? {
+            // The object is created in the version in which it was stored, because the conversion webhook may have
+            // no server yet.
+            kind = Arc::new(Kind { storage_version: kind.version.clone(), ..Kind::clone(&kind) });
+        } else if let Some(hook) =
+            definition.and_then(|definition| Hook::new(writer, &cluster.id, &kind, &definition, webhook::TIMEOUT))
+        {
+            kind = attempts.converted_kind(hook, false);
+        }
+
+        if has_to_wait {
+            let is_deleted = self.task.prune && self.surplus.contains(key);
+            let verb = if is_deleted { "deleted" } else { "written" };
+            let action = self.skip(format!("it is {verb} when its webhook answers again"));
+            if is_deleted {
+                self.note_contents(key)?;
+            }
+            self.report(action, &kind, key, None);
+            return Ok(());
+        }
+
+        let write = ObjectWrite {
+            writer,
+            attempts,
+            identity,
+            cluster,
+            kind: &kind,
+            namespace: key.parts().namespace,
+            name: key.parts().name,
+            // The fields get back the managers that they had, so that the next apply has no conflict.
+            field_manager: None,
+            dry_run: *dry_run,
+        };
+        plan(self, &write, key, object)
+    }
+
+    /// Records that an object was refused. Fails if the state can no longer be read, since the object is then not
+    /// to blame.
+    fn record_refusal(&mut self, key: &Key, problem: Problem) -> Result<(), Problem> {
+        self.reader.view.check_readable(&self.reader.authorized.cluster.id)?;
+
+        self.refused.insert(key.clone());
+        self.waiting.note(key, &problem);
+        if self.plan.errors.len() < ERRORS_MAX {
+            self.plan.errors.push(format!("{}: {:.ERROR_CHARS_MAX$}", rules::describe(key), problem.to_string()));
+        }
+        self.plan.refusal.get_or_insert(problem);
+        self.plan.refused += 1;
         Ok(())
     }
 
+    /// Authorizes the caller to use `verb` on the object of `write`.
     fn allow(&mut self, verb: &str, write: &ObjectWrite<'_>) -> Result<(), Problem> {
         let attributes =
             Attributes::object(verb, write.kind, write.namespace, if verb == "create" { "" } else { write.name });
@@ -303,6 +344,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Adds a fact about an object to the plan's digest.
     fn digest(&mut self, key: &Key, what: &str, version: &str) {
         for part in [&key.bytes()[..], what.as_bytes(), version.as_bytes()] {
             self.plan.digest.update(part);

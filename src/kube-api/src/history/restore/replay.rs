@@ -1,4 +1,7 @@
-//! What an object would be without some of its writes: all others are applied again to the version before those.
+//! Computes what an object would be without some of its writes, for an undo.
+//!
+//! Like a rebase in Git, it starts from the version before the writes that are *left out*, and applies all other writes
+//! again with a three-way merge. A later write that cannot be applied is a *conflict*.
 
 use std::rc::Rc;
 
@@ -11,8 +14,8 @@ use quilt_values::field;
 use serde_json::{Map, Value};
 
 use super::rules::{self, CLAIMS, PODS, UID, resource_of};
-use super::select::Content;
-use super::source::Source;
+use super::select::ObjectContent;
+use super::source::ObjectSource;
 use super::{adapt, merge, owners};
 use crate::access::author::Author;
 use crate::history::page::name_user;
@@ -22,51 +25,59 @@ use crate::write::metadata;
 
 /// Further conflicts of one object are not listed.
 const CONFLICTS_MAX: usize = 100;
-/// In a longer step, the last user is named for its conflict.
+/// The most writes of one step that are searched for the cause of a conflict. In a longer step, the last write is
+/// blamed.
 const BLAMED_WRITES_MAX: usize = 2_000;
 
+/// The result of replaying the writes of one object.
 #[derive(Default)]
 pub(super) struct Replayed {
-    /// `None` if it would be gone.
-    pub(super) object: Option<Content>,
-    /// False if it is gone now, or is being deleted.
+    /// The object without the left-out writes, or `None` if it would be gone.
+    pub(super) object: Option<ObjectContent>,
+    /// Whether the object exists now and is not being deleted.
     pub(super) exists: bool,
-    /// Whether it would be as it is now.
+    /// Whether the result equals the object as it is now.
     pub(super) is_unchanged: bool,
-    /// Whether the writes that were left out had changed more than its status.
+    /// Whether the left-out writes had changed more than the status.
     pub(super) had_effect: bool,
-    /// The last revision before they deleted it, and the one at which it was created again.
+    /// The last revision before a left-out write deleted the object.
     pub(super) deleted_after: Option<Revision>,
+    /// The revision at which the object was created again after that deletion.
     pub(super) returned_at: Option<Revision>,
-    /// The later writes that do not fit. `object` is without what they changed at the same places.
+    /// Descriptions of the later writes that conflict. Their conflicting changes are not in `object`.
     pub(super) conflicts: Vec<String>,
 }
 
+/// The part that a write plays in a replay.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum WriteRole {
+    /// The write is being undone.
     LeftOut,
+    /// A controller, a node or an operator has made the write.
     Automatic,
     Person,
-    /// A restore, with the writes before it: those that it has taken back are no conflict.
+    /// A restore has made the write. It forms one step with the writes before it, so that those which it has taken back
+    /// are no conflict.
     Restore,
 }
 
-/// Consecutive writes that count as one.
-struct Step<'a> {
-    role: Role,
+/// Consecutive writes of one object that are replayed as one.
+struct ReplayStep<'a> {
+    role: WriteRole,
     first: Revision,
     last: Revision,
     writes: &'a [(Revision, Change)],
 }
 
-impl Step<'_> {
-    /// Whether an object stays the same one even if it gets another uid: a restore and a switch replace it in one transaction.
+impl ReplayStep<'_> {
+    /// Whether the object stays the same one even if it gets another uid. A restore, and the switch of a claim to
+    /// another volume, replace an object in one transaction.
     fn keeps_identity(&self) -> bool {
-        self.role == Role::Restore || self.role == Role::Person && self.writes.len() > 1
+        self.role == WriteRole::Restore || (self.role == WriteRole::Person && self.writes.len() > 1)
     }
 }
 
-/// The changes of `key` after a revision, the oldest first.
+/// Returns the changes of `key` after a revision, the oldest first.
 pub(super) fn read_changes(view: &View, key: &Key, after: Revision) -> Result<Vec<(Revision, Change)>, Problem> {
     let mut changes = Vec::new();
     let mut upto = view.revision();
@@ -76,48 +87,61 @@ pub(super) fn read_changes(view: &View, key: &Key, after: Revision) -> Result<Ve
         changes.push((revision, change));
         upto = Revision::new(revision.get() - 1);
     }
+
     changes.reverse();
     Ok(changes)
 }
 
-fn join(changes: &[(Revision, Change)], is_left_out: impl Fn(Revision, Author<'_>) -> bool) -> Vec<Step<'_>> {
-    let mut steps = Vec::<Step<'_>>::new();
+fn group_into_steps(
+    changes: &[(Revision, Change)],
+    is_left_out: impl Fn(Revision, Author<'_>) -> bool,
+) -> Vec<ReplayStep<'_>> {
+    let mut steps = Vec::<ReplayStep<'_>>::new();
     for (index, (revision, change)) in changes.iter().enumerate() {
         let author = Author::parse(&change.user);
-        let role = match () {
-            () if is_left_out(*revision, author) => Role::LeftOut,
-            () if author.is_restore() => Role::Restore,
-            () if author.is_automatic() => Role::Automatic,
-            () => Role::Person,
+        let role = if is_left_out(*revision, author) {
+            WriteRole::LeftOut
+        } else if author.is_restore() {
+            WriteRole::Restore
+        } else if author.is_automatic() {
+            WriteRole::Automatic
+        } else {
+            WriteRole::Person
         };
-        let joins = |earlier: &mut Step<'_>| match role {
-            Role::Restore => earlier.role != Role::LeftOut,
-            Role::Automatic => earlier.role == role,
-            Role::Person => earlier.role == role && earlier.last.get() + change.txn_offset >= revision.get(),
-            Role::LeftOut => false,
+
+        let joins = |earlier: &mut ReplayStep<'_>| match role {
+            WriteRole::Restore => earlier.role != WriteRole::LeftOut,
+            WriteRole::Automatic => earlier.role == role,
+            // A person's writes are joined only within one transaction.
+            WriteRole::Person => earlier.role == role && earlier.last.get() + change.txn_offset >= revision.get(),
+            WriteRole::LeftOut => false,
         };
+
         let mut start = index;
         while let Some(earlier) = steps.pop_if(joins) {
             start -= earlier.writes.len();
         }
-        steps.push(Step { role, first: changes[start].0, last: *revision, writes: &changes[start..=index] });
+        steps.push(ReplayStep { role, first: changes[start].0, last: *revision, writes: &changes[start..=index] });
     }
     steps
 }
 
 /// Replays the writes of `key` after a revision up to `view`, except those that are left out.
 pub(super) fn replay(
-    source: &Source,
+    source: &ObjectSource,
     view: &View,
-    (key, after): (&Key, Revision),
+    key: &Key,
+    after: Revision,
     is_left_out: impl Fn(Revision, Author<'_>) -> bool,
 ) -> Result<Replayed, Problem> {
     let changes = read_changes(view, key, after)?;
-    let steps = join(&changes, is_left_out);
+    let steps = group_into_steps(&changes, is_left_out);
 
+    // Large parts that all versions share are never parsed.
     let mut records = std::iter::once(after)
         .chain(steps.iter().map(|step| step.last))
         .filter_map(|at| view.at(at).and_then(|past| past.get(key)).transpose());
+
     let first = records.next().transpose()?.unwrap_or_default();
     let mut common = CommonParts::new(&first)?;
     while !common.is_empty()
@@ -136,35 +160,39 @@ pub(super) fn replay(
     Ok(replayed)
 }
 
-fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[Step<'_>]) -> Result<Replayed, Problem> {
+fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[ReplayStep<'_>]) -> Result<Replayed, Problem> {
+    // `old` and `new` follow the real history. `own` is the object as it would be without the left-out writes.
     let mut old = versions.read_version(after)?;
     let mut own = old.clone();
     let mut replayed = Replayed::default();
-    // From then on, the writes are about another object.
+    // The role of the step that has created another object of the same name. Later writes are about that other object.
     let mut replacer = None;
     let is_claim = resource_of(versions.key) == CLAIMS;
 
     for step in steps {
         let new = versions.read_version(step.last)?;
         let is_changed = !has_same_part(old.as_ref(), new.as_ref());
-        if step.role == Role::LeftOut {
+        if step.role == WriteRole::LeftOut {
             replayed.had_effect |= is_changed;
             if old.is_some() && new.is_none() {
                 replayed.deleted_after.get_or_insert_with(|| Revision::new(step.first.get() - 1));
             }
         } else if replacer.is_none() {
-            let before = own.clone().filter(|_| step.role == Role::Automatic && step.writes.len() > 1);
-            if let Some(what) = replay_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())? {
+            let may_have_several_users = step.role == WriteRole::Automatic && step.writes.len() > 1;
+            let before = if may_have_several_users { own.clone() } else { None };
+            let conflict = replay_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())?;
+            if let Some(what) = conflict {
                 replacer = old.is_none().then_some(step.role);
-                // A controller makes an empty claim in place of a missing one. That is what an undo is there to repair.
-                if !is_claim || replacer != Some(Role::Automatic) {
+                // A controller creates an empty claim in place of a missing one. That is no conflict: repairing it is
+                // the purpose of the undo.
+                if !is_claim || replacer != Some(WriteRole::Automatic) {
                     let culprit = find_culprit(versions, step, before, &what)?;
                     replayed.conflicts.push(describe_conflict(culprit, &what));
                 }
             }
         } else if is_claim
-            && replacer == Some(Role::Automatic)
-            && step.role != Role::Automatic
+            && replacer == Some(WriteRole::Automatic)
+            && step.role != WriteRole::Automatic
             && is_changed
             && new.is_some()
         {
@@ -172,9 +200,10 @@ fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[Step<'_>
                 .conflicts
                 .push(describe_conflict(step.writes.last(), "has changed the claim that has its name now"));
         }
+
         replayed.conflicts.truncate(CONFLICTS_MAX);
 
-        // It is gone either way.
+        // The object is gone with and without the left-out writes, so earlier conflicts no longer matter.
         if own.is_none() && new.is_none() {
             replayed.conflicts.clear();
         }
@@ -189,11 +218,11 @@ fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[Step<'_>
     Ok(replayed)
 }
 
-/// Returns the write of a step that has caused the conflict `what`. `own` is the object before the step, if several controllers
-/// may have written in it.
+/// Returns the write of a step that has caused the conflict `what`. `own` is the object before the step, if several
+/// controllers may have written in it.
 fn find_culprit<'a>(
     versions: &VersionReader<'_>,
-    step: &Step<'a>,
+    step: &ReplayStep<'a>,
     mut own: Option<ReducedVersion>,
     what: &str,
 ) -> Result<Option<&'a (Revision, Change)>, Problem> {
@@ -210,7 +239,9 @@ fn find_culprit<'a>(
         let new = versions.read_version(write.0)?;
         if let Some(found) = replay_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())? {
             any = Some(write);
-            exact = any.filter(|_| found == what).or(exact);
+            if found == what {
+                exact = Some(write);
+            }
         }
         old = new;
     }
@@ -222,18 +253,19 @@ fn describe_conflict(write: Option<&(Revision, Change)>, what: &str) -> String {
     format!("{user} {what} (revision {})", write.map_or(Revision::ZERO, |(revision, _)| *revision))
 }
 
-/// What a replay compares and merges of an object.
+/// One version of an object, reduced to the parts that a replay compares and merges.
 #[derive(Clone)]
 struct ReducedVersion {
     /// The rest of the object is as it was at this revision.
     at: Revision,
     uid: Option<Value>,
-    /// The written part, without what all versions have in common.
+    /// The part that users and controllers write, without the status and without what all versions have in common.
     part: Rc<Value>,
     /// Whether later writes were merged into `part`.
     is_merged: bool,
-    /// An object with only the `managedFields`: as they are stored at `at`, and with the later writes.
+    /// An object with only the `managedFields`, as they are stored at the revision `at`.
     stored_owners: Rc<Value>,
+    /// The same `managedFields` with the later writes applied.
     owners: Rc<Value>,
 }
 
@@ -241,8 +273,9 @@ fn has_same_part(one: Option<&ReducedVersion>, other: Option<&ReducedVersion>) -
     one.map(|version| &version.part) == other.map(|version| &version.part)
 }
 
+/// Reads the versions of one object in reduced form, and turns the result of the replay back into a whole object.
 struct VersionReader<'a> {
-    source: &'a Source,
+    source: &'a ObjectSource,
     view: &'a View,
     key: &'a Key,
     common: CommonParts<'a>,
@@ -250,7 +283,7 @@ struct VersionReader<'a> {
 }
 
 impl VersionReader<'_> {
-    /// `None` if the object was gone, or was being deleted.
+    /// Returns `None` if the object was gone or was being deleted at that revision.
     fn read_version(&self, at: Revision) -> Result<Option<ReducedVersion>, Problem> {
         let Some(record) = self.view.at(at)?.get(self.key)? else { return Ok(None) };
         let object = self.source.parse_record(self.key, &self.common.omit_from(&record)?)?;
@@ -269,8 +302,8 @@ impl VersionReader<'_> {
         }))
     }
 
-    fn complete_version(&self, version: ReducedVersion) -> Result<Content, Problem> {
-        let stored = Content::At(version.at);
+    fn complete_version(&self, version: ReducedVersion) -> Result<ObjectContent, Problem> {
+        let stored = ObjectContent::At(version.at);
         if !version.is_merged && version.owners == version.stored_owners {
             return Ok(stored);
         }
@@ -279,7 +312,7 @@ impl VersionReader<'_> {
         let records = owners::combine_records(&version.owners, &whole);
         field::set_or_remove(&mut whole, &owners::RECORDS, records);
         if !version.is_merged {
-            return Ok(Content::Merged(whole));
+            return Ok(ObjectContent::Merged(whole));
         }
 
         let mut object = Rc::unwrap_or_clone(version.part);
@@ -289,15 +322,16 @@ impl VersionReader<'_> {
                 field::set_or_remove(&mut object, path, field::remove(&mut whole, path));
             }
         }
-        Ok(Content::Merged(object))
+        Ok(ObjectContent::Merged(object))
     }
 }
 
-/// Applies a write that stays to `object` and to the owners of its fields. Returns what it did, if that does not fit.
+/// Applies a step that is not left out, from `old` to `new`, to `object` and to its `managedFields`. Returns a
+/// description of the conflict, if there is one.
 fn replay_step(
     object: &mut Option<ReducedVersion>,
     key: &Key,
-    step: &Step<'_>,
+    step: &ReplayStep<'_>,
     old: Option<&ReducedVersion>,
     new: Option<&ReducedVersion>,
 ) -> Result<Option<String>, Exceeded> {
@@ -311,8 +345,10 @@ fn replay_step(
             *owners = Rc::clone(&new.owners);
         } else if old.owners != new.owners {
             let applied = apply::replay_owners(Rc::make_mut(owners), &old.owners, &new.owners);
-            // A manager that applies a value which is there already would have set it otherwise. A restore only repeats values.
-            if step.role != Role::Restore && !applied.is_empty() && own.part != old.part {
+            // If a manager has applied a value that was there already, it would have set that value without the
+            // left-out writes. So the value is removed from `old`, to appear as a change. A restore only repeats
+            // values, and does not count.
+            if step.role != WriteRole::Restore && !applied.is_empty() && own.part != old.part {
                 owners::remove_leaves(Rc::make_mut(&mut old.part), &applied.to_value(), &Map::new())?;
             }
         }
@@ -326,24 +362,28 @@ fn replay_step(
     Ok(conflict)
 }
 
+/// Applies the change from `old` to `new` to the content of `object`. Returns a description of the conflict, if there
+/// is one.
 fn apply_step(
     object: &mut Option<ReducedVersion>,
     key: &Key,
-    step: &Step<'_>,
+    step: &ReplayStep<'_>,
     old: Option<&ReducedVersion>,
     new: Option<&ReducedVersion>,
 ) -> Result<Option<String>, Exceeded> {
-    let is_restore = step.role == Role::Restore;
+    let is_restore = step.role == WriteRole::Restore;
     match (&mut *object, old, new) {
         (Some(own), None, Some(new)) => {
-            // These get another uid from a restore.
+            // A restore gives Pods and claims another uid, and may give one to an otherwise equal object.
             let is_renewed = is_restore && (matches!(resource_of(key), PODS | CLAIMS) || own.part == new.part);
             if own.uid != new.uid && !is_renewed && !rules::is_default_account(key) {
                 return Ok(Some("has created it again".into()));
             }
         }
         (_, Some(old), Some(new)) if !step.keeps_identity() && old.uid != new.uid => {}
-        (None, Some(_), Some(_)) => return Ok((step.role != Role::Automatic).then(|| "has changed it since".into())),
+        (None, Some(_), Some(_)) => {
+            return Ok((step.role != WriteRole::Automatic).then(|| "has changed it since".into()));
+        }
         (Some(own), Some(old), Some(new)) if own.part != old.part => {
             if [old, new].iter().any(|other| other.part["apiVersion"] != own.part["apiVersion"]) {
                 return Ok(Some("has written it in another version of its kind".into()));
@@ -362,6 +402,7 @@ fn apply_step(
         }
         _ => {}
     }
+
     *object = new.cloned();
     Ok(None)
 }

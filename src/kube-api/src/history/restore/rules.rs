@@ -1,4 +1,7 @@
-//! Which objects a restore is about, and what each of them needs.
+//! The rules of a restore that depend on an object's kind: which objects are restored or pruned, which other objects
+//! each one needs, and in which order they are written.
+//!
+//! A *definition* is a CustomResourceDefinition, and a *claim* is a PersistentVolumeClaim.
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::addresses::{DEFAULT_RANGE, IP_ADDRESSES, SERVICE_CIDRS};
@@ -17,7 +20,7 @@ use crate::history::page::NOISY;
 use crate::store::cluster_kinds;
 use crate::write::bootstrap::NAMESPACE_NAMES;
 
-/// Group and plural.
+/// The API group and the plural name of a resource.
 pub(super) type Resource<'a> = (&'a str, &'a str);
 
 pub(super) const DEFINITIONS: Resource<'_> = (cluster_kinds::GROUP, cluster_kinds::RESOURCE);
@@ -35,7 +38,7 @@ pub(super) const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
 pub(super) const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
 pub(super) const UID: [&str; 2] = ["metadata", "uid"];
 
-/// They describe a moment, a machine or a credential.
+/// The resources that are never restored, because their objects describe a moment, a machine or a credential.
 const LEFT_OUT: [Resource<'_>; 10] = [
     ("", "componentstatuses"),
     ("", "events"),
@@ -54,23 +57,25 @@ pub(super) fn resource_of(key: &Key) -> Resource<'_> {
     (parts.group, parts.resource)
 }
 
-/// A Namespace is in itself.
+/// Returns the namespace of an object. A Namespace counts as being in itself.
 pub(crate) fn namespace_of(key: &Key) -> &str {
     if resource_of(key) == NAMESPACES { key.parts().name } else { key.parts().namespace }
 }
 
-/// Whether a write of it is no part of a command: it comes with other writes, or programs make it all the time.
+/// Whether writes of this key belong to no command, because they only accompany other writes, or programs make them all
+/// the time.
 pub(crate) fn is_side_effect(key: &Key) -> bool {
     let resource = resource_of(key);
     resource.0 == INTERNAL_GROUP || resource == IP_ADDRESSES || NOISY.contains(&resource)
 }
 
-/// Such as `deployments.apps`.
-pub(crate) fn qualify((group, plural): Resource<'_>) -> String {
+/// Returns the full name of a resource, such as `deployments.apps`.
+pub(crate) fn qualify(resource: Resource<'_>) -> String {
+    let (group, plural) = resource;
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
 
-/// Such as `deployments.apps shop/web`.
+/// Names an object for messages, such as `deployments.apps shop/web`.
 pub(super) fn describe(key: &Key) -> String {
     let parts = key.parts();
     let slash = if parts.namespace.is_empty() { "" } else { "/" };
@@ -81,12 +86,14 @@ pub(super) fn is_restored(resource: Resource<'_>) -> bool {
     resource.0 != INTERNAL_GROUP && !LEFT_OUT.contains(&resource)
 }
 
-/// What users have set on a Node is restored only if the request is about Nodes, or a command has set it.
+/// Whether a restore can write this object. That includes Nodes: their labels and taints are restored if the request
+/// names Nodes, or if the undone command has set them.
 pub(crate) fn is_restorable(key: &Key, object: &Value) -> bool {
     (is_restored(resource_of(key)) || resource_of(key) == NODES) && !is_left_out(key, object)
 }
 
-pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {
+pub(super) fn is_custom(resource: Resource<'_>) -> bool {
+    let (group, plural) = resource;
     registry().stored(group, plural).is_none()
 }
 
@@ -98,11 +105,12 @@ pub(super) fn belongs_to_pod(object: &Value) -> bool {
     field::items(object, &OWNERS).iter().any(|owner| owner["kind"] == "Pod")
 }
 
-/// Whether it is a credential, or the cluster makes it by itself.
+/// Whether the object is never restored, because it is a credential or the cluster creates it by itself.
 pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
     let namespace = key.parts().namespace;
     let name = key.parts().name;
     let label = |name| field::text_or_empty(object, &["metadata", "labels", name]);
+
     match resource_of(key) {
         PODS => controller(object).is_some() || field::get(object, &["metadata", "annotations", MIRROR]).is_some(),
         ("", "secrets") => {
@@ -121,8 +129,9 @@ pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
     }
 }
 
-/// Whether it is one of its controller's revisions or runs. They come back with the controller, and are otherwise left to it:
-/// a Deployment then rolls back as its strategy says.
+/// Whether the object is a revision or a run of its controller, such as the ReplicaSet of a Deployment. These come back
+/// together with a deleted controller. An existing controller manages them itself, so a Deployment rolls back by its
+/// own strategy.
 pub(super) fn is_derived(key: &Key, object: &Value) -> bool {
     matches!(resource_of(key), JOBS | ("apps", "replicasets" | "controllerrevisions")) && controller(object).is_some()
 }
@@ -135,9 +144,11 @@ pub(super) fn is_default_account(key: &Key) -> bool {
     resource_of(key) == ACCOUNTS && key.parts().name == SERVICE_ACCOUNT
 }
 
-/// False for what every cluster has, and for what a controller deletes when it is due.
+/// Whether pruning deletes this object. It spares the objects that every cluster has, and those that a controller
+/// deletes when they are due.
 pub(super) fn is_pruned(key: &Key, object: &Value) -> bool {
     let place = (key.parts().namespace, key.parts().name);
+
     let stays = match resource_of(key) {
         NAMESPACES => NAMESPACE_NAMES.contains(&place.1),
         ACCOUNTS => is_default_account(key),
@@ -147,40 +158,59 @@ pub(super) fn is_pruned(key: &Key, object: &Value) -> bool {
             cluster_objects().iter().any(|own| (own.group, own.resource) == other && (own.namespace, own.name) == place)
         }
     };
+
     !stays && controller(object).is_none()
 }
 
-/// Whether data or other objects are deleted with it.
+/// Whether deleting this object also deletes data or other objects.
 pub(super) fn has_contents(key: &Key) -> bool {
     matches!(resource_of(key), DEFINITIONS | NAMESPACES | CLAIMS | VOLUMES)
 }
 
-/// The key of another object of the same cluster.
-pub(super) fn sibling(key: &Key, (group, plural): Resource<'_>, namespace: &str, name: &str) -> Option<Key> {
-    Key::new(key.cluster(), group, plural, namespace, name).ok().filter(|_| !name.is_empty())
+/// Returns the key of another object in the same cluster as `key`, or `None` if the name is empty or invalid.
+pub(super) fn sibling(key: &Key, resource: Resource<'_>, namespace: &str, name: &str) -> Option<Key> {
+    if name.is_empty() {
+        return None;
+    }
+
+    let (group, plural) = resource;
+    Key::new(key.cluster(), group, plural, namespace, name).ok()
 }
 
-/// The Namespace and the definition of an object.
+/// Returns the keys of an object's Namespace and definition, as far as it has them.
 pub(super) fn parents(key: &Key) -> impl Iterator<Item = Key> + use<> {
     let resource = resource_of(key);
-    let definition = is_custom(resource).then(|| sibling(key, DEFINITIONS, "", &qualify(resource))).flatten();
+    let definition = if is_custom(resource) { sibling(key, DEFINITIONS, "", &qualify(resource)) } else { None };
     sibling(key, NAMESPACES, "", key.parts().namespace).into_iter().chain(definition)
 }
 
+/// Returns the key of the volume that a claim names, or `None` for any other object.
 pub(super) fn volume_of(key: &Key, object: &Value) -> Option<Key> {
-    let name = field::text(object, &["spec", "volumeName"]).filter(|_| resource_of(key) == CLAIMS)?;
+    if resource_of(key) != CLAIMS {
+        return None;
+    }
+
+    let name = field::text(object, &["spec", "volumeName"])?;
     sibling(key, VOLUMES, "", name)
 }
 
-/// The claim that a volume is bound to, is reserved for, or has had last.
+/// Returns the key of the claim that a volume is bound to, is reserved for, or has had last. Returns `None` for any
+/// other object.
 pub(super) fn claim_of(key: &Key, volume: &Value) -> Option<Key> {
-    let reference = field::get(volume, &["spec", "claimRef"]).filter(|_| resource_of(key) == VOLUMES)?;
+    if resource_of(key) != VOLUMES {
+        return None;
+    }
+
+    let reference = field::get(volume, &["spec", "claimRef"])?;
     sibling(key, CLAIMS, field::text_or_empty(reference, &["namespace"]), field::text_or_empty(reference, &["name"]))
 }
 
-/// The object that is looked up when this one is admitted.
+/// Returns the object that must exist before this one is written: a Pod's service account, a binding's role, or a
+/// claim's volume.
 pub(super) fn prerequisite(key: &Key, object: &Value) -> Option<Key> {
-    let (namespace, text) = (key.parts().namespace, |path: &[&str]| field::text_or_empty(object, path));
+    let namespace = key.parts().namespace;
+    let text = |path: &[&str]| field::text_or_empty(object, path);
+
     match resource_of(key) {
         PODS => sibling(key, ACCOUNTS, namespace, text(&["spec", "serviceAccountName"])),
         (RBAC, _) if text(&["roleRef", "kind"]) == "Role" => {
@@ -191,17 +221,17 @@ pub(super) fn prerequisite(key: &Key, object: &Value) -> Option<Key> {
     }
 }
 
-/// Lower ranks are written first.
+/// Returns the position of an object's kind in the order of writing. Lower ranks are written first.
 pub(super) fn rank(key: &Key) -> u8 {
     match resource_of(key) {
         DEFINITIONS => 0,
         NAMESPACES | SERVICE_CIDRS => 1,
         CLAIMS => 3,
         PODS => 4,
-        // After the Pods and claims that may be older than they are, and before controllers make new ones.
+        // Limits come after the Pods and claims that may predate them, and before controllers create new ones.
         ("", "limitranges" | "resourcequotas") => 5,
         ("apps" | "batch" | "quilt.sh", _) | ("", "replicationcontrollers") => 6,
-        // Their servers do not run before the rest is there.
+        // Webhooks and aggregated APIs come last, because their servers do not run before the rest is there.
         ("admissionregistration.k8s.io", _) | API_SERVICES => 8,
         other if is_custom(other) => 7,
         _ => 2,

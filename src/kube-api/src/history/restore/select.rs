@@ -1,4 +1,8 @@
-//! Finds the objects that a request selects and its caller may read.
+//! Selects the objects of a restore or an export: those in the request's [`Scope`] that the caller may read, and the
+//! objects that they need.
+//!
+//! The *source* is the earlier state that the objects come from, and the *target* is the cluster that they are written
+//! to. A *definition* is a CustomResourceDefinition, and a *claim* is a PersistentVolumeClaim.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -11,8 +15,8 @@ use serde_json::Value;
 
 use super::rules::{self, NAMESPACES, NODES, OWNERS, PODS, Resource, namespace_of, resource_of};
 use super::sets;
-use super::slot::{Size, Slot};
-use super::source::Source;
+use super::slot::{ObjectsSize, RestoreSlot};
+use super::source::ObjectSource;
 use crate::access::Authorized;
 use crate::access::author::Author;
 use crate::access::authz::{self, Attributes, Authorizer};
@@ -21,23 +25,26 @@ use crate::http::problem::Problem;
 use crate::store::Head;
 use crate::write::metadata;
 
+/// The objects that a request asks for. A field that is `None` does not narrow the scope.
 #[derive(Default)]
 pub(super) struct Scope {
-    /// Group and plural.
+    /// The API group and the plural name of the resource.
     pub(super) resource: Option<(String, String)>,
     pub(super) namespace: Option<String>,
     pub(super) name: Option<String>,
-    /// Unless it is empty, only these objects are written.
+    /// Unless this is empty, only these objects are written. They are named as in messages, such as `deployments.apps
+    /// shop/web`.
     pub(super) only: BTreeSet<String>,
 }
 
 impl Scope {
-    /// The keys in the scope. Those of other kinds and namespaces are not read.
-    fn keys(&self, source: &Source) -> Result<Vec<Key>, Problem> {
+    /// Returns the keys of `source` that are in the scope. Keys of other kinds and namespaces are not read.
+    fn keys(&self, source: &ObjectSource) -> Result<Vec<Key>, Problem> {
         let is_selected = |resource: Resource<'_>| {
             let is_named = |(group, plural): &(String, String)| resource == (group.as_str(), plural.as_str());
             self.resource.as_ref().map_or_else(|| rules::is_restored(resource), is_named)
         };
+
         let mut keys = source.keys(self.namespace.as_deref(), is_selected)?;
         keys.retain(|key| self.contains(key));
         Ok(keys)
@@ -53,7 +60,7 @@ impl Scope {
             && self.name.as_ref().is_none_or(|name| name == key.parts().name)
     }
 
-    /// Whether the request asks for this very object.
+    /// Whether the request asks for this object by its name.
     pub(super) fn names(&self, key: &Key) -> bool {
         self.name.is_some() && self.contains(key)
     }
@@ -63,15 +70,17 @@ impl Scope {
         self.names(key) || resource_of(key) == NAMESPACES
     }
 
-    /// What a caller needs to learn anything about it.
+    /// Returns the permission that a caller needs to learn anything about the scope.
     pub(super) fn permission(&self) -> Attributes {
         let (group, resource) = self.resource.clone().unwrap_or_else(|| (String::new(), NAMESPACES.1.to_owned()));
         let mut namespace = self.namespace.clone();
         let mut name = self.name.clone();
+
         if (group.as_str(), resource.as_str()) == NAMESPACES {
             name = name.or_else(|| namespace.take());
             namespace.clone_from(&name);
         }
+
         let verb = if name.is_some() { "get" } else { "list" }.to_owned();
         let namespace = namespace.unwrap_or_default();
         let name = name.unwrap_or_default();
@@ -79,16 +88,16 @@ impl Scope {
     }
 }
 
-/// The past is read with the permissions of the present.
+/// Decides what the caller may read. Earlier versions of objects are read with the permissions that the caller has now.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a> {
+pub(super) struct CallerAccess<'a> {
     pub(super) authorizer: &'a Authorizer,
     pub(super) view: &'a View,
     pub(super) authorized: &'a Authorized,
-    pub(super) slot: &'a Slot,
+    pub(super) slot: &'a RestoreSlot,
 }
 
-impl Reader<'_> {
+impl CallerAccess<'_> {
     pub(super) fn may(&self, attributes: &Attributes) -> Result<bool, Problem> {
         let Authorized { identity, cluster } = self.authorized;
         Ok(authz::allows(self.authorizer, self.view, cluster, identity, attributes)?.is_some())
@@ -108,10 +117,11 @@ impl Reader<'_> {
         };
         let may_read_in = |scope: &str| {
             let may_list = self.may(&attributes("list", if parts.namespace.is_empty() { "" } else { scope }, ""))?;
-            Ok::<_, Problem>(may_list || is_known && self.may(&attributes("get", scope, parts.name))?)
+            Ok::<_, Problem>(may_list || (is_known && self.may(&attributes("get", scope, parts.name))?))
         };
 
-        // The Namespace is read only if the roles leave the answer open.
+        // A role in a namespace gives no access to an earlier namespace of the same name. That check reads the
+        // Namespace, so it comes last.
         allowance::charge_step()?;
         if may_read_in("")? {
             return Ok(true);
@@ -119,7 +129,9 @@ impl Reader<'_> {
         if !may_read_in(own)? {
             return Ok(false);
         }
-        Ok(at.map_or(Ok(own), |at| choose_scope(self.view, &self.authorized.cluster.id, own, at))? == own)
+
+        let Some(at) = at else { return Ok(true) };
+        Ok(choose_scope(self.view, &self.authorized.cluster.id, own, at)? == own)
     }
 }
 
@@ -129,17 +141,19 @@ pub(super) fn is_gone(view: &View, key: &Key) -> Result<bool, Problem> {
     Ok(head.is_none_or(|head| head.deletion_timestamp.is_some()))
 }
 
-/// Where a selected object is. Parsed objects take many times their text, so each is parsed again when its turn comes.
-pub(super) enum Content {
+/// Where to find the content of a selected object. A parsed object takes many times the memory of its text, so it is
+/// parsed again when its turn comes.
+pub(super) enum ObjectContent {
+    /// The object is in the source.
     InSource,
-    /// As it was stored at this revision.
+    /// The object is the version that was stored at this revision.
     At(Revision),
-    /// An undo has made it of several versions.
+    /// An undo has merged the object from several versions.
     Merged(Value),
 }
 
-impl Content {
-    pub(super) fn read_object(&self, source: &Source, key: &Key) -> Result<Cow<'_, Value>, Problem> {
+impl ObjectContent {
+    pub(super) fn read_object(&self, source: &ObjectSource, key: &Key) -> Result<Cow<'_, Value>, Problem> {
         let found = match self {
             Self::InSource => source.get(key)?,
             Self::At(revision) => source.at(*revision)?.get(key)?,
@@ -148,7 +162,7 @@ impl Content {
         found.map(|(object, _)| Cow::Owned(object)).ok_or_else(|| Problem::internal("a selected object is missing"))
     }
 
-    pub(super) fn into_object(self, source: &Source, key: &Key) -> Result<Value, Problem> {
+    pub(super) fn into_object(self, source: &ObjectSource, key: &Key) -> Result<Value, Problem> {
         match self {
             Self::Merged(object) => Ok(object),
             stored => stored.read_object(source, key).map(Cow::into_owned),
@@ -156,16 +170,18 @@ impl Content {
     }
 }
 
-/// What an object needs besides its Namespace and its definition.
-pub(super) struct Needs {
-    /// The objects that are written before it.
+/// The objects that a selected object depends on, besides its Namespace and its definition.
+pub(super) struct Dependencies {
+    /// The objects that have to be written before it.
     earlier: Vec<Key>,
+    /// The volume of a claim.
     volume: Option<Key>,
+    /// See [`follows_at_once`].
     follows_at_once: bool,
 }
 
-impl Needs {
-    pub(super) fn of(source: &Source, key: &Key, object: &Value) -> Self {
+impl Dependencies {
+    pub(super) fn new(source: &ObjectSource, key: &Key, object: &Value) -> Self {
         let owners = field::items(object, &OWNERS).iter().filter_map(|owner| source.owner_key(key, owner));
         Self {
             earlier: owners.chain(rules::prerequisite(key, object)).collect(),
@@ -176,70 +192,81 @@ impl Needs {
 }
 
 pub(super) struct Selected {
-    pub(super) content: Content,
-    pub(super) needs: Needs,
+    pub(super) content: ObjectContent,
+    pub(super) needs: Dependencies,
 }
 
 pub(super) struct Selection<'a> {
-    pub(super) source: &'a Source,
+    pub(super) source: &'a ObjectSource,
     scope: &'a Scope,
-    /// `None` reads everything.
-    reader: Option<Reader<'a>>,
+    /// `None` if no permissions are checked.
+    reader: Option<CallerAccess<'a>>,
     pub(super) objects: BTreeMap<Key, Selected>,
-    /// Whether a Namespace or a definition is being deleted in the source.
+    /// For each Namespace or definition that has been looked up, whether it is being deleted in the source.
     ending: HashMap<Key, bool>,
+    /// The resources that were left out because the caller may not list them.
     pub(super) unreadable: BTreeSet<String>,
-    size: Size,
+    size: ObjectsSize,
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn new(source: &'a Source, scope: &'a Scope, reader: Option<Reader<'a>>) -> Self {
+    pub(super) fn new(source: &'a ObjectSource, scope: &'a Scope, reader: Option<CallerAccess<'a>>) -> Self {
         let objects = BTreeMap::new();
         let ending = HashMap::new();
         let unreadable = BTreeSet::new();
-        Self { source, scope, reader, objects, ending, unreadable, size: Size::default() }
+        Self { source, scope, reader, objects, ending, unreadable, size: ObjectsSize::default() }
     }
 
-    /// The objects in `scope`, and what they need unless `target` has it.
+    /// Selects the objects in `scope`, and the objects that they need and `target` lacks.
     pub(super) fn read(
-        source: &'a Source,
+        source: &'a ObjectSource,
         scope: &'a Scope,
-        reader: Option<Reader<'a>>,
+        reader: Option<CallerAccess<'a>>,
         target: Option<&View>,
     ) -> Result<Self, Problem> {
         let mut selection = Self::new(source, scope, reader);
+
         for key in scope.keys(source)? {
             selection.add(&key)?;
         }
-        if let Some(target) = target.filter(|_| scope.resource.is_some()) {
+        if let Some(target) = target
+            && scope.resource.is_some()
+        {
             selection.add_dependents(target)?;
             selection.add_scaled_claims(target)?;
         }
+
         selection.add_needed(target, |_| true)?;
         selection.objects.retain(|key, _| scope.is_among_only(key));
         Ok(selection)
     }
 
-    /// Adds those of [`Self::needed`] that are wanted, unless `target` has them.
+    /// Adds the Namespaces, definitions and volumes of the selected objects that `target` lacks, as far as `is_wanted`
+    /// accepts them.
     pub(super) fn add_needed(
         &mut self,
         target: Option<&View>,
         is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<(), Problem> {
         for key in self.needed().iter().filter(|key| is_wanted(key)) {
-            if target.map(|target| target.revision_of(key)).transpose()?.flatten().is_none() {
+            let exists = match target {
+                Some(target) => target.revision_of(key)?.is_some(),
+                None => false,
+            };
+            if !exists {
                 self.add(key)?;
             }
         }
         Ok(())
     }
 
-    /// The Namespaces, definitions and volumes of the selected objects.
+    /// Returns the keys of the Namespaces, definitions and volumes of the selected objects.
     fn needed(&self) -> BTreeSet<Key> {
         self.objects.iter().flat_map(|(key, object)| rules::parents(key).chain(object.needs.volume.clone())).collect()
     }
 
-    /// Returns whether the object is new in the selection.
+    /// Adds an object of the source, if it can be restored and the caller may read it. Returns whether it is new in the
+    /// selection.
     fn add(&mut self, key: &Key) -> Result<bool, Problem> {
         if self.objects.contains_key(key) || !self.authorize(self.source, key)? {
             return Ok(false);
@@ -249,13 +276,13 @@ impl<'a> Selection<'a> {
         }
 
         let Some(object) = self.load(self.source, key)? else { return Ok(false) };
-        let needs = Needs::of(self.source, key, &object);
-        self.objects.insert(key.clone(), Selected { content: Content::InSource, needs });
+        let needs = Dependencies::new(self.source, key, &object);
+        self.objects.insert(key.clone(), Selected { content: ObjectContent::InSource, needs });
         Ok(true)
     }
 
-    /// Returns whether the caller may read an object. If not, its kind is noted.
-    fn authorize(&mut self, from: &Source, key: &Key) -> Result<bool, Problem> {
+    /// Returns whether the caller may read an object. If not, notes its resource as unreadable.
+    fn authorize(&mut self, from: &ObjectSource, key: &Key) -> Result<bool, Problem> {
         if self.may_read(from, key)? {
             return Ok(true);
         }
@@ -267,18 +294,18 @@ impl<'a> Selection<'a> {
         Ok(false)
     }
 
-    fn load(&mut self, from: &Source, key: &Key) -> Result<Option<Value>, Problem> {
+    fn load(&mut self, from: &ObjectSource, key: &Key) -> Result<Option<Value>, Problem> {
         let Some((object, size)) = from.restorable(key)? else { return Ok(None) };
         self.count_size(size)?;
         Ok(Some(object))
     }
 
-    pub(super) fn count_size(&mut self, size: Size) -> Result<(), Problem> {
+    pub(super) fn count_size(&mut self, size: ObjectsSize) -> Result<(), Problem> {
         self.size.add(size)?;
         self.reader.map_or(Ok(()), |reader| reader.slot.cover(self.size))
     }
 
-    pub(super) fn may_read(&self, from: &Source, key: &Key) -> Result<bool, Problem> {
+    pub(super) fn may_read(&self, from: &ObjectSource, key: &Key) -> Result<bool, Problem> {
         self.reader.map_or(Ok(true), |reader| reader.may_read(key, self.scope.knows(key), from.revision()))
     }
 
@@ -296,24 +323,30 @@ impl<'a> Selection<'a> {
         Ok(false)
     }
 
-    /// Adds what was deleted together with the selected objects.
+    /// Adds the objects that were deleted together with the selected ones.
     fn add_dependents(&mut self, target: &View) -> Result<(), Problem> {
         let mut open = Vec::new();
         for key in self.objects.keys() {
-            // The second part of a restore finds the owners in place.
-            open.extend((!self.scope.only.is_empty() || is_gone(target, key)?).then(|| key.clone()));
+            // A request with `only` is the second part of a restore, whose first part has created the owners again.
+            if !self.scope.only.is_empty() || is_gone(target, key)? {
+                open.push(key.clone());
+            }
         }
+
         let mut dependents = map_dependents(self.source, &open)?;
         while let Some(owner) = open.pop() {
             for key in dependents.remove(&owner).unwrap_or_default() {
-                open.extend(self.add(&key)?.then_some(key));
+                let is_new = self.add(&key)?;
+                if is_new {
+                    open.push(key);
+                }
             }
         }
         Ok(())
     }
 
-    /// Adds the claims that the selected StatefulSets have given up by being scaled down or deleted. They would get
-    /// empty ones, or have got them already.
+    /// Adds the claims that the selected StatefulSets have given up by being scaled down or deleted. Otherwise their
+    /// Pods would get empty claims, or keep the empty ones that they have got.
     fn add_scaled_claims(&mut self, target: &View) -> Result<(), Problem> {
         let is_wanted = |key: &&Key| resource_of(key) == rules::SETS && !self.source.is_sent();
         for key in Vec::from_iter(self.objects.keys().filter(is_wanted).cloned()) {
@@ -329,23 +362,27 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// The objects of `target` in the scope that the source does not have, in the order of their deletion.
-    pub(super) fn surplus(&mut self, target: &Source) -> Result<Vec<Key>, Problem> {
+    /// Returns the objects of `target` in the scope that the source lacks, in the order in which they are to be
+    /// deleted.
+    pub(super) fn surplus(&mut self, target: &ObjectSource) -> Result<Vec<Key>, Problem> {
         let needed = self.needed();
         let mut surplus = Vec::new();
         for key in self.scope.keys(target)? {
-            if !self.objects.contains_key(&key)
+            let is_candidate = !self.objects.contains_key(&key)
                 && self.scope.is_among_only(&key)
                 && !needed.contains(&key)
-                && resource_of(&key) != NODES
-                && self.authorize(target, &key)?
-                && let Some(object) = self.load(target, &key)?
-                && self.may_read(self.source, &key)?
-                && (self.scope.names(&key) || rules::is_pruned(&key, &object))
-            {
+                && resource_of(&key) != NODES;
+            if !is_candidate || !self.authorize(target, &key)? {
+                continue;
+            }
+
+            let Some(object) = self.load(target, &key)? else { continue };
+            // An object that the caller may not read in the source is not selected, although it may be there.
+            if self.may_read(self.source, &key)? && (self.scope.names(&key) || rules::is_pruned(&key, &object)) {
                 surplus.push(key);
             }
         }
+
         surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         Ok(surplus)
     }
@@ -356,90 +393,131 @@ impl<'a> Selection<'a> {
         if kinds.is_empty() { Vec::new() } else { vec![note] }
     }
 
-    /// Each object after its definition, its Namespace and its owners, so that garbage collection never finds an owner missing.
-    pub(super) fn into_ordered(self) -> Vec<(Key, Content)> {
+    /// Returns the objects in the order of writing, by a topological sort (Kahn's algorithm): each comes after its
+    /// definition, its Namespace and its owners, so that garbage collection never finds an owner missing.
+    ///
+    /// Among the objects that are ready, those that must [follow at once](follows_at_once) come first, and then the
+    /// rank of the kind decides.
+    pub(super) fn into_ordered(self) -> Vec<(Key, ObjectContent)> {
         let mut objects: Vec<(Key, Selected)> = self.objects.into_iter().collect();
         objects.sort_by_cached_key(|(key, _)| rules::rank(key));
+
+        // Build the graph. Objects are identified by their position in `objects`.
         let positions: HashMap<&Key, usize> = objects.iter().map(|(key, _)| key).zip(0..).collect();
-        let mut waits = vec![0_usize; objects.len()];
+        let mut in_degree = vec![0_usize; objects.len()];
         let mut followers = vec![Vec::new(); objects.len()];
         for (at, (key, object)) in objects.iter().enumerate() {
             let earlier = object.needs.earlier.iter().cloned().chain(rules::parents(key));
             for before in earlier.filter_map(|key| positions.get(&key).copied()) {
-                waits[at] += 1;
+                in_degree[at] += 1;
                 followers[before].push(at);
             }
         }
-        let urgency: Vec<_> = objects.iter().map(|(_, object)| !object.needs.follows_at_once).zip(0..).collect();
-        let mut ready: BTreeSet<(bool, usize)> = urgency.iter().copied().filter(|(_, at)| waits[*at] == 0).collect();
-        let mut left: BTreeMap<usize, (Key, Selected)> = objects.into_iter().enumerate().collect();
+
+        let priorities: Vec<_> = objects.iter().map(|(_, object)| !object.needs.follows_at_once).zip(0..).collect();
+        let mut ready: BTreeSet<(bool, usize)> =
+            priorities.iter().copied().filter(|(_, at)| in_degree[*at] == 0).collect();
+        let mut remaining: BTreeMap<usize, (Key, Selected)> = objects.into_iter().enumerate().collect();
         let mut ordered = Vec::new();
-        // None is ready if objects own each other.
-        while let Some(at) = ready.pop_first().map(|(_, at)| at).or_else(|| left.keys().next().copied()) {
-            ordered.extend(left.remove(&at).map(|(key, object)| (key, object.content)));
+
+        // If objects own each other in a cycle, none is ready, and the first remaining one breaks the cycle.
+        while let Some(at) = ready.pop_first().map(|(_, at)| at).or_else(|| remaining.keys().next().copied()) {
+            if let Some((key, object)) = remaining.remove(&at) {
+                ordered.push((key, object.content));
+            }
             for follower in std::mem::take(&mut followers[at]) {
-                waits[follower] -= 1;
-                ready.extend((waits[follower] == 0).then_some(urgency[follower]));
+                in_degree[follower] -= 1;
+                if in_degree[follower] == 0 {
+                    ready.insert(priorities[follower]);
+                }
             }
         }
+
         ordered
     }
 }
 
-/// What is deleted with each object, as far as it may be reached from the `roots`.
-pub(super) fn map_dependents(source: &Source, roots: &[Key]) -> Result<HashMap<Key, Vec<Key>>, Problem> {
+/// Maps each owner, Namespace and definition to the objects that are deleted with it. Only the namespaces that can be
+/// reached from `roots` are read.
+pub(super) fn map_dependents(source: &ObjectSource, roots: &[Key]) -> Result<HashMap<Key, Vec<Key>>, Problem> {
     let namespaces: BTreeSet<&str> = roots.iter().map(namespace_of).collect();
     let mut dependents: HashMap<Key, Vec<Key>> = HashMap::new();
+
     if namespaces.is_empty() {
         return Ok(dependents);
     }
+
     let only = namespaces.first().copied().filter(|name| namespaces.len() == 1 && !name.is_empty());
-    // An owner makes its Pods itself.
+    // An owner creates its Pods itself, so Pods matter only if a whole Namespace is among the roots.
     let has_pods = roots.iter().any(|key| resource_of(key) == NAMESPACES);
     let keys = source.keys(only, |resource| rules::is_restored(resource) && (has_pods || resource != PODS))?;
+
     for key in keys.iter().filter(|key| namespaces.contains("") || namespaces.contains(key.parts().namespace)) {
         let Some((object, _)) = source.restorable(key)? else { continue };
         let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| source.owner_key(key, owner));
-        owners.chain(rules::parents(key)).for_each(|owner| dependents.entry(owner).or_default().push(key.clone()));
+        for owner in owners.chain(rules::parents(key)) {
+            dependents.entry(owner).or_default().push(key.clone());
+        }
     }
+
     Ok(dependents)
 }
 
-/// What is deleted with `root`, without what controllers have made for owners that go too. Their claims are listed.
-/// `dependents` is from [`map_dependents`], and `surplus` is deleted as well.
+/// Lists the objects that are deleted with `root`, claims first. Objects that controllers have made for owners that go
+/// too are left out, unless they are claims.
+///
+/// `dependents` comes from [`map_dependents`], and `surplus` holds the other objects that the restore deletes.
 pub(super) fn list_contents(
-    (source, view): (&Source, &View),
-    (dependents, surplus): (&HashMap<Key, Vec<Key>>, &HashSet<Key>),
+    source: &ObjectSource,
+    view: &View,
+    dependents: &HashMap<Key, Vec<Key>>,
+    surplus: &HashSet<Key>,
     root: &Key,
 ) -> Result<Vec<Key>, Problem> {
     let mut reached = BTreeSet::from([root]);
     let mut open = vec![root];
     while let Some(owner) = open.pop() {
         allowance::charge_step()?;
-        open.extend(dependents.get(owner).into_iter().flatten().filter(|key| reached.insert(key)));
+        for key in dependents.get(owner).into_iter().flatten() {
+            let is_new = reached.insert(key);
+            if is_new {
+                open.push(key);
+            }
+        }
     }
+
     let is_contained = |key: &Key| rules::parents(key).any(|parent| reached.contains(&parent));
-    let goes = |key: &Key| reached.contains(key) || surplus.contains(key) || is_contained(key);
+    let is_deleted = |key: &Key| reached.contains(key) || surplus.contains(key) || is_contained(key);
+
     let mut contents = Vec::new();
     for &key in reached.iter().filter(|key| **key != root && !surplus.contains(key) && !rules::is_default_account(key))
     {
         let Some((object, _)) = source.restorable(key)? else { continue };
         let owners = field::items(&object, &OWNERS);
-        let follows =
-            !owners.is_empty() && owners.iter().filter_map(|it| source.owner_key(key, it)).all(|it| goes(&it));
-        let is_of_person = || {
-            let last = view.last_change(key)?;
-            Ok::<_, Problem>(last.is_some_and(|(_, change)| !Author::parse(&change.user).is_automatic()))
+        let goes_with_owners = !owners.is_empty()
+            && owners.iter().filter_map(|owner| source.owner_key(key, owner)).all(|owner| is_deleted(&owner));
+
+        let is_listed = if goes_with_owners {
+            resource_of(key) == rules::CLAIMS || was_last_written_by_person(view, key)?
+        } else {
+            is_contained(key)
         };
-        if if follows { resource_of(key) == rules::CLAIMS || is_of_person()? } else { is_contained(key) } {
+        if is_listed {
             contents.push(key.clone());
         }
     }
+
     contents.sort_by_key(|key| resource_of(key) != rules::CLAIMS);
     Ok(contents)
 }
 
-/// Whether a controller would make another such object, unless this one is in the transaction of its owner or Namespace.
+fn was_last_written_by_person(view: &View, key: &Key) -> Result<bool, Problem> {
+    let last = view.last_change(key)?;
+    Ok(last.is_some_and(|(_, change)| !Author::parse(&change.user).is_automatic()))
+}
+
+/// Whether the object has to be in the same transaction as its owner or its Namespace. Otherwise a controller would
+/// create another one in its place.
 pub(super) fn follows_at_once(key: &Key, object: &Value) -> bool {
     rules::is_default_account(key) || !field::items(object, &OWNERS).is_empty()
 }

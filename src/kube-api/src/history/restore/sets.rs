@@ -1,4 +1,5 @@
-//! What a restore has to know about StatefulSets, whose Pods and claims are found by their names.
+//! What a restore has to know about StatefulSets, here called *sets*: their ordinals, and which PersistentVolumeClaims
+//! they delete. A set's claims are found by their names, `TEMPLATE-SET-ORDINAL`.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -10,7 +11,7 @@ use quilt_values::field;
 use serde_json::Value;
 
 use super::rules::{self, CLAIMS};
-use super::source::Source;
+use super::source::ObjectSource;
 use crate::http::problem::Problem;
 use crate::store::record;
 use crate::write::metadata;
@@ -44,17 +45,23 @@ pub(super) fn has_lost_volume(view: &View, claim: &Key, earlier: &Value) -> Resu
 }
 
 /// Returns the claims in `source` that a set deletes when it is changed from `old` to `new`.
-pub(super) fn find_scaled_claims(source: &Source, key: &Key, old: &Value, new: &Value) -> Result<Vec<Key>, Problem> {
-    let left = read_ordinals(new);
-    if !deletes_scaled_claims(new) || read_ordinals(old) == left {
+pub(super) fn find_scaled_claims(
+    source: &ObjectSource,
+    key: &Key,
+    old: &Value,
+    new: &Value,
+) -> Result<Vec<Key>, Problem> {
+    let kept = read_ordinals(new);
+    if !deletes_scaled_claims(new) || read_ordinals(old) == kept {
         return Ok(Vec::new());
     }
+
     let claims = find_claims(source, key, old)?.into_iter();
-    Ok(claims.filter(|(_, ordinal)| !left.contains(ordinal)).map(|(claim, _)| claim).collect())
+    Ok(claims.filter(|(_, ordinal)| !kept.contains(ordinal)).map(|(claim, _)| claim).collect())
 }
 
 /// Returns the claims in `source` that the Pods of a set have, each with its ordinal.
-pub(super) fn find_claims(source: &Source, key: &Key, set: &Value) -> Result<Vec<(Key, i64)>, Problem> {
+pub(super) fn find_claims(source: &ObjectSource, key: &Key, set: &Value) -> Result<Vec<(Key, i64)>, Problem> {
     let parts = key.parts();
     let name_claims = |template| format!("{}-{}", field::text_or_empty(template, &["metadata", "name"]), parts.name);
     let prefixes: HashSet<String> =
@@ -64,9 +71,13 @@ pub(super) fn find_claims(source: &Source, key: &Key, set: &Value) -> Result<Vec
     let mut claims = Vec::new();
     for claim in source.keys(Some(parts.namespace), |resource| resource == CLAIMS)? {
         allowance::charge_step()?;
-        let own = claim.parts().name.rsplit_once('-').filter(|(prefix, _)| prefixes.contains(*prefix));
-        let ordinal = own.and_then(|(_, digits)| digits.parse().ok()).filter(|ordinal| ordinals.contains(ordinal));
-        claims.extend(ordinal.map(|ordinal| (claim, ordinal)));
+        let Some((prefix, digits)) = claim.parts().name.rsplit_once('-') else { continue };
+        if prefixes.contains(prefix)
+            && let Ok(ordinal) = digits.parse::<i64>()
+            && ordinals.contains(&ordinal)
+        {
+            claims.push((claim, ordinal));
+        }
     }
     Ok(claims)
 }

@@ -1,4 +1,5 @@
-//! [`Slot`]: a replica works on only a few large restores and exports at once.
+//! Limits the memory of restores and exports. Each request has a largest [`ObjectsSize`], and a large one needs a [`RestoreSlot`], of
+//! which a replica has only a few.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,33 +12,39 @@ use serde_json::Value;
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
 
-/// As much as the body of any other request. The limits on requests bound how many of these there are.
+/// A request of up to this size needs no slot. It is the body size of any other request, so the ordinary request limits
+/// bound how many of these there are.
 const FREE_BYTES: usize = 3 << 20;
 /// Ordinary objects take about 16 times their text once they are parsed.
 const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
-/// Of the objects of one restore or export.
+/// The most bytes of objects in one restore or export.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const PARSED_BYTES_MAX: usize = 512 << 20;
 
-/// The bytes of objects in the state or in the request, and when they are parsed.
+/// The size of a set of objects, in bytes.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Size {
+pub(super) struct ObjectsSize {
+    /// The text that was read from the state.
     pub(super) stored: usize,
+    /// The text that the client has sent.
     pub(super) sent: usize,
+    /// The memory that the objects take once they are parsed.
     pub(super) parsed: usize,
 }
 
-impl Size {
-    pub(super) fn of_record(record: &Record) -> Self {
+impl ObjectsSize {
+    pub(super) fn from_record(record: &Record) -> Self {
         let sealed = record.sealed.len();
         Self { stored: record.value.len() + sealed, sent: 0, parsed: parsed_bytes(&record.value) + sealed }
     }
 
-    pub(super) fn of_object(object: &Value) -> Self {
+    pub(super) fn from_object(object: &Value) -> Self {
         let text = object.to_string();
         Self { stored: text.len(), sent: 0, parsed: parsed_bytes(text.as_bytes()) }
     }
 
+    /// Adds `other` to this size.
+    ///
     /// # Errors
     /// 413 if the sum is more than one request may hold.
     pub(super) fn add(&mut self, other: Self) -> Result<(), Problem> {
@@ -46,6 +53,7 @@ impl Size {
             sent: self.sent + other.sent,
             parsed: self.parsed + other.parsed,
         };
+
         if self.stored > BYTES_MAX {
             return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
         }
@@ -57,41 +65,46 @@ impl Size {
     }
 }
 
-/// Taken when a request turns out to be large, and held until it is dropped.
-pub(super) struct Slot {
+/// One request's claim on the pool for large restores. It is taken once the request turns out to be large, and held
+/// until this is dropped.
+pub(super) struct RestoreSlot {
     pool: Arc<Pool>,
     holder: Holder,
     taken: OnceLock<Claim>,
 }
 
-impl Slot {
+impl RestoreSlot {
     pub(super) fn new(api: &Api, tenant: &str) -> Self {
         Self { pool: Arc::clone(&api.restores), holder: Holder::tenant(tenant), taken: OnceLock::new() }
     }
 
+    /// Takes the slot, if a request of this size needs one and has none yet.
+    ///
     /// # Errors
-    /// 429 if so many bytes need a slot, and none is free.
-    pub(super) fn cover(&self, size: Size) -> Result<(), Problem> {
-        if size.stored + size.sent <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
+    /// 429 if no slot is free.
+    pub(super) fn cover(&self, size: ObjectsSize) -> Result<(), Problem> {
+        let is_small = size.stored + size.sent <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES;
+        if is_small || self.taken.get().is_some() {
             return Ok(());
         }
+
         let taken = self.pool.try_take(&self.holder, 1)?;
         self.taken.get_or_init(|| taken);
         Ok(())
     }
 
-    /// Holds it until `body` is sent.
+    /// Returns `body` as bytes that hold the slot until they have been sent.
     pub(super) fn hold_with(self, body: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Held { body, _slot: self })
+        Bytes::from_owner(BodyWithSlot { body, _slot: self })
     }
 }
 
-struct Held {
+struct BodyWithSlot {
     body: Vec<u8>,
-    _slot: Slot,
+    _slot: RestoreSlot,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for BodyWithSlot {
     fn as_ref(&self) -> &[u8] {
         &self.body
     }

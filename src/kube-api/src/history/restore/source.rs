@@ -1,4 +1,7 @@
-//! [`Source`]: the objects of a cluster at one revision, or those that a client has sent.
+//! [`ObjectSource`]: the objects that a restore or an export reads. They are either those of a cluster at one revision, or a
+//! list that a client has sent.
+//!
+//! A source also knows the CustomResourceDefinitions, here called *definitions*, that its custom resources need.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -16,7 +19,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::rules::{self, DEFINITIONS, NAMESPACES, PODS, Resource, resource_of};
-use super::slot::Size;
+use super::slot::ObjectsSize;
 use crate::http::problem::Problem;
 use crate::store::seal::RootKey;
 use crate::store::{self, records};
@@ -52,7 +55,7 @@ struct Names {
     short_names: Vec<String>,
 }
 
-/// The custom resources of a cluster, by group.
+/// The definitions of a cluster's custom resources, keyed by API group.
 #[derive(Default)]
 struct Definitions(HashMap<String, Vec<Definition>>);
 
@@ -67,8 +70,8 @@ impl Definitions {
         Ok(found)
     }
 
-    fn add(&mut self, Outline { spec }: Outline) {
-        self.0.entry(spec.group.clone()).or_default().push(spec);
+    fn add(&mut self, outline: Outline) {
+        self.0.entry(outline.spec.group.clone()).or_default().push(outline.spec);
     }
 
     fn find(&self, group: &str, matches: impl Fn(&Names) -> bool) -> Option<&Definition> {
@@ -78,33 +81,36 @@ impl Definitions {
 
 enum Objects {
     Stored(View, RootKey),
-    /// As text, which takes a fraction of the memory.
+    /// The objects are kept as text, which takes a fraction of the memory of parsed values.
     Sent(BTreeMap<Key, Box<RawValue>>),
 }
 
-pub(super) struct Source {
+pub(super) struct ObjectSource {
     cluster: String,
     definitions: Arc<Definitions>,
     objects: Objects,
 }
 
-impl Source {
+impl ObjectSource {
+    /// Returns the source with the objects that `cluster` has in `view`.
     pub(super) fn stored(view: &View, root: &RootKey, cluster: &str) -> Result<Self, Problem> {
         let objects = Objects::Stored(view.clone(), root.clone());
         Ok(Self { cluster: cluster.to_owned(), definitions: Definitions::read(view, cluster)?.into(), objects })
     }
 
-    /// As [`Self::stored`], and it also knows the kinds that were defined between `past` and `now`.
+    /// Returns the source with the objects of `past`, which also knows the kinds that were defined between `past` and
+    /// `now`.
     pub(super) fn since(past: &View, now: &View, root: &RootKey, cluster: &str) -> Result<Self, Problem> {
         let mut definitions = Definitions::read(past, cluster)?;
         for (group, later) in Definitions::read(now, cluster)?.0 {
             definitions.0.entry(group).or_default().extend(later);
         }
+
         let objects = Objects::Stored(past.clone(), root.clone());
         Ok(Self { cluster: cluster.to_owned(), definitions: definitions.into(), objects })
     }
 
-    /// The same kinds at another revision.
+    /// Returns a source with the same kinds, and the objects of another revision.
     pub(super) fn at(&self, revision: Revision) -> Result<Self, Problem> {
         let Objects::Stored(view, root) = &self.objects else {
             return Err(Problem::internal("sent objects have no past"));
@@ -123,15 +129,19 @@ impl Source {
         registry().stored(group, plural).map_or_else(custom, |kind| kind.subresource("status").is_some())
     }
 
-    /// The definition of a custom resource is among the `objects`, or in `view`.
+    /// Returns the source with the list of `objects` that a client has sent. The definition of each custom resource
+    /// must be among them, or in `view`.
     pub(super) fn sent(view: &View, cluster: &str, objects: &RawValue) -> Result<Self, Problem> {
         let mut definitions = Definitions::read(view, cluster)?;
         visit_sent(objects, |_, object| {
-            if object["kind"] == "CustomResourceDefinition" {
-                Outline::deserialize(object).into_iter().for_each(|outline| definitions.add(outline));
+            if object["kind"] == "CustomResourceDefinition"
+                && let Ok(outline) = Outline::deserialize(object)
+            {
+                definitions.add(outline);
             }
             Ok(())
         })?;
+
         let definitions = Arc::new(definitions);
         let source = Self { cluster: cluster.to_owned(), definitions, objects: Objects::Sent(BTreeMap::new()) };
         let mut by_key = BTreeMap::new();
@@ -145,13 +155,17 @@ impl Source {
                      definition, in the cluster or among the objects"
                 ));
             };
-            let earlier = by_key.insert(key.clone(), text.to_owned());
-            earlier.map_or(Ok(()), |_| Err(format!("{} is there twice", rules::describe(&key))))
+
+            if by_key.insert(key.clone(), text.to_owned()).is_some() {
+                return Err(format!("{} is there twice", rules::describe(&key)));
+            }
+            Ok(())
         })?;
+
         Ok(Self { objects: Objects::Sent(by_key), ..source })
     }
 
-    /// `None` for objects that were sent.
+    /// Returns the revision of the objects, or `None` if a client has sent them.
     pub(super) fn revision(&self) -> Option<Revision> {
         match &self.objects {
             Objects::Stored(view, _) => Some(view.revision()),
@@ -163,7 +177,7 @@ impl Source {
         matches!(self.objects, Objects::Sent(_))
     }
 
-    /// How many of the objects that were sent are never restored.
+    /// Counts the sent objects that are never restored.
     pub(super) fn count_left_out(&self) -> Result<usize, Problem> {
         let Objects::Sent(objects) = &self.objects else { return Ok(0) };
 
@@ -174,14 +188,13 @@ impl Source {
         Ok(count)
     }
 
-    /// The key of an object with the `apiVersion` and `kind` of `typed`.
+    /// Returns the key of an object with the `apiVersion` and `kind` of `typed`, if objects of that kind are stored.
     fn key_of(&self, typed: &Value, namespace: &str, name: &str) -> Option<Key> {
         let (group, version) = split_api_version(field::text(typed, &["apiVersion"])?);
         let kind = field::text(typed, &["kind"])?;
         let (group, plural, is_namespaced) = match registry().kind(group, version, kind) {
-            Some(kind) => {
-                kind.allows(Verb::Watch).then(|| (&*kind.storage_group, &*kind.plural, kind.is_namespaced()))?
-            }
+            Some(kind) if kind.allows(Verb::Watch) => (&*kind.storage_group, &*kind.plural, kind.is_namespaced()),
+            Some(_) => return None,
             None => {
                 let definition = self.definitions.find(group, |names| names.kind == kind)?;
                 (group, &*definition.names.plural, definition.scope == "Namespaced")
@@ -194,20 +207,22 @@ impl Source {
         self.key_of(reference, dependent.parts().namespace, field::text(reference, &["name"])?)
     }
 
-    /// Group and plural of the custom resource that `typed` names, and whether it has namespaces.
+    /// Finds the custom resource that `typed` names, as kubectl would. Returns its group, its plural, and whether it is
+    /// namespaced.
     pub(super) fn find_custom(&self, typed: &str) -> Option<(String, String, bool)> {
         let (name, group) = typed.split_once('.').unwrap_or((typed, ""));
         let is_named = |names: &Names| {
             let mut known = [&names.plural, &names.singular, &names.kind].into_iter().chain(&names.short_names);
             known.any(|known| known.eq_ignore_ascii_case(name))
         };
+
         let groups = self.definitions.0.keys().filter(|known| group.is_empty() || *known == group);
         let found = groups.filter_map(|group| self.definitions.find(group, is_named));
         found.map(|found| (found.group.clone(), found.names.plural.clone(), found.scope == "Namespaced")).min()
     }
 
-    /// The keys of the wanted kinds. With a `namespace`, those outside of it may be missing, except
-    /// for Namespaces.
+    /// Returns the keys of the wanted resources. If a `namespace` is given, keys outside of it may be left out, but
+    /// never those of Namespaces.
     pub(super) fn keys(
         &self,
         namespace: Option<&str>,
@@ -219,31 +234,36 @@ impl Source {
             }
             Objects::Stored(view, _) => view,
         };
+
         let built_in = registry().kinds().iter().map(|kind| (&*kind.storage_group, &*kind.plural));
         let mut resources: BTreeSet<Resource<'_>> =
             self.definitions.0.values().flatten().map(|found| (&*found.group, &*found.names.plural)).collect();
         resources.extend(built_in);
+
         let mut keys = Vec::new();
         for (group, plural) in resources.into_iter().filter(|resource| is_wanted(*resource)) {
-            let prefix = match namespace.filter(|_| (group, plural) != NAMESPACES) {
-                Some(namespace) => KeyPrefix::namespace(&self.cluster, group, plural, namespace),
-                None => KeyPrefix::resource(&self.cluster, group, plural),
+            let prefix = match namespace {
+                Some(namespace) if (group, plural) != NAMESPACES => {
+                    KeyPrefix::namespace(&self.cluster, group, plural, namespace)
+                }
+                _ => KeyPrefix::resource(&self.cluster, group, plural),
             };
             if let Ok(prefix) = prefix {
                 keys.extend(view.revisions(&prefix)?.into_iter().map(|(key, _)| key));
             }
         }
+
         Ok(keys)
     }
 
-    /// The object at `key`, and its size.
-    pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, Size)>, Problem> {
+    /// Returns the object at `key`, and its size.
+    pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, ObjectsSize)>, Problem> {
         let view = match &self.objects {
             Objects::Sent(objects) => return objects.get(key).map(|text| parse_sent(key, text)).transpose(),
             Objects::Stored(view, _) => view,
         };
         let Some(record) = view.get(key)? else { return Ok(None) };
-        Ok(self.parse_record(key, &record)?.map(|object| (object, Size::of_record(&record))))
+        Ok(self.parse_record(key, &record)?.map(|object| (object, ObjectsSize::from_record(&record))))
     }
 
     pub(super) fn contains(&self, key: &Key) -> Result<bool, Problem> {
@@ -253,7 +273,7 @@ impl Source {
         }
     }
 
-    /// Parses any stored version of an object. `None` if its kind is unknown.
+    /// Parses any stored version of an object. Returns `None` if its kind is unknown.
     pub(super) fn parse_record(&self, key: &Key, record: &Record) -> Result<Option<Value>, Problem> {
         let Objects::Stored(_, root) = &self.objects else { return Ok(None) };
         let (group, plural) = resource_of(key);
@@ -264,15 +284,17 @@ impl Source {
         parse(root, key, kind, record).map(Some)
     }
 
-    /// As [`Self::get`], unless the object is left out or being deleted.
-    pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, Size)>, Problem> {
-        // Most objects of a large cluster are such Pods, so they are not parsed.
+    /// Returns the object at `key` and its size, unless it is being deleted or is never restored.
+    pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, ObjectsSize)>, Problem> {
+        // Most objects of a large cluster are Pods with a controller, so they are recognised without parsing.
         if let (PODS, Objects::Stored(view, _)) = (resource_of(key), &self.objects)
             && view.get(key)?.is_some_and(|record| store::contains(&record.value, br#""controller":true"#))
         {
             return Ok(None);
         }
+
         let Some((object, size)) = self.get(key)? else { return Ok(None) };
+        // A controller writes the Endpoints of a Service with a selector.
         if resource_of(key) == ("", "endpoints")
             && let Some(service) = store::SERVICES.key(&self.cluster, key.parts().namespace, key.parts().name)
             && let Some((service, _)) = self.get(&service)?
@@ -280,11 +302,13 @@ impl Source {
         {
             return Ok(None);
         }
+
         Ok((!metadata::is_deleting(&object) && !rules::is_left_out(key, &object)).then_some((object, size)))
     }
 }
 
-/// Parses the objects of a list one at a time, each within a limit. `each` gets the text too.
+/// Parses the objects of a JSON list one at a time, each within a size limit, and calls `each` with the text and the
+/// value.
 fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), String>) -> Result<(), Problem> {
     struct Items<F>(F);
 
@@ -317,7 +341,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
     let visited = list.deserialize_seq(Items(each));
     allowance::charge()?;
     visited.map_err(|error| {
-        // The position counts from the start of the list, not of the body.
+        // The parser's position is cut off, because it counts from the start of the list and not of the body.
         let message = error.to_string();
         Problem::bad_request(format!(
             "{:.1000}",
@@ -326,17 +350,17 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
     })
 }
 
-/// An object that [`visit_sent`] has accepted, in the namespace of its key.
-fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
+/// Parses an object that [`visit_sent`] has accepted, and gives it the namespace of its key.
+fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, ObjectsSize), Problem> {
     allowance::charge()?;
     let text = text.get().as_bytes();
     let mut object = document::parse_large(text).map_err(|error| error.status())?;
     let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
     field::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
-    Ok((object, Size { stored: 0, sent: text.len(), parsed: document::parsed_bytes(text) }))
+    Ok((object, ObjectsSize { stored: 0, sent: text.len(), parsed: document::parsed_bytes(text) }))
 }
 
-/// An object in the version in which it is stored, so that no webhook is needed.
+/// Parses an object in the version in which it is stored, so that no conversion webhook is needed.
 pub(super) fn parse(root: &RootKey, key: &Key, kind: &str, record: &Record) -> Result<Value, Problem> {
     let (group, plural) = resource_of(key);
     let parsed = match registry().stored(group, plural) {
@@ -345,7 +369,7 @@ pub(super) fn parse(root: &RootKey, key: &Key, kind: &str, record: &Record) -> R
             .map_err(|error| Problem::internal(&format!("{} is corrupt: {error}", rules::describe(key)))),
     };
 
-    // A parser also fails when its request has to stop.
+    // A parser also fails when its request is cancelled or has used up its allowance. That error takes precedence.
     allowance::charge()?;
     parsed
 }

@@ -1,7 +1,11 @@
-//! The records of restores. One that is too large for a transaction is first stored as *pieces*, which change nothing. One
-//! transaction then writes the record [`Running`], and from there on the leader finishes it.
+//! The internal records of restores.
+//!
+//! A restore that is too large for one transaction is *staged*. Its [`Step`]s are divided into batches, and each batch
+//! is compressed, encrypted and stored in *pieces*, which change no object. One transaction then writes the record
+//! [`Running`], and from there on the leader finishes the restore. A finished restore leaves a [`Receipt`].
 
 use std::io::Read;
+use std::iter::Peekable;
 use std::time::Duration;
 
 use base64::Engine;
@@ -31,10 +35,10 @@ const RESTORES: &str = "restores";
 const PIECES: &str = "restorepieces";
 const RUNNING: &str = "running";
 
-/// For how long a repeated request gets the answer of the first.
+/// How long a repeated request gets the answer of the first one.
 const RECEIPT_TTL_MS: u64 = 3_600_000;
-/// A batch ends at the first owner or independent object after so many objects or bytes. Dependents follow only up
-/// to the size of a transaction.
+/// A batch ends after this many steps or bytes. Objects that must directly follow their owner are still added, up to
+/// the size of a transaction.
 const BATCH_STEPS: usize = 250;
 const BATCH_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 512 << 10;
@@ -42,18 +46,19 @@ const PIECE_BYTES: usize = 512 << 10;
 /// The admitted write of one object.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Step {
-    /// Group, resource, namespace and name.
+    /// The object's group, resource, namespace and name.
     place: [String; 4],
     /// `None` for an unchanged object.
     pub(super) action: Option<Action>,
-    /// The fingerprint of the version that the plan has seen, unless the object was gone.
+    /// The fingerprint of the version that the plan has seen, or `None` if the object was gone.
     pub(super) seen: Option<String>,
-    /// As text, which takes a fraction of the memory.
+    /// The object to write. It is kept as text, which takes a fraction of the memory of a parsed value.
     object: Box<RawValue>,
-    /// Whether it belongs in the batch of the step before it.
+    /// Whether this step belongs in the same batch as the step before it.
     #[serde(skip)]
     follows_at_once: bool,
-    /// Whether controllers may delete it before its turn, because its Namespace, definition or owner is deleted.
+    /// Whether controllers may delete the object before its turn, because its Namespace, definition or owner is being
+    /// deleted.
     pub(super) is_endangered: bool,
     /// Whether an update undoes a change of the finalizers. Otherwise they stay as they are.
     #[serde(default)]
@@ -76,39 +81,40 @@ impl Step {
     }
 
     pub(super) fn parse_object(&self) -> Result<Value, Problem> {
-        stored_json::parse(self.object.get().as_bytes()).map_err(broken)
+        stored_json::parse(self.object.get().as_bytes()).map_err(record_error)
     }
 
     pub(super) fn key(&self, cluster: &str) -> Result<Key, Problem> {
         let [group, resource, namespace, name] = &self.place;
-        Key::new(cluster, group, resource, namespace, name).map_err(broken)
+        Key::new(cluster, group, resource, namespace, name).map_err(record_error)
     }
 }
 
-/// Changes when a user changes the object, but not with its status.
+/// Returns a hash that changes when a user changes or replaces the object, but not when its status changes.
 pub(super) fn fingerprint(kind: &Kind, object: &Value) -> String {
     let text = [field::text_or_empty(object, &UID).as_bytes(), &adapt::render_content(kind, object)].concat();
     hex::encode(digest(&SHA256, &text))
 }
 
-/// What is kept of a restore.
+/// The record that is kept of a restore, so that a repeated request gets the same answer.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Receipt {
     pub(super) author: String,
-    /// Without its changes.
+    /// The report, without its list of changes.
     pub(super) report: Restore,
 }
 
 impl Receipt {
-    /// That of a restore that runs or is done.
+    /// Returns the receipt of the restore `id`, if it is running or done.
     pub(super) fn find(view: &View, cluster: &str, id: &str) -> Result<Option<Self>, Problem> {
         if let Some((receipt, _)) = typed_record(view, &record_key(cluster, id)?)? {
             return Ok(Some(receipt));
         }
+
         Ok(Running::read(view, cluster)?.map(|running| running.receipt).filter(|receipt| receipt.report.id == id))
     }
 
-    /// Requires that neither this restore has begun, nor another one runs.
+    /// Returns the compares that this restore has not been done yet, and that no restore is running.
     pub(super) fn guards(&self, cluster: &str) -> Result<[Compare; 2], Problem> {
         Ok([record_key(cluster, &self.report.id)?, Running::key(cluster)?].each_ref().map(Compare::absent))
     }
@@ -118,17 +124,19 @@ impl Receipt {
     }
 }
 
-/// A cluster has at most one.
+/// The record of a staged restore in progress. A cluster has at most one.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Running {
     pub(super) receipt: Receipt,
-    /// Seals the pieces, so that a new root key has to seal only this.
+    /// The key that encrypts the pieces, itself encrypted with the root key. A new root key thus has to encrypt only
+    /// this field again.
     sealed_key: String,
-    /// The keys of the pieces begin with it: cluster time, and a random part.
+    /// The common prefix in the keys of the pieces: the cluster time, and a random part.
     staging: String,
     pub(super) batches: usize,
-    /// The next step: its batch, and its position there.
+    /// The batch of the next step.
     pub(super) batch: usize,
+    /// The position of the next step in its batch.
     pub(super) offset: usize,
 }
 
@@ -137,19 +145,19 @@ struct Piece {
     sealed: String,
 }
 
-fn broken(error: impl std::fmt::Display) -> Problem {
+fn record_error(error: impl std::fmt::Display) -> Problem {
     Problem::internal(&format!("the record of a restore: {error}"))
 }
 
 fn record_key(cluster: &str, name: &str) -> Result<Key, Problem> {
-    Key::new(cluster, INTERNAL_GROUP, RESTORES, "", name).map_err(broken)
+    Key::new(cluster, INTERNAL_GROUP, RESTORES, "", name).map_err(record_error)
 }
 
 pub(super) fn pieces_prefix(cluster: &str) -> Result<KeyPrefix, Problem> {
-    KeyPrefix::resource(cluster, INTERNAL_GROUP, PIECES).map_err(broken)
+    KeyPrefix::resource(cluster, INTERNAL_GROUP, PIECES).map_err(record_error)
 }
 
-/// The cluster time at which the staging of a piece began.
+/// Returns the cluster time at which the staging of a piece began.
 pub(super) fn staged_at_ms(piece: &Key) -> u64 {
     piece.parts().namespace.split('-').next().and_then(|time| time.parse().ok()).unwrap_or(0)
 }
@@ -167,7 +175,7 @@ impl Running {
         Ok(put_record(&Self::key(cluster)?, &json!(self)))
     }
 
-    /// Stores the pieces. Returns the record that would start the restore, and their keys.
+    /// Stores the steps as pieces. Returns the record that would start the restore, and the keys of the pieces.
     pub(super) async fn stage(
         store: &Store,
         cluster: &str,
@@ -175,46 +183,35 @@ impl Running {
         steps: Vec<Step>,
         deadline: Duration,
     ) -> Result<(Self, Vec<Key>), Problem> {
-        let secret = RootKey::new(generate(&SystemRandom::new()).map_err(broken)?.expose());
+        let secret = RootKey::new(generate(&SystemRandom::new()).map_err(record_error)?.expose());
         let sealed_key =
-            STANDARD.encode(seal::seal(&store.root_key, RUNNING.as_bytes(), &secret.bytes()).map_err(broken)?);
+            STANDARD.encode(seal::seal(&store.root_key, RUNNING.as_bytes(), &secret.bytes()).map_err(record_error)?);
         let staging = format!("{}-{}", store.replica.cluster_time_ms(), Uuid::new_v4().simple());
+
         let mut steps = steps.into_iter().peekable();
         let mut keys = Vec::new();
         let mut batches = 0;
         while steps.peek().is_some() {
-            let mut text = Vec::new();
-            let mut count = 0;
-            let mut packed = Vec::new();
-            while let Some(step) = steps.next_if(|step| {
-                count < BATCH_STEPS && text.len() < BATCH_BYTES || step.follows_at_once && text.len() < TXN_BYTES_MAX
-            }) {
-                let start = text.len();
-                serde_json::to_writer(&mut text, &step).map_err(broken)?;
-                // What the leader could not read would never be written.
-                stored_json::parse::<Value>(&text[start..]).map_err(broken)?;
-                count += 1;
-            }
-            DeflateEncoder::new(&text[..], Compression::fast()).read_to_end(&mut packed).map_err(broken)?;
+            let packed = pack_batch(&mut steps)?;
             for (index, part) in packed.chunks(PIECE_BYTES).enumerate() {
                 let key =
                     Key::new(cluster, INTERNAL_GROUP, PIECES, &format!("{staging}-{batches}"), &format!("{index:04}"));
-                let key = key.map_err(broken)?;
-                let sealed = STANDARD.encode(seal::seal(&secret, key.bytes(), part).map_err(broken)?);
-                store
-                    .replica
-                    .propose(Txn::new(Vec::new(), vec![put_record(&key, &json!(Piece { sealed }))]), deadline)
-                    .await?;
+                let key = key.map_err(record_error)?;
+                let sealed = STANDARD.encode(seal::seal(&secret, key.bytes(), part).map_err(record_error)?);
+                let put = put_record(&key, &json!(Piece { sealed }));
+                store.replica.propose(Txn::new(Vec::new(), vec![put]), deadline).await?;
                 keys.push(key);
-                // The write may not have waited. A request that was dropped ends here.
+
+                // The proposal may have completed without waiting. Yielding lets a request that was cancelled end here.
                 tokio::task::yield_now().await;
             }
             batches += 1;
         }
+
         Ok((Self { receipt, sealed_key, staging, batches, batch: 0, offset: 0 }, keys))
     }
 
-    /// The steps of the next batch, and the keys of its pieces.
+    /// Returns the steps of the next batch, and the keys of its pieces.
     pub(super) fn read_batch(
         &self,
         view: &View,
@@ -222,23 +219,47 @@ impl Running {
         cluster: &str,
     ) -> Result<(Vec<Step>, Vec<Key>), Problem> {
         let open = |key: &RootKey, bound_to: &[u8], text: &str| {
-            seal::open(key, bound_to, &STANDARD.decode(text).map_err(broken)?).map_err(broken)
+            seal::open(key, bound_to, &STANDARD.decode(text).map_err(record_error)?).map_err(record_error)
         };
-        let secret = RootKey::new(open(root, RUNNING.as_bytes(), &self.sealed_key)?[..].try_into().map_err(broken)?);
+
+        let secret =
+            RootKey::new(open(root, RUNNING.as_bytes(), &self.sealed_key)?[..].try_into().map_err(record_error)?);
         let prefix = KeyPrefix::namespace(cluster, INTERNAL_GROUP, PIECES, &format!("{}-{}", self.staging, self.batch));
+
         let mut packed = Vec::new();
         let mut text = Vec::new();
         let mut keys = Vec::new();
-        for (key, record) in store::read_oldest_first(view, &prefix.map_err(broken)?)? {
+        for (key, record) in store::read_oldest_first(view, &prefix.map_err(record_error)?)? {
             let (Piece { sealed }, _) = store::parse_record(&key, &record)?;
             packed.extend(open(&secret, key.bytes(), &sealed)?);
             keys.push(key);
         }
-        DeflateDecoder::new(&packed[..]).read_to_end(&mut text).map_err(broken)?;
+
+        DeflateDecoder::new(&packed[..]).read_to_end(&mut text).map_err(record_error)?;
         Ok((parse_steps(&text)?, keys))
     }
 }
 
+/// Takes the steps of one batch from `steps`, and returns them as compressed JSON.
+fn pack_batch(steps: &mut Peekable<impl Iterator<Item = Step>>) -> Result<Vec<u8>, Problem> {
+    let mut text = Vec::new();
+    let mut count = 0;
+    while let Some(step) = steps.next_if(|step| {
+        let has_room = count < BATCH_STEPS && text.len() < BATCH_BYTES;
+        has_room || (step.follows_at_once && text.len() < TXN_BYTES_MAX)
+    }) {
+        let start = text.len();
+        serde_json::to_writer(&mut text, &step).map_err(record_error)?;
+        // A step that the leader could not parse would never be written, so it is refused now.
+        stored_json::parse::<Value>(&text[start..]).map_err(record_error)?;
+        count += 1;
+    }
+
+    let mut packed = Vec::new();
+    DeflateEncoder::new(&text[..], Compression::fast()).read_to_end(&mut packed).map_err(record_error)?;
+    Ok(packed)
+}
+
 fn parse_steps(text: &[u8]) -> Result<Vec<Step>, Problem> {
-    serde_json::Deserializer::from_slice(text).into_iter().collect::<Result<_, _>>().map_err(broken)
+    serde_json::Deserializer::from_slice(text).into_iter().collect::<Result<_, _>>().map_err(record_error)
 }

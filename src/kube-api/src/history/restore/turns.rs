@@ -1,20 +1,22 @@
-//! [`BatchTurns`]: the order in which the leader writes the batches of staged restores.
+//! [`BatchTurns`]: decides whose batch the leader writes next, when several large restores are being written in
+//! batches. Tenants take turns round-robin, and so do the clusters of one tenant.
 
 use std::collections::{HashMap, VecDeque};
 
-/// So many batches are in memory at once, each of another tenant.
+/// The most batches that are in memory at once. Each belongs to a different tenant.
 const TENANTS_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct BatchTurns {
     /// The tenants that wait for a turn, the next one first.
     tenants: VecDeque<String>,
-    /// The clusters of each tenant that waits or has its turn. A turn is for the first one.
+    /// The queue of clusters of each tenant that is waiting or has its turn. A turn is for the first cluster in the
+    /// queue.
     clusters: HashMap<String, VecDeque<String>>,
 }
 
 impl BatchTurns {
-    /// Lets a cluster wait for a turn, unless it waits for one or has one already.
+    /// Queues a cluster for a turn, unless it is queued or has its turn already.
     pub(super) fn add_cluster(&mut self, tenant: &str, cluster: &str) {
         let clusters = self.clusters.entry(tenant.to_owned()).or_default();
         if clusters.is_empty() {
@@ -27,7 +29,8 @@ impl BatchTurns {
 
     /// Returns the tenant and the cluster that may write a batch now.
     pub(super) fn begin_turn(&mut self) -> Option<(String, String)> {
-        if self.clusters.len() - self.tenants.len() == TENANTS_MAX {
+        let turns_in_progress = self.clusters.len() - self.tenants.len();
+        if turns_in_progress == TENANTS_MAX {
             return None;
         }
 

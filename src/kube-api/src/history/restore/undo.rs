@@ -1,4 +1,7 @@
-//! Selects the objects of an undo: those that a command wrote and those that went with them, as they would be without it.
+//! Selects the objects of an undo, each as it would be without the undone *command*, such as one run of kubectl.
+//!
+//! These are the objects that the command wrote, and those that were deleted as a consequence, such as the contents of
+//! a deleted Namespace. The writes that follow from the command in this way are its [`Cascade`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,58 +9,62 @@ use quilt_proto::state::ChangeKind;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 
-use super::consequences::{Consequences, Search, Suspicion};
+use super::consequences::{ConsequenceSearch, Consequences, Suspicion};
 use super::replay::{Replayed, read_changes, replay};
 use super::rules::{self, DEFINITIONS, NAMESPACES, NODES, PODS, Resource, resource_of};
-use super::select::{Content, Needs, Reader, Scope, Selected, Selection, map_dependents};
-use super::slot::Size;
-use super::source::Source;
+use super::select::{CallerAccess, Dependencies, ObjectContent, Scope, Selected, Selection, map_dependents};
+use super::slot::ObjectsSize;
+use super::source::ObjectSource;
 use super::{adapt, add_incomplete, not_found};
-use crate::history::commands::{Found, no_such_command};
+use crate::history::commands::{FoundCommand, no_such_command};
 use crate::http::problem::Problem;
 use crate::store::record;
 
-/// Further conflicts are not listed.
+/// The most conflicts that are listed.
 const CONFLICTS_MAX: usize = 1_000;
-/// Further deletions that probably have nothing to do with the command are not noted.
+/// The most notes about deletions that probably have nothing to do with the command.
 const SUSPICIONS_MAX: usize = 20;
-/// The write of another object changes the status of these, whatever rights its user has to them.
+/// Writing another object can change the status of these resources, whatever permissions the user has for them.
 const CHARGED: [Resource<'_>; 2] = [("", "resourcequotas"), ("policy", "poddisruptionbudgets")];
 
+/// A request to undo one command.
 pub(super) struct Undo {
-    pub(super) found: Found,
+    pub(super) found: FoundCommand,
     /// The revision that the request named.
     pub(super) asked: u64,
-    /// Whether it goes on in spite of conflicts.
+    /// Whether the undo goes on in spite of conflicts.
     pub(super) force: bool,
 }
 
-/// What an undo has besides the objects that it writes.
+/// The results of a selection besides the objects to write: those to delete, and the parts of the report.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// The objects that the command created.
+    /// The objects to delete. For an undo, these are the objects that the command created.
     pub(super) surplus: Vec<Key>,
     pub(super) conflicts: Vec<String>,
-    /// How many of the conflicts stay as they are even with force, and how many claims lack their data.
+    /// The number of conflicts that even `force` cannot resolve, plus the number of claims that lack their data.
     pub(super) missed: usize,
-    /// What does not come back, although it is no conflict.
+    /// The objects that do not come back, although they are no conflict.
     pub(super) incomplete: Vec<String>,
     pub(super) unchanged: usize,
     pub(super) notes: Vec<String>,
 }
 
-/// The writes with which others have carried a command on to an object, as after the deletion of its owner or its Namespace.
+/// The writes to one object that others have made as a consequence of the command, as after the deletion of its owner
+/// or its Namespace. They are undone too.
 #[derive(Clone, Copy)]
 pub(super) struct Cascade {
+    /// The writes are those after this revision.
     pub(super) after: Revision,
+    /// The writes end before this revision, if it is set.
     pub(super) until: Option<Revision>,
-    /// Whether the object would have gone whoever deleted it.
+    /// Whether the object would have gone in any case, so that every user's writes count, and not only automatic ones.
     pub(super) is_total: bool,
 }
 
 impl Undo {
     /// Refuses a caller who may read nothing that the command wrote, before any of its objects is read.
-    pub(super) fn authorize(&self, scope: &Scope, reader: Reader<'_>) -> Result<(), Problem> {
+    pub(super) fn authorize(&self, scope: &Scope, reader: CallerAccess<'_>) -> Result<(), Problem> {
         for key in self.found.writes.keys().filter(|key| scope.contains(key)) {
             if reader.may_read(key, scope.knows(key), None)? {
                 return Ok(());
@@ -68,31 +75,40 @@ impl Undo {
 
     pub(super) fn select<'a>(
         &self,
-        source: &'a Source,
+        source: &'a ObjectSource,
         scope: &'a Scope,
-        reader: Reader<'a>,
+        reader: CallerAccess<'a>,
     ) -> Result<(Selection<'a>, Findings), Problem> {
         let mut selection = Selection::new(source, scope, Some(reader));
         let mut findings = Findings::default();
         let mut objects = BTreeMap::new();
+
         for key in self.found.writes.keys().filter(|key| scope.contains(key)) {
-            objects.extend(self.replay(&mut selection, reader.view, key, None)?.map(|it| (key.clone(), it)));
+            if let Some(replayed) = self.replay(&mut selection, reader.view, key, None)? {
+                objects.insert(key.clone(), replayed);
+            }
         }
-        if objects.is_empty() || !selection.unreadable.is_empty() && objects.values().all(|it| !it.had_effect) {
+        let is_effect_hidden =
+            !selection.unreadable.is_empty() && objects.values().all(|replayed| !replayed.had_effect);
+        if objects.is_empty() || is_effect_hidden {
             return Err(no_such_command(self.asked));
         }
+
         let dependents = self.replay_cascades(&mut selection, reader.view, find_cascades(source, &objects)?)?;
         objects.extend(dependents);
-        let consequences =
-            Search { source, view: reader.view, found: &self.found, objects: &objects }.find_consequences()?;
+        let consequences = ConsequenceSearch { source, view: reader.view, found: &self.found, objects: &objects }
+            .find_consequences()?;
         self.follow_consequences(consequences, &mut selection, reader.view, &mut objects, &mut findings)?;
 
         let mut replaced_pods = 0;
-        for (key, Replayed { object, exists, is_unchanged, had_effect, deleted_after, conflicts, .. }) in objects {
+
+        for (key, replayed) in objects {
+            let Replayed { object, exists, is_unchanged, had_effect, deleted_after, conflicts, .. } = replayed;
             let is_own = self.found.writes.contains_key(&key);
-            if is_own && !had_effect || !scope.is_among_only(&key) {
+            if (is_own && !had_effect) || !scope.is_among_only(&key) {
                 continue;
             }
+
             let name = rules::describe(&key);
             match object {
                 None if exists && self.follows_claim(reader.view, &key)? => findings.notes.push(format!(
@@ -104,7 +120,7 @@ impl Undo {
                 Some(content) => {
                     let object = content.read_object(source, &key)?;
                     if rules::is_restorable(&key, &object) {
-                        let needs = Needs::of(source, &key, &object);
+                        let needs = Dependencies::new(source, &key, &object);
                         selection.objects.insert(key, Selected { content, needs });
                     } else if resource_of(&key) == PODS
                         && deleted_after.is_some()
@@ -122,21 +138,26 @@ impl Undo {
                     }
                 }
             }
+
             findings.add_conflicts(conflicts.iter().map(|conflict| format!("{name}: {conflict}")));
         }
+
         if selection.objects.is_empty() && findings.surplus.is_empty() && findings.unchanged + findings.missed == 0 {
             return Err(not_found(
                 "there is nothing to undo: the command changed only a status, objects that were being deleted, or Pods that \
                  their controller replaces",
             ));
         }
+
         if replaced_pods > 0 {
             findings
                 .notes
                 .push(format!("Deleted Pods that their controller replaces do not come back: {replaced_pods}."));
         }
+
         selection
             .add_needed(Some(reader.view), |key| scope.resource.is_some() || resource_of(key) == rules::VOLUMES)?;
+
         findings.surplus.sort_by_cached_key(|key| std::cmp::Reverse(rules::rank(key)));
         self.add_remarks(&mut selection, scope, &mut findings);
         Ok((selection, findings))
@@ -150,7 +171,9 @@ impl Undo {
     ) -> Result<BTreeMap<Key, Replayed>, Problem> {
         let mut objects = BTreeMap::new();
         for (key, cascade) in cascades {
-            objects.extend(self.replay(selection, view, &key, Some(cascade))?.map(|it| (key, it)));
+            if let Some(replayed) = self.replay(selection, view, &key, Some(cascade))? {
+                objects.insert(key, replayed);
+            }
         }
         Ok(objects)
     }
@@ -179,7 +202,7 @@ impl Undo {
             match (selection.may_read(selection.source, key)?, *is_serious) {
                 (true, true) => findings.add_incomplete(&rules::describe(key), &why),
                 (true, false) if notes.len() < SUSPICIONS_MAX => {
-                    notes.extend([format!("{}: {why}.", rules::describe(key))]);
+                    notes.insert(format!("{}: {why}.", rules::describe(key)));
                 }
                 (false, true) => {
                     notes
@@ -192,7 +215,8 @@ impl Undo {
         Ok(())
     }
 
-    /// Whether `key` is a provisioned directory that the command has given to a claim. Its data may be the only copy by now.
+    /// Whether `key` is a volume of the built-in driver that the command has given to a claim. The undo must not delete
+    /// it, since its data may be the only copy by now.
     fn follows_claim(&self, view: &View, key: &Key) -> Result<bool, Problem> {
         if resource_of(key) != rules::VOLUMES {
             return Ok(false);
@@ -209,13 +233,15 @@ impl Undo {
         if self.found.is_cut {
             findings.add_conflicts(["the beginning of the command may have left the history".into()]);
         }
-        if let others @ 1.. = self.found.writes.keys().filter(|key| !scope.contains(key)).count() {
+        let others = self.found.writes.keys().filter(|key| !scope.contains(key)).count();
+        if others > 0 {
             let id = self.found.command.id;
             findings.notes.push(format!("Other objects that command {id} wrote stay as they are: {others}."));
         }
     }
 
-    /// `None` if the caller may not read the object.
+    /// Computes what an object would be without the command's writes and without the `cascade`. Returns `None` if the
+    /// caller may not read the object.
     fn replay(
         &self,
         selection: &mut Selection<'_>,
@@ -235,18 +261,19 @@ impl Undo {
             return Ok(None);
         }
 
-        // What gets the name afterwards is another object.
+        // The cascade ends where the name is used again, because that is another object.
         let later = cascade.map(|cascade| read_changes(view, key, cascade.after)).transpose()?.unwrap_or_default();
         let created =
             later.iter().find(|(_, change)| change.kind() == ChangeKind::Create).map(|(revision, _)| *revision);
         let cascade = cascade.map(|it| Cascade { until: it.until.into_iter().chain(created).min(), ..it });
-        let replayed = replay(source, view, (key, after), |revision, author| {
+        let replayed = replay(source, view, key, after, |revision, author| {
             let is_carried_on = |Cascade { after, until, is_total }| {
                 revision > after && until.is_none_or(|until| revision < until) && (is_total || author.is_automatic())
             };
             own.is_some_and(|own| own.contains(&revision)) || cascade.is_some_and(is_carried_on)
         })?;
-        // Such as the quota that a write was charged to.
+
+        // The command has changed only the status, as of a quota that it was charged to.
         if cascade.is_none() && !replayed.had_effect {
             return Ok(Some(Replayed::default()));
         }
@@ -256,11 +283,11 @@ impl Undo {
         }
 
         let measure_at =
-            |at| Ok::<_, Problem>(view.at(at)?.get(key)?.as_ref().map(Size::of_record).unwrap_or_default());
+            |at| Ok::<_, Problem>(view.at(at)?.get(key)?.as_ref().map(ObjectsSize::from_record).unwrap_or_default());
         let size = match &replayed.object {
-            Some(Content::Merged(object)) => Size::of_object(object),
-            Some(Content::At(revision)) => measure_at(*revision)?,
-            Some(Content::InSource) | None => measure_at(view.revision())?,
+            Some(ObjectContent::Merged(object)) => ObjectsSize::from_object(object),
+            Some(ObjectContent::At(revision)) => measure_at(*revision)?,
+            Some(ObjectContent::InSource) | None => measure_at(view.revision())?,
         };
         selection.count_size(size)?;
         Ok(Some(replayed))
@@ -277,22 +304,25 @@ impl Findings {
         add_incomplete(&mut self.incomplete, object, why);
     }
 
+    /// Adds a conflict that even `force` cannot resolve.
     pub(super) fn miss(&mut self, conflict: String) {
         self.add_conflicts([conflict]);
         self.missed += 1;
     }
 }
 
-/// What was deleted with the objects that come back.
-fn find_cascades(source: &Source, objects: &BTreeMap<Key, Replayed>) -> Result<BTreeMap<Key, Cascade>, Problem> {
+/// Finds the objects that were deleted together with those that come back, each with its cascade.
+fn find_cascades(source: &ObjectSource, objects: &BTreeMap<Key, Replayed>) -> Result<BTreeMap<Key, Cascade>, Problem> {
     // The owners of one namespace are looked up together, so that the namespace is read once.
     let mut groups = BTreeMap::<(Option<&Key>, &str), Vec<(&Key, Cascade)>>::new();
     for (key, replayed) in objects.iter().filter(|(key, it)| it.object.is_some() && resource_of(key) != NODES) {
         let Some(after) = replayed.deleted_after else { continue };
         let is_total = matches!(resource_of(key), NAMESPACES | DEFINITIONS);
-        let group = groups.entry(((resource_of(key) == NAMESPACES).then_some(key), key.parts().namespace)).or_default();
+        let deleted_namespace = (resource_of(key) == NAMESPACES).then_some(key);
+        let group = groups.entry((deleted_namespace, key.parts().namespace)).or_default();
         group.push((key, Cascade { after, until: replayed.returned_at, is_total }));
     }
+
     let mut cascades = BTreeMap::new();
     for group in groups.into_values() {
         let Some(earliest) = group.iter().map(|(_, cascade)| cascade.after).min() else { continue };

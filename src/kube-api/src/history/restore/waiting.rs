@@ -1,4 +1,5 @@
-//! Objects whose webhook cannot be called before the restore has brought back its server.
+//! [`WaitingObjects`]: the objects of a restore whose admission webhook cannot be called until the same restore has brought
+//! back the webhook's server. They are skipped, and the client restores them with a second request.
 
 use std::collections::BTreeSet;
 
@@ -11,33 +12,39 @@ use quilt_values::status::Reason;
 use crate::http::problem::Problem;
 use crate::store;
 
-/// A later request names them all.
+/// The most objects that may wait, since the second request has to name them all.
 const OBJECTS_MAX: usize = 500;
 
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct WaitingObjects {
     pub(super) objects: BTreeSet<Key>,
-    /// How many of them were refused. The others depend on those.
+    /// How many of the objects were refused themselves. The others only depend on a refused one.
     pub(super) refused: usize,
-    /// The names of the webhooks.
+    /// The names of the webhooks that could not be called.
     webhooks: BTreeSet<String>,
 }
 
-impl Waiting {
-    /// Adds an object if `problem` is that its webhook cannot be called.
+impl WaitingObjects {
+    /// Adds an object if `problem` says that its webhook cannot be called.
     pub(super) fn note(&mut self, key: &Key, problem: &Problem) {
         let status = problem.status();
-        let webhook = status.message.split('"').nth(1).filter(|_| status.reason == Some(Reason::WebhookFailed));
-        if let Some(webhook) = webhook {
+        if status.reason != Some(Reason::WebhookFailed) {
+            return;
+        }
+
+        // The name of the webhook is the first quoted string of the message.
+        if let Some(webhook) = status.message.split('"').nth(1) {
             self.objects.insert(key.clone());
             self.webhooks.insert(webhook.to_owned());
             self.refused += 1;
         }
     }
 
-    /// Whether each of the webhooks has its configuration, or something in the namespace of its Service, among `written`.
+    /// Whether writing the objects `written` may bring back all of the webhooks: for each, they include its
+    /// configuration, or an object in the namespace of its Service.
     pub(super) fn is_helped_by(&self, view: &View, cluster: &str, written: &BTreeSet<Key>) -> Result<bool, Problem> {
         let namespaces: BTreeSet<&str> = written.iter().map(|key| key.parts().namespace).collect();
+
         let mut helped = BTreeSet::new();
         for resource in ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"] {
             let prefix = KeyPrefix::resource(cluster, dynamic::GROUP, resource).ok();
@@ -50,6 +57,7 @@ impl Waiting {
                 }
             }
         }
+
         Ok(self.objects.len() <= OBJECTS_MAX && self.webhooks.is_subset(&helped))
     }
 }

@@ -13,38 +13,48 @@ use crate::history::restore::staged::{Step, fingerprint};
 use crate::http::problem::Problem;
 use crate::write::ObjectWrite;
 
-/// Of what a deleted Namespace or definition contains, in its note.
+/// The most objects that one note names as deleted with another object.
 const CONTENTS_MAX: usize = 20;
 
 impl Planner<'_> {
+    /// Plans an object that exists now but not in the restore's source. It is deleted if the request prunes, and
+    /// otherwise kept.
     #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
     pub(super) fn prune(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Value) -> Result<(), Problem> {
-        if self.task.prune {
-            self.allow("delete", write)?;
-            self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
-            self.note_contents(key)?;
-            let finalizers = field::items(&current, &FINALIZERS).iter().filter_map(Value::as_str);
-            if let finalizers @ [_, ..] = &Vec::from_iter(finalizers)[..] {
-                self.notes.push(format!("{STAYS}: {:.500}", finalizers.join(", ")));
-            }
-            let version = fingerprint(write.kind, &current);
-            self.digest(key, "delete", &version);
-            let object = json!({"apiVersion": current["apiVersion"]});
-            self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), &object, false));
+        if !self.task.prune {
+            self.report(Action::Keep, write.kind, key, None);
+            return Ok(());
         }
-        self.report(if self.task.prune { Action::Delete } else { Action::Keep }, write.kind, key, None);
+
+        self.allow("delete", write)?;
+        self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
+
+        self.note_contents(key)?;
+        let finalizers: Vec<&str> = field::items(&current, &FINALIZERS).iter().filter_map(Value::as_str).collect();
+        if !finalizers.is_empty() {
+            self.notes.push(format!("{STAYS}: {:.500}", finalizers.join(", ")));
+        }
+
+        let version = fingerprint(write.kind, &current);
+        self.digest(key, "delete", &version);
+        let object = json!({"apiVersion": current["apiVersion"]});
+        self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), &object, false));
+        self.report(Action::Delete, write.kind, key, None);
         Ok(())
     }
 
-    /// Says what is deleted with an object. For an undo, what the command has not created is a conflict.
+    /// Notes which objects and data are deleted together with an object. For an undo, each such object that the command
+    /// has not created is a conflict.
     pub(super) fn note_contents(&mut self, key: &Key) -> Result<(), Problem> {
         if matches!(resource_of(key), CLAIMS | VOLUMES) {
             self.notes.push("its data may be deleted with it".to_owned());
         }
-        let contents = list_contents((&self.present, self.reader.view), (&self.dependents, &self.surplus), key)?;
-        // What the command has only given an owner loses that again.
-        let stays = |it: &Key| self.is_undone(it) && !rules::parents(it).any(|parent| parent == *key);
-        let names = self.name_readable(contents.iter().filter(|it| !stays(it)))?;
+
+        let contents = list_contents(&self.present, self.reader.view, &self.dependents, &self.surplus, key)?;
+        // If the command has only given an object its owner, the undo removes that reference, and the object stays.
+        let stays = |content: &Key| self.is_undone(content) && !rules::parents(content).any(|parent| parent == *key);
+        let names = self.name_readable(contents.iter().filter(|content| !stays(content)))?;
+
         if self.task.undo.is_some() {
             let conflict =
                 |name| format!("{name}: it was created since, and would be deleted with {}", rules::describe(key));
@@ -54,7 +64,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Names the claims that a StatefulSet deletes once the restore has scaled it down from `old` to `new`.
+    /// Notes the PersistentVolumeClaims that a StatefulSet deletes once the restore has scaled it down from `old` to
+    /// `new`.
     pub(super) fn note_scaled_claims(&mut self, key: &Key, old: &Value, new: &Value) -> Result<(), Problem> {
         let claims = sets::find_scaled_claims(&self.present, key, old, new)?;
         let names = self.name_readable(claims.iter())?;
@@ -62,15 +73,17 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Describes objects of the present, without the names of those that the caller may not list.
+    /// Names existing objects for a note, but hides the names of those that the caller may not list.
     fn name_readable<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Result<Vec<String>, Problem> {
         let mut names = Vec::new();
         for key in keys {
-            names.push(match self.reader.may_read(key, false, None)? {
-                true => rules::describe(key),
-                false => "an object that you may not list".to_owned(),
-            });
+            if self.reader.may_read(key, false, None)? {
+                names.push(rules::describe(key));
+            } else {
+                names.push("an object that you may not list".to_owned());
+            }
         }
+
         names.dedup();
         Ok(names)
     }
@@ -79,6 +92,7 @@ impl Planner<'_> {
         if names.is_empty() {
             return;
         }
+
         self.digest(key, "contents", &names.concat());
         if names.len() > CONTENTS_MAX {
             let rest = names.drain(CONTENTS_MAX..).count();

@@ -1,4 +1,8 @@
-//! Plans the return of one object: decides whether it is written, skipped or left as it is, and records the result.
+//! Plans the return of one object in a restore: decides whether it is written, skipped or left as it is, and records
+//! the result.
+//!
+//! An object is *endangered* if the restore creates its owner, its Namespace or its definition again: controllers may
+//! be deleting the object right now, as a consequence of the deletion that is undone.
 
 use quilt_api_types::restore::Action;
 use quilt_objects::kinds::Kind;
@@ -17,21 +21,29 @@ use crate::store::Head;
 use crate::write::{ObjectWrite, metadata};
 
 impl Planner<'_> {
+    /// Plans that the object at `key` becomes `object`, its version in the restore's source.
     pub(super) fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
         let kind = write.kind;
-        // An undo has the status of the present in its objects.
+        // The objects of an undo carry their present status, which must not change the digest.
         let source = if self.task.undo.is_some() { fingerprint(kind, &object) } else { object.to_string() };
         self.digest(key, "source", &source);
+
         let current = self.plan.draft.get(key, kind)?;
         let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
-        let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
-        let owner_returns = owners.into_iter().any(|owner| self.created.contains(&owner));
-        // Controllers may be deleting it right now.
+        let mut owners =
+            field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
+        let owner_returns = owners.any(|owner| self.created.contains(&owner));
         let is_endangered = owner_returns || rules::parents(key).any(|parent| self.created.contains(&parent));
         let is_asked_for = self.task.scope.names(key) || self.is_undone(key) || !self.task.scope.only.is_empty();
-        if let Some(live) = live.filter(|_| resource_of(key) == NODES && self.task.undo.is_none()) {
+
+        if let Some(live) = live
+            && resource_of(key) == NODES
+            && self.task.undo.is_none()
+        {
             object = adapt::to_existing_node(&object, live);
         }
+
+        // A controller's ReplicaSets, revisions and Jobs come back only together with that controller.
         if rules::is_derived(key, &object) && !is_asked_for {
             let is_wanted =
                 is_endangered && self.reader.may(&Attributes::object("create", kind, write.namespace, ""))?;
@@ -39,24 +51,33 @@ impl Planner<'_> {
                 return Ok(());
             }
         }
+
         let missing_owner = self.follow_owners(key, &mut object)?;
         let action = match &missing_owner {
             Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(missing)))),
             None => self.write(write, key, object, current.as_ref())?,
         };
-        let live_set = live.filter(|_| resource_of(key) == rules::SETS);
+
+        let live_set = if resource_of(key) == rules::SETS { live } else { None };
         let Some(action) = action else {
-            self.leave(kind, key, current.as_ref().unwrap_or(&Value::Null), is_endangered)?;
-            return live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, set));
+            self.leave_unchanged(kind, key, current.as_ref().unwrap_or(&Value::Null), is_endangered)?;
+            if let Some(set) = live_set {
+                self.replace_stuck_pods(write, key, set, set)?;
+            }
+            return Ok(());
         };
+
         let lacks_data = self.notes.iter().any(|note| adapt::tells_of_missing_data(note));
         if lacks_data {
             self.findings.add_incomplete(&rules::describe(key), &self.notes.join("; "));
-            // Clients of release 0.4.0 do not read `incomplete`.
-            self.findings.missed += usize::from(self.task.undo.is_some());
+            // Clients of release 0.4.0 do not read `incomplete`, only `missed`.
+            if self.task.undo.is_some() {
+                self.findings.missed += 1;
+            }
         }
+
         if action == Action::Skip {
-            // The note of its claim says that a volume is gone.
+            // A PersistentVolume that is gone gets no entry of its own, because its claim's note says so.
             if resource_of(key) != VOLUMES || current.is_some() || is_asked_for {
                 if !lacks_data {
                     self.judge_skip(key, missing_owner.as_ref())?;
@@ -65,49 +86,61 @@ impl Planner<'_> {
             }
             return Ok(());
         }
+
         if self.notes.iter().any(|note| note == adapt::DATA_IS_KEPT) {
             self.digest(key, "data", "");
         }
         let new = self.plan.draft.get(key, kind)?.unwrap_or_default();
         let version = live.map(|live| fingerprint(kind, live));
-        // A plan stays the same while the deletion that it undoes goes on.
+        // The digest must stay the same while the deletion that the restore undoes makes progress.
         if version.is_some() || !is_endangered {
             let what = if action == Action::Update { "update" } else { "create" };
             self.digest(key, what, version.as_deref().unwrap_or_default());
         }
+
         if let Some(set) = live_set {
             self.note_scaled_claims(key, set, &new)?;
         }
         self.report(action, kind, key, live.map(|live| (live, &new)));
+
         let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
         let sets_finalizers = live.is_some_and(|live| metadata::finalizers(live) != metadata::finalizers(&new));
         let mut step = Step::new(key, Some(action), version, &new, is_endangered || has_owners);
         step.sets_finalizers = sets_finalizers;
         self.plan.steps.push(step);
-        live_set.map_or(Ok(()), |set| self.replace_stuck_pods(write, key, set, &new))
+
+        if let Some(set) = live_set {
+            self.replace_stuck_pods(write, key, set, &new)?;
+        }
+        Ok(())
     }
 
-    /// The object is as it should be.
-    fn leave(&mut self, kind: &Kind, key: &Key, current: &Value, is_endangered: bool) -> Result<(), Problem> {
+    /// Counts an object that needs no write. If it is endangered, the transaction requires that it has not been deleted
+    /// meanwhile.
+    fn leave_unchanged(&mut self, kind: &Kind, key: &Key, current: &Value, is_endangered: bool) -> Result<(), Problem> {
         self.plan.report.counts.unchanged += 1;
         if !is_endangered {
             return Ok(());
         }
-        let is_only_marked = !metadata::finalizers(current).is_empty() || resource_of(key) == PODS;
+
+        let deletion_only_marks = !metadata::finalizers(current).is_empty() || resource_of(key) == PODS;
         self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, current)), current, true));
-        // Its status may change all the time.
-        if is_only_marked {
+        // Requiring only that the object exists is preferred, because its status may change all the time. That is not
+        // enough if a deletion would only mark it.
+        if deletion_only_marks {
             self.plan.draft.rely_on(key)
         } else {
             self.plan.draft.add(vec![Compare::exists(key)], Vec::new())
         }
     }
 
-    /// Refers to the owners that have the same names now. Returns one of them if all are gone.
+    /// Points the object's owner references at the owners that have those names now. If all of its owners are gone and
+    /// none comes back, returns one of them.
     fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
         let view = &self.plan.draft.view;
         let mut missing = None;
         let mut has_owner = false;
+
         for reference in field::items_mut(object, &OWNERS) {
             if let Some(owner) = self.task.source.owner_key(key, reference) {
                 if is_gone(view, &owner)? {
@@ -121,6 +154,7 @@ impl Planner<'_> {
             }
             has_owner = true;
         }
-        Ok(missing.filter(|_| !has_owner))
+
+        Ok(if has_owner { None } else { missing })
     }
 }

@@ -25,7 +25,7 @@ use crate::write::{ObjectWrite, create, definitions, metadata, update};
 const STORED_VERSIONS: [&str; 2] = ["status", "storedVersions"];
 
 impl Planner<'_> {
-    /// Makes `object` of `current`. `None` if that changes nothing.
+    /// Plans the write that turns `current` into `object`. Returns `None` if no write is needed.
     pub(super) fn write(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -46,6 +46,7 @@ impl Planner<'_> {
         if rules::is_left_out(key, live) {
             return Ok(Some(self.skip("a credential or the object of a controller has its name now")));
         }
+
         let is_change = |object: &Value| !adapt::has_same_written_part(kind, object, live);
         let mut new = object.clone();
         adapt::to_existing(key, &mut new, live);
@@ -53,15 +54,20 @@ impl Planner<'_> {
         if self.is_undone(key) && is_same {
             field::keep(&mut new, &object, &FINALIZERS);
         }
+
         if !is_change(&new) {
             if !self.notes.is_empty() {
                 return Ok(Some(Action::Skip));
             }
-            // What a switch has written to a volume follows from what becomes of its claim.
+            // A volume's binding is undone together with its claim, so it does not count as missed here.
             let follows_claim = rules::claim_of(key, live).is_some_and(|claim| self.is_undone(&claim));
             let is_missed = self.is_undone(key) && is_same && is_change(&object) && !follows_claim;
-            return Ok(is_missed.then(|| self.skip("controllers have acted on the change, so it cannot be taken back")));
+            if is_missed {
+                return Ok(Some(self.skip("controllers have acted on the change, so it cannot be taken back")));
+            }
+            return Ok(None);
         }
+
         self.allow("update", write)?;
         let mut new = self.decode(kind, new)?;
         let update = |new: &Value| update::plan(write, &self.plan.draft.view, Part::Main, &|_| Ok(new.clone()));
@@ -72,7 +78,8 @@ impl Planner<'_> {
             }
             Ok(_) if self.is_undone(key) && is_same => Ok(Some(self.skip("admission puts the change back"))),
             Ok(_) => Ok((!self.notes.is_empty()).then_some(Action::Skip)),
-            // What a webhook or a policy refuses is not tried in another way.
+            // Validation has refused the update, as for an immutable field, so the object is replaced if that is safe.
+            // A refusal by a webhook or a policy is not worked around.
             Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
                 let causes = problem.status().details.iter().flat_map(|details| &details.causes);
                 let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
@@ -87,6 +94,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Converts an object to the version of `kind` and decodes it. Unknown fields become notes.
     pub(super) fn decode(&mut self, kind: &Kind, mut value: Value) -> Result<Value, Problem> {
         if field::text_or_empty(&value, &["apiVersion"]) != kind.api_version() {
             convert::to_served(kind, &mut value)?;
@@ -96,11 +104,12 @@ impl Planner<'_> {
         Ok(decoded.object)
     }
 
-    /// Returns whether a new object may have this uid.
+    /// Reserves a uid for a new object. Returns false if it is not a UUID in canonical form, or is taken.
     pub(super) fn take_uid(&mut self, uid: &str) -> bool {
         Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())
     }
 
+    /// Plans the creation of `object`, after removing `current` if there is one.
     fn create(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -111,52 +120,53 @@ impl Planner<'_> {
         if let Some(why) = adapt::reason_to_skip(key, &object, current.is_none()) {
             return Ok(self.skip(why));
         }
+
         let is_same = current.is_some_and(|current| field::get(current, &UID) == field::get(&object, &UID));
         // A Job that is known to have finished comes back as such.
         let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
         if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
             return Ok(self.skip(adapt::HAS_ENDED));
         }
+
         self.allow("create", write)?;
         let mut object = self.decode(write.kind, object)?;
         let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
-        // The operator of a copy would take over what that of the original has made.
-        if self.task.source.is_sent()
-            && rules::is_custom(resource_of(key))
-            && adapt::has_status(write.kind)
-            && field::remove(&mut object, &["status"]).is_some()
-        {
-            self.notes.push("its status starts empty, so its operator sees a new object".to_owned());
-        }
-        if let Some(current) = current {
-            self.allow("delete", write)?;
-            if metadata::is_deleting(current) {
-                // As for the removal of its finalizers.
-                self.allow("update", write)?;
-                self.notes.push("its deletion is stopped".to_owned());
+
+        // With the original's status, the operator of a copy would take over what the original's operator has made.
+        let is_sent_custom_resource = self.task.source.is_sent() && rules::is_custom(resource_of(key));
+        if is_sent_custom_resource && adapt::has_status(write.kind) {
+            let status = field::remove(&mut object, &["status"]);
+            if status.is_some() {
+                self.notes.push("its status starts empty, so its operator sees a new object".to_owned());
             }
-            let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
-            self.plan.draft.add(guard.into_iter().collect(), Vec::new())?;
-            self.plan.draft.remove(write, current)?;
-            self.uids.remove(field::text_or_empty(current, &UID));
         }
-        if !self.take_uid(field::text_or_empty(&object, &UID)) {
+
+        if let Some(current) = current {
+            self.remove_for_replacement(write, current)?;
+        }
+        let keeps_uid = self.take_uid(field::text_or_empty(&object, &UID));
+        if !keeps_uid {
             field::remove(&mut object, &UID);
         }
+
         let draft = &mut self.plan.draft;
-        self.notes
-            .extend(adapt::to_new(draft, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned));
+        if let Some(note) = adapt::to_new(draft, write.cluster, key, write.kind, &mut object, current)? {
+            self.notes.push(note.to_owned());
+        }
+
         let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
         if let WritePlan::Commit(change) = adapt::with_free_addresses(key, &mut object, &mut self.notes, create)? {
             draft.add(change.compares, change.ops)?;
-            let status = field::get(&object, &["status"]).filter(|_| adapt::has_status(write.kind));
+
+            // Admission resets the status of a new object, so a second write sets it.
+            let status = if adapt::has_status(write.kind) { field::get(&object, &["status"]) } else { None };
             if status.is_some() || resource_of(key) == DEFINITIONS {
                 let mut new = change.answer.clone();
                 if let Some(status) = status {
                     field::set(&mut new, &["status"], status.clone());
                 } else {
                     definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
-                    // Its objects come back in the versions in which they were stored.
+                    // The definition's objects come back in the versions in which they were stored.
                     if !stored_versions.is_empty() {
                         field::set(&mut new, &STORED_VERSIONS, stored_versions);
                     }
@@ -164,7 +174,24 @@ impl Planner<'_> {
                 draft.put(write, Some(&change.answer), new)?;
             }
         }
+
         self.created.insert(key.clone());
         Ok(if current.is_some() { Action::Replace } else { Action::Create })
+    }
+
+    /// Removes an existing object at once, in spite of its finalizers, so that it can be created again.
+    fn remove_for_replacement(&mut self, write: &ObjectWrite<'_>, current: &Value) -> Result<(), Problem> {
+        self.allow("delete", write)?;
+        if metadata::is_deleting(current) {
+            // Removing its finalizers by hand would need this permission too.
+            self.allow("update", write)?;
+            self.notes.push("its deletion is stopped".to_owned());
+        }
+
+        let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
+        self.plan.draft.add(guard.into_iter().collect(), Vec::new())?;
+        self.plan.draft.remove(write, current)?;
+        self.uids.remove(field::text_or_empty(current, &UID));
+        Ok(())
     }
 }

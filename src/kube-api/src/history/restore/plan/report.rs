@@ -17,9 +17,11 @@ use crate::write::field_changes;
 const DETAILS_BYTES_MAX: usize = 32 << 20;
 
 impl Planner<'_> {
+    /// Adds the remarks on the restore as a whole, once all objects are planned.
     pub(super) fn complete_report(&mut self) -> Result<(), Problem> {
         let report = &mut self.plan.report;
         let findings = std::mem::take(&mut self.findings);
+
         let keeps_data = |change: &PlannedChange| {
             change.notes.iter().any(|note| {
                 [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
@@ -32,6 +34,7 @@ impl Planner<'_> {
         if report.changes.iter().any(|change| is_new_storage(change) && !keeps_data(change)) {
             report.notes.push("The contents of volumes are not restored.".into());
         }
+
         if self.created.iter().any(|key| resource_of(key) == ACCOUNTS && !rules::is_default_account(key)) {
             report.notes.push(
                 "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
@@ -39,20 +42,27 @@ impl Planner<'_> {
                     .into(),
             );
         }
-        if let count @ 1.. = self.task.source.count_left_out()? {
+
+        let count = self.task.source.count_left_out()?;
+        if count > 0 {
             report
                 .notes
                 .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
         }
+
         report.notes.extend(findings.notes);
         report.counts.unchanged += findings.unchanged;
-        (report.conflicts, report.missed) = (findings.conflicts, findings.missed);
+        report.conflicts = findings.conflicts;
+        report.missed = findings.missed;
         report.incomplete = findings.incomplete;
         report.command = self.task.undo.as_ref().map(|undo| undo.found.command.clone());
         report.waiting = self.waiting.objects.iter().map(rules::describe).collect();
+
         Ok(())
     }
 
+    /// Adds the entry for one object, with the notes collected about it. `versions` is the object before and after the
+    /// restore, if its changed fields are to be shown.
     pub(super) fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
         *count_of(&mut self.plan.report.counts, action) += 1;
         let has_room = self.details_bytes < DETAILS_BYTES_MAX;
@@ -65,14 +75,17 @@ impl Planner<'_> {
             self.notes.push("its warnings are not shown: the plan is too long".to_owned());
         }
 
-        let fields = versions.map(|(old, new)| {
-            if !has_room {
-                return vec![field_changes::mark_omission("the plan is too long")];
+        let fields = match versions {
+            None => Vec::new(),
+            Some(_) if !has_room => vec![field_changes::mark_omission("the plan is too long")],
+            Some((old, new)) => {
+                let found =
+                    field_changes::between_masking(&records::sensitive(kind), old, new, !adapt::has_status(kind));
+                self.details_bytes += found.bytes;
+                found.changes
             }
-            let found = field_changes::between_masking(&records::sensitive(kind), old, new, !adapt::has_status(kind));
-            self.details_bytes += found.bytes;
-            found.changes
-        });
+        };
+
         self.plan.report.changes.push(PlannedChange {
             action,
             api_version: kind.api_version(),
@@ -80,16 +93,18 @@ impl Planner<'_> {
             resource: rules::qualify(resource_of(key)),
             namespace: key.parts().namespace.to_owned(),
             name: key.parts().name.to_owned(),
-            fields: fields.unwrap_or_default(),
+            fields,
             notes: std::mem::take(&mut self.notes),
         });
     }
 
-    /// Records that an object does not come back, unless it had done its work or was going with its owner anyway.
+    /// Records that a skipped object does not come back, unless it had finished its work or was going with its owner
+    /// anyway.
     pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
         if self.notes == [adapt::HAS_ENDED] {
             return Ok(());
         }
+
         let why = self.notes.join("; ");
         if self.is_undone(key) {
             self.findings.miss(format!("{}: {why}", rules::describe(key)));
@@ -107,6 +122,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Notes why the current object is skipped, and returns that action.
     pub(super) fn skip(&mut self, why: impl Into<String>) -> Action {
         self.notes.push(why.into());
         Action::Skip

@@ -1,8 +1,10 @@
-//! An ordered StatefulSet replaces no Pod while one is down, even if that Pod is down because of the template that a restore
-//! takes back. So the restore deletes such a Pod.
+//! Deletes the Pods that would keep a restored StatefulSet from rolling back.
 //!
-//! The controller writes the set whenever it creates a Pod. So a Pod of the bad template either is in the view of the plan, or
-//! its creation and the restore cannot both succeed.
+//! An ordered StatefulSet replaces no Pod while one is down, even if that Pod is down because of the template that a
+//! restore takes back. So the restore deletes such a Pod.
+//!
+//! The controller writes the StatefulSet whenever it creates a Pod. So a Pod of the bad template either is in the view
+//! of the plan, or its creation and the restore cannot both succeed.
 
 use quilt_api_types::restore::Action;
 use quilt_proto::{Key, Revision};
@@ -21,12 +23,14 @@ use crate::write::{ObjectWrite, metadata};
 
 const TEMPLATE: [&str; 2] = ["spec", "template"];
 const REVISION_LABEL: [&str; 3] = ["metadata", "labels", "controller-revision-hash"];
-/// Higher ordinals of one set are not looked at.
+/// The most ordinals of one StatefulSet that are checked.
 const ORDINALS_MAX: usize = 10_000;
 
 impl Planner<'_> {
-    /// `old` and `new` are the set before and after the restore. The deletions are no part of the plan's digest, since the
-    /// Pod may appear after the dry run.
+    /// Deletes the Pods of a StatefulSet that are not ready and have an outdated template. `old` and `new` are the
+    /// StatefulSet before and after the restore.
+    ///
+    /// These deletions are not part of the plan's digest, since such a Pod may appear after the dry run.
     pub(super) fn replace_stuck_pods(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -39,7 +43,9 @@ impl Planner<'_> {
         if undone.is_none() && !starts_rollout(old, new) {
             return Ok(());
         }
-        versions.extend(&undone);
+        if let Some(undone) = &undone {
+            versions.push(undone);
+        }
 
         let is_parallel = field::text(new, &["spec", "podManagementPolicy"]) == Some("Parallel");
         let is_manual = field::text(new, &["spec", "updateStrategy", "type"]) == Some("OnDelete");
@@ -58,11 +64,11 @@ impl Planner<'_> {
             };
             let pod = record(&self.plan.draft.view, &pod_key)?.filter(|(pod, _)| is_down(pod, new));
             let Some((pod, _)) = pod else { continue };
-            // Below the partition, the controller makes a Pod again from the current revision.
-            let is_outdated = match field::text(old, &["status", "currentRevision"]).filter(|_| ordinal < first_rolled)
-            {
-                Some(current) => field::text(&pod, &REVISION_LABEL) != Some(current),
-                None => self.is_outdated(&pod_key, &pod, new)?,
+
+            // Below the partition, the controller creates a Pod again from the current revision, not from the template.
+            let is_outdated = match field::text(old, &["status", "currentRevision"]) {
+                Some(current) if ordinal < first_rolled => field::text(&pod, &REVISION_LABEL) != Some(current),
+                _ => self.is_outdated(&pod_key, &pod, new)?,
             };
             if !is_outdated {
                 continue;
@@ -82,8 +88,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the set as the undone command has left it, if that has started a rollout. Its Pod stays stuck even if somebody
-    /// has put the template back since.
+    /// Returns the StatefulSet as the undone command has left it, if that command has started a rollout. A Pod of that
+    /// rollout stays stuck even if the template has been put back since.
     fn read_undone_rollout(&self, key: &Key) -> Result<Option<Value>, Problem> {
         let own = self.task.undo.as_ref().and_then(|undo| undo.found.writes.get(key));
         let Some((first, last)) = own.and_then(|own| own.first().zip(own.last())) else { return Ok(None) };
@@ -125,7 +131,8 @@ fn starts_rollout(old: &Value, new: &Value) -> bool {
     field::get(old, &TEMPLATE) != field::get(new, &TEMPLATE) || read_partition(old) != read_partition(new)
 }
 
-/// Whether `pod` belongs to `set`, stays, and is not ready. One that only waits for `minReadySeconds` is serving.
+/// Whether `pod` belongs to `set`, is not being deleted, and is not ready. A Pod that only waits for `minReadySeconds`
+/// is serving, and does not count.
 fn is_down(pod: &Value, set: &Value) -> bool {
     let is_member = rules::controller(pod).is_some_and(|owner| field::get(owner, &["uid"]) == field::get(set, &UID));
     is_member && !metadata::is_deleting(pod) && !condition::is_true(pod, "Ready")

@@ -1,5 +1,8 @@
-//! The *switch* gives a claim another volume. A claim's volume is immutable, so the claim is replaced, and the Pods that have
-//! mounted the former volume are deleted. The former volume stays, as that of a deleted claim does.
+//! Plans a *switch*, which gives a PersistentVolumeClaim another volume.
+//!
+//! A claim's volume is immutable, so the claim is replaced, and the Pods that have mounted the former volume are
+//! deleted. The former volume is kept, like the volume of a deleted claim. A *directory* is a volume of the built-in
+//! driver, which lies on one node.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -29,31 +32,34 @@ const VOLUME_NAME: [&str; 2] = ["spec", "volumeName"];
 const HOLDER_UID: [&str; 3] = ["spec", "claimRef", "uid"];
 const POLICY: [&str; 2] = ["spec", "persistentVolumeReclaimPolicy"];
 const NODE: [&str; 4] = ["spec", "csi", "volumeAttributes", "node"];
-const KEEP_DELETED: [&str; 3] = ["metadata", "annotations", "volumes.quilt.sh/keep-deleted"];
+const KEEP_DELETED: [&str; 3] = ["metadata", "annotations", volumes::KEEP_DELETED];
 
-/// The Pods of a namespace that have not ended, by the names of their claims.
+/// The Pods of a namespace that have not ended, keyed by the names of the claims that they use.
 pub(super) type ClaimUsers = HashMap<String, Vec<Key>>;
 
 /// The volume that a claim is to get.
-struct Target {
+struct TargetVolume {
     key: Key,
     volume: Value,
 }
 
 impl Planner<'_> {
-    /// Plans one entry of the request's `switch`. `wish` is a claim that has only the name of the volume.
+    /// Plans one entry of the request's `switch`. `wish` is a stub of a claim that holds only the name of the wanted
+    /// volume.
     #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
     pub(super) fn switch_as_asked(&mut self, write: &ObjectWrite<'_>, key: &Key, wish: Value) -> Result<(), Problem> {
         let name = field::text_or_empty(&wish, &VOLUME_NAME);
         let volume_key = rules::volume_of(key, &wish).ok_or_else(|| Problem::bad_request("its volume has no name"))?;
-        // Whoever chooses a volume gets its data, even if the volume still names a claim of this name.
+
+        // A caller who chooses a volume gets its data. So it needs `update` on the volume, even if that still names a
+        // claim of this name.
         self.allow("create", write)?;
         self.allow("update", &retarget_write(write, &volume_key)?)?;
 
         let target = self.find_ready_directory(volume_key)?;
         let current = self.plan.draft.get(key, write.kind)?;
         self.digest(key, "volume", name);
-        if current.as_ref().is_some_and(|current| holds(current, &target) && !metadata::is_deleting(current)) {
+        if current.as_ref().is_some_and(|current| is_bound_to(current, &target) && !metadata::is_deleting(current)) {
             self.plan.report.counts.unchanged += 1;
             return self.plan.draft.rely_on(key);
         }
@@ -66,6 +72,7 @@ impl Planner<'_> {
                 "volume {name} is on node {node}, which is missing, is not ready, or has lost it"
             )));
         }
+
         let claim = current.clone().unwrap_or_else(|| build_claim(key, &target.volume));
         if field::text(&claim, &["spec", "volumeMode"]) == Some("Block") {
             return Err(conflict(&format!("it asks for a block device, and volume {name} is a directory")));
@@ -79,13 +86,16 @@ impl Planner<'_> {
 
         let action = self.switch(write, key, claim, current.as_ref(), target)?;
         let new = self.plan.draft.get(key, write.kind)?.unwrap_or_default();
-        self.digest(key, "switch", &current.as_ref().map(|it| fingerprint(write.kind, it)).unwrap_or_default());
+        let version = current.as_ref().map(|current| fingerprint(write.kind, current)).unwrap_or_default();
+        self.digest(key, "switch", &version);
         self.report(action, write.kind, key, current.as_ref().map(|current| (current, &new)));
         Ok(())
     }
 
-    /// Switches `current` to the volume that the claim has in the source, if that is another one. `None` if it does not, with a
-    /// note if the volume is lost. The claim is skipped if no Pod could use that volume now.
+    /// Switches the claim `current` back to the volume that it has in `earlier`, its version in the restore's source.
+    ///
+    /// Returns `None` if no switch is needed or possible, and adds a note if the volume is lost. Skips the claim if no
+    /// Pod could use that volume now.
     pub(super) fn switch_back(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -95,7 +105,11 @@ impl Planner<'_> {
     ) -> Result<Option<Action>, Problem> {
         // The volumes of an export or a backup may be those of another cluster, or much older than the present ones.
         let is_known = adapt::is_bound(earlier) && !self.task.source.is_sent();
-        let Some(volume_key) = rules::volume_of(key, earlier).filter(|_| is_known) else { return Ok(None) };
+        if !is_known {
+            return Ok(None);
+        }
+        let Some(volume_key) = rules::volume_of(key, earlier) else { return Ok(None) };
+
         let is_named = field::get(current, &VOLUME_NAME) == field::get(earlier, &VOLUME_NAME);
         let is_same = adapt::is_bound(current) || field::get(current, &UID) == field::get(earlier, &UID);
         let is_lost = field::text(current, &["status", "phase"]) == Some("Lost")
@@ -106,9 +120,12 @@ impl Planner<'_> {
 
         let is_own = |volume: &Value| rules::claim_of(&volume_key, volume).is_none_or(|holder| holder == *key);
         let Some(volume) = adapt::find_intact_volume(&mut self.plan.draft, &volume_key)?.filter(is_own) else {
-            self.notes.extend((!metadata::is_deleting(current)).then(|| adapt::STAYS_WITHOUT_DATA.to_owned()));
+            if !metadata::is_deleting(current) {
+                self.notes.push(adapt::STAYS_WITHOUT_DATA.to_owned());
+            }
             return Ok(None);
         };
+
         if let Some(node) = adapt::find_lost_node(&self.plan.draft.view, key, &volume)? {
             return Ok(Some(self.skip(format!("{} {node}", adapt::STAYS_AWAY_FROM_NODE))));
         }
@@ -117,11 +134,13 @@ impl Planner<'_> {
         }
 
         self.allow("create", write)?;
-        let action = self.switch(write, key, earlier.clone(), Some(current), Target { key: volume_key, volume })?;
+        let action =
+            self.switch(write, key, earlier.clone(), Some(current), TargetVolume { key: volume_key, volume })?;
         Ok(Some(action))
     }
 
-    fn find_ready_directory(&mut self, key: Key) -> Result<Target, Problem> {
+    /// Returns the volume at `key`, if it is an intact directory that has been filled with its data.
+    fn find_ready_directory(&mut self, key: Key) -> Result<TargetVolume, Problem> {
         let name = key.parts().name;
         if self.plan.draft.view.revision_of(&key)?.is_none() {
             return Err(not_found(&format!("volume {name} does not exist")));
@@ -139,11 +158,11 @@ impl Planner<'_> {
                 "volume {name} is not filled yet: wait until it has the annotation {CREATED}"
             )));
         }
-        Ok(Target { key, volume })
+        Ok(TargetVolume { key, volume })
     }
 
     /// Returns the claim that the volume is bound to or reserved for, if it exists and is not the one at `key`.
-    fn find_other_holder(&mut self, key: &Key, target: &Target) -> Result<Option<Key>, Problem> {
+    fn find_other_holder(&mut self, key: &Key, target: &TargetVolume) -> Result<Option<Key>, Problem> {
         let Some(holder) = rules::claim_of(&target.key, &target.volume).filter(|holder| holder != key) else {
             return Ok(None);
         };
@@ -154,14 +173,14 @@ impl Planner<'_> {
         Ok((uid.is_empty() || uid == Head::read(&holder, &record)?.uid).then_some(holder))
     }
 
-    /// Puts `claim`, bound to the target, in the place of `current`. It reports all objects but the claim.
+    /// Replaces `current` with `claim`, bound to the target volume. Reports all affected objects except the claim.
     fn switch(
         &mut self,
         write: &ObjectWrite<'_>,
         key: &Key,
         mut claim: Value,
         current: Option<&Value>,
-        target: Target,
+        target: TargetVolume,
     ) -> Result<Action, Problem> {
         let mut notes = vec![adapt::DATA_IS_KEPT.to_owned()];
         if field::text(&claim, &VOLUME_NAME) != Some(target.key.parts().name) {
@@ -172,11 +191,12 @@ impl Planner<'_> {
 
         if let Some(current) = current {
             self.allow("delete", write)?;
-            // As for the removal of its finalizers.
+            // Removing the claim's finalizers by hand would need this permission too.
             self.allow("update", write)?;
-            self.stop_users(write, key)?;
-            if rules::volume_of(key, current).as_ref() != Some(&target.key) {
-                notes.extend(self.keep_former_volume(write, key, current)?);
+            self.delete_pods_using(write, key)?;
+            let changes_volume = rules::volume_of(key, current).as_ref() != Some(&target.key);
+            if changes_volume && let Some(note) = self.keep_former_volume(write, key, current)? {
+                notes.push(note);
             }
 
             let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
@@ -204,25 +224,37 @@ impl Planner<'_> {
         Ok(if current.is_some() { Action::Replace } else { Action::Create })
     }
 
-    /// The claim gets the uid that the volume expects, so that it is the claim that once had this volume.
-    fn choose_uid(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Option<&Value>, target: &Target) -> String {
+    /// Chooses the uid of the new claim. If possible it is the uid that the volume expects, so that the claim is again
+    /// the one that once had this volume.
+    fn choose_uid(
+        &mut self,
+        write: &ObjectWrite<'_>,
+        key: &Key,
+        current: Option<&Value>,
+        target: &TargetVolume,
+    ) -> String {
         let expected = field::text_or_empty(&target.volume, &HOLDER_UID);
         let is_reserved = rules::claim_of(&target.key, &target.volume).as_ref() == Some(key);
         let is_free = match current.filter(|current| field::text(current, &UID) == Some(expected)) {
             // Under the same uid, the former volume would never be released.
-            Some(current) => holds(current, target),
+            Some(current) => is_bound_to(current, target),
             None => self.take_uid(expected),
         };
         if is_reserved && is_free { expected.to_owned() } else { write.attempts.uid(key) }
     }
 
-    fn bind_volume(&mut self, write: &ObjectWrite<'_>, target: Target, claim: &ClaimReference) -> Result<(), Problem> {
+    fn bind_volume(
+        &mut self,
+        write: &ObjectWrite<'_>,
+        target: TargetVolume,
+        claim: &ClaimReference,
+    ) -> Result<(), Problem> {
         let write = retarget_write(write, &target.key)?;
         if Volume::read(&target.volume).claim.as_ref() != Some(claim) {
             self.update_volume(&write, &target.key, |volume| volumes::reserve(volume, claim))?;
         }
 
-        // The write also refuses a controller that has just decided to delete the data.
+        // Writing the volume also makes the transaction of a controller fail that has just decided to delete the data.
         let old = self.plan.draft.get(&target.key, write.kind)?.unwrap_or(target.volume);
         let mut new = old.clone();
         let status = json!({"phase": "Bound", "lastPhaseTransitionTime": write.attempts.now().rfc3339()});
@@ -230,6 +262,7 @@ impl Planner<'_> {
         self.plan.draft.put(&write, Some(&old), new)
     }
 
+    /// Changes a volume through admission. Fails if admission alters its reclaim policy or its `claimRef`.
     fn update_volume(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -274,7 +307,7 @@ impl Planner<'_> {
             return Ok(Some(format!("its former volume {name} was deleted already, and goes now")));
         }
         if field::text(&volume, &POLICY) == Some("Delete") {
-            let Some(danger) = find_danger(&self.plan.draft.view, &former, &volume)? else {
+            let Some(danger) = find_risk_of_loss(&self.plan.draft.view, &former, &volume)? else {
                 return Ok(Some(format!(
                     "its former volume {name} is kept as long as the history, like that of a deleted claim"
                 )));
@@ -285,8 +318,8 @@ impl Planner<'_> {
         Ok(Some(format!("its former volume {name} is kept until you delete it")))
     }
 
-    /// Deletes the Pods that have the claim's former volume.
-    fn stop_users(&mut self, write: &ObjectWrite<'_>, claim: &Key) -> Result<(), Problem> {
+    /// Deletes the Pods that are on a node and use the claim, since they have mounted its former volume.
+    fn delete_pods_using(&mut self, write: &ObjectWrite<'_>, claim: &Key) -> Result<(), Problem> {
         let parts = claim.parts();
         if !self.claim_users.contains_key(parts.namespace) {
             let users = map_claim_users(self.reader.view, claim)?;
@@ -324,7 +357,7 @@ impl Planner<'_> {
     }
 }
 
-/// The write of the built-in object at `key`, by the same caller.
+/// Returns a write of the built-in object at `key`, by the same caller as `write`.
 pub(super) fn retarget_write<'a>(write: &ObjectWrite<'a>, key: &'a Key) -> Result<ObjectWrite<'a>, Problem> {
     let parts = key.parts();
     let kind = quilt_objects::kinds::registry::registry().stored(parts.group, parts.resource);
@@ -332,8 +365,8 @@ pub(super) fn retarget_write<'a>(write: &ObjectWrite<'a>, key: &'a Key) -> Resul
     Ok(ObjectWrite { kind, namespace: parts.namespace, name: parts.name, ..*write })
 }
 
-/// Whether a claim and the target refer to each other.
-fn holds(claim: &Value, target: &Target) -> bool {
+/// Whether a claim and the target volume refer to each other.
+fn is_bound_to(claim: &Value, target: &TargetVolume) -> bool {
     field::text(claim, &VOLUME_NAME) == Some(target.key.parts().name)
         && field::get(&target.volume, &HOLDER_UID) == field::get(claim, &UID)
 }
@@ -347,8 +380,8 @@ fn build_claim(key: &Key, volume: &Value) -> Value {
     })
 }
 
-/// Makes of a stored claim a new one that names `volume`. Its data source stays: it means nothing to a bound claim, and the next
-/// apply of its manifest could not add it again.
+/// Turns a stored claim into a new one that names `volume`. Its data source stays: it has no effect on a bound claim,
+/// and the next apply of the claim's manifest could not add it again.
 fn prepare_claim(claim: &mut Value, volume: &Value) {
     for name in ["creationTimestamp", "deletionGracePeriodSeconds", "deletionTimestamp", "resourceVersion", "uid"] {
         field::remove(claim, &["metadata", name]);
@@ -359,7 +392,7 @@ fn prepare_claim(claim: &mut Value, volume: &Value) {
 
     field::set(claim, &VOLUME_NAME, field::text_or_empty(volume, &["metadata", "name"]));
     field::set(claim, &["metadata", "annotations", BIND_COMPLETED], "yes");
-    if let Some(node) = field::text(volume, &NODE).filter(|_| adapt::is_directory(volume)) {
+    if let Some(node) = adapt::read_directory_node(volume) {
         field::set(claim, &["metadata", "annotations", SELECTED_NODE], node);
     }
     if volumes::class_name(claim).is_none() {
@@ -375,8 +408,9 @@ fn build_status(volume: &Value) -> Value {
     status
 }
 
-/// Returns why a released volume with the policy `Delete` could not be given back during the history window.
-fn find_danger(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static str>, Problem> {
+/// Returns why a released volume with the policy `Delete` might lose its data while an undo could still give it back,
+/// if there is a reason.
+fn find_risk_of_loss(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static str>, Problem> {
     if !adapt::is_directory(volume) {
         return Ok(Some("its driver would delete the data at once"));
     }
@@ -396,16 +430,24 @@ fn map_claim_users(view: &View, claim: &Key) -> Result<ClaimUsers, Problem> {
     let mut users = ClaimUsers::new();
     store::visit(view, &prefix.map_err(|_| Problem::no_such_path())?, |key, record| {
         // Most Pods have no claim, and are not parsed.
-        if store::contains(&record.value, b"\"claimName\"") || store::contains(&record.value, b"\"ephemeral\"") {
-            let pod = store::parse(key, record)?.value;
-            for volume in field::items(&pod, &["spec", "volumes"]).iter().filter(|_| !adapt::has_ended(&pod)) {
-                let name = field::text(volume, &["persistentVolumeClaim", "claimName"]).map(str::to_owned);
-                let ephemeral =
-                    || volumes::ephemeral_claim_name(key.parts().name, field::text_or_empty(volume, &["name"]));
-                if let Some(name) = name.or_else(|| field::get(volume, &["ephemeral"]).map(|_| ephemeral())) {
-                    users.entry(name).or_default().push(key.clone());
-                }
-            }
+        if !store::contains(&record.value, b"\"claimName\"") && !store::contains(&record.value, b"\"ephemeral\"") {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        let pod = store::parse(key, record)?.value;
+        if adapt::has_ended(&pod) {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        for volume in field::items(&pod, &["spec", "volumes"]) {
+            let name = if let Some(name) = field::text(volume, &["persistentVolumeClaim", "claimName"]) {
+                name.to_owned()
+            } else if field::get(volume, &["ephemeral"]).is_some() {
+                volumes::ephemeral_claim_name(key.parts().name, field::text_or_empty(volume, &["name"]))
+            } else {
+                continue;
+            };
+            users.entry(name).or_default().push(key.clone());
         }
         Ok(ControlFlow::Continue(()))
     })?;
