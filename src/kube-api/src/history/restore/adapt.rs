@@ -21,6 +21,7 @@ use quilt_values::{condition, field, phase};
 use serde_json::{Map, Value};
 
 use super::draft::Draft;
+use super::note::Note;
 use super::owners;
 use super::rules::{self, CLAIMS, FINALIZERS, JOBS, NAMESPACES, NODES, PODS, SERVICES, UID, VOLUMES, resource_of};
 use crate::access::authn::token::internal;
@@ -54,23 +55,6 @@ const OWN_METADATA: [&str; 6] =
 
 /// The most versions of one Job or Pod that are read to learn whether it has ended.
 const VERSIONS_MAX: usize = 10_000;
-
-pub(super) const DATA_IS_KEPT: &str = "it has its volume again, with the data that is on it now";
-/// The name of the volume follows.
-pub(super) const GETS_VOLUME: &str = "it gets the volume";
-pub(super) const GETS_EMPTY_VOLUME: &str = "its volume is gone: it gets another one, without the data";
-pub(super) const STAYS_WITHOUT_DATA: &str = "its volume is gone: it stays as it is, without the data";
-pub(super) const DATA_IS_AWAY: &str =
-    "it has its volume again, but the node of that volume is missing, is not ready, or has lost the data";
-/// The name of the node follows.
-pub(super) const STAYS_AWAY_FROM_NODE: &str =
-    "it stays as it is, because its former volume is lost or out of reach on node";
-pub(super) const HAS_ENDED: &str = "it had ended, and would run again";
-
-/// Whether a note says that a claim cannot use the data which it had in the source.
-pub(super) fn tells_of_missing_data(note: &str) -> bool {
-    [GETS_EMPTY_VOLUME, STAYS_WITHOUT_DATA, DATA_IS_AWAY].contains(&note) || note.starts_with(STAYS_AWAY_FROM_NODE)
-}
 
 pub(super) fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
@@ -247,11 +231,11 @@ fn keep_placement(pod: &mut Value, current: &Value) {
 }
 
 /// Returns why an object that is gone must not be created again, if there is a reason.
-pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<&'static str> {
+pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<Note> {
     match resource_of(key) {
-        PODS if has_ended(object) => Some(HAS_ENDED),
-        NODES => Some("a deleted Node comes back when its host joins again, with a new join token"),
-        VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim"),
+        PODS if has_ended(object) => Some(Note::HasEnded),
+        NODES => Some("a deleted Node comes back when its host joins again, with a new join token".into()),
+        VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim".into()),
         _ => None,
     }
 }
@@ -270,7 +254,7 @@ pub(super) fn to_new(
     kind: &Kind,
     object: &mut Value,
     current: Option<&Value>,
-) -> Result<Option<&'static str>, Problem> {
+) -> Result<Option<Note>, Problem> {
     let same = current.filter(|current| field::get(current, &UID) == field::get(object, &UID));
     if let Some(same) = same {
         let is_storage = matches!(resource_of(key), CLAIMS | VOLUMES);
@@ -285,10 +269,10 @@ pub(super) fn to_new(
 
     let (keeps_status, note) = match resource_of(key) {
         JOBS if is_finished(object) => (true, None),
-        JOBS => (false, Some("it had not finished, and starts from the beginning")),
+        JOBS => (false, Some("it had not finished, and starts from the beginning".into())),
         SERVICES if field::items(object, &["status", "loadBalancer", "ingress"]).is_empty() => (false, None),
         SERVICES if has_free_balancer(&draft.view, cluster, object)? => (true, None),
-        SERVICES => (false, Some("the address of its load balancer is assigned anew")),
+        SERVICES => (false, Some("the address of its load balancer is assigned anew".into())),
         PODS => {
             keep_placement(object, &Value::Null);
             // The Pod keeps its node only if a client has set it, and not the scheduler.
@@ -301,13 +285,13 @@ pub(super) fn to_new(
             }
             // A node never starts a Pod again that it has stopped, so the Pod needs a new uid.
             field::remove(object, &UID);
-            (false, Some("it starts anew, with another uid"))
+            (false, Some("it starts anew, with another uid".into()))
         }
-        CLAIMS if same.is_some() => (true, is_bound(object).then_some(DATA_IS_KEPT)),
+        CLAIMS if same.is_some() => (true, is_bound(object).then_some(Note::DataIsKept)),
         VOLUMES if same.is_some() => (true, None),
         CLAIMS => bind_claim(draft, key, object)?,
         VOLUMES if lacks_node(&draft.view, key, object)? => {
-            (false, Some("it is on a node that this cluster does not have, so Pods that use it stay pending"))
+            (false, Some("it is on a node that this cluster does not have, so Pods that use it stay pending".into()))
         }
         // A custom resource keeps its status: its operator may have recorded there what it has made outside of the
         // cluster.
@@ -397,7 +381,7 @@ pub(super) fn forget_binding(claim: &mut Value) {
 
 /// Binds a claim that is created again to its former volume, if that still has the data, and otherwise prepares it for
 /// a new volume. Returns whether the claim is bound, and a note for the plan.
-fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, Option<&'static str>), Problem> {
+fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, Option<Note>), Problem> {
     if let Some(named) = rules::volume_of(key, claim)
         && let Some(mut volume) = find_intact_volume(draft, &named)?
     {
@@ -406,9 +390,9 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
         let note = if draft.view.is_pending(&named) {
             None
         } else if is_away {
-            Some(DATA_IS_AWAY)
+            Some(Note::DataIsAway)
         } else {
-            Some(DATA_IS_KEPT)
+            Some(Note::DataIsKept)
         };
 
         match field::text(&volume, &["spec", "claimRef", "uid"]) {
@@ -434,7 +418,7 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
         field::remove(claim, &["spec", "volumeName"]);
     }
     forget_binding(claim);
-    Ok((false, was_bound.then_some(GETS_EMPTY_VOLUME)))
+    Ok((false, was_bound.then_some(Note::GetsEmptyVolume)))
 }
 
 /// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.
@@ -456,14 +440,14 @@ pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value)
 pub(super) fn with_free_addresses<T>(
     key: &Key,
     object: &mut Value,
-    notes: &mut Vec<String>,
+    notes: &mut Vec<Note>,
     mut write: impl FnMut(&Value) -> Result<T, Problem>,
 ) -> Result<T, Problem> {
     loop {
         match write(object) {
             Err(problem) if resource_of(key) == SERVICES => {
                 let note = drop_address(object, &problem).ok_or(problem)?;
-                notes.push(note);
+                notes.push(Note::Text(note));
             }
             other => return other,
         }

@@ -21,6 +21,7 @@ use quilt_values::field;
 use tokio::time::Instant;
 
 use super::draft::Draft;
+use super::note::Note;
 use super::rules::{self, CLAIMS, DEFINITIONS, FINALIZERS, SERVICES, UID, resource_of};
 use super::select::is_gone;
 use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
@@ -36,7 +37,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pieces of a restore that has not begun after this time are deleted.
 const STAGING_MS: u64 = 300_000;
 const NOTES_MAX: usize = 50;
-const SKIPPED: &str = "skipped";
 /// The planning of a batch yields its thread to other tasks after this time.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
@@ -223,11 +223,11 @@ async fn plan_batch(
             };
             *counted = counted.saturating_sub(1);
             report.counts.skip += 1;
-            notes = vec![format!("{SKIPPED}: {:.300}", problem.to_string())];
+            notes = vec![Note::StepSkipped { cause: problem.to_string() }];
         }
 
-        for loss in notes.iter().filter(|note| note.starts_with(SKIPPED) || *note == adapt::GETS_EMPTY_VOLUME) {
-            add_incomplete(&mut report.incomplete, &rules::describe(&key), loss);
+        for loss in notes.iter().filter(|note| matches!(note, Note::StepSkipped { .. } | Note::GetsEmptyVolume)) {
+            add_incomplete(&mut report.incomplete, &rules::describe(&key), &loss.to_string());
         }
         report.notes.extend(notes.iter().map(|note| format!("{}: {note}", rules::describe(&key))));
         report.notes.truncate(NOTES_MAX);
@@ -261,7 +261,7 @@ fn plan_step(
     attempts: &Attempts,
     cluster: &Cluster,
     step: Step,
-    notes: &mut Vec<String>,
+    notes: &mut Vec<Note>,
 ) -> Result<(), Problem> {
     let key = step.key(&cluster.id)?;
     let mut object = step.parse_object()?;
@@ -302,9 +302,11 @@ fn plan_step(
             } else if resource_of(&key) == CLAIMS && (action != Some(Action::Create) || adapt::is_bound(&object)) {
                 // Its volume may have gone since the plan.
                 let note = adapt::to_new(draft, cluster, &key, &kind, &mut object, None)?;
-                notes.extend(
-                    note.filter(|note| ![adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(note)).map(str::to_owned),
-                );
+                if let Some(note) = note
+                    && !matches!(note, Note::DataIsKept | Note::DataIsAway)
+                {
+                    notes.push(note);
+                }
                 field::fill(&mut object["metadata"], "uid", fresh_id());
                 field::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
             }

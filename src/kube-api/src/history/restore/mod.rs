@@ -15,6 +15,7 @@ mod execute;
 mod export;
 mod finish;
 mod merge;
+mod note;
 mod owners;
 mod plan;
 mod replay;

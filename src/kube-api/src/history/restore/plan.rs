@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 use self::switch::ClaimUsers;
 use super::draft::Draft;
 use super::not_found;
+use super::note::Note;
 use super::rules::{self, OWNERS};
 use super::select::{CallerAccess, Scope, Selection, is_gone, map_dependents};
 use super::slot::RestoreSlot;
@@ -156,6 +157,7 @@ fn plan_without<'a>(
         claim_users: HashMap::new(),
         uids: if chooses_uids { uids_in_use(view, cluster)? } else { HashSet::new() },
         notes: Vec::new(),
+        creates_storage_without_data: false,
         details_bytes: 0,
     };
     planner.plan.grants.add(view, authorized.identity.guards.clone());
@@ -227,7 +229,9 @@ struct Planner<'a> {
     /// The uids that are taken. No two objects may get the same one, as they could after an export was edited.
     uids: HashSet<String>,
     /// The notes about the object that is being planned.
-    notes: Vec<String>,
+    notes: Vec<Note>,
+    /// Whether the restore creates a PersistentVolume or a claim without giving it existing data.
+    creates_storage_without_data: bool,
     /// The memory that the changed fields and warnings in the report take.
     details_bytes: usize,
 }

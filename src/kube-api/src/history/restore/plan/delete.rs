@@ -6,6 +6,7 @@ use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::Planner;
+use crate::history::restore::note::Note;
 use crate::history::restore::rules::{self, CLAIMS, FINALIZERS, UID, VOLUMES, resource_of};
 use crate::history::restore::select::list_contents;
 use crate::history::restore::sets;
@@ -32,7 +33,7 @@ impl Planner<'_> {
         self.note_contents(key)?;
         let finalizers: Vec<&str> = field::items(&current, &FINALIZERS).iter().filter_map(Value::as_str).collect();
         if !finalizers.is_empty() {
-            self.notes.push(format!("{STAYS}: {:.500}", finalizers.join(", ")));
+            self.notes.push(Note::Text(format!("{STAYS}: {:.500}", finalizers.join(", "))));
         }
 
         let version = fingerprint(write.kind, &current);
@@ -47,7 +48,7 @@ impl Planner<'_> {
     /// has not created is a conflict.
     pub(super) fn note_contents(&mut self, key: &Key) -> Result<(), Problem> {
         if matches!(resource_of(key), CLAIMS | VOLUMES) {
-            self.notes.push("its data may be deleted with it".to_owned());
+            self.notes.push(Note::from("its data may be deleted with it"));
         }
 
         let contents = list_contents(&self.present, self.reader.view, &self.dependents, &self.surplus, key)?;
@@ -98,6 +99,6 @@ impl Planner<'_> {
             let rest = names.drain(CONTENTS_MAX..).count();
             names.push(format!("{rest} more"));
         }
-        self.notes.push(format!("this also deletes {}", names.join(", ")));
+        self.notes.push(Note::Text(format!("this also deletes {}", names.join(", "))));
     }
 }

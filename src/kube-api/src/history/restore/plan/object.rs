@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::Planner;
 use crate::access::authz::Attributes;
 use crate::history::restore::adapt;
+use crate::history::restore::note::{Note, join_notes};
 use crate::history::restore::rules::{self, NODES, OWNERS, PODS, VOLUMES, resource_of};
 use crate::history::restore::select::is_gone;
 use crate::history::restore::staged::{Step, fingerprint};
@@ -67,9 +68,9 @@ impl Planner<'_> {
             return Ok(());
         };
 
-        let lacks_data = self.notes.iter().any(|note| adapt::tells_of_missing_data(note));
+        let lacks_data = self.notes.iter().any(Note::is_missing_data);
         if lacks_data {
-            self.findings.add_incomplete(&rules::describe(key), &self.notes.join("; "));
+            self.findings.add_incomplete(&rules::describe(key), &join_notes(&self.notes));
             // Clients of release 0.4.0 do not read `incomplete`, only `missed`.
             if self.task.undo.is_some() {
                 self.findings.missed += 1;
@@ -87,7 +88,7 @@ impl Planner<'_> {
             return Ok(());
         }
 
-        if self.notes.iter().any(|note| note == adapt::DATA_IS_KEPT) {
+        if self.notes.contains(&Note::DataIsKept) {
             self.digest(key, "data", "");
         }
         let new = self.plan.draft.get(key, kind)?.unwrap_or_default();

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::Planner;
 use crate::history::restore::adapt;
+use crate::history::restore::note::Note;
 use crate::history::restore::rules::{self, DEFINITIONS, FINALIZERS, JOBS, NODES, UID, resource_of};
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
@@ -83,8 +84,8 @@ impl Planner<'_> {
             Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
                 let causes = problem.status().details.iter().flat_map(|details| &details.causes);
                 let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
-                self.notes.retain(|note| note == adapt::STAYS_WITHOUT_DATA);
-                self.notes.push(format!("{} cannot be changed back", Vec::from_iter(fields).join(", ")));
+                self.notes.retain(|note| *note == Note::StaysWithoutData);
+                self.notes.push(Note::Text(format!("{} cannot be changed back", Vec::from_iter(fields).join(", "))));
                 if rules::has_contents(key) || resource_of(key) == NODES || !metadata::finalizers(live).is_empty() {
                     return Ok(Some(self.skip("to replace it, delete it first")));
                 }
@@ -100,7 +101,7 @@ impl Planner<'_> {
             convert::to_served(kind, &mut value)?;
         }
         let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
-        self.notes.extend(decoded.warnings);
+        self.notes.extend(decoded.warnings.into_iter().map(Note::Text));
         Ok(decoded.object)
     }
 
@@ -125,7 +126,7 @@ impl Planner<'_> {
         // A Job that is known to have finished comes back as such.
         let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
         if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
-            return Ok(self.skip(adapt::HAS_ENDED));
+            return Ok(self.skip(Note::HasEnded));
         }
 
         self.allow("create", write)?;
@@ -137,7 +138,7 @@ impl Planner<'_> {
         if is_sent_custom_resource && adapt::has_status(write.kind) {
             let status = field::remove(&mut object, &["status"]);
             if status.is_some() {
-                self.notes.push("its status starts empty, so its operator sees a new object".to_owned());
+                self.notes.push(Note::from("its status starts empty, so its operator sees a new object"));
             }
         }
 
@@ -151,7 +152,7 @@ impl Planner<'_> {
 
         let draft = &mut self.plan.draft;
         if let Some(note) = adapt::to_new(draft, write.cluster, key, write.kind, &mut object, current)? {
-            self.notes.push(note.to_owned());
+            self.notes.push(note);
         }
 
         let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
@@ -185,7 +186,7 @@ impl Planner<'_> {
         if metadata::is_deleting(current) {
             // Removing its finalizers by hand would need this permission too.
             self.allow("update", write)?;
-            self.notes.push("its deletion is stopped".to_owned());
+            self.notes.push(Note::from("its deletion is stopped"));
         }
 
         let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;

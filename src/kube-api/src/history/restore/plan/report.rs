@@ -7,6 +7,7 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use super::Planner;
+use crate::history::restore::note::{Note, join_notes};
 use crate::history::restore::rules::{self, ACCOUNTS, CLAIMS, JOBS, NODES, PODS, VOLUMES, resource_of};
 use crate::history::restore::{adapt, count_of};
 use crate::http::problem::Problem;
@@ -22,16 +23,7 @@ impl Planner<'_> {
         let report = &mut self.plan.report;
         let findings = std::mem::take(&mut self.findings);
 
-        let keeps_data = |change: &PlannedChange| {
-            change.notes.iter().any(|note| {
-                [adapt::DATA_IS_KEPT, adapt::DATA_IS_AWAY].contains(&&**note) || note.starts_with(adapt::GETS_VOLUME)
-            })
-        };
-        let is_new_storage = |change: &PlannedChange| {
-            matches!(change.action, Action::Create | Action::Replace)
-                && [CLAIMS.1, VOLUMES.1].contains(&change.resource.as_str())
-        };
-        if report.changes.iter().any(|change| is_new_storage(change) && !keeps_data(change)) {
+        if self.creates_storage_without_data {
             report.notes.push("The contents of volumes are not restored.".into());
         }
 
@@ -65,14 +57,20 @@ impl Planner<'_> {
     /// restore, if its changed fields are to be shown.
     pub(super) fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
         *count_of(&mut self.plan.report.counts, action) += 1;
-        let has_room = self.details_bytes < DETAILS_BYTES_MAX;
 
+        let is_new_storage =
+            matches!(action, Action::Create | Action::Replace) && matches!(resource_of(key), CLAIMS | VOLUMES);
+        if is_new_storage && !self.notes.iter().any(Note::is_existing_volume) {
+            self.creates_storage_without_data = true;
+        }
+
+        let has_room = self.details_bytes < DETAILS_BYTES_MAX;
         let warnings = self.task.attempts.take_warnings();
         if has_room {
             self.details_bytes += warnings.iter().map(String::len).sum::<usize>();
-            self.notes.extend(warnings);
+            self.notes.extend(warnings.into_iter().map(Note::Text));
         } else if !warnings.is_empty() {
-            self.notes.push("its warnings are not shown: the plan is too long".to_owned());
+            self.notes.push(Note::from("its warnings are not shown: the plan is too long"));
         }
 
         let fields = match versions {
@@ -94,18 +92,18 @@ impl Planner<'_> {
             namespace: key.parts().namespace.to_owned(),
             name: key.parts().name.to_owned(),
             fields,
-            notes: std::mem::take(&mut self.notes),
+            notes: self.notes.drain(..).map(Note::into_text).collect(),
         });
     }
 
     /// Records that a skipped object does not come back, unless it had finished its work or was going with its owner
     /// anyway.
     pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
-        if self.notes == [adapt::HAS_ENDED] {
+        if self.notes == [Note::HasEnded] {
             return Ok(());
         }
 
-        let why = self.notes.join("; ");
+        let why = join_notes(&self.notes);
         if self.is_undone(key) {
             self.findings.miss(format!("{}: {why}", rules::describe(key)));
             return Ok(());
@@ -123,7 +121,7 @@ impl Planner<'_> {
     }
 
     /// Notes why the current object is skipped, and returns that action.
-    pub(super) fn skip(&mut self, why: impl Into<String>) -> Action {
+    pub(super) fn skip(&mut self, why: impl Into<Note>) -> Action {
         self.notes.push(why.into());
         Action::Skip
     }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::Planner;
 use super::switch::retarget_write;
+use crate::history::restore::note::Note;
 use crate::history::restore::rules::{self, PODS, UID};
 use crate::history::restore::sets;
 use crate::history::restore::staged::{Step, fingerprint};
@@ -117,7 +118,7 @@ impl Planner<'_> {
         self.plan.draft.delete(&write, field::text_or_empty(pod, &UID))?;
         self.plan.steps.push(Step::new(key, Some(Action::Delete), seen, &json!({"apiVersion": "v1"}), true));
 
-        self.notes.push("it is not ready, so its StatefulSet would never give it the restored template".to_owned());
+        self.notes.push(Note::from("it is not ready, so its StatefulSet would never give it the restored template"));
         self.report(Action::Delete, write.kind, key, None);
         Ok(())
     }

@@ -17,6 +17,7 @@ use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
 use super::Planner;
+use crate::history::restore::note::Note;
 use crate::history::restore::rules::{self, FINALIZERS, PODS, UID};
 use crate::history::restore::staged::fingerprint;
 use crate::history::restore::{adapt, conflict, not_found};
@@ -121,13 +122,13 @@ impl Planner<'_> {
         let is_own = |volume: &Value| rules::claim_of(&volume_key, volume).is_none_or(|holder| holder == *key);
         let Some(volume) = adapt::find_intact_volume(&mut self.plan.draft, &volume_key)?.filter(is_own) else {
             if !metadata::is_deleting(current) {
-                self.notes.push(adapt::STAYS_WITHOUT_DATA.to_owned());
+                self.notes.push(Note::StaysWithoutData);
             }
             return Ok(None);
         };
 
         if let Some(node) = adapt::find_lost_node(&self.plan.draft.view, key, &volume)? {
-            return Ok(Some(self.skip(format!("{} {node}", adapt::STAYS_AWAY_FROM_NODE))));
+            return Ok(Some(self.skip(Note::StaysAwayFromNode { node: node.to_owned() })));
         }
         if field::get(&volume, &HOLDER_UID) != field::get(earlier, &UID) {
             self.allow("update", &retarget_write(write, &volume_key)?)?;
@@ -182,9 +183,9 @@ impl Planner<'_> {
         current: Option<&Value>,
         target: TargetVolume,
     ) -> Result<Action, Problem> {
-        let mut notes = vec![adapt::DATA_IS_KEPT.to_owned()];
+        let mut notes = vec![Note::DataIsKept];
         if field::text(&claim, &VOLUME_NAME) != Some(target.key.parts().name) {
-            notes = vec![format!("{} {}", adapt::GETS_VOLUME, target.key.parts().name)];
+            notes = vec![Note::GetsVolume { volume: target.key.parts().name.to_owned() }];
             adapt::forget_binding(&mut claim);
         }
         let uid = self.choose_uid(write, key, current, &target);
@@ -196,7 +197,7 @@ impl Planner<'_> {
             self.delete_pods_using(write, key)?;
             let changes_volume = rules::volume_of(key, current).as_ref() != Some(&target.key);
             if changes_volume && let Some(note) = self.keep_former_volume(write, key, current)? {
-                notes.push(note);
+                notes.push(Note::Text(note));
             }
 
             let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
@@ -312,7 +313,7 @@ impl Planner<'_> {
                     "its former volume {name} is kept as long as the history, like that of a deleted claim"
                 )));
             };
-            self.notes.push(format!("it gets the policy Retain, because {danger}"));
+            self.notes.push(Note::Text(format!("it gets the policy Retain, because {danger}")));
             self.update_volume(&retarget_write(write, &former)?, &former, |it| field::set(it, &POLICY, "Retain"))?;
         }
         Ok(Some(format!("its former volume {name} is kept until you delete it")))
@@ -343,12 +344,13 @@ impl Planner<'_> {
             let options = if is_reachable { DeleteOptions::background(uid) } else { DeleteOptions::ended(uid) };
             self.plan.draft.delete_with(&write, &options)?;
 
-            self.notes.push(format!("it uses claim {}, which gets another volume", parts.name));
+            self.notes.push(Note::Text(format!("it uses claim {}, which gets another volume", parts.name)));
             if !is_reachable {
-                self.notes.push(format!("it is removed at once, because node {node} is missing or not ready"));
+                self.notes
+                    .push(Note::Text(format!("it is removed at once, because node {node} is missing or not ready")));
             }
             if rules::controller(&pod).is_none() && !self.unplanned.contains(&key) {
-                self.notes.push("it has no controller, so nothing creates it again".to_owned());
+                self.notes.push(Note::from("it has no controller, so nothing creates it again"));
                 self.digest(&key, "delete", uid);
             }
             self.report(Action::Delete, write.kind, &key, None);
