@@ -1,5 +1,5 @@
-//! Limits the memory of restores and exports. Each request has a largest [`ObjectsSize`], and a large one needs a [`RestoreSlot`], of
-//! which a replica has only a few.
+//! Limits the memory of restores and exports. Each request has a largest [`ObjectsSize`], and a large one needs a
+//! [`RestoreSlot`], of which a replica has only a few.
 
 use std::sync::{Arc, OnceLock};
 

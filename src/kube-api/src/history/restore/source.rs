@@ -1,5 +1,5 @@
-//! [`ObjectSource`]: the objects that a restore or an export reads. They are either those of a cluster at one revision, or a
-//! list that a client has sent.
+//! [`ObjectSource`]: the objects that a restore or an export reads. They are either those of a cluster at one revision,
+//! or a list that a client has sent.
 //!
 //! A source also knows the CustomResourceDefinitions, here called *definitions*, that its custom resources need.
 

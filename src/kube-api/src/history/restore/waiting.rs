@@ -1,5 +1,5 @@
-//! [`WaitingObjects`]: the objects of a restore whose admission webhook cannot be called until the same restore has brought
-//! back the webhook's server. They are skipped, and the client restores them with a second request.
+//! [`WaitingObjects`]: the objects of a restore whose admission webhook cannot be called until the same restore has
+//! brought back the webhook's server. They are skipped, and the client restores them with a second request.
 
 use std::collections::BTreeSet;
 

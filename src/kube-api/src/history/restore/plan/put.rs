@@ -1,5 +1,5 @@
-//! Plans the write that brings back one object: an update if the object exists, and otherwise a creation. An object that is being
-//! deleted, or whose immutable fields differ, is replaced: removed and created again in one transaction.
+//! Plans the write that brings back one object: an update if the object exists, and otherwise a creation. An object
+//! that is being deleted, or whose immutable fields differ, is replaced: removed and created again in one transaction.
 
 use std::collections::BTreeSet;
 

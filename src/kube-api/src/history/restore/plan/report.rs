@@ -1,5 +1,5 @@
-//! Writes the report of a restore: an entry for each object with its action, changed fields and notes, and the remarks on the
-//! restore as a whole.
+//! Writes the report of a restore: an entry for each object with its action, changed fields and notes, and the remarks
+//! on the restore as a whole.
 
 use quilt_api_types::restore::{Action, PlannedChange};
 use quilt_objects::kinds::Kind;

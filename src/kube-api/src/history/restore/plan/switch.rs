@@ -289,7 +289,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Makes sure that the data of the volume which `claim` gives up is not deleted at once. Returns a note for the claim.
+    /// Makes sure that the data of the volume which `claim` gives up is not deleted at once. Returns a note for the
+    /// claim.
     fn keep_former_volume(
         &mut self,
         write: &ObjectWrite<'_>,
